@@ -56,7 +56,6 @@
 //! # }
 //! ```
 
-pub mod digest;
 pub mod ids;
 pub mod revision;
 pub mod version;
@@ -86,8 +85,9 @@ pub mod units;
 pub mod pb;
 
 pub use diagnose::{Diagnose, Diagnosis, ExitCode};
-pub use digest::{RunningSha256, Sha256Digest, Sha256State};
 pub use escape::escape;
+pub use etcdr_sha256 as digest;
+pub use etcdr_sha256::{RunningSha256, Sha256Digest, Sha256State};
 pub use hold::Hold;
 pub use ids::{AuditId, ClusterId, ClusterName, DrillId, MemberId, RaftIndex, SnapshotId, Term};
 pub use io::ReadAt;

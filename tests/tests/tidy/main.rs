@@ -15,8 +15,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The libraries and what each may import of this workspace.
-const EDGES: [(&str, &[&str]); 7] = [
-    ("etcdr-schemas", &[]),
+const EDGES: [(&str, &[&str]); 8] = [
+    ("etcdr-sha256", &[]),
+    ("etcdr-schemas", &["etcdr-sha256"]),
     ("etcdr-restore-engine", &["etcdr-schemas"]),
     ("etcdr-repository", &["etcdr-schemas"]),
     ("etcdr-node", &["etcdr-schemas"]),
@@ -185,7 +186,8 @@ fn files(dir: &str, ending: &str) -> Vec<(String, String)> {
     found
 }
 
-const LIBRARIES: [&str; 6] = [
+const LIBRARIES: [&str; 7] = [
+    "sha256/src",
     "schemas/src",
     "restore-engine/src",
     "repository/src",
