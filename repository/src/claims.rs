@@ -1,20 +1,18 @@
 //! Claims: which agent takes a tick, decided by the store.
 
-use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::claim::{ClaimRecord, MAX_CLAIM_BYTES};
-use etcdr_schemas::pause::{MAX_PAUSE_BYTES, PauseRecord};
+use etcdr_schemas::claim::ClaimRecord;
+use etcdr_schemas::pause::PauseRecord;
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{ClusterName, Sha256Digest};
 use futures_util::{StreamExt, TryStreamExt as _, stream};
 use object_store::path::Path;
 
-use crate::error::{Error, Result, StoreFault};
+use crate::error::{Error, Result};
 use crate::layout;
 use crate::newest::Lineage;
+use crate::records::{Record as _, is_first, optional};
 use crate::repository::Repository;
-use crate::store::objects::Proven;
-use crate::store::retry::retried;
 
 /// Most claims of one tick: at three renewals a minute, two days.
 pub const MAX_CLAIMS: u32 = 9_999;
@@ -53,28 +51,14 @@ impl Repository {
     /// [`Error::Store`]; [`Error::Damaged`] when the newest one is no claim.
     pub async fn newest_claim(&self, slot: &Slot) -> Result<Option<Claim>> {
         let prefix = layout::claims(&slot.lineage, &slot.schedule, slot.tick);
-        let newest = retried(&self.patience, || async {
-            let (mut entries, mut newest) = (self.under(&prefix), None);
-            while let Some(entry) = entries.next().await {
-                let entry = entry?;
-                let number = layout::claim_number(&entry.location);
-                newest = newest.max(number.map(|number| (number, entry.last_modified)));
-            }
-            Ok(newest)
+        let newest = self.last_record(&prefix, |entry| {
+            Some((layout::claim_number(&entry.location)?, entry.last_modified))
         });
         let Some((number, stored_at)) = newest.await? else { return Ok(None) };
         let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
-        let read = self.read_small(&key, MAX_CLAIM_BYTES);
-        match read.await {
-            // Swept between the two requests: old claims are nobody's.
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
-            Err(error) => Err(error),
-            Ok(bytes) => {
-                let record = serde_json::from_slice(&bytes)
-                    .map_err(|error| Error::damaged(&key, format!("it is no claim: {error}")))?;
-                Ok(Some(Claim { number, stored_at, record }))
-            }
-        }
+        // It may be swept between the two requests: old claims are nobody's.
+        let record = optional(self.read_record(&key).await)?;
+        Ok(record.map(|record| Claim { number, stored_at, record }))
     }
 
     /// The schedules of a cluster of which a tick was ever claimed and not yet swept, each with its
@@ -148,10 +132,10 @@ impl Repository {
         number: u32,
         record: &ClaimRecord,
     ) -> Result<bool> {
-        let (key, json) = described(slot, number, record)?;
+        let key = claim_key(slot, number)?;
         // Create-if-absent is the whole protocol: the store lets exactly one writer of a number
         // succeed, so no clocks are compared and no lock has to be released.
-        is_first(self.create(&key, &json).await)
+        self.create_record(&key, record).await
     }
 
     /// [`Repository::write_claim`] that relies on the store alone, to find out whether it can be
@@ -165,8 +149,8 @@ impl Repository {
         number: u32,
         record: &ClaimRecord,
     ) -> Result<bool> {
-        let (key, json) = described(slot, number, record)?;
-        is_first(self.create_blindly(&key, &json).await)
+        let key = claim_key(slot, number)?;
+        is_first(self.create_blindly(&key, &record.encode(&key)?).await)
     }
 
     /// Deletes a claim, which only its writer may.
@@ -179,24 +163,12 @@ impl Repository {
     }
 }
 
-/// Whether this writer was the first: another one's claim is no error.
-pub(crate) fn is_first(created: Result<Proven>) -> Result<bool> {
-    match created {
-        Ok(_) => Ok(true),
-        Err(Error::Claimed { .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
-/// Key and JSON of a claim.
-fn described(slot: &Slot, number: u32, record: &ClaimRecord) -> Result<(Path, Bytes)> {
+fn claim_key(slot: &Slot, number: u32) -> Result<Path> {
     let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
     if number > MAX_CLAIMS {
         return Err(Error::damaged(&key, "a tick cannot have more claims"));
     }
-    let json = serde_json::to_vec(record)
-        .map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
-    Ok((key, json.into()))
+    Ok(key)
 }
 
 // Pauses for all agents of an etcd cluster: read the newest record, write the next one.
@@ -209,14 +181,8 @@ impl Repository {
     /// [`Error::Store`].
     pub async fn newest_pause(&self, lineage: &Lineage) -> Result<Option<u32>> {
         let prefix = layout::schedule_claims(lineage, layout::PAUSE);
-        retried(&self.patience, || async {
-            let (mut entries, mut newest) = (self.under(&prefix), None);
-            while let Some(entry) = entries.next().await {
-                newest = newest.max(layout::pause_number(&lineage.name, &entry?.location));
-            }
-            Ok(newest)
-        })
-        .await
+        self.last_record(&prefix, |entry| layout::pause_number(&lineage.name, &entry.location))
+            .await
     }
 
     /// Reads the record of a change.
@@ -224,10 +190,7 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`]; [`Error::Damaged`] when it is no such record.
     pub async fn read_pause(&self, lineage: &Lineage, number: u32) -> Result<PauseRecord> {
-        let key = layout::pause(lineage, number);
-        let bytes = self.read_small(&key, MAX_PAUSE_BYTES).await?;
-        serde_json::from_slice(&bytes)
-            .map_err(|error| Error::damaged(&key, format!("it is no pause: {error}")))
+        self.read_record(&layout::pause(lineage, number)).await
     }
 
     /// Writes the change of this number. `false` when another agent has written it.
@@ -240,10 +203,7 @@ impl Repository {
         number: u32,
         record: &PauseRecord,
     ) -> Result<bool> {
-        let json: Bytes = serde_json::to_vec(record)
-            .map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?
-            .into();
-        is_first(self.create(&layout::pause(lineage, number), &json).await)
+        self.create_record(&layout::pause(lineage, number), record).await
     }
 }
 
@@ -252,9 +212,6 @@ impl Repository {
 
 /// The schedule under which they lie; no user's can be named so.
 const SCHEDULE: &str = "_recipients";
-
-/// Upper bound of one object, in bytes.
-const MAX_BYTES: u64 = 64 << 10;
 
 /// Most agents whose recipients are read.
 const MAX_AGENTS: usize = 64;
@@ -269,9 +226,7 @@ impl Repository {
         cluster: &ClusterName,
         said: &AgentRecipients,
     ) -> Result<()> {
-        let json = serde_json::to_vec(said);
-        let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
-        self.put(&key(cluster, &said.agent), &Bytes::from(json)).await.map(drop)
+        self.put_record(&key(cluster, &said.agent), said).await
     }
 
     /// Whom the agents of a cluster encrypt to. Whoever can write to the store can write here: this
@@ -285,18 +240,11 @@ impl Repository {
     ) -> Result<Vec<AgentRecipients>> {
         let lineage = Lineage { name: cluster.clone(), cluster_id: None };
         let prefix = layout::schedule_claims(&lineage, SCHEDULE);
-        let keys = retried(&self.patience, || async {
-            let (mut entries, mut keys) = (self.under(&prefix).take(MAX_AGENTS), Vec::new());
-            while let Some(entry) = entries.next().await {
-                keys.push(entry?.location);
-            }
-            Ok(keys)
-        });
+        let keys = self.list_records(&prefix, MAX_AGENTS, |entry| Some(entry.location));
         let mut all = Vec::new();
         for key in keys.await? {
             // One that is no such object, or is gone by now, says nothing.
-            let Ok(bytes) = self.read_small(&key, MAX_BYTES).await else { continue };
-            all.extend(serde_json::from_slice::<AgentRecipients>(&bytes));
+            all.extend(self.read_record::<AgentRecipients>(&key).await);
         }
         Ok(all)
     }

@@ -1,7 +1,6 @@
 //! Whose an object is: written into this repository, copied into it on purpose, or replayed from
 //! another one. Manifests, changes and the ledger say where they were written.
 
-use bytes::Bytes;
 use chrono::DateTime;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::repository::CopyRecord;
@@ -10,11 +9,9 @@ use object_store::path::Path;
 
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
+use crate::records::{Record as _, optional};
 use crate::repository::Repository;
 use crate::sign::{MAX_TEXT, SigningKey, Subject};
-
-/// Upper bound of a record, in bytes.
-const MAX_RECORD: u64 = 64 << 10;
 
 impl Repository {
     /// As [`Repository::check_written_here`], of a manifest.
@@ -65,24 +62,14 @@ impl Repository {
         let Some(key) = layout::copy_record(&record.cluster, &record.copy_of) else {
             return Err(Error::damaged("the record of a copy", "not the id of a repository"));
         };
-        let json = serde_json::to_vec_pretty(record);
-        let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
-        let bytes = Bytes::from(json);
-        match self.create(&key, &bytes).await {
-            Ok(_) => {}
+        if !self.create_record(&key, record).await? {
             // Written earlier, at another time.
-            Err(Error::Claimed { .. }) => {
-                if let Some(signed) = self.recorded(&key, record, signer).await? {
-                    return Ok(signed);
-                }
-                self.put(&key, &bytes).await?;
+            if let Some(signed) = self.recorded(&key, record, signer).await? {
+                return Ok(signed);
             }
-            Err(error) => return Err(error),
+            self.put_record(&key, record).await?;
         }
-        if let Some(signer) = signer {
-            let text = signer.sign(&Subject::copy_record(&record.copy_of), &bytes)?;
-            self.put(&layout::signature_of(&key), &Bytes::from(text)).await?;
-        }
+        self.sign_record(&key, record, &Subject::copy_record(&record.copy_of), signer).await?;
         // What was looked up before this counts no more.
         self.copies.lock().await.clear();
         Ok(signer.is_some())
@@ -99,15 +86,13 @@ impl Repository {
     ) -> Result<Option<bool>> {
         let read = |key, limit| async move {
             match self.read_small(&key, limit).await {
-                Ok(bytes) => Ok(Some(bytes)),
                 Err(Error::Damaged { .. }) => Ok(None),
-                Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
-                Err(error) => Err(error),
+                read => optional(read),
             }
         };
-        let Some(bytes) = read(key.clone(), MAX_RECORD).await? else { return Ok(None) };
+        let Some(bytes) = read(key.clone(), CopyRecord::MAX_BYTES).await? else { return Ok(None) };
         let signature = read(layout::signature_of(key), MAX_TEXT).await?;
-        if !says(&bytes, record) {
+        if !says(key, &bytes, record) {
             return Ok(None);
         }
         let Some(signer) = signer else { return Ok(Some(signature.is_some())) };
@@ -131,8 +116,9 @@ impl Repository {
             cluster: cluster.clone(),
             written_at: DateTime::UNIX_EPOCH,
         };
-        let copied = match self.believed(&key, home).await {
-            Ok(bytes) => says(&bytes, &wanted),
+        let subject = Subject::copy_record(home);
+        let copied = match self.read_signed(&key, CopyRecord::MAX_BYTES, &subject).await {
+            Ok(bytes) => says(&key, &bytes, &wanted),
             Err(error) if error.store_fault().is_some_and(StoreFault::passes) => return Err(error),
             Err(_) => false,
         };
@@ -142,16 +128,10 @@ impl Repository {
         }
         Ok(copied)
     }
-
-    async fn believed(&self, key: &Path, home: &str) -> Result<Bytes> {
-        let bytes = self.read_small(key, MAX_RECORD).await?;
-        self.check_signed(key, &Subject::copy_record(home), &bytes).await?;
-        Ok(bytes)
-    }
 }
 
 /// Whether these bytes are such a record, of whatever time.
-fn says(bytes: &[u8], wanted: &CopyRecord) -> bool {
-    serde_json::from_slice::<CopyRecord>(bytes)
+fn says(key: &Path, bytes: &[u8], wanted: &CopyRecord) -> bool {
+    CopyRecord::decode(key, bytes)
         .is_ok_and(|found| CopyRecord { written_at: wanted.written_at, ..found } == *wanted)
 }

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::hold::{Hold, MAX_HOLD_BYTES};
 use etcdr_schemas::{ClusterName, Diagnose as _, SnapshotId};
@@ -17,9 +16,9 @@ use tokio::time::sleep;
 
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
+use crate::records::Record as _;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::store::location::StoreKind;
-use crate::store::retry::retried;
 
 /// Holds that are read at once.
 const AT_ONCE: usize = 8;
@@ -88,7 +87,7 @@ impl Repository {
     /// [`Error::Store`], and [`Error::Damaged`] for a hold that is too large to be read again.
     pub async fn hold(&self, cluster: &ClusterName, hold: &Hold) -> Result<()> {
         let key = layout::hold(cluster, &hold.snapshot);
-        self.put(&key, &to_json(&key, hold)?).await.map(drop)
+        self.put_record(&key, hold).await
     }
 
     /// Changes the hold of a snapshot: `change` gets its state, and gives the hold that takes its
@@ -113,7 +112,7 @@ impl Repository {
                 return Err(error);
             }
             let Some(hold) = change(state) else { return Ok(None) };
-            let json = to_json(&key, &hold)?;
+            let json = hold.encode(&key)?;
             let written = match version {
                 Version::Known(version) => self.put_in_place_of(&key, &json, &version).await,
                 Version::Nothing => self.create(&key, &json).await,
@@ -188,7 +187,10 @@ impl Repository {
         }
         let why = match read {
             Ok((bytes, version)) => {
-                return Ok((Some(state(id, &bytes, now)), Version::Known(version)));
+                return Ok((
+                    Some(state(id, Hold::decode(&key, &bytes), now)),
+                    Version::Known(version),
+                ));
             }
             Err(error) if is_missing(&error) => "the store lists it and has it not".to_owned(),
             Err(error) if !error.is_permanent() => return Err(error),
@@ -207,7 +209,7 @@ impl Repository {
         cluster: &ClusterName,
         now: DateTime<Utc>,
     ) -> Result<BTreeMap<SnapshotId, HoldState>> {
-        let ids = retried(&self.patience, || self.held_ids(cluster)).await?;
+        let ids = self.held_ids(cluster).await?;
         let mut states = stream::iter(ids)
             .map(|id| async move { (id, self.hold_of(cluster, &id, now).await) })
             .buffered(AT_ONCE);
@@ -222,15 +224,12 @@ impl Repository {
 
     async fn held_ids(&self, cluster: &ClusterName) -> Result<Vec<SnapshotId>> {
         let prefix = layout::holds(cluster);
-        let mut entries = self.under(&prefix);
-        let mut ids = Vec::new();
-        while let Some(entry) = entries.next().await {
-            let entry = entry?;
-            ids.extend(layout::parse_hold(cluster, &entry.location));
-            if ids.len() > MAX_SNAPSHOTS {
-                let cluster = cluster.clone();
-                return Err(Error::TooManySnapshots { cluster, limit: MAX_SNAPSHOTS });
-            }
+        let ids = self.list_records(&prefix, MAX_SNAPSHOTS + 1, |entry| {
+            layout::parse_hold(cluster, &entry.location)
+        });
+        let ids = ids.await?;
+        if ids.len() > MAX_SNAPSHOTS {
+            return Err(Error::TooManySnapshots { cluster: cluster.clone(), limit: MAX_SNAPSHOTS });
         }
         Ok(ids)
     }
@@ -256,18 +255,8 @@ fn was_changed(error: &Error) -> bool {
         || matches!(fault, Some(StoreFault::NotAsWritten | StoreFault::Missing))
 }
 
-fn to_json(key: &Path, hold: &Hold) -> Result<Bytes> {
-    let json = serde_json::to_vec_pretty(hold);
-    let mut json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
-    json.push(b'\n');
-    if json.len() as u64 > MAX_HOLD_BYTES {
-        return Err(Error::damaged(key, "the hold would be larger than is read"));
-    }
-    Ok(json.into())
-}
-
-fn state(id: &SnapshotId, bytes: &[u8], now: DateTime<Utc>) -> HoldState {
-    match serde_json::from_slice::<Hold>(bytes) {
+fn state(id: &SnapshotId, hold: Result<Hold>, now: DateTime<Utc>) -> HoldState {
+    match hold {
         Ok(hold) if hold.snapshot != *id => {
             HoldState::Unreadable(format!("it is the hold of {}", hold.snapshot))
         }

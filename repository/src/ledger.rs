@@ -324,8 +324,7 @@ impl Repository {
     /// a manifest could write one.
     pub(crate) async fn ledger_page(&self, cluster: &ClusterName, key: &Path) -> Result<PageRead> {
         let read = async {
-            let bytes = self.read_small(key, MAX_PAGE_BYTES).await?;
-            self.check_signed(key, &Subject::ledger_page(key), &bytes).await?;
+            let bytes = self.read_signed(key, MAX_PAGE_BYTES, &Subject::ledger_page(key)).await?;
             let page = match LedgerPage::from_json(cluster, &bytes) {
                 Ok(page) => page,
                 Err(error) => return Ok(PageRead::Unusable(error.to_string())),

@@ -110,6 +110,7 @@ pub mod inventory;
 pub mod names;
 pub mod newest;
 mod overview;
+mod records;
 mod recovery;
 pub mod reports;
 mod segments;

@@ -2,19 +2,16 @@
 //! is a key, and believed only with its signature where a public key is configured.
 
 use bytes::Bytes;
-use etcdr_schemas::recovery::{LossDeclaration, MAX_RECOVERY_BYTES, RECOVERY_FORMAT, RecoveryPlan};
+use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT, RecoveryPlan};
 use etcdr_schemas::{ClusterId, ClusterName, MemberId};
-use futures_util::StreamExt as _;
 use object_store::path::Path;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use crate::claims::is_first;
-use crate::error::{Error, Result, StoreFault};
+use crate::error::{Error, Result};
 use crate::layout;
+use crate::records::{Record, optional};
 use crate::repository::Repository;
 use crate::sign::{SigningKey, Subject};
-use crate::store::retry::retried;
 
 /// Where an object was written.
 #[derive(Deserialize)]
@@ -69,16 +66,8 @@ impl Repository {
         lost: ClusterId,
     ) -> Result<Vec<LossDeclaration>> {
         let prefix = layout::losses(cluster, lost);
-        let keys = retried(&self.patience, || async {
-            let (mut entries, mut keys) = (self.under(&prefix), Vec::new());
-            while let Some(entry) = entries.next().await {
-                keys.push(entry?.location);
-                if keys.len() > MAX_LOSSES * 2 {
-                    break;
-                }
-            }
-            Ok(keys)
-        });
+        // Each may have a signature.
+        let keys = self.list_records(&prefix, MAX_LOSSES * 2, |entry| Some(entry.location));
         let mut losses = Vec::new();
         for key in keys.await?.iter().filter(|key| key.as_ref().ends_with(".json")) {
             match self.read_once::<LossDeclaration>(key).await {
@@ -166,37 +155,29 @@ impl Repository {
         }
     }
 
-    async fn write_once<T: Serialize>(
+    async fn write_once(
         &self,
         place: &Path,
-        value: &T,
+        record: &impl Record,
         key: Option<&SigningKey>,
     ) -> Result<bool> {
-        let json = serde_json::to_vec_pretty(value);
-        let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
-        let Some(key) = key else {
-            return is_first(self.create(place, &Bytes::from(json)).await);
-        };
         // Whoever comes second must not replace the signature of the first.
-        if self.head(place).await?.is_some() {
+        if key.is_some() && self.head(place).await?.is_some() {
             return Ok(false);
         }
-        let signature = Bytes::from(key.sign(&Subject::recovery(place), &json)?);
-        self.put(&layout::signature_of(place), &signature).await?;
-        let first = is_first(self.create(place, &Bytes::from(json)).await)?;
+        let subject = Subject::recovery(place);
+        self.sign_record(place, record, &subject, key).await?;
+        let first = self.create_record(place, record).await?;
         if first {
             // Another one may have looked before, and signed its own since.
-            self.put(&layout::signature_of(place), &signature).await?;
+            self.sign_record(place, record, &subject, key).await?;
         }
         Ok(first)
     }
 
-    async fn read_once<T: DeserializeOwned>(&self, place: &Path) -> Result<Option<T>> {
-        let bytes = match self.read_small(place, MAX_RECOVERY_BYTES).await {
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => return Ok(None),
-            other => other?,
-        };
-        self.check_signed(place, &Subject::recovery(place), &bytes).await?;
+    async fn read_once<T: Record>(&self, place: &Path) -> Result<Option<T>> {
+        let read = self.read_signed(place, T::MAX_BYTES, &Subject::recovery(place)).await;
+        let Some(bytes) = optional(read)? else { return Ok(None) };
         // The signature names the place, which another repository has, too.
         if let Ok(Home { repository_id: Some(home) }) = serde_json::from_slice(&bytes)
             && home != self.id()
@@ -205,7 +186,6 @@ impl Repository {
             let reason = format!("it was written into the repository {home}, and this is {here}");
             return Err(Error::damaged(place, reason));
         }
-        let value = serde_json::from_slice(&bytes);
-        value.map(Some).map_err(|error| Error::damaged(place, error.to_string()))
+        T::decode(place, &bytes).map(Some)
     }
 }

@@ -5,13 +5,12 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::SignatureState;
-use futures_util::StreamExt;
 
 use crate::error::{Error, Result, StoreFault};
 use crate::layout::{self, ReportName};
+use crate::records::optional;
 use crate::repository::Repository;
 use crate::sign::{MAX_TEXT, PublicKey, SignatureError, SigningKey, Subject};
-use crate::store::retry::retried;
 
 /// Most reports of a kind that are listed.
 const MAX_REPORTS: usize = 200_000;
@@ -62,10 +61,8 @@ impl Repository {
         others: &[PublicKey],
     ) -> Result<Option<StoredReport>> {
         let key = layout::report(cluster, name);
-        let read = self.read_small(&key, N::MAX_BYTES);
-        let bytes = match read.await {
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => return Ok(None),
-            other => other?,
+        let Some(bytes) = optional(self.read_small(&key, N::MAX_BYTES).await)? else {
+            return Ok(None);
         };
         let place = layout::report_signature(cluster, name);
         let signature = match self.read_small(&place, MAX_TEXT).await {
@@ -94,23 +91,16 @@ impl Repository {
         &self,
         cluster: &ClusterName,
     ) -> Result<Vec<(N, DateTime<Utc>)>> {
-        retried(&self.patience, || async {
-            let prefix = layout::reports::<N>(cluster);
-            let mut entries = self.under(&prefix);
-            let mut found = Vec::new();
-            while let Some(entry) = entries.next().await {
-                let entry = entry?;
-                let name = layout::parse_report::<N>(cluster, &entry.location);
-                found.extend(name.map(|name| (name, entry.last_modified)));
-                if found.len() > MAX_REPORTS {
-                    let cluster = cluster.clone();
-                    return Err(Error::TooManySnapshots { cluster, limit: MAX_REPORTS });
-                }
-            }
-            found.sort_unstable_by(|a, b| b.cmp(a));
-            Ok(found)
-        })
-        .await
+        let prefix = layout::reports::<N>(cluster);
+        let found = self.list_records(&prefix, MAX_REPORTS + 1, |entry| {
+            Some((layout::parse_report::<N>(cluster, &entry.location)?, entry.last_modified))
+        });
+        let mut found = found.await?;
+        if found.len() > MAX_REPORTS {
+            return Err(Error::TooManySnapshots { cluster: cluster.clone(), limit: MAX_REPORTS });
+        }
+        found.sort_unstable_by(|a, b| b.cmp(a));
+        Ok(found)
     }
 }
 

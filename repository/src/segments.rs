@@ -20,9 +20,9 @@ use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 use tokio::runtime::Handle;
 
-use crate::claims::is_first;
 use crate::error::{Error, Result};
 use crate::keys::Identities;
+use crate::records::{Record as _, is_first};
 use crate::repository::Repository;
 use crate::sign::Subject;
 use crate::store::retry::{in_time, retried};
@@ -309,8 +309,6 @@ impl Repository {
 
 /// Most histories of a cluster.
 const MAX_HISTORIES: usize = 1000;
-/// Upper bound of the record of a history, in bytes.
-const MAX_RECORD: u64 = 64 << 10;
 
 impl Repository {
     /// The histories of a cluster's name, ascending: those that have a record, and those of which
@@ -336,17 +334,9 @@ impl Repository {
     /// [`Error::Store`].
     pub async fn recorded_histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
         let prefix = layout::histories(cluster);
-        let mut found = retried(&self.patience, || async {
-            let (mut entries, mut found) = (self.under(&prefix), Vec::new());
-            while let Some(entry) = entries.next().await {
-                found.extend(layout::parse_history(&entry?.location));
-                if found.len() >= MAX_HISTORIES {
-                    break;
-                }
-            }
-            Ok(found)
-        })
-        .await?;
+        let found = self
+            .list_records(&prefix, MAX_HISTORIES, |entry| layout::parse_history(&entry.location));
+        let mut found = found.await?;
         found.sort_unstable();
         Ok(found)
     }
@@ -357,11 +347,10 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`].
     pub async fn begin_history(&self, record: &HistoryRecord) -> Result<bool> {
-        let json = encode(record)?;
         let key = layout::history(&record.cluster, record.history);
-        let is_first = is_first(self.create(&key, &json).await)?;
+        let is_first = self.create_record(&key, record).await?;
         if is_first {
-            self.sign_history(record, &json).await?;
+            self.sign_history(record).await?;
         }
         Ok(is_first)
     }
@@ -371,16 +360,13 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`].
     pub async fn mend_history(&self, record: &HistoryRecord) -> Result<()> {
-        let json = encode(record)?;
-        self.put(&layout::history(&record.cluster, record.history), &json).await?;
-        self.sign_history(record, &json).await
+        self.put_record(&layout::history(&record.cluster, record.history), record).await?;
+        self.sign_history(record).await
     }
 
-    async fn sign_history(&self, record: &HistoryRecord, json: &Bytes) -> Result<()> {
-        let Some(signer) = &self.signer else { return Ok(()) };
-        let text = signer.sign(&Subject::history(self.id(), record), json)?;
+    async fn sign_history(&self, record: &HistoryRecord) -> Result<()> {
         let key = layout::history(&record.cluster, record.history);
-        self.put(&layout::signature_of(&key), &Bytes::from(text)).await.map(drop)
+        self.sign_record(&key, record, &Subject::history(self.id(), record), self.signer()).await
     }
 
     /// Deletes the record of a history that has no segments any more. `false` when there was none.
@@ -405,9 +391,8 @@ impl Repository {
         id: HistoryId,
     ) -> Result<(HistoryRecord, bool)> {
         let key = layout::history(cluster, id);
-        let json = self.read_small(&key, MAX_RECORD).await?;
-        let record: HistoryRecord = serde_json::from_slice(&json)
-            .map_err(|error| Error::damaged(&key, format!("it is no record: {error}")))?;
+        let json = self.read_small(&key, HistoryRecord::MAX_BYTES).await?;
+        let record = HistoryRecord::decode(&key, &json)?;
         let fits = (&record.cluster, record.history) == (cluster, id);
         if !fits {
             return Err(Error::damaged(&key, "it is of another history"));
@@ -417,13 +402,4 @@ impl Repository {
             signed => signed.map(|()| (record, true)),
         }
     }
-}
-
-fn encode(record: &HistoryRecord) -> Result<Bytes> {
-    let json = serde_json::to_vec_pretty(record);
-    let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
-    if json.len() as u64 > MAX_RECORD {
-        return Err(Error::Worker("the record of a history is too large".to_owned()));
-    }
-    Ok(json.into())
 }

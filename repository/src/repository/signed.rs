@@ -114,29 +114,6 @@ impl Repository {
     }
 }
 
-impl Repository {
-    /// Whether the public key vouches for an object that was read. Without a key, nobody asks.
-    ///
-    /// # Errors
-    /// [`Error::Damaged`] when it does not; [`Error::Store`].
-    pub(crate) async fn check_signed(
-        &self,
-        key: &Path,
-        subject: &Subject,
-        bytes: &[u8],
-    ) -> Result<()> {
-        let Some(public_key) = &self.public_key else { return Ok(()) };
-        let signature = match self.read_small(&layout::signature_of(key), MAX_TEXT).await {
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                return Err(Error::damaged(key, "it is not signed"));
-            }
-            other => other?,
-        };
-        let signed = public_key.verify(subject, bytes, &signature);
-        signed.map_err(|error| Error::damaged(key, format!("its signature is not good: {error}")))
-    }
-}
-
 fn key() -> Path {
     Path::from(layout::REPOSITORY_SIGNATURE)
 }
