@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::Work;
 use etcdr_repository::StoreFault;
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, ExitCode};
 
@@ -13,12 +14,6 @@ pub enum Error {
     /// The operation failed.
     #[error(transparent)]
     Operation(#[from] etcdr_operations::Error),
-    /// A check could not be made.
-    #[error(transparent)]
-    Verify(#[from] etcdr_operations::verify::Error),
-    /// Snapshots could not be copied.
-    #[error(transparent)]
-    Copy(#[from] etcdr_operations::copy::Error),
     /// The admin interface cannot be served.
     #[error(transparent)]
     Admin(#[from] crate::admin::Error),
@@ -113,20 +108,12 @@ impl From<etcdr_repository::Error> for Error {
     }
 }
 
-impl From<etcdr_operations::settings::Error> for Error {
-    fn from(error: etcdr_operations::settings::Error) -> Self {
-        Self::Operation(error.into())
-    }
-}
-
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         const NOT_RECORDED: &str =
             "No snapshot was recorded; etcd and all earlier snapshots are as they were.";
         match self {
-            Self::Operation(error) => error.diagnosis(),
-            Self::Verify(error) => error.diagnosis(),
-            Self::Copy(error) => error.diagnosis(),
+            Self::Operation(error) => error.diagnosis_after(Work::Save),
             Self::Admin(error) => error.diagnosis(),
             Self::ClaimLost { .. } => Diagnosis::permanent(
                 ExitCode::Claimed,

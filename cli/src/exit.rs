@@ -223,17 +223,12 @@ pub(crate) fn explain(error: &Failure) -> ErrorReport {
 
 /// Whether a repository is at fault, and not what was typed or this machine.
 pub(crate) fn is_of_repository(error: &Failure) -> bool {
-    use etcdr_operations::{export, restore, settings};
+    use etcdr_operations::Error::{FurtherMissing, Repository};
     let ours = |cause: &(dyn Error + 'static)| cause.is::<etcdr_repository::Error>();
     let inside = |cause: &(dyn Error + 'static)| {
         cause.downcast_ref().and_then(carried).is_some_and(|inner| ours(inner))
     };
-    let of_settings = |error: &settings::Error| {
-        matches!(error, settings::Error::Repository(_) | settings::Error::FurtherMissing { .. })
-    };
-    error.downcast_ref().is_some_and(of_settings)
-        || matches!(error.downcast_ref(), Some(restore::Error::Repository(_)))
-        || matches!(error.downcast_ref(), Some(export::Error::Repository(_)))
+    matches!(error.downcast_ref(), Some(Repository(_) | FurtherMissing { .. }))
         || error.chain().any(|cause| ours(cause) || inside(cause))
 }
 

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::fmt::{self, Display};
 use std::ops::Deref;
 
+use etcdr_operations::Work;
 use etcdr_schemas::{Diagnose, Diagnosis};
 
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
@@ -20,6 +21,11 @@ impl Failure {
     /// An error of a library, of which nothing more is known than its text.
     pub(crate) fn other(error: impl Error + Send + Sync + 'static) -> Self {
         Self { error: error.into(), diagnosis: Diagnosis::unknown() }
+    }
+
+    /// The error that ended some work.
+    pub(crate) fn after(work: Work) -> impl Fn(etcdr_operations::Error) -> Self {
+        move |error| Self { diagnosis: error.diagnosis_after(work), error: error.into() }
     }
 
     /// Something that should not happen.

@@ -27,6 +27,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ClusterName, Diagnose, Diagnosis, ExitCode, Progress, SnapshotId};
 use tokio::sync::watch;
 
+pub use crate::Error;
 use crate::trust::TrustedRecipients;
 use crate::trust::newest::Memory;
 use crate::{Clock, reports};
@@ -114,7 +115,7 @@ pub struct Audited {
 /// Audits one cluster.
 ///
 /// # Errors
-/// When the cluster cannot be listed, and [`Error::Interrupted`] when stopped before the first
+/// When the cluster cannot be listed, and [`Error::AuditInterrupted`] when stopped before the first
 /// snapshot was checked. What is found is in the report.
 pub async fn run(
     repository: &Repository,
@@ -127,7 +128,7 @@ pub async fn run(
     let began = clock();
     let prepared = tokio::select! {
         biased;
-        () = stop.raised() => return Err(Error::Interrupted),
+        () = stop.raised() => return Err(Error::AuditInterrupted),
         prepared = baseline::prepare(repository, request, began) => prepared?,
     };
     let Prepared { baseline, mut steps } = prepared;
@@ -188,7 +189,7 @@ async fn conclude(
 /// The newest report of a cluster's audits that is to be believed, and its key.
 ///
 /// # Errors
-/// [`Error::NoReport`] when there is none, [`Error::Report`] when the newest one is not what it
+/// [`Error::NoReport`] when there is none, [`Error::BadReport`] when the newest one is not what it
 /// should be.
 pub async fn last(
     repository: &Repository,
@@ -201,7 +202,7 @@ pub async fn last(
             Ok(None) => {}
             Err(doubt) => {
                 let (kind, message) = history::finding(doubt)?;
-                return Err(Error::Report { key, kind, message });
+                return Err(Error::BadReport { key, kind, message });
             }
         }
     }
@@ -239,59 +240,3 @@ fn amend(report: &mut AuditReport, finding: Finding) {
 }
 
 // Why no audit was made. What an audit finds is not here.
-
-/// Why no audit was made, or no report could be shown.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// The repository could not be read.
-    #[error(transparent)]
-    Repository(#[from] etcdr_repository::Error),
-    /// The files could not be read.
-    #[error(transparent)]
-    Files(#[from] crate::files::Error),
-    /// Stopped before the first snapshot was checked.
-    #[error("the audit was stopped while it read manifests")]
-    Interrupted,
-    /// There is no report.
-    #[error("cluster {cluster} has no report of an audit")]
-    NoReport {
-        /// The cluster.
-        cluster: ClusterName,
-    },
-    /// The newest report is not to be believed.
-    #[error("{key}: {message}")]
-    Report {
-        /// Its key.
-        key: String,
-        /// What is wrong.
-        kind: FindingKind,
-        /// What is wrong with it, as a sentence.
-        message: String,
-    },
-}
-
-impl Diagnose for Error {
-    fn diagnosis(&self) -> Diagnosis {
-        const ONLY_REPORTS: &str = "An audit changes nothing but its own reports.";
-        match self {
-            Self::Repository(error) => error.diagnosis().with_safe(ONLY_REPORTS),
-            Self::Files(error) => error.diagnosis(),
-            Self::Interrupted => Diagnosis::transient(
-                ExitCode::Interrupted,
-                ONLY_REPORTS,
-                "Run the same command again.",
-            ),
-            Self::NoReport { .. } => {
-                Diagnosis::permanent(ExitCode::NotCovered, ONLY_REPORTS, "Make one: `etcdr audit`.")
-            }
-            // Not signed at all: the key decides that it is not believed. Otherwise it was changed.
-            Self::Report { kind, .. } if kind.severity == Severity::Notice => {
-                Diagnosis::permanent(ExitCode::Key, ONLY_REPORTS, kind.advice)
-            }
-            Self::Report { kind, .. } => {
-                Diagnosis::permanent(ExitCode::Damaged, ONLY_REPORTS, kind.advice)
-            }
-        }
-    }
-}

@@ -85,7 +85,7 @@ impl SaveRequest {
         nonce: u32,
         tool_version: &str,
         in_window: bool,
-    ) -> Result<Self, settings::Error> {
+    ) -> Result<Self, Error> {
         let config = &settings.config;
         Ok(Self {
             cluster: config.cluster.clone(),

@@ -7,7 +7,6 @@
 //! that is killed leaves whole snapshots, and the next one goes on with what is missing.
 
 mod changes;
-mod error;
 mod files;
 mod survey;
 
@@ -20,12 +19,12 @@ use etcdr_schemas::repository::CopyRecord;
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Hold, Progress, SnapshotId};
 
 pub use changes::{CopiedUntil, CopyChanges};
-pub use error::Error;
 pub use etcdr_repository::Turn;
 pub use files::CopyFiles;
 pub use survey::{Survey, Wanted};
 
 use crate::Clock;
+pub use crate::Error;
 use crate::stream::{copy_hold, is_of_stream};
 
 /// What is copied, and from where to where.
@@ -177,7 +176,7 @@ impl Run<'_> {
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
         let CopyRequest { from, to, cluster, .. } = self.request;
-        let ledger = from.ledger(cluster).await.map_err(Error::Source)?;
+        let ledger = from.ledger(cluster).await.map_err(Error::CopySource)?;
         let origin = Origin { inventory: survey.inventory(), ledger: &ledger };
         let here = survey.ids_there();
         let explained = to.explain_gaps(cluster, origin, (&here, coming), now).await;
@@ -212,7 +211,7 @@ impl Run<'_> {
             Err(TransferError::Target(error)) => Err(self.target(error)),
             // Pruned meanwhile: the manifest goes first.
             Err(TransferError::Source(RepositoryError::ImageMissing { .. }))
-                if !from.has_manifest(cluster, id).await.map_err(Error::Source)? =>
+                if !from.has_manifest(cluster, id).await.map_err(Error::CopySource)? =>
             {
                 Ok((CopyOutcome::Gone, None))
             }
@@ -236,7 +235,7 @@ impl Run<'_> {
             unsigned |= !signed.map_err(|error| self.target(error))?;
         }
         if unsigned && to.checks_signatures() {
-            return Err(Error::NoSigningKey { location: to.location().to_string() });
+            return Err(Error::UnsignedCopy { location: to.location().to_string() });
         }
         if unsigned && !survey.inventory().objects.signatures.is_empty() {
             self.warnings.push(format!(
@@ -259,7 +258,7 @@ impl Run<'_> {
         let mut there = survey.ids_there();
         there
             .extend(rows.iter().filter(|row| row.outcome == CopyOutcome::Copied).map(|row| row.id));
-        let held = from.holds(cluster, now).await.map_err(Error::Source)?;
+        let held = from.holds(cluster, now).await.map_err(Error::CopySource)?;
         for (_, state) in held.into_iter().filter(|(id, _)| there.contains(id)) {
             let HoldState::Holds(held) = state else { continue };
             let copied = copy_hold(to, cluster, held, now).await;
@@ -303,6 +302,6 @@ fn refused(error: RepositoryError) -> Result<(CopyOutcome, Option<String>), Erro
             let outcome = if damaged { CopyOutcome::Damaged } else { CopyOutcome::Refused };
             Ok((outcome, Some(error.to_string())))
         }
-        Some(_) => Err(Error::Source(error)),
+        Some(_) => Err(Error::CopySource(error)),
     }
 }

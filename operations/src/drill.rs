@@ -48,6 +48,7 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{Diagnose, Diagnosis, DrillId, ExitCode};
 
+pub use crate::Error;
 use crate::files::FileRepository;
 use crate::settings::{self, Settings};
 use crate::stop::Interrupted;
@@ -89,12 +90,13 @@ pub async fn run(
     let mut ends = caller.stop.wind_up(TEAR_DOWN);
     let (mut files, mut request) = (None, request.clone());
     if settings.config.repository.has_files() {
-        file::check_request(&request)?;
-        let listed = files.insert(FileRepository::open(settings, (caller.clock)()).await?);
-        request.cluster = listed.cluster(&request.cluster).await?;
+        file::check_request(&request).map_err(no_drill)?;
+        let listed =
+            files.insert(FileRepository::open(settings, (caller.clock)()).await.map_err(no_drill)?);
+        request.cluster = listed.cluster(&request.cluster).await.map_err(no_drill)?;
     }
     let (files, request) = (files.as_ref(), &request);
-    let repository = settings.open_reports_or_empty().await?;
+    let repository = settings.open_reports_or_empty().await.map_err(no_drill)?;
     let started_at = (caller.clock)();
     // What a killed drill left takes room and memory that this one may need.
     for path in clean(&request.sandbox, false).await {
@@ -110,7 +112,7 @@ pub async fn run(
         let name = format!("{drill}-{number}");
         let ended = tokio::select! {
             ended = scenario::carry_out(common, *scenario, &name) => ended,
-            _ = ends.wait_for(|ends| *ends) => return Err(Error::Interrupted),
+            _ = ends.wait_for(|ends| *ends) => return Err(Error::DrillInterrupted),
         };
         all.push(ended.judge());
     }
@@ -154,34 +156,6 @@ fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
 }
 
 // Why there is no report.
-
-/// Why there is no report. A drill that could not be carried out has one, with the reason.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// There is no repository that a report could be of, or it cannot be reached.
-    #[error("the drill could not be carried out, which says nothing about the backup: {0}")]
-    Settings(#[from] settings::Error),
-    /// The same of a repository of files.
-    #[error("the drill could not be carried out, which says nothing about the backup: {0}")]
-    Files(#[from] crate::files::Error),
-    /// It was asked to end.
-    #[error("the drill was interrupted, and removed what it had made")]
-    Interrupted,
-}
-
-impl Diagnose for Error {
-    fn diagnosis(&self) -> Diagnosis {
-        match self {
-            Self::Settings(error) => error.diagnosis(),
-            Self::Files(error) => error.diagnosis(),
-            Self::Interrupted => Interrupted.diagnosis().with_safe(
-                "A drill changes neither the repository nor the live cluster, and it leaves \
-                 nothing behind.",
-            ),
-        }
-    }
-}
 
 // The drill's own test: each defect is planted in a sandbox, and must be found by the check that
 // is meant for it.
@@ -245,4 +219,8 @@ fn judge(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, String) {
         }
         _ => (DefectOutcome::Missed, check.found),
     }
+}
+
+fn no_drill(error: Error) -> Error {
+    Error::NoDrill(Box::new(error))
 }

@@ -7,9 +7,9 @@ use etcdr_schemas::report::{DoubtfulReport, DrillHistory, DrillReport, DrillVerd
 use etcdr_schemas::{ClusterName, DrillId};
 use futures_util::{StreamExt as _, stream};
 
-use crate::notify;
 use crate::reports::{self, Doubt, KeptReport, Origin};
 use crate::settings::{self, Settings};
+use crate::{Error, notify};
 
 /// Drills that a page or a list shows.
 pub const MOST: usize = 60;
@@ -72,7 +72,7 @@ pub async fn conclude(
     });
     let kept = async {
         let key = settings.drill_signing_key()?;
-        Ok::<_, settings::Error>(reports::write(repository, report.clone(), key.as_ref()).await?)
+        Ok::<_, Error>(reports::write(repository, report.clone(), key.as_ref()).await?)
     };
     if let Err(error) = kept.await {
         warnings.push(format!("the report could not be kept in the repository: {error}"));
@@ -85,7 +85,7 @@ async fn told(
     settings: &Settings,
     repository: &Repository,
     report: &DrillReport,
-) -> Result<Option<DrillVerdict>, settings::Error> {
+) -> Result<Option<DrillVerdict>, Error> {
     let before = of_cluster(settings, repository, &report.cluster, FEW, report.ended_at).await?;
     Ok(before.newest.and_then(|before| before.notified))
 }
@@ -100,7 +100,7 @@ pub async fn of_cluster(
     cluster: &ClusterName,
     most: usize,
     now: DateTime<Utc>,
-) -> Result<KeptDrills, settings::Error> {
+) -> Result<KeptDrills, Error> {
     let keys = settings.drill_public_keys()?;
     let listed = repository.reports(cluster).await?;
     Ok(read(repository, cluster, &listed, &keys, most, now).await?)

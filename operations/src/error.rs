@@ -1,25 +1,102 @@
-//! Why no snapshot was made.
+//! Why an operation was not carried out. Damage that a check finds is no error, but a finding.
 
-use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, SnapshotId};
+use chrono::{DateTime, Utc};
+use etcdr_repository::Repository;
+use etcdr_restore_engine::kubernetes::AmbiguousKind;
+use etcdr_schemas::diagnose::carried;
+use etcdr_schemas::report::{FileState, FindingKind};
+use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, SnapshotId};
 
-use crate::settings;
+use crate::member::survivor::Survivor;
+use crate::recover::PATIENCE;
+use crate::stream::PointName;
+use crate::trust::newest::changes::MissingChanges;
 
-/// Why no snapshot was made. Every variant means: no manifest was written.
+mod diagnosis;
+
+pub use diagnosis::Work;
+
+/// Why an operation was not carried out.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// etcd could not be asked, or its stream broke.
+    /// etcd could not be asked or run, or its stream broke.
     #[error(transparent)]
     Node(#[from] etcdr_node::Error),
-    /// The bytes are not a sound snapshot.
+    /// A database could not be read or written.
     #[error(transparent)]
     Engine(#[from] etcdr_restore_engine::Error),
-    /// The repository did not take them.
+    /// The repository could not be read or written, or not opened with these keys.
     #[error(transparent)]
     Repository(#[from] etcdr_repository::Error),
+    /// Bytes could not be read or written. An error of ours may travel inside.
+    #[error("{}{}", if carried(.0).is_some() { "" } else { "cannot read or write a file: " }, .0)]
+    Io(#[from] io::Error),
+    /// A worker thread ended early.
+    #[error("a worker thread ended early: {0}")]
+    Worker(#[from] tokio::task::JoinError),
+
+    // Configuration.
+    /// One of the further repositories is not there.
+    #[error("{error}")]
+    FurtherMissing {
+        /// Its name.
+        name: String,
+        /// What is missing.
+        #[source]
+        error: Box<etcdr_repository::Error>,
+    },
+    /// The repository holds other programs' files, and more than reading them was asked for.
+    #[error("{location} holds another program's files: it has no manifests, and is only read")]
+    OnlyFiles {
+        /// Where it is.
+        location: String,
+    },
+    /// A member is needed, and the configuration says that there is none.
+    #[error("this needs a live etcd, and the configuration says `etcd: none`")]
+    NoEtcd,
+    /// The list of recipients is to be signed by somebody who may not.
+    #[error(
+        "repository.operator_key is set: nobody else may say for all machines whom snapshots are \
+         encrypted to"
+    )]
+    NotOperator,
+    /// Two repositories of the configuration are one.
+    #[error(
+        "the repositories {name} and {other} are one: what is written into one is in the other"
+    )]
+    OneRepository {
+        /// The one that was to be changed.
+        name: String,
+        /// The other one.
+        other: String,
+    },
+    /// Nobody can say whether they are.
+    #[error("the repositories {name} and {other} may be one: {why}")]
+    MaybeOneRepository {
+        /// The one that was to be changed.
+        name: String,
+        /// The other one.
+        other: String,
+        /// Why it cannot be found out.
+        why: String,
+    },
+    /// A file of this machine that the configuration names.
+    #[error("{what}: {source}")]
+    Local {
+        /// What was tried.
+        what: String,
+        /// Why it failed.
+        source: io::Error,
+    },
+
+    // Saving.
     /// etcd's read transaction was open for as long as it may be, and the stream was not over.
     #[error(
         "etcd's stream was open for {} s, the longest that it may be, and {taken} of {} had come",
@@ -44,63 +121,513 @@ pub enum Error {
         /// How long it was waited for.
         limit: Duration,
     },
-    /// Something of this machine that the agent needs.
-    #[error("{what}: {source}")]
-    Local {
-        /// What was tried.
-        what: String,
-        /// Why it failed.
-        source: std::io::Error,
+
+    // Verifying.
+    /// The level needs a file that it can read at random.
+    #[error("levels structure and semantic read a file at random, and {file} is packed")]
+    Packed {
+        /// The file.
+        file: String,
     },
-    /// The configuration leads to a repository that cannot be used.
+
+    // Reading keys.
+    /// Several definitions have that name.
     #[error(transparent)]
-    Settings(settings::Error),
+    Ambiguous(#[from] AmbiguousKind),
+    /// There is more than is held at once.
+    #[error("these are too many keys, or too large ones: more than {} MiB", .most >> 20)]
+    TooMuch {
+        /// The limit, in bytes.
+        most: usize,
+    },
+
+    // Exporting.
+    /// There is a file of that name.
+    #[error("{} exists", path.display())]
+    Exists {
+        /// The file.
+        path: PathBuf,
+    },
+
+    // Audits.
+    /// Stopped before the first snapshot was checked.
+    #[error("the audit was stopped while it read manifests")]
+    AuditInterrupted,
+    /// There is no report.
+    #[error("cluster {cluster} has no report of an audit")]
+    NoReport {
+        /// The cluster.
+        cluster: ClusterName,
+    },
+    /// The newest report is not to be believed.
+    #[error("{key}: {message}")]
+    BadReport {
+        /// Its key.
+        key: String,
+        /// What is wrong.
+        kind: FindingKind,
+        /// What is wrong with it, as a sentence.
+        message: String,
+    },
+
+    // Deleting.
+    /// The policy keeps everything.
+    #[error("there is no rule that says what to keep")]
+    NoRule,
+    /// Somebody holds it.
+    #[error("{id} is {why}")]
+    Held {
+        /// The snapshot.
+        id: SnapshotId,
+        /// `held …`, by whom and why.
+        why: String,
+    },
+    /// A restore would be made of it.
+    #[error("{id} is what a restore would be made of: {why}")]
+    NewestSnapshot {
+        /// The snapshot.
+        id: SnapshotId,
+        /// Which it is.
+        why: &'static str,
+    },
+    /// Nobody knows what it is.
+    #[error("the manifest of {id} cannot be used, so nobody knows what would be deleted")]
+    UnusableManifest {
+        /// The snapshot.
+        id: SnapshotId,
+    },
+
+    // Copying.
+    /// The repository that they are in cannot be read.
+    #[error("the snapshots cannot be read: {0}")]
+    CopySource(#[source] etcdr_repository::Error),
+    /// The repository that they are copied to does not take them.
+    #[error("{location} does not take the copy: {error}")]
+    CopyTarget {
+        /// Its URL.
+        location: String,
+        /// Why.
+        #[source]
+        error: Box<etcdr_repository::Error>,
+    },
+    /// Source and target are one repository.
+    #[error("{location} would be copied into itself")]
+    CopyIntoItself {
+        /// Its URL.
+        location: String,
+    },
+    /// Nobody can sign that these are copies, and readers would refuse them.
+    #[error(
+        "a public key is used for {location}, and there is no signing key here: copies would be \
+         refused as replays"
+    )]
+    UnsignedCopy {
+        /// URL of the target.
+        location: String,
+    },
+    /// The target has other changes under the name of a history.
+    #[error("{location} has other changes as history {history}")]
+    OtherHistory {
+        /// URL of the target.
+        location: String,
+        /// The history.
+        history: HistoryId,
+    },
+
+    // Changing keys.
+    /// No identity was given: what is there cannot be opened.
+    #[error("there is no identity to open the snapshots with")]
+    NoIdentity,
+    /// None of the identities opens what is encrypted to the new recipients.
+    #[error("none of the identities opens what would be encrypted to {recipients}")]
+    UntriedRecipients {
+        /// The new recipients.
+        recipients: String,
+    },
+    /// What was copied is encrypted to others than the list of this repository has.
+    #[error("{newest} was copied, and is not encrypted to the recipients of this repository")]
+    CopiedForOthers {
+        /// The newest snapshot.
+        newest: SnapshotId,
+    },
+    /// Snapshots are signed, and there is no key to sign the new ones with.
+    #[error("the snapshots are signed, and there is no key to sign them again")]
+    NoSigningKey,
+    /// `etcdr.json` is not what this machine knows.
+    #[error("etcdr.json is not what this machine knows: {change}")]
+    RepositoryChanged {
+        /// How it differs.
+        change: String,
+    },
+    /// Encrypted never falls to plain.
+    #[error("without {removed} there would be no recipient, and snapshots would not be encrypted")]
+    LastRecipient {
+        /// Who was to be removed.
+        removed: String,
+    },
+    /// It is none of the recipients.
+    #[error("{text} is none of the recipients; there are {listed}")]
+    UnknownRecipient {
+        /// What was typed.
+        text: String,
+        /// The recipients.
+        listed: String,
+    },
+
+    // Other programs' files.
+    /// The folder of files cannot be opened or listed.
+    #[error(transparent)]
+    Folder(etcdr_repository::Error),
+    /// It is not clear which folder is meant.
+    #[error("there are no files of cluster {cluster}; its folders are the clusters {known}")]
+    UnknownCluster {
+        /// What was asked for.
+        cluster: ClusterName,
+        /// Some that there are.
+        known: String,
+    },
+    /// The name fits no file, or several.
+    #[error("{name} names {fitting} of the {files} snapshot files that were found")]
+    UnknownFile {
+        /// What was asked for.
+        name: String,
+        /// How many it fits.
+        fitting: usize,
+        /// How many there are.
+        files: usize,
+    },
+    /// Something was asked for that files cannot give.
+    #[error("{0} needs manifests, and a repository of files has none")]
+    NeedsManifest(String),
+    /// The file cannot be used.
+    #[error("{name} {}: {reason}", verb(*state))]
+    UnusableFile {
+        /// Its name.
+        name: String,
+        /// What it is.
+        state: FileState,
+        /// Why.
+        reason: String,
+    },
+    /// No identity opens the file.
+    #[error("{0} is encrypted with age, and no identity that was given opens it")]
+    LockedFile(String),
+
+    // The archive.
+    /// An object of the repository that is needed and cannot be used.
+    #[error(transparent)]
+    Object(#[from] Arc<etcdr_repository::Error>),
+    /// There is no snapshot from which the stream could go on.
+    #[error("{why}: the stream needs a new snapshot to go on from")]
+    NoBase {
+        /// Why the last one is of no use.
+        why: String,
+    },
+    /// A member has other rows than the stream.
+    #[error("{what}, from revision {first} on: the cluster was restored, or its members disagree")]
+    Parted {
+        /// Which members.
+        what: String,
+        /// The first revision that was compared.
+        first: Revision,
+    },
+    /// The member that is watched holds other data than most of them.
+    #[error("member {member} holds other data than the majority, at revision {revision}")]
+    Outvoted {
+        /// The member.
+        member: MemberId,
+        /// The revision at which they were compared.
+        revision: Revision,
+    },
+    /// The agents of the cluster go on with another history.
+    #[error("the stream goes on as history {newest}")]
+    Replaced {
+        /// That one.
+        newest: HistoryId,
+    },
+    /// The moment is in no snapshot and in no segment.
+    #[error("{wanted} is not covered{}", around(*before, *after))]
+    NotCovered {
+        /// What was asked for.
+        wanted: String,
+        /// The nearest revision before it that is.
+        before: Option<Revision>,
+        /// The nearest after it.
+        after: Option<Revision>,
+    },
+    /// It was covered, as this machine has seen, and the changes that led there are gone.
+    #[error("{wanted} was covered, and is not any more: {gone}")]
+    Gone {
+        /// What was asked for.
+        wanted: String,
+        /// The nearest revision before it that is left, where it is between two snapshots.
+        before: Option<Revision>,
+        /// What is gone.
+        gone: Box<MissingChanges>,
+    },
+    /// Another etcd cluster had it, which was saved under the same name before.
+    #[error("{wanted} is not of the etcd cluster that is saved now: the one before it had it")]
+    OtherCluster {
+        /// What was asked for.
+        wanted: PointName,
+        /// The other one.
+        cluster_id: ClusterId,
+    },
+    /// The cluster had it before it was set back. It has not come to it again, or with other rows.
+    #[error("{wanted} is of the cluster before it was set back")]
+    SetBack {
+        /// What was asked for.
+        wanted: PointName,
+        /// When it was there.
+        at: DateTime<Utc>,
+    },
+    /// A moment cannot be built from a snapshot, which is damaged.
+    #[error("revision {revision} cannot be built from snapshot {base}: {source}")]
+    Damaged {
+        /// The moment.
+        revision: Revision,
+        /// The snapshot.
+        base: SnapshotId,
+        /// What was found.
+        source: Box<Self>,
+    },
+    /// A moment cannot be built from a segment, which is damaged.
+    #[error("{source}")]
+    DamagedSegment {
+        /// Its key.
+        key: String,
+        /// The nearest revision before it that can be built.
+        before: Option<Revision>,
+        /// What was found.
+        source: Box<Self>,
+    },
+    /// What was written is not what a member said that it held.
+    #[error("revision {revision} comes to hash {found}, and a member said {expected}")]
+    Differs {
+        /// The revision.
+        revision: Revision,
+        /// The hash of what was written.
+        found: u32,
+        /// That of the member.
+        expected: u32,
+    },
+
+    // Drills.
+    /// There is no repository that a report could be of, or it cannot be reached.
+    #[error("the drill could not be carried out, which says nothing about the backup: {0}")]
+    NoDrill(#[source] Box<Self>),
+    /// It was asked to end.
+    #[error("the drill was interrupted, and removed what it had made")]
+    DrillInterrupted,
+
+    // Opening a moment.
+    /// The sandbox, the data or the API server do not suit.
+    #[error("{what}")]
+    Unfit {
+        /// What happened.
+        what: String,
+        /// What to do.
+        next: String,
+    },
+
+    // A node's recovery.
+    /// A file of this machine.
+    #[error("cannot put the restored data in their place: {0}")]
+    Install(io::Error),
+    /// What is in the place of the plan is none that was confirmed.
+    #[error("{key} is no plan that anybody confirmed, and no other can take its place: {reason}")]
+    NoPlan {
+        /// Its key in the repository.
+        key: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The store does not let exactly one plan win.
+    #[error("the store does not keep the condition of a write that there is no such object yet")]
+    NoCondition,
+    /// Voters have not declared their data lost.
+    #[error(
+        "{declared} of {voters} voters have declared their data lost, and not {}{}",
+        silent.join(", "), survivors.iter().map(|one| format!("; {one}")).collect::<String>()
+    )]
+    TooFewVoters {
+        /// Voters that have.
+        declared: usize,
+        /// All voters.
+        voters: usize,
+        /// Names of the others.
+        silent: Vec<String>,
+        /// Those of them that answer.
+        survivors: Vec<Survivor>,
+    },
+    /// What was restored is not what the plan says.
+    #[error("the restore comes to cluster {found}, and the plan says {planned}")]
+    PlanDiffers {
+        /// The cluster that the restore comes to.
+        found: ClusterId,
+        /// That of the plan.
+        planned: ClusterId,
+    },
+
+    // A host's recovery.
+    /// Another recovery holds the lock.
+    #[error("another `etcdr recover` runs on this host")]
+    RecoveryRuns,
+    /// Other members answer.
+    #[error("etcd still runs on {}, and two clusters must not live at once", .0.join(", "))]
+    OthersRun(Vec<String>),
+    /// The cluster was restored on another host.
+    #[error(
+        "the cluster was restored at {0}, and the old data of this host would make a second one"
+    )]
+    RestoredAt(String),
+    /// Other members are silent, and may run where this host does not reach them.
+    #[error("nobody has confirmed that etcd is stopped on {}", .0.join(", "))]
+    OthersUnconfirmed(Vec<String>),
+    /// The API server lacks keys of encryption at rest.
+    #[error("the API server of this host cannot read what is encrypted with {}", .0.join(", "))]
+    UnknownKeys(Vec<String>),
+    /// A file without which the control plane does not start.
+    #[error("{} is missing, and no snapshot has it", .0.display())]
+    MissingFile(PathBuf),
+    /// The old data and the new do not both fit.
+    #[error("the restore needs {} MiB, and {} MiB are free", needed >> 20, free >> 20)]
+    NoRoom {
+        /// Bytes that are needed.
+        needed: u64,
+        /// Bytes that are free.
+        free: u64,
+    },
+    /// There is nothing to go back to.
+    #[error("no recovery has moved data aside on this host")]
+    NothingToUndo,
+    /// A file of this machine.
+    #[error("{}: {source}", path.display())]
+    HostFile {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        source: io::Error,
+    },
+    /// The journal or a manifest cannot be written.
+    #[error(transparent)]
+    HostWrite(etcdr_restore_engine::Error),
+    /// The manifest of etcd has no flags where kubeadm writes them.
+    #[error("the manifest of etcd cannot be changed: it has no line with --name")]
+    OtherManifest,
+    /// The kubelet did not end a pod.
+    #[error("{program} still runs {} s after its manifest was taken away", PATIENCE.as_secs())]
+    StillRuns {
+        /// The program.
+        program: &'static str,
+    },
+    /// The kubelet did not start a pod, or it does not work.
+    #[error(
+        "{program} does not answer {} s after its manifest was put back: {reason}",
+        PATIENCE.as_secs()
+    )]
+    PodSilent {
+        /// The program.
+        program: &'static str,
+        /// What came instead of an answer.
+        reason: String,
+    },
+    /// The restored cluster does not take this member.
+    #[error("cannot join the cluster at {url}: {source}")]
+    Join {
+        /// Where it was asked.
+        url: String,
+        /// What came of it.
+        source: etcdr_node::Error,
+    },
+    /// etcd runs on something else than what was restored.
+    #[error(
+        "etcd has other data than was restored: its HashKV at revision {revision} is {found}, and \
+         not {wanted}"
+    )]
+    OtherData {
+        /// The revision.
+        revision: Revision,
+        /// What etcd says.
+        found: u32,
+        /// What was computed.
+        wanted: u32,
+    },
 }
 
-impl From<settings::Error> for Error {
-    fn from(error: settings::Error) -> Self {
-        match error {
-            settings::Error::Repository(error) => Self::Repository(error),
-            settings::Error::Local { what, source } => Self::Local { what, source },
-            other => Self::Settings(other),
+impl Error {
+    /// An error of opening a repository, which is one of the further ones where it has a name.
+    pub(crate) fn of_opening(error: etcdr_repository::Error, further: Option<&str>) -> Self {
+        match further {
+            Some(name) if is_missing(&error) => {
+                Self::FurtherMissing { name: name.to_owned(), error: Box::new(error) }
+            }
+            _ => error.into(),
+        }
+    }
+
+    /// That a repository does not take the copies.
+    pub(crate) fn target(to: &Repository, error: etcdr_repository::Error) -> Self {
+        Self::CopyTarget { location: to.location().to_string(), error: Box::new(error) }
+    }
+
+    /// Whether there is no repository.
+    #[must_use]
+    pub const fn is_missing(&self) -> bool {
+        match self {
+            Self::Repository(error) => is_missing(error),
+            Self::FurtherMissing { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// The error of an object as its repository gave it, where nobody else has it any more.
+    pub(crate) fn of_repository(self) -> Self {
+        match self {
+            Self::Object(error) => {
+                Arc::try_unwrap(error).map_or_else(Self::Object, Self::Repository)
+            }
+            error => error,
+        }
+    }
+
+    /// Whether an object was deleted after it was listed, as short segments are that an agent has
+    /// packed. Whoever looks again finds the pack.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        let gone = |error: &etcdr_repository::Error| {
+            error.store_fault() == Some(etcdr_repository::StoreFault::Missing)
+        };
+        match self {
+            Self::Repository(error) => gone(error),
+            Self::Engine(etcdr_restore_engine::Error::Source { source }) => {
+                let inner =
+                    carried(source).map(|error| error as &(dyn std::error::Error + 'static));
+                inner.and_then(|error| error.downcast_ref()).is_some_and(gone)
+            }
+            _ => false,
         }
     }
 }
 
-const NOT_RECORDED: &str =
-    "No snapshot was recorded; etcd and all earlier snapshots are as they were.";
-const PERHAPS_RECORDED: &str =
-    "etcd and all earlier snapshots are as they were; this one is whole if it is listed.";
+const fn is_missing(error: &etcdr_repository::Error) -> bool {
+    use etcdr_repository::Error::{BucketMissing, RepositoryMissing};
+    matches!(error, RepositoryMissing { .. } | BucketMissing { .. })
+}
 
-impl Diagnose for Error {
-    fn diagnosis(&self) -> Diagnosis {
-        use ExitCode::{Failed, Usage};
-        let permanent = |code, next: &'static str| Diagnosis::permanent(code, NOT_RECORDED, next);
-        let transient = |next: &'static str| Diagnosis::transient(Failed, NOT_RECORDED, next);
-        match self {
-            Self::Node(error) => error.diagnosis().with_safe(NOT_RECORDED),
-            Self::Engine(error) => error.diagnosis().with_safe(NOT_RECORDED),
-            // It knows best.
-            Self::Repository(error @ etcdr_repository::Error::CommitUnsure { .. }) => {
-                error.diagnosis()
-            }
-            Self::Repository(error) => error.diagnosis().with_safe(NOT_RECORDED),
-            Self::Settings(error) => error.diagnosis(),
-            Self::HeldTooLong { .. } => transient(
-                "Give sealed bytes a place to wait (capture.spool), raise capture.rate_limit or \
-                 capture.max_hold, or use a store that takes bytes faster.",
-            ),
-            Self::NoEndpoint => permanent(Usage, "Name one with --endpoints or ETCDCTL_ENDPOINTS."),
-            Self::CommitUnsure { .. } => transient(
-                "See whether `etcdr snapshot list` shows it. Where the store is always this slow, \
-                 raise agent.takeover: half of it is the limit.",
-            )
-            .with_safe(PERHAPS_RECORDED),
-            Self::Local { source, .. } => {
-                permanent(Failed, "Mend what is named, then start the agent again.")
-                    .caused_by(source)
-            }
-        }
+const fn verb(state: FileState) -> &'static str {
+    match state {
+        FileState::Incomplete => "is not complete yet",
+        FileState::Damaged => "is damaged",
+        FileState::Listed | FileState::Unreadable => "cannot be read",
+    }
+}
+
+fn around(before: Option<Revision>, after: Option<Revision>) -> String {
+    match (before, after) {
+        (Some(before), Some(after)) => format!(": the nearest are @r{before} and @r{after}"),
+        (Some(one), None) | (None, Some(one)) => format!(": the nearest is @r{one}"),
+        (None, None) => String::new(),
     }
 }
 

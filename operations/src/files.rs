@@ -18,14 +18,13 @@ use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};
 use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::future::try_join_all;
 
+pub use crate::Error;
 use crate::settings::Settings;
 
-mod error;
 mod fetch;
 mod identify;
 mod names;
 
-pub use error::Error;
 pub use fetch::{FetchedFile, Fetcher};
 
 /// Most files of a cluster that are looked at: the newest.
@@ -75,8 +74,9 @@ impl FileRepository {
     /// # Errors
     /// When it is not there, or cannot be listed.
     pub async fn open(settings: &Settings, now: DateTime<Utc>) -> Result<Self, Error> {
-        let folder = Folder::open(&settings.store_location()?, &settings.store_options()?).await?;
-        let listing = folder.list(names::is_named).await?;
+        let folder = Folder::open(&settings.store_location()?, &settings.store_options()?).await;
+        let folder = folder.map_err(Error::Folder)?;
+        let listing = folder.list(names::is_named).await.map_err(Error::Folder)?;
         let objects = listing.objects;
         let cut = if listing.is_cut_short() { objects } else { 0 };
         let notes = [
@@ -241,7 +241,7 @@ impl FoundFile {
     /// Refuses a file against which something is known.
     ///
     /// # Errors
-    /// [`Error::Unusable`].
+    /// [`Error::UnusableFile`].
     pub fn check(&self) -> Result<(), Error> {
         match &self.facts.reason {
             Some(reason) => Err(self.unusable(self.facts.state, reason.clone())),
@@ -250,7 +250,7 @@ impl FoundFile {
     }
 
     pub(crate) fn unusable(&self, state: FileState, reason: String) -> Error {
-        Error::Unusable { name: self.facts.name.clone(), state, reason }
+        Error::UnusableFile { name: self.facts.name.clone(), state, reason }
     }
 
     /// Notes what is wrong with it.

@@ -20,6 +20,7 @@ use etcdr_schemas::report::{KindChanges, StoredKey, UnreadRevisions};
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
+pub use crate::Error;
 use crate::stream::{Finder, FoundPoint};
 
 mod at_rest;
@@ -313,44 +314,5 @@ impl KeySource {
     pub(crate) fn rows(&self) -> etcdr_restore_engine::Result<Rows<Medium>> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Rows::open((self.open)(), self.changes.clone(), cores.min(MOST_WORKERS))
-    }
-}
-
-/// Why keys could not be read.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// The database cannot be read.
-    #[error(transparent)]
-    Engine(#[from] etcdr_restore_engine::Error),
-    /// The repository could not be read, or not opened with these keys.
-    #[error(transparent)]
-    Repository(#[from] etcdr_repository::Error),
-    /// Several definitions have that name.
-    #[error(transparent)]
-    Ambiguous(#[from] AmbiguousKind),
-    /// There is more than is held at once.
-    #[error("these are too many keys, or too large ones: more than {} MiB", .most >> 20)]
-    TooMuch {
-        /// The limit, in bytes.
-        most: usize,
-    },
-    /// A worker thread ended early.
-    #[error("a worker thread ended early: {0}")]
-    Worker(#[from] tokio::task::JoinError),
-}
-
-impl Diagnose for Error {
-    fn diagnosis(&self) -> Diagnosis {
-        let (code, next) = match self {
-            Self::Engine(error) => return error.diagnosis(),
-            Self::Repository(error) => return error.diagnosis(),
-            Self::Ambiguous(_) => (ExitCode::Usage, "Name the kind with its group."),
-            Self::TooMuch { .. } => {
-                (ExitCode::Usage, "Take one kind at a time, or give more of the key.")
-            }
-            Self::Worker(_) => (ExitCode::Failed, "Try again."),
-        };
-        Diagnosis::permanent(code, "Nothing was changed.", next)
     }
 }

@@ -4,7 +4,6 @@
 
 mod change;
 mod changes;
-mod error;
 mod rotate;
 mod survey;
 
@@ -16,8 +15,9 @@ use etcdr_schemas::manifest::{Encryption, Image};
 use etcdr_schemas::report::{KeyListReport, KeyTestReport, RecipientUse, TriedKey};
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
 
+pub use crate::Error;
+
 pub use change::KeyChange;
-pub use error::Error;
 pub use rotate::{RotateRequest, Rotated};
 
 /// Reads the manifests of all clusters. `current` are those to whom new snapshots are encrypted.

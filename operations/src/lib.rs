@@ -128,7 +128,7 @@ pub mod verify;
 pub mod webhook;
 pub mod write_condition;
 
-pub use error::Error;
+pub use error::{Error, Work};
 
 /// Asks for the time: a parameter, so that operations can be tested.
 pub type Clock = dyn Fn() -> DateTime<Utc> + Send + Sync;

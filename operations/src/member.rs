@@ -17,7 +17,6 @@
 //! - [`aside`] moves old data away. Nothing is deleted.
 
 pub mod aside;
-mod error;
 pub mod etcd_settings;
 pub mod examine;
 mod hindrance;

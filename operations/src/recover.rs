@@ -8,6 +8,7 @@
 use std::borrow::Borrow;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{certificate_expires, runs};
@@ -18,16 +19,15 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::Instead;
 
+pub use crate::Error;
 use crate::kubeadm::{Host, is_shared};
 
 pub use checklist::checklist;
-pub use error::Error;
 pub use files::SavedFiles;
 pub use members::{Answer, Members};
 pub use steps::{Done, Journal, Origin, Recovery, end_kubelet, receipt};
 
 mod checklist;
-mod error;
 mod files;
 mod members;
 mod steps;
@@ -35,6 +35,8 @@ mod steps;
 /// Where the database is in a data directory.
 pub const DATABASE: &str = "member/snap/db";
 
+/// Longest wait for what the kubelet does: an API server takes half a minute to end.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(180);
 /// Room below which a disk counts as full, in bytes.
 pub const FULL: u64 = 64 << 20;
 

@@ -25,6 +25,7 @@ use etcdr_schemas::{ClusterName, Diagnose, Diagnosis, ExitCode, Progress, Revisi
 use tokio::task::spawn_blocking;
 
 use crate::Clock;
+pub use crate::Error;
 use crate::doubts::{self, Doubt};
 use crate::stop::{StopFlag, Stoppable};
 use crate::stream::accounts::older_accounts;
@@ -330,36 +331,5 @@ impl Planned {
         let progress = Stoppable { progress, stop: stop.clone() };
         let work = move || engine::restore(&plan, bytes, &*clock, &progress);
         Ok(spawn_blocking(work).await??)
-    }
-}
-
-// Why nothing was restored.
-
-/// Why nothing was restored. The targets are as they were.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// The source or the options cannot be used, or a target could not be written.
-    #[error(transparent)]
-    Engine(#[from] etcdr_restore_engine::Error),
-    /// The repository could not be read, or not opened with these keys.
-    #[error(transparent)]
-    Repository(#[from] etcdr_repository::Error),
-    /// A worker thread ended early.
-    #[error("a worker thread ended early")]
-    Worker(#[from] tokio::task::JoinError),
-}
-
-impl Diagnose for Error {
-    fn diagnosis(&self) -> Diagnosis {
-        match self {
-            Self::Engine(error) => error.diagnosis(),
-            Self::Repository(error) => error.diagnosis(),
-            Self::Worker(_) => Diagnosis::permanent(
-                ExitCode::Failed,
-                "Nothing was changed by this command.",
-                "Run it again with ETCDR_LOG=debug to see more.",
-            ),
-        }
     }
 }

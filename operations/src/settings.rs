@@ -20,13 +20,10 @@ use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 use etcdr_schemas::units::Span;
 use futures_util::future::join_all;
 
+pub use crate::Error;
 use crate::state::StateFolder;
 
 mod credentials;
-mod error;
-
-pub(crate) use error::COPY_FILES;
-pub use error::Error;
 
 /// Upper bound of a file with a password, credentials or a URL.
 const MAX_SECRET: u64 = 64 << 10;

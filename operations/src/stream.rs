@@ -18,6 +18,9 @@
 //!   what is too old, except for moments that are held ([`hold`]); [`needed()`] says which
 //!   snapshots must stay for the rest.
 
+pub use crate::Error;
+use crate::trust::known::Unread;
+
 pub mod accounts;
 mod ahead;
 pub mod archive;
@@ -27,7 +30,6 @@ mod beginning;
 mod building;
 pub mod check;
 pub mod coverage;
-mod error;
 mod finding;
 mod history;
 mod holding;
@@ -54,7 +56,6 @@ mod writing;
 
 pub use archiver::{Archived, Archiver, BasePace};
 pub use building::WrittenPoint;
-pub use error::Error;
 pub use holding::{Held, hold, holds_of, holds_of_moment, release};
 pub(crate) use holding::{copy_hold, is_of_stream};
 pub use keeping::{kept_by_agents, prune};
@@ -64,3 +65,36 @@ pub use point::{Finder, FoundPoint, LastChange, PointName};
 pub use sound::{BuiltPoint, MakeFile};
 pub use survey::{SurveyedHistory, SurveyedSegment, survey};
 pub use timeline::{ArchivedTimes, any_second, archived_times, note_drills, timeline};
+
+/// What a decision comes to.
+type Decided<T> = Result<T, Undecided>;
+
+/// Why a decision does not answer.
+#[derive(Debug)]
+enum Undecided {
+    /// Something must be read first.
+    Unread(Unread),
+    /// There is no answer, whatever is read.
+    Failed(Error),
+}
+
+impl From<Unread> for Undecided {
+    fn from(unread: Unread) -> Self {
+        Self::Unread(unread)
+    }
+}
+
+impl<E: Into<Error>> From<E> for Undecided {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+/// The answer, or the error that takes its place, unless something must be read first.
+fn settled<T>(decided: Decided<T>) -> Result<Result<T, Error>, Unread> {
+    match decided {
+        Ok(answer) => Ok(Ok(answer)),
+        Err(Undecided::Failed(error)) => Ok(Err(error)),
+        Err(Undecided::Unread(unread)) => Err(unread),
+    }
+}

@@ -11,6 +11,7 @@ use std::io;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{InfoSignature, Recipients, Repository, SigningKey};
 
+use crate::Error;
 use crate::settings::{self, Settings};
 use crate::state::{Pin, StateFolder};
 use recipients::{Anchor, Change, Decision, Kept, Listed};
@@ -45,7 +46,7 @@ pub async fn recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
-) -> Result<Chosen, settings::Error> {
+) -> Result<Chosen, Error> {
     let weighed = weigh(settings, repository, now).await?;
     let written = weighed.keep();
     weighed.choose(Some(written))
@@ -55,7 +56,7 @@ pub async fn recipients(
 ///
 /// # Errors
 /// [`etcdr_repository::Error::UntrustedRecipients`] where it does not.
-pub fn known_recipients(settings: &Settings) -> Result<Option<Recipients>, settings::Error> {
+pub fn known_recipients(settings: &Settings) -> Result<Option<Recipients>, Error> {
     if let Some(configured) = settings.recipients()? {
         return Ok(Some(configured));
     }
@@ -78,7 +79,7 @@ pub async fn look(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
-) -> Result<Chosen, settings::Error> {
+) -> Result<Chosen, Error> {
     weigh(settings, repository, now).await?.choose(None)
 }
 
@@ -106,7 +107,7 @@ pub async fn weigh(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
-) -> Result<Weighed, settings::Error> {
+) -> Result<Weighed, Error> {
     let configured = settings.recipients()?;
     let listed = listed(repository);
     let signature = match &configured {
@@ -141,10 +142,7 @@ pub async fn weigh(
 
 /// Who has signed `etcdr.json`. With an operator's key, nobody else counts, and one that he has not
 /// signed is not believed by who knows nothing else.
-async fn signature(
-    settings: &Settings,
-    repository: &Repository,
-) -> Result<InfoSignature, settings::Error> {
+async fn signature(settings: &Settings, repository: &Repository) -> Result<InfoSignature, Error> {
     let Some(operator) = settings.operator_key()? else {
         return Ok(repository.info_signature(settings.signing_key()?.as_ref()).await?);
     };
@@ -159,15 +157,12 @@ async fn signature(
 /// Whether a key may sign whom all machines encrypt to.
 ///
 /// # Errors
-/// [`settings::Error::NotOperator`] where an operator's key is configured, and this is another one.
-pub fn check_operator(
-    settings: &Settings,
-    signer: Option<&SigningKey>,
-) -> Result<(), settings::Error> {
+/// [`Error::NotOperator`] where an operator's key is configured, and this is another one.
+pub fn check_operator(settings: &Settings, signer: Option<&SigningKey>) -> Result<(), Error> {
     let Some(operator) = settings.operator_key()? else { return Ok(()) };
     match signer.map(|signer| signer.check_matches(&operator)) {
         Some(Ok(())) => Ok(()),
-        _ => Err(settings::Error::NotOperator),
+        _ => Err(Error::NotOperator),
     }
 }
 
@@ -189,11 +184,11 @@ impl TrustedRecipients {
         settings: &Settings,
         repository: &Repository,
         now: DateTime<Utc>,
-    ) -> Result<Self, settings::Error> {
+    ) -> Result<Self, Error> {
         let Weighed { kept, decision, .. } = match weigh(settings, repository, now).await {
-            Err(settings::Error::Repository(etcdr_repository::Error::UntrustedRecipients {
-                reason,
-            })) => return Ok(Self { doubt: Some(reason), ..Self::default() }),
+            Err(Error::Repository(etcdr_repository::Error::UntrustedRecipients { reason })) => {
+                return Ok(Self { doubt: Some(reason), ..Self::default() });
+            }
             other => other?,
         };
         if matches!(decision.anchor, Anchor::FirstUse | Anchor::Nothing) {
@@ -226,7 +221,7 @@ impl Weighed {
     }
 
     /// `written` is how it went to remember it; `None` where nothing was to be.
-    fn choose(self, written: Option<io::Result<()>>) -> Result<Chosen, settings::Error> {
+    fn choose(self, written: Option<io::Result<()>>) -> Result<Chosen, Error> {
         let Self { listed, decision, configured, .. } = &self;
         let plain_by_itself =
             decision.recipients == listed.recipients && listed.recipients.is_empty();
@@ -314,14 +309,14 @@ pub fn pin_new(
     repository: &Repository,
     signed: bool,
     now: DateTime<Utc>,
-) -> Result<(), settings::Error> {
+) -> Result<(), Error> {
     let Some(folder) = settings.state()? else { return Ok(()) };
     let Listed { url, repository_id, recipients } = listed(repository);
     let signed_at = signed.then_some(now);
     let pin =
         Pin { url, repository_id, recipients, pinned_at: now, signed_at, earlier: Vec::new() };
     let what = || format!("cannot write {}", folder.pin_file().display());
-    folder.write_pin(&pin).map_err(|source| settings::Error::Local { what: what(), source })
+    folder.write_pin(&pin).map_err(|source| Error::Local { what: what(), source })
 }
 
 /// What a person accepts by name.
@@ -362,7 +357,7 @@ pub async fn accept(
     repository: &Repository,
     accepted: &Accepted,
     now: DateTime<Utc>,
-) -> Result<Result<Option<Pin>, NotAccepted>, settings::Error> {
+) -> Result<Result<Option<Pin>, NotAccepted>, Error> {
     let listed = listed(repository);
     let Some(folder) = settings.state()? else { return Ok(Err(NotAccepted::Nowhere)) };
     let sorted = |list: &[String]| {

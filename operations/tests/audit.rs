@@ -28,10 +28,11 @@ use etcdr_schemas::{AuditId, ClusterName, Hidden, Progress, Sha256Digest, Snapsh
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStoreExt, PutPayload};
+use tokio::sync::watch;
+
 use support::fault::{Fault, FaultStore, How};
 use support::s3::S3Server;
 use support::{Keys, info, manifest, options, save, text, time};
-use tokio::sync::watch;
 
 /// Two audits that begin in the same second need different names.
 static NONCE: AtomicU32 = AtomicU32::new(1);
@@ -275,7 +276,7 @@ async fn a_stopped_audit_writes_down_what_is_left() {
     let (request, mut budget) = (request(Selection::default()), Budget::default());
     let mut raised = Stop::new(receiver.clone());
     let early = audit::run(&repository, &request, &mut budget, &clock, &mut raised, &progress);
-    assert!(matches!(early.await, Err(audit::Error::Interrupted)));
+    assert!(matches!(early.await, Err(audit::Error::AuditInterrupted)));
     // Stopped when it begins to walk: the clock is asked for the first snapshot's budget then.
     stop.send_replace(false);
     let asked = AtomicI64::new(0);

@@ -26,6 +26,7 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, Hidden, SnapshotId};
 use object_store::ObjectStore;
 use object_store::memory::InMemory;
+
 use support::fault::{Fault, FaultStore, How};
 use support::liar::{Lie, LyingStore};
 use support::{drain, hold, id, noise, patience, save};
@@ -269,7 +270,7 @@ async fn nothing_is_begun_without_the_keys_that_it_needs() {
     };
     let before = bench.repository.list(&clusters[0]).await.unwrap().ids;
     let error = request.run(&Utc::now, &Hidden).await.unwrap_err();
-    assert!(matches!(error, Error::Untried { .. }), "{error}");
+    assert!(matches!(error, Error::UntriedRecipients { .. }), "{error}");
     let unsigned = RotateRequest { signing_key: None, ..request };
     let error = unsigned.run(&Utc::now, &Hidden).await.unwrap_err();
     assert!(matches!(error, Error::NoSigningKey), "{error}");

@@ -6,8 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
+use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io, thread};
+
+use crate::fleet::until;
+use crate::process::{Running, command, finish, wrapped};
 
 /// The network; its proxies run until the test ends.
 #[derive(Debug, Clone, Default)]
@@ -131,4 +135,73 @@ fn node_of(command: &str) -> Option<String> {
         };
         name.map(str::to_owned)
     })
+}
+
+// Hosts on one machine: a network namespace for each, joined by a bridge in one more.
+
+/// The network of one host.
+#[derive(Debug, Clone, Copy)]
+pub struct Namespace(u32);
+
+impl Namespace {
+    /// The command, run on this host.
+    #[must_use]
+    pub fn enter(self, inner: &Command) -> Command {
+        wrapped(
+            inner,
+            &["nsenter", "-U", "-n", "--preserve-credentials", "-t", &self.0.to_string()],
+        )
+    }
+
+    /// Pulls the cable of this host, or plugs it in again.
+    pub fn set_connected(self, connected: bool) {
+        self.ip(if connected { "link set eth0 up" } else { "link set eth0 down" });
+    }
+
+    fn ip(self, lines: &str) {
+        finish(&mut self.enter(command("ip").args(["-batch", "-"])), lines.as_bytes()).ok();
+    }
+}
+
+/// Hosts that reach one another and nothing else, until this is dropped.
+#[derive(Debug)]
+pub struct Bridge {
+    /// Each host with its address.
+    pub hosts: Vec<(Namespace, String)>,
+    holders: Vec<Running>,
+}
+
+impl Bridge {
+    /// `None` where `ETCDR_TEST_NO_NAMESPACES=1` says that the kernel refuses them.
+    ///
+    /// # Panics
+    /// When it refuses them otherwise.
+    #[must_use]
+    pub fn new(count: usize, log: &Path) -> Option<Self> {
+        if std::env::var("ETCDR_TEST_NO_NAMESPACES").as_deref() == Ok("1") {
+            return None;
+        }
+        let mut bridge = Self { hosts: Vec::new(), holders: Vec::new() };
+        let switch = bridge.hold(command("unshare").arg("-Urn"), log);
+        switch.ip("link add switch type bridge\nlink set switch up");
+        for number in 1..=count {
+            let host = bridge.hold(&mut switch.enter(command("unshare").arg("-n")), log);
+            switch.ip(&format!("link add port{number} type veth peer name eth0 netns {}", host.0));
+            switch.ip(&format!("link set port{number} master switch up"));
+            let address = format!("10.0.0.{number}");
+            host.ip(&format!("address add {address}/24 dev eth0\nlink set lo up"));
+            host.set_connected(true);
+            bridge.hosts.push((host, address));
+        }
+        Some(bridge)
+    }
+
+    /// A namespace lives as long as a process is in it.
+    fn hold(&mut self, unshare: &mut Command, log: &Path) -> Namespace {
+        let holder = Running::start(unshare.args(["sh", "-c", "echo ready; exec sleep 3600"]), log);
+        until("there is a namespace", || holder.log().contains("ready"), || holder.log());
+        let namespace = Namespace(holder.id());
+        self.holders.push(holder);
+        namespace
+    }
 }

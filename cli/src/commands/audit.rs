@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use etcdr_operations::Work;
 use etcdr_operations::audit::{
     self, AuditRequest, Audited, Budget, Destination, Error, Limits, Selection, Stop, kinds,
 };
@@ -19,14 +20,13 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, ExitCode, Progress};
 
 use super::verify::LevelArg;
-use crate::context;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::files::{self, Files};
 use crate::layers::Layers;
 use crate::options::{Global, duration};
 use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::signals::WIND_UP;
-use crate::{elsewhere, output, progress};
+use crate::{context, elsewhere, output, progress};
 
 mod show;
 mod sizes;
@@ -205,7 +205,7 @@ impl Args {
             }
             match tools.audit(repository, &request, budget).await {
                 Ok(report) => audits.push(report),
-                Err(Error::Interrupted) => return Err(Interrupted.into()),
+                Err(Error::AuditInterrupted) => return Err(Interrupted.into()),
                 Err(error) => findings
                     .push(kinds::CLUSTER_UNCHECKED.at(cluster.to_string(), error.to_string())),
             }

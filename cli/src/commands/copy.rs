@@ -14,7 +14,6 @@ use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopySet};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, SnapshotId};
 
-use crate::context;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::files::Files;
@@ -22,8 +21,7 @@ use crate::layers::Layers;
 use crate::options::Global;
 use crate::shard::{ClusterFlags, Outcomes};
 use crate::short_ids::ShortIds;
-use crate::times;
-use crate::{named, output, progress};
+use crate::{context, named, output, progress, times};
 
 /// Copy snapshots into another repository
 ///
@@ -240,7 +238,7 @@ async fn refuse_itself(global: &Global, from: &Source<'_>, to: &Repository) -> R
         Relation::Unknown(_) => from.location() == to.location(),
     };
     let location = to.location().to_string();
-    if one { Err(copy::Error::Itself { location }.into()) } else { Ok(()) }
+    if one { Err(copy::Error::CopyIntoItself { location }.into()) } else { Ok(()) }
 }
 
 /// Says the warnings, and gives the exit code.

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use etcdr_operations::prune::{self, Mode, Rules};
-use etcdr_operations::stream;
 use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::{Work, stream};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{
@@ -13,12 +13,11 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::{Size, Span};
 
-use crate::context;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::layers::Layers;
 use crate::options::Global;
-use crate::output;
 use crate::short_ids::ShortIds;
+use crate::{context, output};
 
 /// Delete the snapshots that no rule keeps, and sweep what belongs to none
 ///
@@ -152,7 +151,9 @@ async fn prune(
     let by_agents = stream::kept_by_agents(&repository, cluster, now).await?;
     let keep = global.settings.config.stream.keep.max(by_agents);
     let rules = Rules { retention: policy, grace, changes: keep };
-    let report = prune::run(&repository, cluster, rules, &memory, now, mode).await?;
+    let report = prune::run(&repository, cluster, rules, &memory, now, mode)
+        .await
+        .map_err(Failure::after(Work::Delete))?;
     for unusable in &report.unusable {
         output::say(format!("warning: {}: {}", unusable.key, unusable.reason));
     }

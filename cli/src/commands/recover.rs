@@ -107,6 +107,23 @@ enum Action {
     Begin(Origin),
 }
 
+/// What the commands that are offered need to work on the same repository and host.
+struct TypedFlags {
+    global: String,
+    of_recover: String,
+}
+
+impl TypedFlags {
+    fn complete(&self, line: &mut String) {
+        let last = line.rsplit("&& ").next().unwrap_or_default();
+        if last.starts_with("etcdr recover") {
+            *line += &self.of_recover;
+        } else if last.starts_with("etcdr ") {
+            *line += &self.global;
+        }
+    }
+}
+
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         for host in &self.give_up {
@@ -119,11 +136,9 @@ impl Args {
         let situation = Situation::read(global, &recovery, self.data_dir.as_deref()).await?;
         let action = self.action(&situation, &recovery)?;
         let mut report = self.report(&situation, &action);
-        for command in report.next.iter_mut().filter(|command| command.starts_with("etcdr ")) {
-            for word in global.typed() {
-                *command += &format!(" {}", quote(&word.to_string_lossy()));
-            }
-        }
+        let flags = self.flags(global);
+        let instead = report.instead.iter_mut().map(|instead| &mut instead.command);
+        report.next.iter_mut().chain(instead).for_each(|command| flags.complete(command));
         // It reads two whole states: not for the first look, and not while the cluster waits.
         if !self.yes && (self.dry_run || self.request().is_some()) {
             report.comparison = compare(global, &action).await;
@@ -137,19 +152,32 @@ impl Args {
             } else {
                 ExitCode::Done
             };
-            output::print(global.output, report, |report| self.findings(report))?;
+            output::print(global.output, report, |report| {
+                self.findings(report, &flags.of_recover)
+            })?;
             return Ok(code);
         }
         report.found.iter().for_each(|found| output::say(escape(found)));
         let mut steps = Steps::begin(global, &recovery).await?;
         if recovery.journal()? != situation.journal {
-            return Err(Error::Busy.into());
+            return Err(Error::RecoveryRuns.into());
         }
         report.running = self.carry_out(situation, action, &mut steps).await?;
         (report.steps, report.next) = (steps.done, steps.next);
         let is_left = report.running && !report.next.is_empty();
-        output::print(global.output, report, outcome)?;
+        output::print(global.output, report, |report| outcome(report, &flags.of_recover))?;
         Ok(if is_left { ExitCode::Warnings } else { ExitCode::Done })
+    }
+
+    fn flags(&self, global: &Global) -> TypedFlags {
+        let words = global.typed().into_iter();
+        let global: String =
+            words.map(|word| format!(" {}", quote(&word.to_string_lossy()))).collect();
+        let mut of_recover = global.clone();
+        if self.manifests != Path::new(MANIFESTS) {
+            of_recover += &format!(" --manifests {}", quote(&self.manifests.to_string_lossy()));
+        }
+        TypedFlags { global, of_recover }
     }
 
     /// The flag that chooses the data.
@@ -162,7 +190,7 @@ impl Args {
 
     fn action(&self, situation: &Situation, recovery: &Recovery) -> Result<Action> {
         let Situation { host, journal, survey, backups, .. } = situation;
-        let unfinished = journal.as_ref().filter(|journal| journal.done != Done::Started);
+        let unfinished = journal.as_ref().filter(|journal| journal.is_unfinished());
         // Data that was restored and lost again cannot be started.
         let unfinished = unfinished.filter(|it| it.done == Done::Decided || survey.data.is_some());
         let request = self.request();
@@ -219,7 +247,7 @@ impl Args {
         if is_right || self.restore {
             report.instead = None;
         }
-        if let Some(journal) = journal.as_ref().filter(|journal| journal.done != Done::Started) {
+        if let Some(journal) = journal.as_ref().filter(|journal| journal.is_unfinished()) {
             let at = journal.began_at.format("%Y-%m-%d %H:%M:%S UTC");
             report.found.push(format!("a recovery began at {at} and is not finished"));
         }
@@ -242,6 +270,11 @@ impl Args {
         steps: &mut Steps<'_>,
     ) -> Result<bool> {
         let (global, recovery) = (steps.global, steps.recovery);
+        // Before files come back, which start the controllers.
+        if let (Action::Begin(_), Some(file)) = (&action, situation.survey.missing.first()) {
+            return Err(Error::MissingFile(file.clone()).into());
+        }
+        self.check_others(global, &situation, &action).await?;
         if let Some(saved) = situation.backups.files.as_ref().filter(|_| !self.stop) {
             let count = recovery.put_back(&saved.files)?;
             if count > 0 {
@@ -251,17 +284,18 @@ impl Args {
                 steps.over(&format!("{count} files were put back"));
                 // Without its certificates, this host could not ask the other members.
                 situation = Situation::read(global, recovery, self.data_dir.as_deref()).await?;
+                self.check_others(global, &situation, &action).await?;
             }
         }
-        let Situation { host: Some(host), members, survey, .. } = &situation else {
+        let Situation { host: Some(host), members, survey, journal, .. } = &situation else {
             return Ok(false);
         };
         match action {
             Action::PutFilesBack => {
-                let was_stopped =
-                    situation.journal.as_ref().is_some_and(|it| it.done != Done::Started);
-                if survey.data.is_some() && !was_stopped && !steps.done.is_empty() {
-                    recovery.resume()?;
+                let is_recovering = journal.as_ref().is_some_and(Journal::is_unfinished);
+                if survey.data.is_some() && !is_recovering && recovery.has_restored_manifests() {
+                    recovery.resume(host, members)?;
+                    steps.over("the manifests were put back");
                 }
                 steps.next.push("in a minute, look again: etcdr recover".to_owned());
             }
@@ -282,7 +316,7 @@ impl Args {
                 if let Err(error) = members.withdraw(&global.settings).await {
                     output::say(format!("warning: this host may still count as stopped: {error}"));
                 }
-                recovery.resume()?;
+                recovery.resume(host, members)?;
                 steps.over("the manifests were put back: the data was not replaced");
             }
             Action::Continue(journal) => {
@@ -296,7 +330,38 @@ impl Args {
         Ok(false)
     }
 
-    /// Makes every check that can refuse a recovery, and begins its journal. Nothing is stopped.
+    /// Refuses to start a new cluster while a member of the old one may run.
+    async fn check_others(
+        &self,
+        global: &Global,
+        Situation { members, .. }: &Situation,
+        action: &Action,
+    ) -> Result<()> {
+        let (origin, stopped) = match action {
+            Action::Begin(origin) => (origin, &[][..]),
+            // Once the new cluster runs, those that answer may have joined it.
+            Action::Continue(journal) if journal.done == Done::Decided || members.own.is_err() => {
+                (&journal.origin, &journal.stopped[..])
+            }
+            _ => return Ok(()),
+        };
+        if matches!(origin, Origin::Cluster(_)) || members.others.is_empty() {
+            return Ok(());
+        }
+        let declared = members.declared(&global.settings, context::now()).await;
+        if let Err(error) = &declared {
+            output::say(format!("warning: cannot read which hosts have stopped: {error}"));
+        }
+        let declared = declared.unwrap_or_default();
+        Ok(members.check_stopped(|member| {
+            self.others_stopped
+                || declared.contains(&member.id)
+                || self.give_up.contains(&member.name)
+                || stopped.contains(&member.name)
+        })?)
+    }
+
+    /// Saves what etcd still has, verifies the origin, and begins the journal. Nothing is stopped.
     async fn prepare(
         &self,
         Situation { members, survey, .. }: &Situation,
@@ -304,18 +369,6 @@ impl Args {
         mut origin: Origin,
         steps: &mut Steps<'_>,
     ) -> Result<Journal> {
-        if let Some(file) = survey.missing.first() {
-            return Err(Error::MissingFile(file.clone()).into());
-        }
-        if self.join.is_none() && !members.others.is_empty() {
-            let declared = members.declared(&steps.global.settings, context::now()).await;
-            let declared = declared.unwrap_or_default();
-            members.check_stopped(|member| {
-                self.others_stopped
-                    || declared.contains(&member.id)
-                    || self.give_up.contains(&member.name)
-            })?;
-        }
         let answers = matches!(survey.etcd, Etcd::Serves { .. } | Etcd::NoQuorum);
         // What was written last is in no backup yet. A member that has less than the backups has
         // nothing to save, and would be the newest then.
@@ -336,13 +389,17 @@ impl Args {
         }
         steps.verify(host, &mut origin, survey.free).await?;
         let token = format!("etcdr-{}", context::random_hex::<8>()?);
-        let journal = Journal::new(host, self.request(), origin, token, context::now());
+        let stopped = members.others.iter().map(|(member, _)| member.name.clone()).collect();
+        let journal = Journal {
+            stopped,
+            ..Journal::new(host, self.request(), origin, token, context::now())
+        };
         steps.recovery.note(&journal)?;
         Ok(journal)
     }
 
     /// What was found, with what to do last.
-    fn findings(&self, report: &RecoverReport) -> String {
+    fn findings(&self, report: &RecoverReport, flags: &str) -> String {
         let item = |text: &String| prose::hanging(&format!("  {text}"), 4);
         let mut lines = vec![format!("host {}", report.host)];
         lines.extend(report.found.iter().map(item));
@@ -357,7 +414,7 @@ impl Args {
             lines.push(prose::hanging(&format!("{}, {what}", at.format("%F %T UTC")), 2));
             let to = if number == 0 { String::new() } else { format!(" --to {name}") };
             lines.push(if offers {
-                format!("  etcdr recover{to}{restore} --yes")
+                format!("  etcdr recover{to}{restore} --yes{flags}")
             } else {
                 format!("  --to {name}")
             });
@@ -484,10 +541,11 @@ fn plan(action: &Action, survey: &Survey) -> Vec<String> {
 }
 
 /// What came of `--yes`.
-fn outcome(report: &RecoverReport) -> String {
+fn outcome(report: &RecoverReport, flags: &str) -> String {
     let seconds = report.steps.iter().map(|step| step.milliseconds).sum::<u64>() / 1000;
     let mut lines = vec![if report.running {
-        format!("The control plane is back after {seconds} s. To undo: etcdr recover --undo --yes")
+        let undo = format!("etcdr recover --undo --yes{flags}");
+        format!("The control plane is back after {seconds} s. To undo: {undo}")
     } else if report.steps.is_empty() {
         "No file was put back.".to_owned()
     } else {

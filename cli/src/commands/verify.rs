@@ -13,12 +13,11 @@ use etcdr_schemas::report::{FileState, Finding, Level, VerifyReport};
 
 use super::drill;
 use super::inspect::PlainFile;
-use crate::context;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{elsewhere, files, named, output, progress, prose};
+use crate::{context, elsewhere, files, named, output, progress, prose};
 
 mod contents;
 mod stream;
@@ -234,7 +233,7 @@ async fn verify_listed(global: &Global, name: &SnapshotName, level: Level) -> Re
         Ok(file) => return Ok(file.verify(level, &progress::for_stderr(global.quiet)).await?),
         Err(error) => error,
     };
-    let Some(FileError::Unusable { name, state: FileState::Damaged, reason }) =
+    let Some(FileError::UnusableFile { name, state: FileState::Damaged, reason }) =
         error.downcast_ref()
     else {
         return Err(error);

@@ -192,13 +192,13 @@ async fn examine(
     file: &mut FoundFile,
     level: Level,
     clock: &Clock,
-) -> Result<Option<AuditResult>, files::Error> {
+) -> Result<Option<AuditResult>, Error> {
     let (mut findings, passed) = match fetcher.fetch(file).await {
         Ok(fetched) => match fetched.verify(level, fetcher.progress).await {
             Ok(report) => (report.findings, report.passed.last().copied()),
             Err(error) => (vec![finding(file, &error)], None),
         },
-        Err(files::Error::Unusable { state: state @ FileState::Incomplete, reason, .. }) => {
+        Err(Error::UnusableFile { state: state @ FileState::Incomplete, reason, .. }) => {
             file.mark(state, reason);
             return Ok(None);
         }

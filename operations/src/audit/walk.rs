@@ -11,11 +11,10 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{ClusterName, Diagnose, ExitCode, Hidden, Progress, SnapshotId};
 
-use super::Stop;
 use super::choose::{self, Budget};
-use super::kinds;
 use super::manifest_facts::{ClusterFacts, Usability};
-use crate::{Clock, verify};
+use super::{Stop, kinds};
+use crate::{Clock, Error, verify};
 
 /// Most findings that are kept of one snapshot.
 pub(super) const MAX_FINDINGS: usize = 20;
@@ -137,7 +136,7 @@ impl Walk<'_> {
         let passed = report.passed.last().copied();
         let mut examined = match outcome {
             Ok(()) => {
-                let verdict = verify::verdict::<verify::Error>(&report.findings, Ok(()));
+                let verdict = verify::verdict::<Error>(&report.findings, Ok(()));
                 Examination::plain(self.result(id, verdict.outcome(), passed))
             }
             Err(error) => self.failed(id, passed, &error),

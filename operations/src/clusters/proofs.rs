@@ -45,7 +45,7 @@ pub async fn mark_files(
     settings: &Settings,
     all: &mut ClusterFiles,
     now: DateTime<Utc>,
-) -> Result<(), settings::Error> {
+) -> Result<(), crate::Error> {
     let (repository, keys) =
         (settings.open_reports_or_empty().await?, settings.drill_public_keys()?);
     let reader = Reader { repository: &repository, keys: &keys, now };

@@ -66,7 +66,7 @@ impl CopyChanges<'_> {
         loop {
             let first = Revision(until.last.0.saturating_add(1));
             let next = self.from.live_segment(self.cluster, until.history, first, until.encrypted);
-            let Some(next) = next.await.map_err(Error::Source)? else { return Ok(copied) };
+            let Some(next) = next.await.map_err(Error::CopySource)? else { return Ok(copied) };
             let head = self.segment(&next, &mut copied).await.map_err(|error| self.said(error))?;
             until.last = head.last;
         }
@@ -224,7 +224,7 @@ impl CopyChanges<'_> {
 
     fn said(&self, error: TransferError) -> Error {
         match error {
-            TransferError::Source(error) => Error::Source(error),
+            TransferError::Source(error) => Error::CopySource(error),
             TransferError::Target(error) => Error::target(self.to, error),
         }
     }

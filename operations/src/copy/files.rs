@@ -10,10 +10,10 @@ use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopyTotals,
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, SnapshotId};
 
 use super::Wanted;
-use crate::Clock;
 use crate::files::{self, ClusterFiles, Fetcher, FoundFile};
 use crate::import::{self, ImportRequest, TakenAt};
 use crate::settings::Settings;
+use crate::{Clock, Error};
 
 /// Which files are copied where.
 pub struct CopyFiles<'a> {
@@ -40,7 +40,7 @@ impl CopyFiles<'_> {
     ///
     /// # Errors
     /// When the target cannot be read.
-    pub async fn plan(&self) -> Result<CopyReport, files::Error> {
+    pub async fn plan(&self) -> Result<CopyReport, Error> {
         Ok(self.report(self.rows().await?, true))
     }
 
@@ -52,12 +52,12 @@ impl CopyFiles<'_> {
         &self,
         recipients: Option<&Recipients>,
         clock: &Clock,
-    ) -> Result<(CopyReport, Option<std::io::Error>), files::Error> {
+    ) -> Result<(CopyReport, Option<std::io::Error>), Error> {
         let (mut rows, mut failure) = (self.rows().await?, None);
         for (file, row) in rows.iter_mut().filter(|(_, row)| row.outcome == CopyOutcome::Missing) {
             let fetched = match self.fetcher.fetch(file).await {
                 Ok(fetched) => fetched,
-                Err(error @ (files::Error::Unusable { .. } | files::Error::Locked(_))) => {
+                Err(error @ (Error::UnusableFile { .. } | Error::LockedFile(_))) => {
                     refuse(row, &error);
                     continue;
                 }
@@ -80,7 +80,7 @@ impl CopyFiles<'_> {
         Ok((self.report(rows, false), failure))
     }
 
-    async fn rows(&self) -> Result<Vec<(&FoundFile, CopiedSnapshot)>, files::Error> {
+    async fn rows(&self) -> Result<Vec<(&FoundFile, CopiedSnapshot)>, Error> {
         let deleted = match self.wanted {
             Wanted::Named(_) => BTreeSet::new(),
             _ => self.to.ledger(self.cluster).await?.deleted_ids(),
@@ -180,11 +180,11 @@ fn row(
     row
 }
 
-fn refuse(row: &mut CopiedSnapshot, error: &files::Error) {
+fn refuse(row: &mut CopiedSnapshot, error: &Error) {
     row.reason = Some(error.to_string());
     row.outcome = match error {
-        files::Error::Unusable { state: FileState::Damaged, .. } => CopyOutcome::Damaged,
-        files::Error::Unusable { state: FileState::Incomplete, .. } => CopyOutcome::Incomplete,
+        Error::UnusableFile { state: FileState::Damaged, .. } => CopyOutcome::Damaged,
+        Error::UnusableFile { state: FileState::Incomplete, .. } => CopyOutcome::Incomplete,
         _ => CopyOutcome::Refused,
     };
 }

@@ -33,7 +33,7 @@ impl Survey {
     /// Looks at both. `before` is an earlier survey: manifests that it knows are not read again.
     ///
     /// # Errors
-    /// [`Error::Source`] and [`Error::Target`] for what the stores say.
+    /// [`Error::CopySource`] and [`Error::CopyTarget`] for what the stores say.
     pub async fn take(
         from: &Repository,
         to: &Repository,
@@ -45,11 +45,12 @@ impl Survey {
             Some(before) => before.source.read_again(from, cluster).await,
             None => from.inventory(cluster).await,
         };
-        let source = source.map_err(Error::Source)?;
+        let source = source.map_err(Error::CopySource)?;
         if source.objects.count == 0 {
-            from.require_cluster(cluster).await.map_err(Error::Source)?;
+            from.require_cluster(cluster).await.map_err(Error::CopySource)?;
         }
-        let failed = |error| Error::Target { location: location.clone(), error: Box::new(error) };
+        let failed =
+            |error| Error::CopyTarget { location: location.clone(), error: Box::new(error) };
         let target = to.list_objects(cluster).await.map_err(failed)?;
         let here: BTreeSet<_> = target.ids.iter().collect();
         // Nobody asks the ledger where nothing is missing.

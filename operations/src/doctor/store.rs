@@ -8,12 +8,10 @@ use etcdr_schemas::report::Checked;
 use tokio::time::Instant;
 
 use super::Run;
-use crate::Clock;
 use crate::alias::{self, Relation};
-use crate::clusters;
 use crate::files::FileRepository;
-use crate::settings;
 use crate::write_condition::{self, By};
+use crate::{Clock, clusters, settings};
 
 /// Seconds between two clocks beyond which there is a warning.
 const MAX_SKEW: i64 = 60;
@@ -119,7 +117,7 @@ impl Run<'_> {
             match relation {
                 Relation::Distinct => {}
                 Relation::Same => {
-                    return self.failed(check, &settings::Error::OneRepository { name, other });
+                    return self.failed(check, &crate::Error::OneRepository { name, other });
                 }
                 Relation::Replica => {
                     detail += &format!("; it is a copy of the whole repository {other}");

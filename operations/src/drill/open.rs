@@ -24,6 +24,7 @@ use super::boot::{patience, quota_flag};
 use super::rehearsal::database;
 use super::request::{Caller, EtcdChoice};
 use super::sandbox::{Sandbox, clean};
+pub use crate::Error;
 use crate::restore::{self, Opened};
 use api_server::ApiServer;
 
@@ -83,7 +84,7 @@ pub async fn open(
     let (clock, progress) = (Arc::clone(&caller.clock), Arc::clone(&caller.progress));
     let mut plan = planned.carry_out(clock, progress, &caller.stop).await?.plan;
     let db = database(&data_dir);
-    let size = spawn_blocking(move || prepare(&db)).await.map_err(restore::Error::from)??;
+    let size = spawn_blocking(move || prepare(&db)).await.map_err(Error::from)??;
     let options = ClusterOptions {
         ready_timeout: patience(size),
         extra_args: vec![quota_flag(size)],
@@ -153,43 +154,8 @@ fn prepare(path: &Path) -> etcdr_restore_engine::Result<u64> {
     Ok(db.size())
 }
 
-/// Why a moment does not answer.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// It could not be restored.
-    #[error(transparent)]
-    Restore(#[from] restore::Error),
-    /// A file of the sandbox could not be written.
-    #[error(transparent)]
-    Engine(#[from] etcdr_restore_engine::Error),
-    /// A program did not start, or has ended.
-    #[error(transparent)]
-    Node(#[from] etcdr_node::Error),
-    /// The sandbox, the data or the API server do not suit.
-    #[error("{what}")]
-    Unfit {
-        /// What happened.
-        what: String,
-        /// What to do.
-        next: String,
-    },
-}
-
 impl Error {
     fn unfit(what: impl Into<String>, next: impl Into<String>) -> Self {
         Self::Unfit { what: what.into(), next: next.into() }
-    }
-}
-
-impl Diagnose for Error {
-    fn diagnosis(&self) -> Diagnosis {
-        let safe = "Neither the repository nor the live cluster was changed, and the copy is gone.";
-        match self {
-            Self::Restore(error) => error.diagnosis().with_safe(safe),
-            Self::Engine(error) => error.diagnosis().with_safe(safe),
-            Self::Node(error) => error.diagnosis().with_safe(safe),
-            Self::Unfit { next, .. } => Diagnosis::permanent(ExitCode::Failed, safe, next.clone()),
-        }
     }
 }

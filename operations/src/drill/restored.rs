@@ -22,6 +22,7 @@ use super::moment::manifest_of;
 use super::rehearsal::{Rehearsal, Restored, database};
 use super::request::Choice;
 use super::{expected, names};
+use crate::Error;
 use crate::files::FetchedFile;
 use crate::restore::{self, Opened};
 use crate::stream::{LastChange, WrittenPoint};
@@ -262,7 +263,7 @@ impl Rehearsal<'_> {
         })
     }
 
-    fn not_restored(&self, error: &restore::Error) -> Halt {
+    fn not_restored(&self, error: &Error) -> Halt {
         Halt::of(names::CONTENT, WHOLE, error)
     }
 

@@ -75,7 +75,7 @@ pub async fn live(
     let writing = spawn_blocking(move || {
         let mut passing = Passing { pieces, scanner: Some(SnapshotScanner::new()), found: None };
         write(&mut passing, destination, shown.as_ref())?;
-        passing.found.ok_or_else(|| Error::Copy(carry(Interrupted)))
+        passing.found.ok_or_else(|| Error::Io(carry(Interrupted)))
     });
     let sent = pace.bound(pass_on(stream, send, &pace)).await;
     let written = writing.await?;

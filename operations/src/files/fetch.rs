@@ -59,7 +59,7 @@ impl FetchedFile {
         &self,
         level: Level,
         progress: &Arc<dyn Progress>,
-    ) -> Result<VerifyReport, verify::Error> {
+    ) -> Result<VerifyReport, Error> {
         let (path, name, stop) = (self.path(), &self.file.facts.name, StopOnDrop::default());
         let chunks = stop.0.guard(archive::open(&path)?);
         let mut report = verify::file(&path, chunks, level, progress).await?;
@@ -102,7 +102,9 @@ impl Fetcher<'_> {
             file.check()?;
             let is_other = |other: &&FoundFile| other.facts.id != file.facts.id;
             match self.fetch(&file).await {
-                Err(Error::Unusable { state: state @ FileState::Incomplete, reason, .. }) => {
+                Err(Error::UnusableFile {
+                    state: state @ FileState::Incomplete, reason, ..
+                }) => {
                     let same = all.files.iter_mut().filter(|one| one.facts.id == file.facts.id);
                     same.for_each(|one| one.mark(state, reason.clone()));
                 }
@@ -126,7 +128,7 @@ impl Fetcher<'_> {
                 break;
             }
             match self.fetch(file).await {
-                Err(Error::Unusable { state, reason, .. }) => file.mark(state, reason),
+                Err(Error::UnusableFile { state, reason, .. }) => file.mark(state, reason),
                 _ => break,
             }
         }
@@ -135,7 +137,7 @@ impl Fetcher<'_> {
     /// Fetches a file.
     ///
     /// # Errors
-    /// [`Error::Unusable`] and [`Error::Locked`]; when the store does not answer, or the disk is
+    /// [`Error::UnusableFile`] and [`Error::LockedFile`]; when the store does not answer, or the disk is
     /// full.
     pub async fn fetch(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
         file.check()?;
@@ -203,7 +205,7 @@ impl Fetcher<'_> {
                 file.unusable(state, format!("it ends early, after {} bytes", file.listed.size))
             }
             Error::Repository(NoIdentity { .. } | WrongIdentity { .. }) => {
-                Error::Locked(file.facts.name.clone())
+                Error::LockedFile(file.facts.name.clone())
             }
             Error::Repository(Archive { reason, .. }) => {
                 file.unusable(FileState::Unreadable, reason)

@@ -103,13 +103,13 @@ async fn refuse_doubt(
 ) -> Result<(), Error> {
     let change = match trust::weigh(settings, repository, now).await {
         Ok(weighed) => weighed.decision.change.filter(trust::recipients::Change::is_of_content),
-        Err(settings::Error::Repository(RepositoryError::UntrustedRecipients { reason })) => {
-            return Err(Error::Changed { change: reason });
+        Err(Error::Repository(RepositoryError::UntrustedRecipients { reason })) => {
+            return Err(Error::RepositoryChanged { change: reason });
         }
         Err(error) => return Err(error.into()),
     };
     match change {
-        Some(change) => Err(Error::Changed { change: change.to_string() }),
+        Some(change) => Err(Error::RepositoryChanged { change: change.to_string() }),
         None => Ok(()),
     }
 }

@@ -22,9 +22,8 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Progress, Sha256Digest, SnapshotId};
 use serde_json::Map;
 
-use super::Error;
-use super::changes;
 use super::survey::Survey;
+use super::{Error, changes};
 use crate::Clock;
 use crate::trust::newest::Memory;
 
@@ -97,7 +96,7 @@ impl RotateRequest<'_> {
                 return Err(Error::NoSigningKey);
             }
             if let Some(newest) = survey.newest_copy().filter(|_| !self.are_named) {
-                return Err(Error::Copies { newest });
+                return Err(Error::CopiedForOthers { newest });
             }
             note(&mut report, cluster, &survey);
             surveys.push((cluster, survey));
@@ -151,7 +150,7 @@ impl RotateRequest<'_> {
         let trying = tokio::task::spawn_blocking(move || identities.check_can_open(&recipients));
         match trying.await {
             Ok(Err(error)) if error.exit_code() == ExitCode::Key => {
-                Err(Error::Untried { recipients: self.recipients.texts().join(", ") })
+                Err(Error::UntriedRecipients { recipients: self.recipients.texts().join(", ") })
             }
             Ok(tried) => Ok(tried?),
             Err(error) => Err(RepositoryError::Worker(error.to_string()).into()),

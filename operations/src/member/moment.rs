@@ -11,13 +11,12 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
 use etcdr_schemas::{ClusterId, ClusterName, Progress, SnapshotId};
 
-use super::error::Error;
 use crate::import::{self, ImportRequest};
 use crate::settings::Settings;
 use crate::stream::point::Finder;
 use crate::stream::{BuiltPoint, PointName};
 use crate::trust::newest::Memory;
-use crate::{Clock, trust};
+use crate::{Clock, Error, trust};
 
 /// How a snapshot is made of archived changes.
 pub struct Folding<'a> {

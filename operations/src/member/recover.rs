@@ -20,11 +20,11 @@ use etcdr_schemas::report::History;
 use etcdr_schemas::{ClusterId, ClusterName, Hidden, MemberId, SnapshotId};
 use futures_util::future::join_all;
 
-pub use super::error::Error;
 use super::etcd_settings::EtcdSettings;
 use super::moment::Folding;
 use super::survivor::Survivor;
 use crate::Clock;
+pub use crate::Error;
 use crate::restore::{self, Planned};
 use crate::stop::StopFlag;
 use crate::stream::PointName;
@@ -101,7 +101,7 @@ impl Proposing<'_> {
         let survivors: Vec<Survivor> = join_all(asked).await.into_iter().flatten().collect();
         if !names.is_empty() || declared * 2 <= voters.len() {
             let silent = silent.into_iter().map(|member| member.name).collect();
-            return Err(Error::TooFew { declared, voters: voters.len(), silent, survivors });
+            return Err(Error::TooFewVoters { declared, voters: voters.len(), silent, survivors });
         }
         let kept = voters.iter().filter(|member| !silent.contains(member)).cloned().collect();
         let given_up = silent.into_iter().map(|member| member.name).collect();
@@ -217,7 +217,7 @@ fn options(
     data_dir: &Path,
     name: &str,
     now: DateTime<Utc>,
-) -> Result<RestoreOptions, restore::Error> {
+) -> Result<RestoreOptions, Error> {
     let pairs = members
         .iter()
         .flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));
@@ -270,7 +270,7 @@ impl Prepared {
     /// Opens the snapshot of a plan, and compares what its restore comes to with the plan.
     ///
     /// # Errors
-    /// [`Error::Differs`] for a plan that says something else, and those of a restore.
+    /// [`Error::PlanDiffers`] for a plan that says something else, and those of a restore.
     pub async fn new(
         repository: &Repository,
         (cluster, plan): (&ClusterName, &RecoveryPlan),
@@ -292,7 +292,7 @@ impl Prepared {
         let planned = opened.plan(RestoreOptions { selection, ..options })?;
         let found = planned.report().cluster_id;
         if found != plan.cluster_id {
-            return Err(Error::Differs { found, planned: plan.cluster_id });
+            return Err(Error::PlanDiffers { found, planned: plan.cluster_id });
         }
         Ok(Self { planned, beside })
     }
@@ -303,9 +303,9 @@ impl Prepared {
     /// [`Error`]; the directory is as it was then.
     pub async fn carry_out(self, etcd: &EtcdSettings, clock: Arc<Clock>) -> Result<(), Error> {
         let Self { planned, beside } = self;
-        remove(&beside)?;
+        remove(&beside).map_err(Error::Install)?;
         planned.carry_out(clock, Arc::new(Hidden), &StopFlag::default()).await?;
-        Ok(put_in_place(&beside, etcd)?)
+        put_in_place(&beside, etcd).map_err(Error::Install)
     }
 }
 

@@ -96,6 +96,18 @@ impl Members {
         self.own.as_ref().is_ok_and(|own| answers.any(|other| other.cluster_id != own.cluster_id))
     }
 
+    /// Checks that no member answers for another cluster than `own`, that of this host's data.
+    ///
+    /// # Errors
+    /// [`Error::RestoredAt`].
+    pub fn check_same_cluster(&self, own: Option<ClusterId>) -> Result<(), Error> {
+        let other = self.others.iter().find_map(|(member, answer)| {
+            let differs = answer.as_ref()?.cluster_id != own?;
+            member.client_urls.first().filter(|_| differs)
+        });
+        other.map_or(Ok(()), |url| Err(Error::RestoredAt(url.clone())))
+    }
+
     /// Declares in the repository that the etcd of this host has stopped. `false` where it is in no
     /// list of members, or nobody would believe it.
     ///
@@ -105,7 +117,7 @@ impl Members {
         &self,
         settings: &Settings,
         now: DateTime<Utc>,
-    ) -> Result<bool, settings::Error> {
+    ) -> Result<bool, Error> {
         let (Some(cluster_id), Some(own)) = &self.ids else { return Ok(false) };
         // An earlier declaration stays where nothing may be deleted: it is checked below.
         let _ = self.withdraw(settings).await;
@@ -132,7 +144,7 @@ impl Members {
     ///
     /// # Errors
     /// When it cannot be deleted.
-    pub async fn withdraw(&self, settings: &Settings) -> Result<(), settings::Error> {
+    pub async fn withdraw(&self, settings: &Settings) -> Result<(), Error> {
         let (Some(cluster_id), Some(own)) = &self.ids else { return Ok(()) };
         let repository = settings.open().await?;
         Ok(repository.withdraw_loss(&settings.config.cluster, *cluster_id, own.id).await?)
@@ -146,7 +158,7 @@ impl Members {
         &self,
         settings: &Settings,
         now: DateTime<Utc>,
-    ) -> Result<Vec<MemberId>, settings::Error> {
+    ) -> Result<Vec<MemberId>, Error> {
         let (Some(cluster_id), _) = self.ids else { return Ok(Vec::new()) };
         let losses = settings.open().await?.losses(&settings.config.cluster, cluster_id).await?;
         let valid = losses.iter().filter(|loss| (now - loss.declared_at).abs() < VALID_FOR);

@@ -10,14 +10,13 @@ use chrono::{DateTime, Utc};
 use etcdr_node::{Client, ask_to_end, runs};
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::outfile;
-use etcdr_restore_engine::restore::receipt_paths;
+use etcdr_restore_engine::restore::{old_member, receipt_paths};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::report::{OfflineHash, Report, RestoreReceipt};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::error::{Error, PATIENCE};
-use super::{DATABASE, KUBELET, checklist, database_in, databases};
+use super::{DATABASE, Error, KUBELET, Members, PATIENCE, checklist, database_in, databases};
 use crate::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 use crate::member::aside::move_aside;
 use crate::{host_files, state};
@@ -26,6 +25,8 @@ use crate::{host_files, state};
 const CATCH_UP: Duration = Duration::from_secs(3600);
 /// etcd takes no member until the one before has been connected for 5 s.
 const SETTLE: Duration = Duration::from_secs(15);
+/// Marks manifests that wait because they were put back.
+const RESTORED: &str = "manifests-restored";
 /// The program of the API server.
 const API: &str = "kube-apiserver";
 /// Time in which it ends by itself.
@@ -35,7 +36,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 fn file(path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
-    move |source| Error::File { path, source }
+    move |source| Error::HostFile { path, source }
 }
 
 /// What is written down of a recovery.
@@ -51,6 +52,9 @@ pub struct Journal {
     pub inode: Option<u64>,
     /// Token of the new cluster.
     pub token: String,
+    /// Members that were known to be stopped when it began.
+    #[serde(default)]
+    pub stopped: Vec<String>,
     /// How far it is.
     pub done: Done,
     /// The database that was there before, once it is moved aside.
@@ -86,7 +90,22 @@ impl Journal {
         began_at: DateTime<Utc>,
     ) -> Self {
         let inode = inode(&host.data_dir.join(DATABASE));
-        Self { began_at, request, origin, inode, token, done: Done::Decided, before: None }
+        Self {
+            began_at,
+            request,
+            origin,
+            inode,
+            token,
+            stopped: Vec::new(),
+            done: Done::Decided,
+            before: None,
+        }
+    }
+
+    /// Whether steps are left.
+    #[must_use]
+    pub fn is_unfinished(&self) -> bool {
+        self.done != Done::Started
     }
 
     /// Whether the data directory still has the database that it had.
@@ -175,7 +194,7 @@ impl Recovery {
     /// for a while: the restore of one that was killed may still run.
     ///
     /// # Errors
-    /// [`Error::Busy`], [`Error::File`].
+    /// [`Error::RecoveryRuns`], [`Error::HostFile`].
     pub async fn lock(&self) -> Result<File, Error> {
         let path = self.folder.join("lock");
         let open = || {
@@ -184,7 +203,8 @@ impl Recovery {
             File::create(&path)
         };
         let lock = open().map_err(file(&path))?;
-        until(|| !matches!(lock.try_lock(), Err(TryLockError::WouldBlock)), || Error::Busy).await?;
+        until(|| !matches!(lock.try_lock(), Err(TryLockError::WouldBlock)), || Error::RecoveryRuns)
+            .await?;
         Ok(lock)
     }
 
@@ -208,11 +228,14 @@ impl Recovery {
     /// Writes the files that this host lacks, and returns how many.
     ///
     /// # Errors
-    /// [`Error::File`].
+    /// [`Error::HostFile`].
     pub fn put_back(&self, files: &[HostFile]) -> Result<usize, Error> {
         let mut lost: Vec<_> = files.iter().filter(|file| self.lacks(file)).collect();
         // Pods start when their keys are there.
         lost.sort_by_key(|file| file.path.starts_with(&self.manifests));
+        if lost.iter().any(|file| file.path == self.manifests.join(ETCD)) {
+            outfile::replace(&self.folder.join(RESTORED), b"").map_err(Error::HostWrite)?;
+        }
         for one in &lost {
             host_files::write(one, &self.place_of(&one.path)).map_err(file(&one.path))?;
         }
@@ -225,11 +248,20 @@ impl Recovery {
         self.folder.join(ETCD).exists()
     }
 
+    /// Whether the manifests wait only because they came out of a snapshot: nobody stopped this
+    /// host.
+    #[must_use]
+    pub fn has_restored_manifests(&self) -> bool {
+        self.is_stopped() && self.folder.join(RESTORED).exists()
+    }
+
     /// Puts the manifests back as they are, and forgets a recovery that has replaced nothing.
     ///
     /// # Errors
-    /// [`Error::File`].
-    pub fn resume(&self) -> Result<(), Error> {
+    /// [`Error::RestoredAt`], [`Error::HostFile`].
+    pub fn resume(&self, host: &Host, members: &Members) -> Result<(), Error> {
+        let own = old_member(&host.data_dir, host.wal_dir.as_deref());
+        members.check_same_cluster(own.and_then(|own| own.cluster_id))?;
         for name in [API_SERVER, ETCD] {
             move_file(&self.folder.join(name), &self.manifests.join(name))?;
         }
@@ -244,12 +276,13 @@ impl Recovery {
     /// Copies a database of the stopped host into the folder of the journal, and returns the copy.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::Write`].
+    /// [`Error::HostFile`], [`Error::HostWrite`].
     pub fn copy_database(&self, database: &Path) -> Result<PathBuf, Error> {
-        let mut out = outfile::OutFile::in_place_of(&self.copied_database())?;
+        let mut out =
+            outfile::OutFile::in_place_of(&self.copied_database()).map_err(Error::HostWrite)?;
         let copied = File::open(database).and_then(|mut from| io::copy(&mut from, &mut out));
         copied.map_err(file(database))?;
-        out.commit()?;
+        out.commit().map_err(Error::HostWrite)?;
         Ok(self.copied_database())
     }
 
@@ -262,8 +295,10 @@ impl Recovery {
     /// Takes the manifests of API server and etcd away, and waits until both have ended.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::StillRuns`].
+    /// [`Error::HostFile`], [`Error::StillRuns`].
     pub async fn stop(&self, host: &Host) -> Result<(), Error> {
+        // Mostly there is none.
+        let _ = fs::remove_file(self.folder.join(RESTORED));
         for name in [API_SERVER, ETCD] {
             move_file(&self.manifests.join(name), &self.folder.join(name))?;
         }
@@ -284,7 +319,7 @@ impl Recovery {
     /// empty one.
     ///
     /// # Errors
-    /// [`Error::Silent`], [`Error::OtherData`], and those of files.
+    /// [`Error::PodSilent`], [`Error::OtherData`], and those of files.
     pub async fn start_etcd(
         &self,
         host: &Host,
@@ -312,7 +347,7 @@ impl Recovery {
             match asked.await {
                 Ok(client) => return Ok(client),
                 Err(error) if began.elapsed() > PATIENCE => {
-                    return Err(Error::Silent { program: "etcd", reason: error.to_string() });
+                    return Err(Error::PodSilent { program: "etcd", reason: error.to_string() });
                 }
                 Err(_) => sleep(POLL).await,
             }
@@ -329,7 +364,7 @@ impl Recovery {
             .and_then(|pod| pod.with_flag("initial-cluster-state", "existing", "initial-cluster"));
         let pod = pod.ok_or(Error::OtherManifest)?;
         let new = self.folder.join("etcd.new.yaml");
-        outfile::replace(&new, pod.text().as_bytes())?;
+        outfile::replace(&new, pod.text().as_bytes()).map_err(Error::HostWrite)?;
         let place = || {
             let old = fs::metadata(&waiting)?;
             fs::set_permissions(&new, fs::Permissions::from_mode(old.mode()))?;
@@ -384,7 +419,7 @@ impl Recovery {
     /// Waits until a member that was added has all data, and lets it vote.
     ///
     /// # Errors
-    /// [`Error::Join`], [`Error::Silent`].
+    /// [`Error::Join`], [`Error::PodSilent`].
     pub async fn promote(&self, host: &Host, url: &str) -> Result<(), Error> {
         let refused = |source| Error::Join { url: url.to_owned(), source };
         let client = Client::connect(&host.connect().at(url)).await.map_err(refused)?;
@@ -421,12 +456,12 @@ impl Recovery {
     /// Puts the manifest of the API server back, and waits until it is ready.
     ///
     /// # Errors
-    /// [`Error::Silent`], and those of files.
+    /// [`Error::PodSilent`], and those of files.
     pub async fn start_api_server(&self, host: &Host) -> Result<(), Error> {
         move_file(&self.folder.join(API_SERVER), &self.manifests.join(API_SERVER))?;
         let Some((url, authority)) = host.api_url() else { return Ok(()) };
         let url = format!("{url}/readyz");
-        let silent = |reason: String| Error::Silent { program: "the API server", reason };
+        let silent = |reason: String| Error::PodSilent { program: "the API server", reason };
         let client = checklist::client(host, &authority).map_err(|why| silent(why.to_string()))?;
         let began = Instant::now();
         loop {
@@ -492,6 +527,7 @@ mod tests {
         fs::write(manifests.join(ETCD), etcd).unwrap();
         assert_eq!(recovery.journal().unwrap(), None);
         let journal = Journal {
+            stopped: Vec::new(),
             began_at: DateTime::UNIX_EPOCH,
             request: None,
             inode: None,

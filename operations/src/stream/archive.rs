@@ -190,8 +190,8 @@ impl<'a> Archiver<'a> {
     /// Opens the repository, as soon as the store answers. Where changes wait on this machine, it
     /// was there before, and may be mounted again.
     pub(super) async fn open(&self, changes_wait: bool) -> Result<Repository, Error> {
-        let away = |error: &settings::Error| match error {
-            settings::Error::Repository(error) => waits(error),
+        let away = |error: &Error| match error {
+            Error::Repository(error) => waits(error),
             _ => false,
         };
         loop {

@@ -14,7 +14,7 @@ use etcdr_restore_engine::mvcc::KeyValue;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, RaftIndex, Revision, SnapshotId};
 
-use super::error::Decided;
+use super::Decided;
 use super::history::History;
 use crate::trust::known::{KnownCluster, Row, Unread, is_damage};
 

@@ -28,11 +28,10 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::bases::{base, has_common_rows, is_apart, later_snapshot, of_member, saved_by};
-use super::error::{Decided, Undecided, settled};
 use super::history::History;
 use super::moment::{FoundPoint, PointName};
 use super::times::{newest_head, revision_at, times, unchanged, until};
-use super::{Error, coverage, lost};
+use super::{Decided, Error, Undecided, coverage, lost, settled};
 use crate::trust::known::{KnownCluster, Unread, is_unusable};
 use crate::trust::newest::changes::SeenArchive;
 

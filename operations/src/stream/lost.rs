@@ -6,11 +6,10 @@ use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, Revision};
 
-use super::Error;
-use super::error::Decided;
 use super::history::{Follows, History};
 use super::moment::{FoundPoint, LastChange, PointName};
 use super::times::newest_head;
+use super::{Decided, Error};
 use crate::trust::known::{KnownCluster, is_unusable};
 use crate::trust::newest::changes::{MissingChanges, SeenArchive, compare};
 

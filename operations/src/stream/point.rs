@@ -5,10 +5,9 @@ use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
-use super::error::{Decided, settled};
 use super::history::History;
 use super::times::{newest_head, until};
-use super::{Error, finding, lost};
+use super::{Decided, Error, finding, lost, settled};
 use crate::trust::known::{KnownCluster, Reader};
 use crate::trust::newest::Memory;
 use crate::trust::newest::changes::compare;

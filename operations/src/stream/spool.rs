@@ -171,7 +171,7 @@ impl Spool {
         while let Some(file) = self.files.front().cloned() {
             let segment = match self.read(&file) {
                 Ok(segment) => segment,
-                Err(Error::Local(error)) if self.unread < MOST_UNREAD => {
+                Err(Error::Io(error)) if self.unread < MOST_UNREAD => {
                     tracing::warn!(%error, file = file.name, "changes that wait cannot be read");
                     self.unread += 1;
                     self.pause();
@@ -261,7 +261,7 @@ mod tests {
         let mut spool = Spool { folder: Some(folder.path().to_owned()), ..Spool::default() };
         spool.list().unwrap();
         let first = spool.files[0].clone();
-        let error = Error::Local(io::ErrorKind::PermissionDenied.into());
+        let error = Error::Io(io::ErrorKind::PermissionDenied.into());
         let said = spool.set_aside(&first, &error).to_string();
         assert!(said.contains(".unread-1"), "{said}");
         let left = std::fs::read(folder.path().join(".unread-1")).unwrap();

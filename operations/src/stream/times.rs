@@ -5,11 +5,10 @@ use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{SegmentHead, SegmentKind};
 
-use super::Error;
 use super::bases::has_common_rows;
-use super::error::Decided;
 use super::history::History;
 use super::moment::{NextChange, PointName};
+use super::{Decided, Error};
 use crate::trust::known::{KnownCluster, Times, Unread, is_damage};
 
 /// Snapshots that are asked whether nothing had changed.

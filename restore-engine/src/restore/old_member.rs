@@ -6,7 +6,7 @@ use std::io::BufReader;
 use std::path::Path;
 
 use etcdr_schemas::pb::disk::WalMetadata;
-use etcdr_schemas::{MemberId, Revision};
+use etcdr_schemas::{ClusterId, MemberId, Revision};
 use prost::Message as _;
 
 use super::targets::{SNAP, WAL};
@@ -27,6 +27,8 @@ pub struct OldMember {
     pub revision: Revision,
     /// Its name and URLs, where they can be read.
     pub member: Option<FormerMember>,
+    /// Its cluster, where its log can be read.
+    pub cluster_id: Option<ClusterId>,
 }
 
 /// Reads a data directory that a restore is to replace. `None` where there is no database, or none
@@ -37,13 +39,13 @@ pub fn old_member(data_dir: &Path, wal_dir: Option<&Path>) -> Option<OldMember> 
     let revision = facts::facts(&db).ok()?.revision;
     let inside = data_dir.join(WAL);
     let logs = wal_dir.into_iter().chain([inside.as_path()]);
-    let id = logs.filter_map(|log| member_id(log).ok()?).next();
+    let (cluster_id, id) = logs.filter_map(|log| ids(log).ok()?).next().unzip();
     let member = id.and_then(|id| {
         let bucket = db.bucket(buckets::MEMBERS).ok()??;
         let row = db.get(&bucket, id.to_string().as_bytes()).ok()??;
         serde_json::from_slice(&row).ok()
     });
-    Some(OldMember { revision, member })
+    Some(OldMember { revision, member, cluster_id })
 }
 
 /// Requests in the log beside a database that the database does not have: what etcd had not written
@@ -69,7 +71,7 @@ pub fn requests_after(database: &Path) -> u64 {
 }
 
 /// Whose log it is: each segment begins with that.
-fn member_id(log: &Path) -> Result<Option<MemberId>> {
+fn ids(log: &Path) -> Result<Option<(ClusterId, MemberId)>> {
     let names = segment_names(log)?;
     let Some((path, file)) = names.first().and_then(|path| Some((path, File::open(path).ok()?)))
     else {
@@ -81,7 +83,10 @@ fn member_id(log: &Path) -> Result<Option<MemberId>> {
         match kind {
             RecordKind::Crc => {}
             RecordKind::Metadata => {
-                return Ok(WalMetadata::decode(data).ok().map(|found| MemberId(found.node_id)));
+                let found = WalMetadata::decode(data).ok();
+                return Ok(
+                    found.map(|found| (ClusterId(found.cluster_id), MemberId(found.node_id)))
+                );
             }
             _ => break,
         }

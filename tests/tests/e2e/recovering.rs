@@ -14,6 +14,7 @@ use std::time::Duration;
 use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::until;
+use etcdr_tests::network::{Bridge, Namespace};
 use etcdr_tests::process::{Running, Said, command, finish, run, wrapped};
 use etcdr_tests::versions::newest;
 
@@ -24,7 +25,7 @@ struct Kubelet {
 }
 
 impl Kubelet {
-    fn start(manifest: PathBuf, log: PathBuf) -> Self {
+    fn start(manifest: PathBuf, log: PathBuf, namespace: Option<Namespace>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = thread::spawn(move || {
@@ -40,7 +41,7 @@ impl Kubelet {
                     };
                     let mut etcd_command = command(newest().tool("etcd"));
                     etcd_command.args(pod.lines().filter_map(flag).map(|flag| format!("--{flag}")));
-                    etcd = Some(Running::start(&mut etcd_command, &log));
+                    etcd = Some(Running::start(&mut inside(namespace, etcd_command), &log));
                 }
                 sleep(Duration::from_millis(20));
             }
@@ -56,31 +57,41 @@ impl Drop for Kubelet {
     }
 }
 
+fn inside(namespace: Option<Namespace>, command: Command) -> Command {
+    namespace.map(|namespace| namespace.enter(&command)).unwrap_or(command)
+}
+
 struct Host {
     place: Backup,
+    namespace: Option<Namespace>,
     endpoint: String,
     kubelet: Option<Kubelet>,
 }
 
 impl Host {
     fn new() -> Self {
-        Self::several(1).remove(0)
+        Self::at(&[(None, "127.0.0.1")]).remove(0)
+    }
+
+    fn several(network: &Bridge) -> Vec<Self> {
+        let all = network.hosts.iter().map(|(namespace, address)| (Some(*namespace), &**address));
+        Self::at(&all.collect::<Vec<_>>())
     }
 
     /// Hosts of one cluster, each in a folder of its own, with one repository.
-    fn several(count: usize) -> Vec<Self> {
-        let peers: Vec<_> = (0..count).map(|_| free_port()).collect();
-        let members = peers.iter().enumerate();
-        let members = members.map(|(n, peer)| format!("cp{n}=http://127.0.0.1:{peer}"));
+    fn at(addresses: &[(Option<Namespace>, &str)]) -> Vec<Self> {
+        let (client, peer) = (free_port(), free_port());
+        let members = addresses.iter().enumerate();
+        let members = members.map(|(n, (_, address))| format!("cp{n}=http://{address}:{peer}"));
         let cluster = members.collect::<Vec<_>>().join(",");
         let mut hosts: Vec<Self> = Vec::new();
-        for (n, peer) in peers.iter().enumerate() {
+        for (n, &(namespace, address)) in addresses.iter().enumerate() {
             let mut place = if n == 0 { Backup::new() } else { Backup::without_repository() };
             if let Some(first) = hosts.first() {
                 place.set("ETCDR_REPOSITORY", &first.place.repository);
                 place.set("ETCDR_IDENTITY", &first.place.path("keys/identity.txt"));
             }
-            let endpoint = format!("http://127.0.0.1:{}", free_port());
+            let endpoint = format!("http://{address}:{client}");
             place.set("ETCDCTL_ENDPOINTS", &endpoint);
             let manifest = PathBuf::from(place.path("kubernetes/manifests/etcd.yaml"));
             fs::create_dir_all(manifest.parent().unwrap()).unwrap();
@@ -89,15 +100,15 @@ impl Host {
                  - --name=cp{n} # this host\n    \
                  - --data-dir={}\n    - --listen-client-urls={endpoint}\n    \
                  - --advertise-client-urls={endpoint}\n    \
-                 - --listen-peer-urls=http://127.0.0.1:{peer}\n    \
-                 - --initial-advertise-peer-urls=http://127.0.0.1:{peer}\n    \
+                 - --listen-peer-urls=http://{address}:{peer}\n    \
+                 - --initial-advertise-peer-urls=http://{address}:{peer}\n    \
                  - --initial-cluster={cluster}\n",
                 place.path("etcd")
             );
             fs::write(&manifest, text).unwrap();
             fs::set_permissions(&manifest, fs::Permissions::from_mode(0o640)).unwrap();
-            let kubelet = Some(Kubelet::start(manifest, place.path("etcd.log").into()));
-            hosts.push(Self { place, endpoint, kubelet });
+            let kubelet = Some(Kubelet::start(manifest, place.path("etcd.log").into(), namespace));
+            hosts.push(Self { place, namespace, endpoint, kubelet });
         }
         for host in &hosts {
             host.wait_for_etcd();
@@ -111,7 +122,12 @@ impl Host {
 
     fn ctl(&self, words: &[&str]) -> Said {
         let endpoint = format!("--endpoints={}", self.endpoint);
-        run(&newest().tool("etcdctl"), &[&[endpoint.as_str()], words].concat())
+        let mut etcdctl = inside(self.namespace, command(newest().tool("etcdctl")));
+        finish(etcdctl.arg(endpoint).args(words), &[])
+    }
+
+    fn save(&self) {
+        finish(&mut inside(self.namespace, self.place.command(&["snapshot", "save"])), &[]).ok();
     }
 
     fn value(&self) -> String {
@@ -120,7 +136,8 @@ impl Host {
 
     fn recover(&self, words: &[&str]) -> Command {
         let manifests = self.place.path("kubernetes/manifests");
-        self.place.command(&[&["recover", "--manifests", &manifests], words].concat())
+        let words = [&["recover", "--manifests", &manifests], words].concat();
+        inside(self.namespace, self.place.command(&words))
     }
 
     fn run(&self, words: &[&str]) -> Said {
@@ -139,7 +156,8 @@ impl Host {
 
     fn start_kubelet(&mut self) {
         let manifest = self.place.path("kubernetes/manifests/etcd.yaml").into();
-        self.kubelet = Some(Kubelet::start(manifest, self.place.path("etcd.log").into()));
+        self.kubelet =
+            Some(Kubelet::start(manifest, self.place.path("etcd.log").into(), self.namespace));
     }
 
     fn wait_for_etcd(&self) {
@@ -235,9 +253,11 @@ fn what_cannot_be_recovered_is_said_and_left_alone() {
 /// One host is dead. The others are stopped, one of them is restored, and the rest join it.
 #[test]
 fn several_hosts_come_back_one_after_the_other() {
-    let mut hosts = Host::several(3);
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let Some(network) = Bridge::new(3, log.path()) else { return };
+    let mut hosts = Host::several(&network);
     hosts[0].ctl(&["put", "a", "one"]).ok();
-    hosts[0].place.save();
+    hosts[0].save();
     drop(hosts[2].kubelet.take());
     // Nobody's word counts for a member that answers.
     hosts[0].run(&["--restore", "--others-stopped", "--yes"]).ends_with(21).saying("runs on cp1,");
@@ -248,6 +268,7 @@ fn several_hosts_come_back_one_after_the_other() {
     let restored = hosts[0].run(&["--restore", "--give-up", "cp2", "--yes"]);
     let restored = restored.ends_with(3).saying("fence cp2");
     let (url, said) = (hosts[0].endpoint.clone(), restored.stdout_text());
+    hosts[1].run(&["--undo", "--yes"]).ends_with(21).saying("would make a second one");
     // A slip of the pen can be mended.
     let nobody = format!("http://127.0.0.1:{}", free_port());
     hosts[1].run(&["--join", &nobody, "--yes"]).ends_with(1).saying("cannot join");
@@ -275,6 +296,12 @@ fn several_hosts_come_back_one_after_the_other() {
     );
     hosts[2].ctl(&["put", "a", "two"]).ok();
     assert!(hosts.iter().all(|host| host.value() == "two"));
+    let state = |host: &Host| {
+        let hash = host.ctl(&["endpoint", "hashkv", "-w", "json"]).json()[0]["HashKV"].take();
+        [&hash["header"]["cluster_id"], &hash["header"]["revision"], &hash["hash"]]
+            .map(|number| number.as_u64().unwrap())
+    };
+    assert!(hosts.iter().all(|host| state(host) == state(&hosts[0])));
     // The way back would make a second cluster now.
     hosts[0].run(&["--undo", "--yes"]).ends_with(21).saying("cp1, cp2");
 }
@@ -320,6 +347,13 @@ fn a_new_machine_gets_its_files_back_and_keeps_those_that_it_has() {
     host.start_kubelet();
     assert!(host.run(&["--yes"]).ends_with(3).stdout_text().contains("recover --files --yes"));
     host.run(&["--files", "--yes"]).ok().saying("3 files were put back");
+    // As a kill after the last file leaves it.
+    fs::rename(
+        format!("{folder}/manifests/etcd.yaml"),
+        format!("{folder}/etcdr-recovery/etcd.yaml"),
+    )
+    .unwrap();
+    host.run(&["--files", "--yes"]).ok().saying("the manifests were put back");
     host.wait_for_etcd();
     assert_eq!(host.value(), "two");
 
@@ -376,4 +410,47 @@ fn a_host_without_kubeadm_gets_commands_that_stop_at_the_first_failure() {
     host.start_kubelet();
     host.wait_for_etcd();
     assert_eq!(host.value(), "one");
+}
+
+#[test]
+fn an_old_word_does_not_count_and_a_host_that_was_only_cut_off_stops_the_recovery() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let Some(network) = Bridge::new(3, log.path()) else { return };
+    let hosts = Host::several(&network);
+    hosts[0].ctl(&["put", "a", "one"]).ok();
+    hosts[0].save();
+    hosts[1].run(&["--stop", "--yes"]).ok();
+    network.hosts[2].0.set_connected(false);
+    let words = ["--restore", "--give-up", "cp2", "--yes"];
+
+    let key = hosts[0].place.objects().into_iter().find(|key| key.contains("/lost/")).unwrap();
+    let file = hosts[0].place.path(&format!("repository/{key}"));
+    let mut word: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    word["declared_at"] = "2020-01-01T00:00:00Z".into();
+    fs::write(&file, word.to_string()).unwrap();
+    hosts[0].run(&words).ends_with(21).saying("stopped on cp1");
+    hosts[1].run(&["--stop", "--yes"]).ok();
+
+    hosts[0].kill_after("were stopped", &words);
+    network.hosts[2].0.set_connected(true);
+    let shown = || hosts[0].run(&[]).stdout_text();
+    until("it is reached again", || shown().contains("cp2 answers"), shown);
+    hosts[0].run(&words).ends_with(21).saying("still runs on cp2");
+    hosts[2].run(&["--stop", "--yes"]).ok();
+    hosts[0].run(&["--yes"]).ends_with(3);
+    assert_eq!(hosts[0].value(), "one");
+}
+
+#[test]
+fn offered_commands_name_this_host_and_a_missing_file_refuses_them() {
+    let host = Host::new();
+    host.place.save();
+    let shown = host.run(&["--restore", "--cluster", "default"]).ok().stdout_text();
+    let manifests = host.place.path("kubernetes/manifests");
+    let offered = format!("--restore --yes --cluster default --manifests {manifests}");
+    assert!(shown.contains(&offered), "{shown}");
+    let api_server = format!("{manifests}/kube-apiserver.yaml");
+    fs::write(&api_server, "    - --client-ca-file=/no/such/ca.crt\n").unwrap();
+    host.run(&["--restore", "--yes"]).ends_with(21).saying("ca.crt is missing");
+    assert!(Path::new(&api_server).exists());
 }

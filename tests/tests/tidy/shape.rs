@@ -18,7 +18,6 @@ const SMALL_FILES: &[(&str, &[&str])] = &[
             "node/src/lib.rs",
             "operations/src/lib.rs",
             "operations/src/member.rs",
-            "operations/src/stream.rs",
             "restore-engine/src/check.rs",
             "restore-engine/src/disk.rs",
             "restore-engine/src/format.rs",
@@ -177,7 +176,10 @@ fn function_length_findings(path: &str, text: &str) -> Vec<String> {
         let indent = &line[..line.len() - trimmed.len()];
         let close = format!("{indent}}}");
         let length = lines[start..].iter().position(|line| *line == close).map_or(0, |at| at + 1);
-        if length > MAX_FUNCTION_LINES {
+        // A table with a row for each error: in parts, the compiler could not see that it is whole.
+        let is_table =
+            path == "operations/src/error/diagnosis.rs" && trimmed.starts_with("fn diagnosis(");
+        if length > MAX_FUNCTION_LINES && !is_table {
             found.push(format!("{path}:{}: a function of {length} lines", start + 1));
         }
     }

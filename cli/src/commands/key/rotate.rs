@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use etcdr_operations::keys::{RotateRequest, Rotated};
-use etcdr_operations::trust;
 use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::{Work, trust};
 use etcdr_repository::Recipients;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};
 
 use crate::exit::CliError;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::layers::Layers;
 use crate::options::Global;
 use crate::shard::ClusterFlags;
@@ -98,10 +98,13 @@ impl Args {
             return finish(global, request.plan().await?);
         }
         let progress = progress::for_stderr(global.quiet);
-        let Rotated { report, failure } = request.run(&context::now, progress.as_ref()).await?;
+        let Rotated { report, failure } = request
+            .run(&context::now, progress.as_ref())
+            .await
+            .map_err(Failure::after(Work::Rotate))?;
         let code = finish(global, report)?;
         // What was done is shown, and the command fails.
-        failure.map_or(Ok(code), |failure| Err(failure.into()))
+        failure.map_or(Ok(code), |failure| Err(Failure::after(Work::Rotate)(failure)))
     }
 }
 

@@ -2,20 +2,18 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::prune;
 use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::{Work, prune};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{DeleteReport, PruneOutcome};
 
 use crate::commands::prune::verdict;
-use crate::context;
 use crate::exit::CliError;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::layers::Layers;
-use crate::named;
 use crate::options::Global;
-use crate::output;
+use crate::{context, named, output};
 
 /// Delete snapshots by name
 ///
@@ -63,7 +61,9 @@ impl Args {
             return Err(CliError::usage(what, "Say --yes if that is what you mean.").into());
         }
         let (cluster, now) = (&global.cluster, context::now());
-        let report = prune::delete(&repository, cluster, &ids, self.force, now).await?;
+        let report = prune::delete(&repository, cluster, &ids, self.force, now)
+            .await
+            .map_err(Failure::after(Work::Delete))?;
         // Its own deletions are no loss.
         Memory::of(&global.settings).forget(&ids);
         for warning in &report.warnings {

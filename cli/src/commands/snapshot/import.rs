@@ -5,19 +5,17 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::trust;
+use etcdr_operations::{Work, trust};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Repository, archive};
 use etcdr_schemas::ExitCode;
 
 use super::save::{StoringFlags, finish, remark};
-use crate::context;
 use crate::exit::CliError;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::layers::Layers;
 use crate::options::Global;
-use crate::progress;
-use crate::times;
+use crate::{context, progress, times};
 
 /// Store a snapshot file, or a copy of member/snap/db
 ///
@@ -111,7 +109,7 @@ pub(in crate::commands) async fn store(
     let chunks = stop.guard(archive::open_with(file, &identities)?);
     let progress = progress::for_stderr(global.quiet);
     let saved = import::import(repository, request, Box::new(chunks), &context::now, &progress);
-    let mut saved = saved.await?;
+    let mut saved = saved.await.map_err(Failure::after(Work::Save))?;
     remark(global, Some(&mut saved), chosen).await;
     finish(global, saved, signed)
 }

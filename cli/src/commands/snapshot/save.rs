@@ -11,7 +11,7 @@ use etcdr_operations::capture::{self, Always, SaveRequest, Saved, Stages, Tries}
 use etcdr_operations::key_pairs::{self, KeyPair};
 use etcdr_operations::trust::newest::Memory;
 use etcdr_operations::trust::{self, Chosen};
-use etcdr_operations::{Error, settings};
+use etcdr_operations::{Error, Work};
 use etcdr_repository::{Recipients, Repository, Succession};
 use etcdr_schemas::manifest::{AgreementKind, Manifest};
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
@@ -20,12 +20,11 @@ use etcdr_schemas::{Diagnose as _, ExitCode};
 use tokio::task::JoinSet;
 
 use crate::commands::status::AgentFiles;
-use crate::context;
 use crate::exit::CliError;
 use crate::failure::{Context as _, Failure, Result};
 use crate::layers::Layers;
 use crate::options::{EtcdFlags, Global};
-use crate::{output, progress};
+use crate::{context, output, progress};
 
 /// Take a snapshot of a live cluster and store it
 ///
@@ -138,11 +137,13 @@ impl Args {
         let saved = loop {
             let error = match save_once(&repository, global, asked).await? {
                 Ok(saved) => break saved,
-                Err(error) if is_final(&error) => return Err(error.into()),
+                Err(error) if is_final(&error) => return Err(Failure::after(Work::Save)(error)),
                 Err(error) => error,
             };
             let random = u32::from_le_bytes(context::random()?);
-            let Some(pause) = tries.again(random) else { return Err(error.into()) };
+            let Some(pause) = tries.again(random) else {
+                return Err(Failure::after(Work::Save)(error));
+            };
             let after = Span(pause);
             output::say(format!("no snapshot was taken: {error}; the next try is in {after}"));
             tokio::time::sleep(pause).await;
@@ -202,8 +203,9 @@ pub(in crate::commands) async fn save_once(
 ) -> Result<Result<Vec<Saved>, Error>> {
     let nonce = u32::from_le_bytes(context::random()?);
     let chosen = trust::recipients(&global.settings, repository, context::now()).await;
-    let chosen = chosen.map_err(Error::from)?;
-    let request = request(global, asked, nonce, chosen.recipients.clone()).map_err(Error::from)?;
+    let chosen = chosen.map_err(Failure::after(Work::Save))?;
+    let request = request(global, asked, nonce, chosen.recipients.clone())
+        .map_err(Failure::after(Work::Save))?;
     let progress = progress::for_stderr(global.quiet);
     // On a worker, beside the connection that feeds it, and not on the main thread, which would
     // have to be woken for every message. Dropping the set stops it.
@@ -245,7 +247,7 @@ fn request(
     asked: Option<AgreementKind>,
     nonce: u32,
     recipients: Option<Recipients>,
-) -> Result<SaveRequest, settings::Error> {
+) -> Result<SaveRequest, Error> {
     let settings = &global.settings;
     let in_window = schedule::in_window(&settings.config.agreement, context::now());
     let mut request = SaveRequest::new(settings, recipients, nonce, context::VERSION, in_window)?;

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use etcdr_operations::Work;
 use etcdr_operations::capture::Pace;
 use etcdr_operations::export::{self, Destination, LiveRequest};
 use etcdr_schemas::ExitCode;
@@ -66,7 +67,8 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
     let mut work = JoinSet::new();
     work.spawn(async move { export::live(request, destination, &progress).await });
     let saved =
-        work.join_next().await.context("the capture ended early")?.map_err(Failure::other)??;
+        work.join_next().await.context("the capture ended early")?.map_err(Failure::other)?;
+    let saved = saved.map_err(Failure::after(Work::Save))?;
     saved.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
     // The file is whole, and scripts for etcdctl take anything but 0 for a failure.
     if to_stdout {

@@ -1,0 +1,419 @@
+//! What each error means: whether another try helps, the exit code, what is safe, what to do next.
+
+use etcdr_repository::Error as RepositoryError;
+use etcdr_schemas::ExitCode::{
+    self, Claimed, Config, Damaged, Failed, Interrupted, Key, NotCovered, RepositoryMissing, Usage,
+};
+use etcdr_schemas::report::{FileState, Severity};
+use etcdr_schemas::{Diagnose, Diagnosis, Revision};
+
+use super::Error;
+use crate::stop;
+use crate::stream::PointName;
+use crate::verify::USE_ANOTHER;
+
+/// Work that can promise more after a failure than the library that failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    /// A save or an import.
+    Save,
+    /// A prune, or a deletion by name.
+    Delete,
+    /// A rotation of keys.
+    Rotate,
+    /// An audit.
+    Audit,
+}
+
+impl Error {
+    /// The diagnosis of an error that ended this work.
+    #[must_use]
+    pub fn diagnosis_after(&self, work: Work) -> Diagnosis {
+        let safe = match work {
+            Work::Save => NOT_RECORDED,
+            Work::Delete => ONLY_DECIDED,
+            Work::Rotate => ALL_OPEN,
+            Work::Audit => ONLY_REPORTS,
+        };
+        match self {
+            Self::Repository(RepositoryError::CommitUnsure { .. }) => self.diagnosis(),
+            Self::Node(_) | Self::Engine(_) | Self::Repository(_) | Self::Local { .. } => {
+                self.diagnosis().with_safe(safe)
+            }
+            _ => self.diagnosis(),
+        }
+    }
+}
+
+impl Diagnose for Error {
+    fn diagnosis(&self) -> Diagnosis {
+        match self {
+            Self::Node(error) => error.diagnosis(),
+            Self::Engine(error) => error.diagnosis(),
+            Self::Repository(error) => error.diagnosis(),
+            Self::Object(error) => error.diagnosis(),
+            Self::Damaged { source, .. }
+            | Self::DamagedSegment { source, .. }
+            | Self::NoDrill(source) => source.diagnosis(),
+            Self::CopySource(error) => error.diagnosis().with_safe(COPIES_WHOLE),
+            Self::CopyTarget { error, .. } => error.diagnosis().with_safe(COPIES_WHOLE),
+            Self::Folder(error) if error.exit_code() == RepositoryMissing => permanent(
+                RepositoryMissing,
+                ONLY_READ,
+                "Check the URL, and that its disk is mounted.",
+            ),
+            Self::Folder(error) => error.diagnosis().with_safe(ONLY_READ),
+            // Without its name, the advice would make, or look at, the first one.
+            Self::FurtherMissing { name, error } => {
+                let mut diagnosis = error.diagnosis();
+                let named = format!("`etcdr init --repository {name}");
+                diagnosis.next = diagnosis.next.replace("`etcdr init", &named).into();
+                diagnosis
+            }
+            Self::Io(source) => {
+                transient(Failed, AS_THEY_WERE, "Free space there, or mend the disk.")
+                    .caused_by(source)
+            }
+            Self::Local { source, .. } => permanent(
+                Failed,
+                "Nothing was done.",
+                "Mend what is named, or the key of the configuration that names it.",
+            )
+            .caused_by(source),
+            Self::Install(source) => {
+                transient(Failed, NOT_STARTED, "Mend what is named.").caused_by(source)
+            }
+            Self::Worker(_) => Diagnosis::unknown(),
+            Self::DrillInterrupted => stop::Interrupted.diagnosis().with_safe(NOTHING_LEFT),
+            Self::OnlyFiles { .. } => permanent(Usage, UNCHANGED, COPY_FILES),
+            Self::NoEtcd => permanent(Config, UNCHANGED, "Set etcd.endpoint."),
+            Self::NotOperator => permanent(
+                Key,
+                UNCHANGED,
+                "Name the secret half of that key: --signing-key FILE. Do it on a machine that \
+                 does not save, and leave the file there.",
+            ),
+            Self::OneRepository { name, other } => permanent(
+                Config,
+                UNCHANGED,
+                &format!(
+                    "Give {name} a place of its own: another `url`, then `etcdr init \
+                     --repository {name}` and `etcdr copy --all --repository {other} --to \
+                     {name}`. Or take it out of the configuration."
+                ),
+            ),
+            Self::MaybeOneRepository { other, .. } => transient(
+                Failed,
+                UNCHANGED,
+                &format!(
+                    "Run it again when {other} can be read. If it is lost, take it out of the \
+                     configuration first. Where both have one id, these credentials must be \
+                     allowed to write below claims/_check/."
+                ),
+            ),
+            Self::HeldTooLong { .. } => transient(
+                Failed,
+                NOT_RECORDED,
+                "Give sealed bytes a place to wait (capture.spool), raise capture.rate_limit or \
+                 capture.max_hold, or use a store that takes bytes faster.",
+            ),
+            Self::NoEndpoint => {
+                permanent(Usage, NOT_RECORDED, "Name one with --endpoints or ETCDCTL_ENDPOINTS.")
+            }
+            Self::CommitUnsure { .. } => transient(
+                Failed,
+                PERHAPS_RECORDED,
+                "See whether `etcdr snapshot list` shows it. Where the store is always this \
+                 slow, raise agent.takeover: half of it is the limit.",
+            ),
+            Self::Packed { .. } => permanent(
+                Usage,
+                "Looking changed nothing.",
+                "Say --level content, unpack the file first, or import it and verify the \
+                 snapshot.",
+            ),
+            Self::Ambiguous(_) => permanent(Usage, NOTHING, "Name the kind with its group."),
+            Self::TooMuch { .. } => {
+                permanent(Usage, NOTHING, "Take one kind at a time, or give more of the key.")
+            }
+            Self::Exists { .. } => permanent(
+                Failed,
+                "It was not touched.",
+                "Name another file, or move it away; `snapshot save FILE` takes its place with \
+                 --replace.",
+            ),
+            Self::AuditInterrupted => {
+                transient(Interrupted, ONLY_REPORTS, "Run the same command again.")
+            }
+            Self::NoReport { .. } => {
+                permanent(NotCovered, ONLY_REPORTS, "Make one: `etcdr audit`.")
+            }
+            // Not signed at all: the key decides that it is not believed. Otherwise it was changed.
+            Self::BadReport { kind, .. } if kind.severity == Severity::Notice => {
+                permanent(Key, ONLY_REPORTS, kind.advice)
+            }
+            Self::BadReport { kind, .. } => permanent(Damaged, ONLY_REPORTS, kind.advice),
+            Self::NoRule => permanent(
+                Usage,
+                NOT_DELETED,
+                "Give at least one of --keep-last, --keep-hourly, --keep-daily, --keep-weekly, \
+                 --keep-monthly, --keep-yearly, --keep-within, --max-total-size.",
+            ),
+            Self::Held { .. } => permanent(
+                Failed,
+                NOT_DELETED,
+                "Release it first: `etcdr snapshot hold NAME --release`. --force deletes it all \
+                 the same.",
+            ),
+            Self::NewestSnapshot { .. } => permanent(
+                Failed,
+                NOT_DELETED,
+                "Take a new snapshot first. --force deletes it all the same.",
+            ),
+            Self::UnusableManifest { .. } => permanent(
+                Failed,
+                NOT_DELETED,
+                "--force deletes it all the same. `etcdr verify NAME --level manifest` says what \
+                 is wrong with it: one that is only not signed may be good.",
+            ),
+            Self::CopyIntoItself { .. } => permanent(
+                Usage,
+                COPIES_WHOLE,
+                "Name another repository with --to, or the one to copy from with --repository.",
+            ),
+            Self::OtherHistory { .. } => {
+                permanent(Failed, COPIES_WHOLE, "Copy to another folder of that store.")
+            }
+            Self::UnsignedCopy { .. } => permanent(
+                Key,
+                COPIES_WHOLE,
+                "Run it once with --signing-key FILE (or repository.signing_key): then the \
+                 copies are known, and later runs need no key.",
+            ),
+            Self::NoIdentity => permanent(
+                Key,
+                NOTHING,
+                "Name the identity of an old recipient with --identity, and that of a new one.",
+            ),
+            Self::UntriedRecipients { .. } => permanent(
+                Key,
+                NOTHING,
+                "Name the identity of a new recipient, too (--identity, repeatable): each new \
+                 image is tried with it before the old one goes. If nobody here may have it, say \
+                 --untried.",
+            ),
+            // No command to be copied: it would be one for this repository.
+            Self::CopiedForOthers { .. } => permanent(
+                Key,
+                NOTHING,
+                "The list of the first repository counts: name its recipients with --to, or this \
+                 would go back to an old key. `key list` shows them, without this --repository.",
+            ),
+            Self::NoSigningKey => permanent(
+                Key,
+                NOTHING,
+                "Name it with --signing-key, or in repository.signing_key: whoever checks \
+                 signatures would refuse the new snapshots.",
+            ),
+            Self::RepositoryChanged { .. } => permanent(
+                Failed,
+                NOTHING,
+                "If the change is yours, accept it first: `etcdr repository show` prints the \
+                 command.",
+            ),
+            Self::LastRecipient { .. } => {
+                permanent(Usage, NOTHING, "Add the new recipient first: `etcdr key add`.")
+            }
+            Self::UnknownRecipient { .. } => {
+                permanent(Usage, NOTHING, "`etcdr key list` shows whom snapshots are encrypted to.")
+            }
+            Self::UnknownCluster { .. } => {
+                permanent(NotCovered, ONLY_READ, "Name one of them: --cluster NAME.")
+            }
+            Self::UnknownFile { .. } => permanent(NotCovered, ONLY_READ, LIST_FILES),
+            Self::NeedsManifest(_) => permanent(Usage, ONLY_READ, COPY_FILES),
+            Self::UnusableFile { state: FileState::Damaged, .. } => {
+                permanent(Damaged, ONLY_READ, USE_ANOTHER)
+            }
+            Self::UnusableFile { state: FileState::Incomplete, .. } => transient(
+                NotCovered,
+                ONLY_READ,
+                "Wait until it is written; `latest` is the newest complete one.",
+            ),
+            Self::UnusableFile { .. } => permanent(Failed, ONLY_READ, LIST_FILES),
+            Self::LockedFile(_) => permanent(Key, ONLY_READ, "Give its identity: --identity FILE."),
+            Self::NoBase { .. } => transient(
+                NotCovered,
+                AS_THEY_WERE,
+                "Take one: `etcdr snapshot save`. An agent does so by itself.",
+            ),
+            Self::Parted { .. } => transient(
+                NotCovered,
+                AS_THEY_WERE,
+                "If nobody has restored the cluster, compare HashKV of its members.",
+            ),
+            Self::Outvoted { .. } => transient(
+                NotCovered,
+                AS_THEY_WERE,
+                "Replace that member: remove it, delete its data directory, and add it anew.",
+            ),
+            Self::Replaced { .. } => {
+                transient(NotCovered, AS_THEY_WERE, "The agent joins it by itself.")
+            }
+            Self::NotCovered { .. } => permanent(
+                NotCovered,
+                AS_THEY_WERE,
+                "`etcdr timeline` shows what can be restored. With --snapshot-only, the snapshot \
+                 at or before it is taken, where there is one.",
+            ),
+            Self::Gone { wanted, before, .. } => {
+                permanent(NotCovered, AS_THEY_WERE, &what_is_left(wanted, *before))
+            }
+            Self::OtherCluster { wanted, cluster_id } => permanent(
+                NotCovered,
+                AS_THEY_WERE,
+                &format!("If you mean that cluster, name it: `{wanted}@{cluster_id}`."),
+            ),
+            Self::SetBack { at, .. } => permanent(
+                NotCovered,
+                AS_THEY_WERE,
+                &format!("If you mean the state of that time, name it: `{}`.", PointName::At(*at)),
+            ),
+            Self::Differs { .. } => permanent(
+                Damaged,
+                AS_THEY_WERE,
+                "Restore a snapshot (--snapshot-only), and run `etcdr audit`.",
+            ),
+            Self::Unfit { next, .. } => permanent(Failed, COPY_GONE, next),
+            Self::NoPlan { key, .. } => transient(
+                Damaged,
+                NOT_STARTED,
+                &format!(
+                    "Delete {key} from the repository, then `etcdr node recover --yes`. Find out \
+                     who wrote it: whoever can write there can delete snapshots, too."
+                ),
+            ),
+            Self::NoCondition => permanent(
+                Config,
+                NOT_STARTED,
+                "Restore by hand, on all machines: `etcdr restore --help`.",
+            ),
+            Self::TooFewVoters { .. } => transient(
+                NotCovered,
+                NOT_STARTED,
+                "Look at the machines that are named first: their data may be newer than any \
+                 snapshot (`etcdr snapshot import DATA-DIR/member/snap/db` saves them). Start \
+                 their nodes; give up only what is lost for good: --give-up NAME.",
+            ),
+            Self::PlanDiffers { .. } => permanent(
+                Failed,
+                NOT_STARTED,
+                "Use the same version of etcdr on all nodes. If they do, somebody has forged the \
+                 plan: delete its `plan.json` from the repository.",
+            ),
+            Self::RecoveryRuns => permanent(Claimed, NOT_STOPPED, "Wait until it has ended."),
+            Self::OthersRun(_) => permanent(
+                NotCovered,
+                NOT_STOPPED,
+                "Run `etcdr recover --stop --yes` on each of these hosts, then this command \
+                 again.",
+            ),
+            Self::RestoredAt(url) => permanent(
+                NotCovered,
+                NOT_STOPPED,
+                &format!("Join it: `etcdr recover --join {url} --yes`."),
+            ),
+            Self::OthersUnconfirmed(_) => permanent(
+                NotCovered,
+                NOT_STOPPED,
+                "Run `etcdr recover --stop --yes` on each of these hosts. Where they cannot \
+                 write to the repository, add --others-stopped here. For a dead host, keep it \
+                 switched off, and add --give-up HOST.",
+            ),
+            Self::UnknownKeys(_) => permanent(
+                Key,
+                NOT_STOPPED,
+                "Put these keys into the file of --encryption-provider-config, or name another \
+                 moment. `etcdr snapshot export NAME --files DIR` has the file of then.",
+            ),
+            Self::NoRoom { .. } => {
+                permanent(Failed, NOT_STOPPED, "Make room on the disk of the data directory.")
+            }
+            Self::MissingFile(_) | Self::NothingToUndo => {
+                permanent(NotCovered, NOT_STOPPED, "`etcdr recover` says what can be done.")
+            }
+            Self::HostFile { .. } | Self::HostWrite(_) => {
+                permanent(Failed, MOVED_ASIDE, "Mend that, and run the command again: it goes on.")
+            }
+            Self::OtherManifest => permanent(
+                Failed,
+                MOVED_ASIDE,
+                "Restore by hand: docs/how-to/restore-kubernetes.md.",
+            ),
+            Self::StillRuns { .. } | Self::PodSilent { .. } => permanent(
+                Failed,
+                MOVED_ASIDE,
+                "Look at the kubelet (`journalctl -u kubelet`) and at the log in /var/log/pods, \
+                 then run the command again: it goes on.",
+            ),
+            Self::Join { .. } => permanent(
+                Failed,
+                MOVED_ASIDE,
+                "Is the first host restored, and does it answer there? Then run the command \
+                 again: it goes on.",
+            ),
+            Self::OtherData { .. } => permanent(
+                Failed,
+                MOVED_ASIDE,
+                "Stop: find out which data directory etcd uses. The API server is still stopped.",
+            ),
+        }
+    }
+}
+
+fn permanent(code: ExitCode, safe: &'static str, next: &str) -> Diagnosis {
+    Diagnosis::permanent(code, safe, next.to_owned())
+}
+
+fn transient(code: ExitCode, safe: &'static str, next: &str) -> Diagnosis {
+    Diagnosis::transient(code, safe, next.to_owned())
+}
+
+fn what_is_left(wanted: &str, before: Option<Revision>) -> String {
+    let left = match before {
+        Some(before) => format!("`@r{before}` is the newest that is left. "),
+        None if wanted == PointName::Now.to_string() => {
+            "`latest` is the newest snapshot. ".to_owned()
+        }
+        None => "--snapshot-only takes the snapshot before it. ".to_owned(),
+    };
+    format!("{left}`etcdr restore now --fallback` restores what is left.")
+}
+
+const NOTHING: &str = "Nothing was changed.";
+const UNCHANGED: &str = "Nothing was changed or deleted.";
+const NOT_RECORDED: &str = "No snapshot was recorded; etcd and all earlier snapshots are as they \
+    were.";
+const PERHAPS_RECORDED: &str = "etcd and all earlier snapshots are as they were; this one is \
+    whole if it is listed.";
+const ONLY_REPORTS: &str = "An audit changes nothing but its own reports.";
+const NOT_DELETED: &str = "Nothing was deleted.";
+const ONLY_DECIDED: &str = "Every snapshot that is listed is whole. What was deleted until then \
+    had been decided.";
+const COPIES_WHOLE: &str = "Nothing was changed where the snapshots are. What was copied is \
+    whole, and nothing half copied can be listed.";
+const ALL_OPEN: &str = "Every snapshot is there and can be opened, by its old recipients or by \
+    the new ones. Run it again to go on.";
+const ONLY_READ: &str = "The files were only read.";
+const AS_THEY_WERE: &str = "The repository and etcd are as they were.";
+const NOTHING_LEFT: &str = "A drill changes neither the repository nor the live cluster, and it \
+    leaves nothing behind.";
+const COPY_GONE: &str = "Neither the repository nor the live cluster was changed, and the copy is \
+    gone.";
+const NOT_STARTED: &str = "Nothing was changed, and no etcd was started.";
+const NOT_STOPPED: &str = "This command has stopped nothing, and replaced nothing.";
+const MOVED_ASIDE: &str = "Nothing is deleted: what was replaced lies beside it.";
+const LIST_FILES: &str = "`etcdr snapshot list` shows the files, and the id of each.";
+const COPY_FILES: &str = "Files can be listed, verified and audited from level content on, \
+    inspected, drilled, restored, and read key by key. For more, copy them into a repository of \
+    etcdr's: `etcdr copy --all --to URL`.";
