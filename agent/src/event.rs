@@ -61,6 +61,13 @@ pub enum Event {
         /// Bytes of their images.
         bytes: u64,
     },
+    /// The first store is down, and some agent has saved a snapshot into a further repository.
+    FailedOver {
+        /// Its name.
+        repository: String,
+        /// The snapshot.
+        id: SnapshotId,
+    },
     /// The configuration has a further repository no more.
     CopiesForgotten {
         /// Its name.
@@ -338,6 +345,10 @@ pub struct Captured {
     pub warnings: Vec<String>,
     /// What it says of the etcd clusters behind the name.
     pub lineage: LineageRemarks,
+    /// Whether the cluster had no quorum.
+    pub without_quorum: bool,
+    /// Whether it is in a further repository, because the first store is down.
+    pub failed_over: bool,
 }
 
 /// What a prune did.

@@ -64,12 +64,12 @@ pub mod metrics;
 pub mod night_watch;
 pub mod pages;
 pub mod run;
-pub mod schedule;
 mod serve;
 pub mod status;
 pub mod supervisor;
 
 pub use error::Error;
+pub use etcdr_operations::schedule;
 pub use run::DrillProgram;
 pub use serve::{Notice, Outside, serve};
 pub use supervisor::{Supervisor, Wanted};

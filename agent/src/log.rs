@@ -299,6 +299,9 @@ fn care(event: &Event) {
         Event::SnapshotsCopied { repository, snapshots, bytes } => {
             info!(repository, snapshots, bytes, "snapshots were copied");
         }
+        Event::FailedOver { repository, id } => {
+            warn!(repository, %id, "the first store is down: the snapshot is in another one");
+        }
         Event::DefragmentSkipped { reason } => info!(reason, "no defragmentation"),
         Event::DrillBegan => info!("a recovery drill begins"),
         Event::DrillGivesWay { to } => info!(to, "the recovery drill gives way, and begins anew"),

@@ -10,6 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use etcdr_operations::Clock;
+use etcdr_operations::settings::Settings;
+use etcdr_operations::stream::Archived;
 use etcdr_repository::{Lineage, StoreWatch};
 use etcdr_schemas::config::{Config, Problem};
 use etcdr_schemas::pause::{SharedPause, holding};
@@ -20,21 +23,18 @@ use tokio::sync::{mpsc, watch as channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use tasks::Tasks;
-
 use crate::Error;
 use crate::claims::Identity;
 use crate::command::Command;
 use crate::event::{Event, FailureCause, MemberSeen, cluster_of};
 use crate::interlock::{self, Liveness};
-use etcdr_operations::Clock;
-use etcdr_operations::settings::Settings;
-use etcdr_operations::stream::Archived;
+use tasks::Tasks;
 
 mod capturing;
 mod copying;
 pub(crate) mod drilling;
 mod duties;
+mod failover;
 mod monitor;
 mod pauses;
 mod requests;
@@ -116,6 +116,8 @@ struct Shared {
     silence: monitor::PeerSilence,
     /// The same, of those that write the stream.
     stream_silence: monitor::PeerSilence,
+    /// Whether it answers.
+    first_store: Arc<failover::FirstStore>,
     /// How far the end is.
     shutdown: channel::Sender<Shutdown>,
 }
@@ -207,7 +209,8 @@ pub async fn run(
 ) -> Result<(), Error> {
     let resting = start.settings.config.schedules.iter().filter(|schedule| schedule.paused);
     let resting = resting.map(|schedule| schedule.name.clone()).collect();
-    let heard = Arc::clone(&start.observer);
+    let (first_store, observer) = failover::FirstStore::before(start.observer);
+    let heard = Arc::clone(&observer);
     let watch = StoreWatch::new(move |wait| heard(&Event::StoreWait(wait.clone())));
     let settings = Settings { watch, ..start.settings };
     let shared = Arc::new(Shared {
@@ -217,7 +220,8 @@ pub async fn run(
         clock: start.clock,
         random: start.random,
         drill: start.drill,
-        observer: start.observer,
+        observer,
+        first_store,
         busy: tokio::sync::Mutex::default(),
         rounds: Mutex::default(),
         paused: Mutex::new(resting),
@@ -257,18 +261,22 @@ pub async fn run(
                 }
                 start_tasks(&mut tasks, &shared, &stop);
             }
-            Some(ended) = requests.join_next() => {
-                if let Err(error) = ended && error.is_panic() {
-                    let error = tasks::words(error.into_panic().as_ref());
-                    shared.emit(&Event::TaskFailed { task: "request".to_owned(), error });
-                }
-            }
+            Some(ended) = requests.join_next() => report_panic(&shared, ended),
         }
     }
     shared.shutdown.send_replace(Shutdown::Soon);
     shared.emit(&Event::Stopping);
     finish(&shared, tasks, requests).await;
     Ok(())
+}
+
+fn report_panic(shared: &Shared, ended: Result<(), tokio::task::JoinError>) {
+    if let Err(error) = ended
+        && error.is_panic()
+    {
+        let error = tasks::words(error.into_panic().as_ref());
+        shared.emit(&Event::TaskFailed { task: "request".to_owned(), error });
+    }
 }
 
 /// A task that asks one peer as long as the agent runs.

@@ -8,13 +8,31 @@ use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::quote;
 use etcdr_schemas::{ExitCode, SnapshotId};
 
-use crate::context;
 use crate::exit::{self, CliError};
-use crate::failure::Failure;
+use crate::failure::{Failure, Result};
 use crate::options::Global;
+use crate::{context, output};
 
 /// Most snapshots that one command names.
 const MAX_NAMED: usize = 20;
+
+/// The repository that a name is read from: for `now`, the one with the newest state of all that
+/// answer, unless one was typed.
+pub(crate) async fn newest(global: &Global, name: &SnapshotName) -> Result<Global> {
+    let first = &global.settings.config.repository;
+    if !name.is_now() || global.has_typed_repository() || first.has_files() {
+        return Ok(global.clone());
+    }
+    let found = Box::pin(elsewhere::newest(&global.settings, name, context::now())).await;
+    let Some(found) = found else { return Ok(global.clone()) };
+    let taken = format!("{name} is taken from the repository {}", found.repository);
+    output::say(if found.first_answers {
+        format!("note: {taken}, which has the newest state")
+    } else {
+        format!("warning: {taken}: {} cannot be read, and may have more", first.called())
+    });
+    Ok(global.of_repository(found.repository)?)
+}
 
 /// Adds to an error which copies hold the snapshot, and how to ask for them. Errors that another
 /// repository would not mend stay as they are.

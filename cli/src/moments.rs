@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::restore::{self, BuildOptions, Opened, Restorable};
 use etcdr_operations::stream::point::Finder;
 use etcdr_operations::stream::{BuiltPoint, Error, FoundPoint, MakeFile, PointName};
 use etcdr_operations::trust::newest::Memory;
@@ -14,7 +15,7 @@ use etcdr_schemas::{ExitCode, Sha256Digest};
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::{context, output, progress};
+use crate::{context, files, output, progress};
 
 /// Whether a name may mean a moment between two snapshots.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -44,6 +45,34 @@ impl MomentFlags {
             not_archived(global, name);
         }
         Ok(found)
+    }
+
+    /// Opens what a name means for a restore, and says what that is.
+    pub(crate) async fn open(
+        self,
+        global: &Global,
+        name: &SnapshotName,
+        build: BuildOptions<'_>,
+        skip_hash_check: bool,
+    ) -> Result<(Opened, Option<BuiltPoint>)> {
+        if global.settings.config.repository.has_files() {
+            let fetched = files::fetch(global, name).await?;
+            return Ok((restore::open_fetched(&fetched, skip_hash_check).await?, None));
+        }
+        let (repository, identities) = (global.open().await?, global.identities()?);
+        let source = if self.snapshot_only {
+            Restorable::Snapshot(name)
+        } else {
+            Restorable::Name(name, build)
+        };
+        let (opened, built) =
+            restore::open(&finder(global, &repository, &identities), source).await?;
+        match &built {
+            Some(built) => say(global, name, built),
+            None if self.means(name).is_some() => not_archived(global, name),
+            None => {}
+        }
+        Ok((opened, built))
     }
 
     /// Builds the moment that a name means, where it means one of the stream.

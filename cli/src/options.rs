@@ -94,6 +94,15 @@ impl Global {
         other
     }
 
+    /// The same for another repository of the configuration, as if it had been typed.
+    pub(crate) fn of_repository(&self, name: String) -> Result<Self, etcdr_operations::Error> {
+        Ok(Self {
+            settings: self.settings.at(&name)?.into(),
+            repository: Some(name),
+            ..self.clone()
+        })
+    }
+
     /// These flags, for another command that works on the same. What the environment says, it says
     /// there, too.
     pub(crate) fn typed(&self) -> Vec<OsString> {

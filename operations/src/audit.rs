@@ -21,10 +21,8 @@ use etcdr_repository::{
     AuditReportName, ClusterObjects, Error as RepositoryError, Identities, Proof, Repository,
     StoreFault, layout,
 };
-use etcdr_schemas::report::{
-    AuditReport, AuditState, AuditVerdict, Finding, FindingKind, Severity,
-};
-use etcdr_schemas::{ClusterName, Diagnose, Diagnosis, ExitCode, Progress, SnapshotId};
+use etcdr_schemas::report::{AuditReport, AuditState, AuditVerdict, Finding};
+use etcdr_schemas::{ClusterName, Progress, SnapshotId};
 use tokio::sync::watch;
 
 pub use crate::Error;

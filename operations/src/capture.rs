@@ -18,7 +18,8 @@ use etcdr_schemas::{ClusterName, MemberId, Progress};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::settings::{self, Settings};
+use crate::schedule::in_window;
+use crate::settings::Settings;
 use crate::{Clock, Error, host_files};
 use comparison::Comparison;
 use health::Health;
@@ -74,8 +75,7 @@ pub struct SaveRequest {
 }
 
 impl SaveRequest {
-    /// A save by hand, as the settings describe it. `in_window` says whether this is the time of
-    /// day for a full comparison of the members.
+    /// A save by hand, as the settings describe it.
     ///
     /// # Errors
     /// When the password or the signing key cannot be read.
@@ -84,7 +84,7 @@ impl SaveRequest {
         recipients: Option<Recipients>,
         nonce: u32,
         tool_version: &str,
-        in_window: bool,
+        now: DateTime<Utc>,
     ) -> Result<Self, Error> {
         let config = &settings.config;
         Ok(Self {
@@ -99,7 +99,7 @@ impl SaveRequest {
             tool_version: tool_version.to_owned(),
             trigger: None,
             pace: Some(Pace::new(&config.capture, config.etcd.metrics_url.clone())),
-            agreement: AgreementPolicy::of(&config.agreement, in_window),
+            agreement: AgreementPolicy::of(&config.agreement, in_window(&config.agreement, now)),
         })
     }
 }
@@ -116,6 +116,8 @@ pub struct Saved {
     /// How it follows the other snapshots of its name. Not among the warnings: an agent shows it as
     /// a state that lasts.
     pub succession: Succession,
+    /// Whether the cluster had no quorum.
+    pub without_quorum: bool,
     /// How long each stage took.
     pub stages: Stages,
 }
@@ -303,7 +305,8 @@ impl Run<'_> {
         let (files, unsaved) =
             host_files::store(self.repository, cluster, &id, files, seal.recipients.as_ref()).await;
         warnings.extend(unsaved);
-        let said = suspect.iter().chain(&warnings).cloned().collect();
+        let recorded = bounded(&warnings);
+        warnings.splice(0..0, suspect.clone());
         let (status, in_use) = (source.status(), source.status().map(|one| one.db_size_in_use));
         let (hash_kv, agreement) = compared.clone().record(id, started_at, in_use);
         let manifest = Manifest {
@@ -330,7 +333,7 @@ impl Run<'_> {
             agreement: Some(agreement),
             alarms: health.alarms.clone(),
             unasked: unasked.into_iter().map(NoAnswer::record).collect(),
-            warnings: bounded(&warnings),
+            warnings: recorded,
             suspect,
             trigger: self.request.trigger.clone(),
             tool_version: self.request.tool_version.clone(),
@@ -344,7 +347,8 @@ impl Run<'_> {
         if let Some(held) = held {
             stages.stream = held;
         }
-        Ok(Saved { manifest, warnings: said, notes: Vec::new(), succession, stages })
+        let without_quorum = health.lost().is_some();
+        Ok(Saved { manifest, warnings, notes: Vec::new(), succession, without_quorum, stages })
     }
 
     /// Makes the snapshot exist. When the time is over, the request may still reach the store:

@@ -46,12 +46,11 @@ use std::time::Duration;
 use etcdr_schemas::report::{
     DefectOutcome, DrillCheck, DrillOutcome, DrillReport, DrillRun, DrillVerdict, PlantedDefect,
 };
-use etcdr_schemas::{Diagnose, Diagnosis, DrillId, ExitCode};
+use etcdr_schemas::{DrillId, ExitCode};
 
 pub use crate::Error;
 use crate::files::FileRepository;
-use crate::settings::{self, Settings};
-use crate::stop::Interrupted;
+use crate::settings::Settings;
 use defects::DefectFacts;
 use outcome::Judged;
 use scenario::Common;

@@ -8,7 +8,7 @@ use etcdr_schemas::{ClusterName, DrillId};
 use futures_util::{StreamExt as _, stream};
 
 use crate::reports::{self, Doubt, KeptReport, Origin};
-use crate::settings::{self, Settings};
+use crate::settings::Settings;
 use crate::{Error, notify};
 
 /// Drills that a page or a list shows.

@@ -8,10 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etcdr_repository::{Identities, Repository};
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_schemas::diagnose::carried;
-use etcdr_schemas::{
-    ClusterName, Diagnose, Diagnosis, ExitCode, Progress, Sha256Digest, SnapshotId,
-};
+use etcdr_schemas::{ClusterName, Progress, Sha256Digest, SnapshotId};
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;

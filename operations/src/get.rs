@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use etcdr_restore_engine::kubernetes::{AmbiguousKind, ObjectKey, ObjectKind, Selector, compare};
+use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectKind, Selector, compare};
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey, TakeRow};
 use etcdr_restore_engine::plan::Selection;
@@ -17,7 +17,7 @@ use etcdr_restore_engine::replay::RowSource as _;
 use etcdr_restore_engine::scan::{Changes, Rows};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::{KindChanges, StoredKey, UnreadRevisions};
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, ReadAt, SnapshotId};
+use etcdr_schemas::{ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;

@@ -118,7 +118,7 @@ pub async fn import(
     let Committed { manifest, succession } =
         repository.commit(manifest, request.signing_key.as_ref()).await?;
     let (warnings, stages) = (warnings(form, &manifest.id), Stages::default());
-    Ok(Saved { manifest, warnings, notes, succession, stages })
+    Ok(Saved { manifest, warnings, notes, succession, without_quorum: false, stages })
 }
 
 /// The manifest of a file, as far as its bytes tell.

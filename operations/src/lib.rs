@@ -118,6 +118,7 @@ pub mod prune;
 pub mod recover;
 mod reports;
 pub mod restore;
+pub mod schedule;
 pub mod settings;
 pub mod state;
 pub mod stop;

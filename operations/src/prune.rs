@@ -26,7 +26,7 @@ use etcdr_schemas::report::{
     PrunedSnapshot,
 };
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ClusterName, Diagnose, Diagnosis, ExitCode, SnapshotId};
+use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::{StreamExt, stream};
 
 pub use crate::Error;

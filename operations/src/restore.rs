@@ -1,7 +1,7 @@
 //! Restores from a source to a receipt: opened, planned, carried out, each a state of its own.
 //!
 //! ```text
-//! open_snapshot, open_image, open_file ─▶ Opened
+//! open, open_file ─▶ Opened
 //!     ─ plan ─▶ Planned ─ (preflight) ─ carry_out ─▶ receipt
 //! ```
 //! The engine decides and writes ([`etcdr_restore_engine`]); here its source is found, in a
@@ -21,7 +21,7 @@ use etcdr_restore_engine::restore::{Remarks, SourceBytes};
 use etcdr_restore_engine::stream::{Checked, Expected, Source};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt};
-use etcdr_schemas::{ClusterName, Diagnose, Diagnosis, ExitCode, Progress, Revision, SnapshotId};
+use etcdr_schemas::{ClusterName, Progress, Revision, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Clock;
@@ -33,8 +33,10 @@ use crate::stream::{Finder, FoundPoint, LastChange, PointName, WrittenPoint};
 use crate::trust::newest::Memory;
 
 pub use file::{open_fetched, open_file, open_file_with};
+pub use source::{BuildOptions, Fallback, Restorable, open};
 
 mod file;
+mod source;
 
 /// Blocking chunks of the plain snapshot file.
 type Chunks = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;

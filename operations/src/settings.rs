@@ -472,9 +472,9 @@ fn not_kept(why: impl Into<etcdr_repository::BoxError>) -> Error {
 // The further repositories of a configuration (`repositories`), asked all at once.
 
 /// Longest time for all of them: somebody waits.
-const LIMIT: Duration = Duration::from_secs(20);
+pub(crate) const LIMIT: Duration = Duration::from_secs(20);
 /// For how long one request is tried.
-const PATIENCE: Span = Span::seconds(5);
+pub(crate) const PATIENCE: Span = Span::seconds(5);
 
 /// Asks all of them, and gives the name and the answer of each. Those that do not answer in time
 /// are left out.

@@ -12,7 +12,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{InfoSignature, Recipients, Repository, SigningKey};
 
 use crate::Error;
-use crate::settings::{self, Settings};
+use crate::settings::Settings;
 use crate::state::{Pin, StateFolder};
 use recipients::{Anchor, Change, Decision, Kept, Listed};
 

@@ -19,9 +19,7 @@ use etcdr_schemas::manifest::{Image, Manifest};
 use etcdr_schemas::report::{
     Finding, FindingKind, Level, Severity, Unusable, Verdict, VerifyReport,
 };
-use etcdr_schemas::{
-    ClusterName, Diagnose, Diagnosis, ExitCode, Hidden, Progress, ReadAt, SnapshotId,
-};
+use etcdr_schemas::{ClusterName, Diagnose, ExitCode, Hidden, Progress, ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;

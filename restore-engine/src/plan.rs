@@ -88,6 +88,34 @@ pub struct RestoreOptions {
     pub now: DateTime<Utc>,
 }
 
+impl RestoreOptions {
+    /// The options of `etcdr restore` without further flags: all of the source, with a raised
+    /// revision, into directories that are free.
+    #[must_use]
+    pub fn new(
+        command: String,
+        initial_cluster: InitialCluster,
+        token: String,
+        targets: Vec<Target>,
+        now: DateTime<Utc>,
+    ) -> Self {
+        Self {
+            command,
+            initial_cluster,
+            token,
+            targets,
+            target_version: None,
+            bump: Bump::AUTO,
+            mark_compacted: false,
+            replace: false,
+            skip_hash_check: false,
+            keep_alarms: false,
+            selection: Selection::default(),
+            now,
+        }
+    }
+}
+
 /// A restore that is decided.
 #[derive(Debug, Clone)]
 pub struct Plan {

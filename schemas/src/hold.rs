@@ -33,6 +33,10 @@ pub struct Hold {
     /// Those who hold it, where there are several: the rest says what they want together.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holders: Vec<Holder>,
+    /// Whether it is the archive's own hold, and no person's. Absent in what earlier builds wrote:
+    /// there the reason says it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub of_archive: Option<bool>,
     /// Fields of later versions, kept as they are.
     #[serde(flatten)]
     pub extra: Map<String, Value>,

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::capture::{self, Always, Gate, SaveRequest, Saved, Tries};
+use etcdr_operations::settings::Settings;
 use etcdr_operations::{Error as OperationError, verify, webhook};
-use etcdr_repository::{Repository, Slot};
+use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
-use etcdr_schemas::claim::{ClaimRecord, Trigger};
+use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::report::{Level, Verdict};
 use etcdr_schemas::{Diagnose as _, Hidden, Progress, SnapshotId};
 use tokio::sync::watch;
@@ -18,8 +19,8 @@ use tokio::time::{Instant, sleep};
 use super::tasks::{self, Next, Ticks};
 use super::{Shared, Shutdown, monitor, pauses, trust};
 use crate::claims::{self, ClaimResult, HeldClaim};
-use crate::event::{Captured, ClaimOutcome, Event};
-use crate::schedule::{self, Schedule};
+use crate::event::{Captured, ClaimOutcome, Event, FailureCause};
+use crate::schedule::Schedule;
 use crate::{Error, interlock};
 
 /// From when a tick is overdue.
@@ -32,7 +33,25 @@ async fn take_tick(
     tick: DateTime<Utc>,
     mut stop: watch::Receiver<bool>,
 ) -> bool {
-    let outcome = attempt(shared, schedule, tick, &mut stop).await;
+    let settings = shared.settings();
+    if shared.first_store.is_down(&settings) {
+        for further in settings.config.copies().filter(|one| one.copy) {
+            match fail_over(shared, &further.name, schedule, tick).await {
+                Ok(()) => return true,
+                Err(Error::Stopping) => return false,
+                Err(error) => shared.emit(&Event::CaptureFailed {
+                    schedule: Some(schedule.name().to_owned()),
+                    error: format!("in the repository {}: {error}", further.name),
+                    cause: FailureCause::Other,
+                    again: true,
+                }),
+            }
+        }
+    }
+    let outcome = tokio::select! {
+        outcome = attempt(shared, schedule, tick, &mut stop) => outcome,
+        () = shared.first_store.given_up(&settings) => return false,
+    };
     match outcome {
         Ok(done) => done,
         Err(error) => {
@@ -94,7 +113,8 @@ async fn attempt(
             }
             claim_event(outcome, None);
             emit_clock_skew(shared, &repository, &slot).await;
-            let result = hold(shared, &repository, &held, schedule.name(), tick).await;
+            let target = Destination { repository: &repository, further: None };
+            let result = hold(shared, target, &held, schedule.name(), tick).await;
             match result {
                 Err(Error::ClaimLost { .. }) => claim_event(ClaimOutcome::LostLater, None),
                 // The next turn contends for the tick of that cluster.
@@ -105,6 +125,50 @@ async fn attempt(
             Ok(result.is_ok())
         }
     }
+}
+
+/// Sees to it that a tick has its snapshot in a further repository.
+async fn fail_over(
+    shared: &Arc<Shared>,
+    name: &str,
+    schedule: &Schedule,
+    tick: DateTime<Utc>,
+) -> Result<(), Error> {
+    // Its store's waits are none of the first store.
+    let there = Settings { watch: StoreWatch::default(), ..shared.settings().at(name)? };
+    let (terms, repository) = (monitor::terms(shared, &there).await, there.open().await?);
+    let slot = Slot {
+        lineage: monitor::lineage(shared).await,
+        schedule: schedule.name().to_owned(),
+        tick,
+    };
+    let contest =
+        claims::contend(&repository, slot, &shared.identity, terms, &*shared.clock, |_| {});
+    let result = tokio::select! {
+        result = contest => result?,
+        () = tasks::superseded(shared, schedule, tick) => return Ok(()),
+        () = shared.ends(Shutdown::Soon) => return Err(Error::Stopping),
+    };
+    let ids = match result {
+        ClaimResult::Done(ClaimRecord { stage: ClaimStage::Done { ids }, .. }) => ids,
+        ClaimResult::Done(_) => Vec::new(),
+        ClaimResult::Held(held, _) => {
+            let target = Destination { repository: &repository, further: Some(name) };
+            hold(shared, target, &held, schedule.name(), tick).await?
+        }
+    };
+    for id in ids {
+        shared.emit(&Event::FailedOver { repository: name.to_owned(), id });
+    }
+    Ok(())
+}
+
+/// Where a snapshot is saved.
+#[derive(Clone, Copy)]
+struct Destination<'a> {
+    repository: &'a Repository,
+    /// Its name, where it is not the first one.
+    further: Option<&'a str>,
 }
 
 /// The store's clock against ours, seen at a claim that was just written.
@@ -118,11 +182,11 @@ async fn emit_clock_skew(shared: &Shared, repository: &Repository, slot: &Slot) 
 /// Works on a tick that is held, until it is done, lost, or given up for others.
 async fn hold(
     shared: &Shared,
-    repository: &Repository,
+    target: Destination<'_>,
     held: &HeldClaim<'_>,
     schedule: &str,
     tick: DateTime<Utc>,
-) -> Result<(), Error> {
+) -> Result<Vec<SnapshotId>, Error> {
     let trigger = Trigger {
         agent: shared.identity.agent.clone(),
         schedule: Some(schedule.to_owned()),
@@ -130,13 +194,14 @@ async fn hold(
     };
     let work = async {
         let progress: Arc<dyn Progress> = Arc::new(Hidden);
-        let over = wait_for_rounds(shared, repository, Some(schedule), &progress, Shutdown::Soon);
+        let over =
+            wait_for_rounds(shared, target.repository, Some(schedule), &progress, Shutdown::Soon);
         over.await.map_err(|error| dropped(shared, schedule, error))?;
         let _one_at_a_time = shared.busy.lock().await;
         if let Some(id) = taken_since(shared, held.slot(), tick) {
             return Ok(vec![id]);
         }
-        persist(shared, repository, trigger, held).await
+        persist(shared, target, trigger, held).await
     };
     let result = tokio::select! {
         result = work => result,
@@ -148,10 +213,10 @@ async fn hold(
         Ok(ids) => {
             // The manifest exists, and the claim names it: another agent sees that the tick is done
             // also when this fails.
-            if let Err(error) = held.done(ids).await {
+            if let Err(error) = held.done(ids.clone()).await {
                 tracing::warn!(%error, "the claim could not be closed");
             }
-            Ok(())
+            Ok(ids)
         }
         Err(error) => {
             if !is_over(&error)
@@ -234,7 +299,7 @@ const fn is_over(error: &Error) -> bool {
 /// Tries until it works, a bounded number of times.
 async fn persist(
     shared: &Shared,
-    repository: &Repository,
+    target: Destination<'_>,
     trigger: Trigger,
     held: &HeldClaim<'_>,
 ) -> Result<Vec<SnapshotId>, Error> {
@@ -249,10 +314,12 @@ async fn persist(
             return Err(Error::OtherCluster { cluster_id });
         }
         let progress: Arc<dyn Progress> = Arc::new(Hidden);
-        let result = once(shared, repository, trigger.clone(), &progress, held).await;
+        let result = once(shared, target, trigger.clone(), &progress, held).await;
         let error = match result {
             Ok(saved) => return Ok(saved.iter().map(|saved| saved.manifest.id).collect()),
             Err(error @ Error::OtherCluster { .. }) => return Err(error),
+            // The next repository is tried, and the caller reports it.
+            Err(error) if target.further.is_some() => return Err(error),
             Err(error) => error,
         };
         let ends = is_over(&error) || error.is_permanent();
@@ -285,7 +352,7 @@ impl Drop for UnderWay<'_> {
 /// One capture, with its events from the beginning to the verification afterwards.
 async fn once(
     shared: &Shared,
-    repository: &Repository,
+    target: Destination<'_>,
     trigger: Trigger,
     progress: &Arc<dyn Progress>,
     gate: &impl Gate<Error: Into<Error>>,
@@ -293,18 +360,23 @@ async fn once(
     let (settings, _under_way) = (shared.settings(), UnderWay::new(&shared.captures));
     let whose = trigger.schedule.clone();
     shared.emit(&Event::CaptureBegan { schedule: whose.clone() });
-    let chosen = trust::recipients(shared, &settings, repository).await?;
-    let in_window = schedule::in_window(&settings.config.agreement, (shared.clock)());
+    let Destination { repository, further } = target;
+    let (recipients, warning) = if further.is_some() {
+        (shared.first_store.recipients(&settings)?, None)
+    } else {
+        let chosen = trust::recipients(shared, &settings, repository).await?;
+        (chosen.recipients, chosen.warning)
+    };
     let (nonce, version) = ((shared.random)(), &shared.tool_version);
     let request = SaveRequest {
         endpoints: monitor::endpoints(shared, &settings)?,
         trigger: Some(trigger),
-        ..SaveRequest::new(&settings, chosen.recipients, nonce, version, in_window)?
+        ..SaveRequest::new(&settings, recipients, nonce, version, (shared.clock)())?
     };
     let saved = capture::save(repository, request, &*shared.clock, progress, gate);
     let mut saved = saved.await.map_err(Into::into)?;
     for one in &saved {
-        emit_saved(shared, &whose, one);
+        emit_saved(shared, &whose, one, further.is_some());
     }
     // Each of several members has its own where they disagree: no schedule is done with one.
     let good = saved.first().filter(|one| saved.len() == 1 && one.manifest.suspect.is_empty());
@@ -312,12 +384,12 @@ async fn once(
     follow_up(shared, repository, &saved).await;
     // The page has a condition of its own for it; who asked for the snapshot hears of it, too.
     if let Some(first) = saved.first_mut() {
-        first.warnings.extend(chosen.warning);
+        first.warnings.extend(warning);
     }
     Ok(saved)
 }
 
-fn emit_saved(shared: &Shared, schedule: &Option<String>, saved: &Saved) {
+fn emit_saved(shared: &Shared, schedule: &Option<String>, saved: &Saved, failed_over: bool) {
     if let Some(hash_kv) = saved.manifest.compared() {
         let members: Vec<_> = hash_kv.dissented.iter().map(|dissent| dissent.member_id).collect();
         let revision = hash_kv.revision;
@@ -329,6 +401,8 @@ fn emit_saved(shared: &Shared, schedule: &Option<String>, saved: &Saved) {
         stages: saved.stages,
         warnings: saved.warnings.clone(),
         lineage: saved.lineage(),
+        without_quorum: saved.without_quorum,
+        failed_over,
     })));
 }
 
@@ -489,7 +563,7 @@ async fn take_unscheduled(
         let schedule = trigger.schedule.as_deref();
         wait_for_rounds(shared, repository, schedule, progress, until).await?;
         let _one_at_a_time = shared.busy.lock().await;
-        once(shared, repository, trigger, progress, &Always).await
+        once(shared, Destination { repository, further: None }, trigger, progress, &Always).await
     };
     tokio::pin!(work);
     let result = tokio::select! {

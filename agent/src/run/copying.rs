@@ -2,7 +2,7 @@
 //! is missing there. One agent of the cluster copies at a time; all of them look how far the copies
 //! are. Nothing here is waited for by a save, and a copy gives way to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +46,8 @@ struct Known {
     liveness: Liveness,
     /// Snapshots that could not be copied for what they are, and when.
     damaged: BTreeMap<SnapshotId, Instant>,
+    /// Snapshots that only the further repository has, and that need not come back.
+    only_there: BTreeSet<SnapshotId>,
     seen: CopiesSeen,
 }
 
@@ -134,8 +136,52 @@ async fn bring_up_to_date(
         true => Ok(false),
         false => copy(shared, settings, config, (&from, &to), &survey, ids, known).await,
     };
+    let back = match &result {
+        Ok(false) if config.copy => copy_back(shared, config, (&to, &from), &survey, known).await,
+        _ => Ok(()),
+    };
     known.survey = Some(survey);
-    result
+    back.and(result)
+}
+
+/// Copies into the first repository what agents have saved into this one while that was down.
+async fn copy_back(
+    shared: &Arc<Shared>,
+    config: &CopyConfig,
+    (further, first): (&Repository, &Repository),
+    survey: &Survey,
+    known: &mut Known,
+) -> Result<(), Error> {
+    let (settings, now) = (shared.settings(), (shared.clock)());
+    let (mut only_there, since) = (survey.ids_there(), since(config, now));
+    only_there.retain(|id| id.time() >= since && !survey.inventory().entries.contains_key(id));
+    let (cluster, mut ids) = (&settings.config.cluster, Vec::new());
+    for id in only_there.difference(&known.only_there) {
+        match further.manifest(cluster, id).await.map(|loaded| loaded.manifest) {
+            Ok(one)
+                if one.trigger.is_some() && one.repository_id.as_deref() == Some(further.id()) =>
+            {
+                ids.push(*id);
+            }
+            Err(error) if !error.is_permanent() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    if !ids.is_empty() {
+        let deleted = first.ledger(cluster).await?.deleted_ids();
+        ids.retain(|id| !deleted.contains(id) && !known.damaged.contains_key(id));
+    }
+    only_there.retain(|id| !ids.contains(id));
+    known.only_there = only_there;
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let first = first.clone().with_signer(settings.signing_key()?);
+    let survey = Survey::take(further, &first, cluster, None).await?;
+    copy(shared, &settings, &settings.config.worked_on(), (further, &first), &survey, ids, known)
+        .await?;
+    shared.stored.notify_one();
+    Ok(())
 }
 
 fn since(config: &CopyConfig, now: DateTime<Utc>) -> DateTime<Utc> {

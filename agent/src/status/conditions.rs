@@ -84,6 +84,10 @@ pub(super) static STORE: ConditionKind = urgent(
     "Check the store's address, credentials and network; `etcdr config check` tries each of them.",
 )
 .explaining(&[Cause::Store]);
+pub(super) static FAILOVER: ConditionKind = mild(
+    "store.failover",
+    "`etcdr restore now` finds it there. It is copied back when the first store answers again.",
+);
 pub(super) static CONDITION: ConditionKind = mild(
     "store.unconditional",
     "Run one agent only, or use a store that keeps If-None-Match on writes: on this one, no agent \
@@ -176,8 +180,8 @@ pub(super) static QUOTA: ConditionKind = mild(
 );
 pub(super) static STREAM: ConditionKind = mild(
     "stream.late",
-    "Look at the member and the store. Snapshots are taken all the same; what changes between them \
-     is not archived.",
+    "Look at the member and the store. Until this ends, only snapshots can be restored, and they \
+     need a store that answers, too.",
 );
 pub(super) static CERTIFICATE: ConditionKind = mild(
     "certificate.expires",

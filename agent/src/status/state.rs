@@ -147,12 +147,14 @@ impl State {
                 self.judge_clusters(now);
                 self.forget_remarks();
                 self.forget_failures();
+                self.forget_failover(seen);
                 self.store_answered(now);
             }
             Event::StoreFailed { error, next, write, gone } => {
                 self.store_gone = *gone;
                 self.store_failed(error, next, *write, now);
             }
+            Event::FailedOver { repository, id } => self.failed_over(repository, *id, now),
             Event::StoreAnswered => self.store_answered(now),
             Event::StoreWait(wait) => self.store_waits(wait, now),
             Event::Claim { schedule, outcome, .. } => self.claim(schedule, *outcome, now),
@@ -259,13 +261,16 @@ impl State {
     fn captured(&mut self, captured: &Captured, now: DateTime<Utc>) {
         self.capture = None;
         self.history.captured(captured, now);
-        self.write_error = None;
         self.own_cluster = captured.manifest.cluster_id.or(self.own_cluster);
         self.compared_at = captured.manifest.last_full().map(|last| last.at).max(self.compared_at);
         if let Some(warning) = &captured.lineage.warning {
             self.conditions.raise(&kinds::TWO_CLUSTERS, "", warning, now);
         }
-        self.store_answered(now);
+        if !captured.failed_over {
+            self.write_error = None;
+            self.store_answered(now);
+            self.conditions.clear_all(&kinds::FAILOVER);
+        }
         self.conditions.clear_all(&kinds::CAPTURE);
         self.conditions.clear_all(&kinds::CAPTURE_WARNING);
         let manifest = &captured.manifest;
@@ -274,7 +279,7 @@ impl State {
             Some(reason) => {
                 let text = format!("Snapshot {} is suspect: {reason}", manifest.id);
                 // Said by its own name where that is the one reason.
-                let alone = manifest.suspect.len() == 1 && reason.starts_with("no quorum");
+                let alone = manifest.suspect.len() == 1 && captured.without_quorum;
                 let cause = alone.then_some(Cause::NoQuorum);
                 self.conditions.raise_by(&kinds::SUSPECT, "", text, cause, now);
             }

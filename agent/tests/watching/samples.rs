@@ -81,6 +81,8 @@ pub fn captured(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str]) -> 
         stages,
         warnings: suspect.iter().map(|text| (*text).to_owned()).collect(),
         lineage: LineageRemarks::default(),
+        without_quorum: suspect.iter().any(|text| text.starts_with("no quorum")),
+        failed_over: false,
     }))
 }
 

@@ -120,6 +120,7 @@ impl State {
     }
 
     async fn named(global: &Global, name: &SnapshotName, moment: MomentFlags) -> Result<Self> {
+        let global = &elsewhere::newest(global, name).await?;
         if global.settings.config.repository.has_files() {
             let fetched = files::fetch(global, name).await?;
             let (path, file) = (fetched.path(), &fetched.file.facts);

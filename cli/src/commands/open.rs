@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
-use etcdr_operations::restore::{self, Opened};
+use etcdr_operations::restore::{self, BuildOptions, Opened};
 use etcdr_operations::stop::{Interrupted, StopFlag};
 use etcdr_operations::stream::{BuiltPoint, WrittenPoint};
 use etcdr_operations::trust::newest::Memory;
@@ -20,7 +20,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{child, context, files, output, progress};
+use crate::{child, context, elsewhere, files, output, progress};
 
 /// How long the removal of the copy may take after a signal.
 const TEAR_DOWN: Duration = Duration::from_secs(20);
@@ -146,32 +146,22 @@ impl Args {
         &self,
         global: &Global,
         sandbox: &Path,
-    ) -> Result<(Opened, Option<WrittenPoint>)> {
+    ) -> Result<(Opened, Option<BuiltPoint>)> {
         let name = match NameOrFile::parse(&self.from)? {
-            NameOrFile::Name(name) if global.settings.config.repository.has_files() => {
-                let fetched = files::fetch(global, &name).await?;
-                return Ok((restore::open_fetched(&fetched, false).await?, None));
-            }
             NameOrFile::Name(name) => name,
             NameOrFile::File(path) => {
                 let identities = archive::identities_for(&path, || global.identities())?;
                 return Ok((restore::open_file_with(path, false, identities).await?, None));
             }
         };
-        let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
+        let global = &elsewhere::newest(global, &name).await?;
         let file = || {
             std::fs::create_dir_all(sandbox)?;
             moments::file_in(sandbox)
         };
-        let built = self.moment.build(global, &repository, &name, History::All, &file).await?;
-        let Some(BuiltPoint { found, written, warnings }) = built else {
-            let (keys, memory) = (global.identities()?, Memory::of(&global.settings));
-            let opened = restore::open_snapshot(&repository, cluster, &name, &keys, &memory, now);
-            return Ok((opened.await?, None));
-        };
-        let mut opened = restore::open_point(&repository, cluster, &written, &found, now).await?;
-        warnings.into_iter().for_each(|warning| opened.warn(warning));
-        Ok((opened, Some(written)))
+        let progress = &progress::for_stderr(global.quiet);
+        let build = BuildOptions { history: History::All, file: &file, progress };
+        self.moment.open(global, &name, build, false).await
     }
 }
 

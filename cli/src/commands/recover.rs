@@ -20,7 +20,7 @@ use super::comparison;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::{context, named, output, prose};
+use crate::{context, elsewhere, named, output, prose};
 use look::Situation;
 use steps::{Steps, restart_kubelet};
 
@@ -132,6 +132,8 @@ impl Args {
                  kube-apiserver.yaml from its manifests before its kubelet starts again"
             ));
         }
+        let name = self.to.clone().map_or_else(|| "now".parse(), Ok)?;
+        let global = &elsewhere::newest(global, &name).await?;
         let recovery = Recovery::at(&std::path::absolute(&self.manifests)?);
         let situation = Situation::read(global, &recovery, self.data_dir.as_deref()).await?;
         let action = self.action(&situation, &recovery)?;

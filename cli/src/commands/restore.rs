@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::ArgGroup;
-use etcdr_operations::restore::{self, Opened};
+use etcdr_operations::restore::{self, BuildOptions, Fallback, Opened};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::stream::{self, BuiltPoint, WrittenPoint};
 use etcdr_operations::trust::newest::Memory;
@@ -27,8 +27,7 @@ use crate::failure::Result;
 use crate::files::{self, Files};
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{context, elsewhere};
-use crate::{output, progress};
+use crate::{context, elsewhere, output, progress};
 use content::ContentFlags;
 use targets::{Members, TargetFlags};
 
@@ -114,81 +113,21 @@ fn bump(text: &str) -> Result<Bump, String> {
 
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        match self.restore_sound(global, &stop).await {
-            Err(error) => match &self.snapshot {
-                Some(name) => Err(elsewhere::advised(global, name, error).await),
-                None => Err(error),
-            },
-            done => done,
-        }
-    }
-
-    /// Restores the snapshot; with `--fallback`, the one before it where it is damaged.
-    async fn restore_sound(&self, global: &Global, stop: &StopFlag) -> Result<ExitCode> {
-        let (mut passed_over, mut name) = (Vec::new(), self.snapshot.clone());
+        let Some(name) = &self.snapshot else {
+            return self.restore(global, None, &[], &stop).await;
+        };
+        let global = &elsewhere::newest(global, name).await?;
+        let (snapshot_only, scratch) = (self.moment.snapshot_only, std::env::temp_dir());
+        let mut source = Fallback { name: name.clone(), warnings: Vec::new(), snapshot_only };
         loop {
-            let done = self.restore(global, name.as_ref(), &passed_over, stop).await;
-            let Err(error) = done else { return done };
-            let code = exit::code(&error);
-            let (Some(from), true) =
-                (&name, matches!(code, ExitCode::Damaged | ExitCode::NotCovered))
-            else {
-                return Err(error);
-            };
-            let gone = matches!(error.downcast_ref(), Some(stream::Error::Gone { .. }));
-            // The newest moment before what is missing.
-            if let Some(
-                stream::Error::NotCovered { before: Some(before), .. }
-                | stream::Error::DamagedSegment { before: Some(before), .. }
-                | stream::Error::Gone { before: Some(before), .. },
-            ) = error.downcast_ref()
-                && self.fallback
-                && (from.is_now() || gone)
+            let done = self.restore(global, Some(&source.name), &source.warnings, &stop).await;
+            let Err(failure) = done else { return done };
+            if let Some(error) = failure.downcast_ref().filter(|_| self.fallback)
+                && source.step_back(&global.settings, error, &scratch, context::now()).await?
             {
-                passed_over = vec![format!(
-                    "revision {before} is restored instead: what changed after it is lost. \
-                     {error:#}"
-                )];
-                name = Some(format!("@r{before}").parse()?);
                 continue;
             }
-            if error.is::<stream::Error>() {
-                // One that is in no snapshot and in no segment may be a slip of the pen.
-                let lost = code == ExitCode::Damaged || from.is_now() || gone;
-                let before = if lost { self.before_moment(global, from).await? } else { None };
-                let Some(id) = before else { return Err(error) };
-                passed_over = vec![format!(
-                    "snapshot {id} is restored instead: what changed after it is lost. {error:#}"
-                )];
-                name = Some(id.to_string().parse()?);
-                continue;
-            }
-            if !self.fallback || code != ExitCode::Damaged {
-                return Err(error);
-            }
-            let Some((id, before)) = before(global, from).await? else { return Err(error) };
-            passed_over.push(format!(
-                "{id} is damaged, and {before} is restored instead: what changed between them is \
-                 lost. {error:#}"
-            ));
-            name = Some(before.to_string().parse()?);
-        }
-    }
-
-    /// The snapshot at or before a moment, with `--fallback`.
-    async fn before_moment(
-        &self,
-        global: &Global,
-        name: &SnapshotName,
-    ) -> Result<Option<SnapshotId>> {
-        if !self.fallback {
-            return Ok(None);
-        }
-        let (repository, now) = (global.open().await?, context::now());
-        let name = if name.is_now() { SnapshotName::latest() } else { name.clone() };
-        match repository.resolve(&global.cluster, &name, now).await {
-            Err(RepositoryError::UnknownSnapshot { .. }) => Ok(None),
-            found => Ok(Some(found?)),
+            return Err(elsewhere::advised(global, name, failure).await);
         }
     }
 
@@ -201,10 +140,7 @@ impl Args {
         stop: &StopFlag,
     ) -> Result<ExitCode> {
         let progress = progress::for_stderr(global.quiet);
-        let (mut opened, written) = match self.open_point(global, name).await? {
-            Some((opened, written)) => (opened, Some(written)),
-            None => (self.open(global, name).await?, None),
-        };
+        let (mut opened, written) = self.open(global, name).await?;
         passed_over.iter().for_each(|warning| opened.warn(warning.clone()));
         let command = command::typed(self.file.as_deref(), opened.source(), global)?;
         let history = if written.is_some() { self.history_of_moment() } else { History::All };
@@ -280,60 +216,40 @@ impl Args {
         self.content.selection(if compacted { History::Current } else { History::All }).history
     }
 
-    /// The moment that was named, where the stream has it. Its database is gone with what is
-    /// returned, unless a restore has made it the new one.
-    async fn open_point(
+    /// The database of a moment is gone with what is returned, unless a restore has made it the new
+    /// one.
+    async fn open(
         &self,
         global: &Global,
         name: Option<&SnapshotName>,
-    ) -> Result<Option<(Opened, WrittenPoint)>> {
-        let name = name.filter(|_| !global.settings.config.repository.has_files());
-        let Some(name) = name.filter(|name| self.moment.means(name).is_some()) else {
-            return Ok(None);
+    ) -> Result<(Opened, Option<BuiltPoint>)> {
+        let Some(name) = name else {
+            let missing =
+                || CliError::usage("nothing to restore", "name a snapshot, or a file with --file");
+            let file = self.file.clone().ok_or_else(missing)?;
+            let identities = archive::identities_for(&file, || global.identities())?;
+            return Ok((
+                restore::open_file_with(file, self.skip_hash_check, identities).await?,
+                None,
+            ));
         };
-        let repository = global.open().await?;
         // A dry run leaves nothing there, not even a folder.
-        let data_dir = (!self.dry_run).then(|| self.targets.first_dir()).transpose()?;
-        let (file, history) = (|| file_for(data_dir.as_deref()), self.history_of_moment());
+        let writes = !self.dry_run && self.moment.means(name).is_some();
+        let data_dir = writes.then(|| self.targets.first_dir()).transpose()?;
+        let build = BuildOptions {
+            history: self.history_of_moment(),
+            file: &|| file_for(data_dir.as_deref()),
+            progress: &progress::for_stderr(global.quiet),
+        };
         let began = Instant::now();
-        let built = self.moment.build(global, &repository, name, history, &file).await?;
-        let Some(BuiltPoint { found, written, warnings }) = built else { return Ok(None) };
-        if self.dry_run && !global.quiet {
+        let (opened, built) = self.moment.open(global, name, build, self.skip_hash_check).await?;
+        if built.is_some() && self.dry_run && !global.quiet {
             let seconds = began.elapsed().as_secs_f64();
             output::say(format!(
                 "note: its database was built in {seconds:.1} s; a restore builds it again"
             ));
         }
-        let (cluster, now) = (&global.cluster, context::now());
-        let mut opened = restore::open_point(&repository, cluster, &written, &found, now).await?;
-        warnings.into_iter().for_each(|warning| opened.warn(warning));
-        Ok(Some((opened, written)))
-    }
-
-    async fn open(&self, global: &Global, name: Option<&SnapshotName>) -> Result<Opened> {
-        match (name, &self.file) {
-            (Some(name), None) if global.settings.config.repository.has_files() => {
-                let fetched = files::fetch(global, name).await?;
-                Ok(restore::open_fetched(&fetched, self.skip_hash_check).await?)
-            }
-            (Some(name), None) => {
-                let repository = global.open().await?;
-                let identities = global.identities()?;
-                let (cluster, now) = (&global.cluster, context::now());
-                let memory = Memory::of(&global.settings);
-                let opened =
-                    restore::open_snapshot(&repository, cluster, name, &identities, &memory, now);
-                Ok(opened.await?)
-            }
-            (None, Some(file)) => {
-                let identities = archive::identities_for(file, || global.identities())?;
-                Ok(restore::open_file_with(file.clone(), self.skip_hash_check, identities).await?)
-            }
-            _ => {
-                Err(CliError::usage("nothing to restore", "name a snapshot, or a file with --file")
-                    .into())
-            }
-        }
+        Ok((opened, built))
     }
 
     fn wanted(
@@ -348,10 +264,6 @@ impl Args {
             *highest_seen = reached;
         }
         Ok(RestoreOptions {
-            command,
-            initial_cluster: cluster,
-            token: self.targets.token()?,
-            targets,
             target_version: self.target_version,
             bump,
             mark_compacted: self.mark_compacted,
@@ -359,7 +271,7 @@ impl Args {
             skip_hash_check: self.skip_hash_check,
             keep_alarms: self.content.keep_alarms,
             selection: self.content.selection(history),
-            now: context::now(),
+            ..RestoreOptions::new(command, cluster, self.targets.token()?, targets, context::now())
         })
     }
 }
@@ -375,19 +287,6 @@ fn file_for(data_dir: Option<&Path>) -> Result<OutFile, stream::Error> {
     }
     let beside = if there == data_dir { there.parent() } else { Some(there) };
     moments::file_in(beside.unwrap_or(there))
-}
-
-/// The snapshot of this name, and the one before it.
-async fn before(global: &Global, name: &SnapshotName) -> Result<Option<(SnapshotId, SnapshotId)>> {
-    if let Some(files) = Files::open(global).await? {
-        let all = files.of(&global.cluster).await?;
-        let id = all.find(name)?.facts.id;
-        return Ok(all.before(&id).map(|before| (id, before.facts.id)));
-    }
-    let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
-    let id = repository.resolve(cluster, name, now).await?;
-    let before = restore::before(&repository, cluster, &id, now).await?;
-    Ok(before.map(|before| (id, before)))
 }
 
 fn say(quiet: bool, warnings: &[String], notes: &[String]) {

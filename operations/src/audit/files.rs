@@ -16,7 +16,7 @@ use super::findings::Findings;
 use super::history::{self, History};
 use super::walk::{MAX_FINDINGS, Steps};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, timeline};
-use crate::files::{self, ClusterFiles, Fetcher, FoundFile, MAX_FILES};
+use crate::files::{ClusterFiles, Fetcher, FoundFile, MAX_FILES};
 use crate::{Clock, verify};
 
 /// A file that is still being written.

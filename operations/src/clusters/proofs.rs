@@ -12,7 +12,7 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 use crate::drill_reports;
 use crate::files::ClusterFiles;
 use crate::reports::{self, Doubt};
-use crate::settings::{self, Settings};
+use crate::settings::Settings;
 
 /// Most reports of audits that are read to find one that is believed.
 const MAX_AUDITS: usize = 3;

@@ -68,7 +68,7 @@ impl CopyFiles<'_> {
             };
             match self.import(&fetched, recipients, clock).await {
                 Ok(id) => (row.id, row.outcome) = (id, CopyOutcome::Copied),
-                Err(crate::Error::Engine(error)) if error.exit_code() == ExitCode::Damaged => {
+                Err(Error::Engine(error)) if error.exit_code() == ExitCode::Damaged => {
                     refuse(row, &file.unusable(FileState::Damaged, error.to_string()));
                 }
                 Err(error) => {
@@ -104,7 +104,7 @@ impl CopyFiles<'_> {
         fetched: &files::FetchedFile,
         recipients: Option<&Recipients>,
         clock: &Clock,
-    ) -> Result<SnapshotId, crate::Error> {
+    ) -> Result<SnapshotId, Error> {
         let facts = &fetched.file.facts;
         let request = ImportRequest {
             cluster: self.cluster.clone(),

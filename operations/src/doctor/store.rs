@@ -11,7 +11,7 @@ use super::Run;
 use crate::alias::{self, Relation};
 use crate::files::FileRepository;
 use crate::write_condition::{self, By};
-use crate::{Clock, clusters, settings};
+use crate::{Clock, clusters};
 
 /// Seconds between two clocks beyond which there is a warning.
 const MAX_SKEW: i64 = 60;

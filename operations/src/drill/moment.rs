@@ -1,12 +1,9 @@
 //! A drill of any moment of the stream: its database is written into the sandbox, compared with
 //! what a member had said, and restored like a snapshot.
 
-use std::sync::Arc;
-
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::RestoreOptions;
-use etcdr_schemas::Diagnose;
 use etcdr_schemas::manifest::{HashKv, Manifest};
 use etcdr_schemas::report::{DrillStage, History};
 use etcdr_schemas::stream::StreamHash;
@@ -15,7 +12,7 @@ use super::halt::Halt;
 use super::rehearsal::Rehearsal;
 use super::request::Choice;
 use super::{expected, names};
-use crate::restore::{self, Opened};
+use crate::restore::{self, BuildOptions, Opened, Restorable};
 use crate::stream::point::Finder;
 use crate::stream::{self, Error, FoundPoint, PointName, WrittenPoint};
 use crate::trust::newest::Memory;
@@ -81,18 +78,21 @@ impl Rehearsal<'_> {
     ) -> Result<(Manifest, Opened, Option<WrittenPoint>), Halt> {
         self.steps.enter(DrillStage::Fetch);
         let now = (self.caller.clock)();
-        let file = OutFile::create(&self.place.join("moment.db"));
-        let file = file.map_err(|error| Halt::of(names::OPENED, "room for a database", &error))?;
-        let (history, progress) = (History::Current, Arc::clone(self.progress()));
-        let written = self.finder(now).write(found, history, file, progress).await;
+        let path = self.place.join("moment.db");
+        let file = &|| Ok(OutFile::create(&path)?);
+        let build = BuildOptions { history: History::Current, file, progress: self.progress() };
+        let opened = restore::open(&self.finder(now), Restorable::Moment(found, build)).await;
         let differs = |error: &Error| match error {
             Error::Damaged { source, .. } => matches!(**source, Error::Differs { .. }),
             _ => false,
         };
-        let written = written.map_err(|error| match differs(&error) {
+        let (opened, built) = opened.map_err(|error| match differs(&error) {
             true => Halt::of(names::HASH_SAVED, AS_SAID, &error),
             false => Halt::of(names::CONTENT, AS_ARCHIVED, &error),
         })?;
+        let Some(written) = built.map(|built| built.written) else {
+            return Ok((manifest, opened, None));
+        };
         self.checks.equal(names::CONTENT, AS_ARCHIVED, AS_ARCHIVED);
         if let Some(StreamHash { revision, hash, .. }) = &written.proven {
             let text = format!("{hash} at revision {revision}");
@@ -111,11 +111,6 @@ impl Rehearsal<'_> {
         };
         let asked = wanted.clone();
         let hash = self.offline(move || expected::hash(&path, &asked)).await?.hash;
-        let halt = |error: &dyn Diagnose| Halt::of(names::OPENED, "a database that opens", error);
-        let (repository, cluster) = (&self.repository, &self.request.cluster);
-        let opened = restore::open_point(repository, cluster, &written, found, now).await;
-        let mut opened = opened.map_err(|error| halt(&error))?;
-        found.set_back_warning().into_iter().for_each(|warning| opened.warn(warning));
         let manifest = Manifest {
             db_size: written.size,
             db_size_in_use: None,

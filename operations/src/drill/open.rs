@@ -14,10 +14,9 @@ use etcdr_restore_engine::buckets;
 use etcdr_restore_engine::check::records;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::membership::InitialCluster;
-use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
+use etcdr_restore_engine::plan::{Bump, RestoreOptions, Target};
 use etcdr_restore_engine::replay::lease_row;
 use etcdr_schemas::report::OpenReport;
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode};
 use tokio::task::spawn_blocking;
 
 use super::boot::{patience, quota_flag};
@@ -25,7 +24,7 @@ use super::rehearsal::database;
 use super::request::{Caller, EtcdChoice};
 use super::sandbox::{Sandbox, clean};
 pub use crate::Error;
-use crate::restore::{self, Opened};
+use crate::restore::Opened;
 use api_server::ApiServer;
 
 mod api_server;
@@ -127,20 +126,12 @@ impl Running {
 
 fn restore_options(data_dir: &Path, caller: &Caller) -> Result<RestoreOptions, Error> {
     let (name, data_dir) = (MEMBER.to_owned(), data_dir.to_owned());
-    Ok(RestoreOptions {
-        command: "etcdr open".to_owned(),
-        initial_cluster: InitialCluster::parse(&format!("{MEMBER}={}", socket_peer_url(MEMBER)))?,
-        token: format!("etcdr-open-{:016x}", caller.nonce),
-        targets: vec![Target { name, data_dir, wal_dir: None, advertise: None }],
-        target_version: None,
-        bump: Bump::None,
-        mark_compacted: false,
-        replace: false,
-        skip_hash_check: false,
-        keep_alarms: false,
-        selection: Selection::default(),
-        now: (caller.clock)(),
-    })
+    let cluster = InitialCluster::parse(&format!("{MEMBER}={}", socket_peer_url(MEMBER)))?;
+    let token = format!("etcdr-open-{:016x}", caller.nonce);
+    let targets = vec![Target { name, data_dir, wal_dir: None, advertise: None }];
+    let options =
+        RestoreOptions::new("etcdr open".into(), cluster, token, targets, (caller.clock)());
+    Ok(RestoreOptions { bump: Bump::None, ..options })
 }
 
 /// Raises the leases and switches authentication off. Gives the bytes of the database.

@@ -4,16 +4,21 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_node::EtcdBinary;
+use etcdr_node::{EtcdBinary, socket_peer_url};
 use etcdr_repository::{Identities, Repository};
 use etcdr_restore_engine::check::Records;
+use etcdr_restore_engine::membership::InitialCluster;
+use etcdr_restore_engine::plan::{Bump, RestoreOptions, Target};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{DrillRpo, DrilledSnapshot, RestoreReceipt};
 use etcdr_schemas::{Progress, TargetVersion};
+use tokio::task::spawn_blocking;
 
 use super::checklist::Checklist;
 use super::defects::Defect;
 use super::expected::Keys;
+use super::halt::Halt;
+use super::names;
 use super::request::{Caller, Choice, DrillRequest};
 use super::steps::Steps;
 use crate::files::{FetchedFile, FileRepository};
@@ -93,9 +98,49 @@ impl Rehearsal<'_> {
     pub(super) fn data_dir(&self, member: &str) -> PathBuf {
         self.place.join(member)
     }
+
+    /// Reads files of the sandbox on a thread that may block.
+    pub(super) async fn offline<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> etcdr_restore_engine::Result<T> + Send + 'static,
+    ) -> Result<T, Halt> {
+        let done = spawn_blocking(work).await.map_err(|error| worker_ended(&error))?;
+        done.map_err(|error| Halt::of(names::CONTENT, READABLE, &error))
+    }
+
+    /// As `etcdr restore --all-members DIR` without further flags.
+    pub(super) fn wanted(&self, manifest: &Manifest) -> Result<RestoreOptions, Halt> {
+        let urls: Vec<_> = self.names().iter().map(|name| (name, socket_peer_url(name))).collect();
+        let urls: Vec<_> = urls.iter().map(|(name, url)| format!("{name}={url}")).collect();
+        let cluster = InitialCluster::parse(&urls.join(","));
+        let target = |name: &&str| Target {
+            name: (*name).to_owned(),
+            data_dir: self.data_dir(name),
+            wal_dir: None,
+            advertise: None,
+        };
+        let options = RestoreOptions::new(
+            format!("etcdr restore {}", manifest.id),
+            cluster.map_err(|error| Halt::of(names::CONTENT, WHOLE, &error))?,
+            format!("etcdr-drill-{:016x}", self.caller.nonce),
+            self.names().iter().map(target).collect(),
+            (self.caller.clock)(),
+        );
+        let bump = if self.breaks(Defect::RevisionNotRaised) { Bump::None } else { options.bump };
+        Ok(RestoreOptions { target_version: self.minor, bump, ..options })
+    }
 }
 
 /// The database of a data directory.
 pub(super) fn database(data_dir: &Path) -> PathBuf {
     data_dir.join("member/snap/db")
 }
+
+pub(super) fn worker_ended(error: &tokio::task::JoinError) -> Halt {
+    let next = "Run it again with ETCDR_LOG=debug to see more.";
+    Halt::surroundings(names::CONTENT, READABLE, format!("a worker thread ended: {error}"), next)
+}
+
+pub(super) const WHOLE: &str = "every byte as it was saved";
+
+pub(super) const READABLE: &str = "a database that can be read";

@@ -4,32 +4,28 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_node::{Client, EtcdBinary, socket_peer_url};
+use etcdr_node::{Client, EtcdBinary};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::check::Records;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::membership::InitialCluster;
-use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot};
 use etcdr_schemas::{Diagnose, ExitCode, SnapshotId, TargetVersion};
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
 
-use super::defects::{self, Defect};
+use super::defects::{self, Defect, TOO_SHORT};
 use super::estimate::{Machine, Needs, with_defect};
 use super::halt::{Blame, Halt};
 use super::moment::manifest_of;
-use super::rehearsal::{Rehearsal, Restored, database};
+use super::rehearsal::{READABLE, Rehearsal, Restored, WHOLE, database, worker_ended};
 use super::request::Choice;
 use super::{expected, names};
 use crate::Error;
 use crate::files::FetchedFile;
-use crate::restore::{self, Opened};
+use crate::restore::{self, Opened, Restorable};
 use crate::stream::{LastChange, WrittenPoint};
 use crate::trust::newest::Memory;
-
-const WHOLE: &str = "every byte as it was saved";
-const READABLE: &str = "a database that can be read";
 
 impl Rehearsal<'_> {
     /// Restores the snapshot of the request into directories of the sandbox. Where that was
@@ -157,9 +153,9 @@ impl Rehearsal<'_> {
             cluster_id: manifest.cluster_id,
             db_size: manifest.db_size,
         });
-        let (memory, keys) = (Memory::of(self.settings), &self.identities);
-        let opened = restore::open_snapshot(repository, cluster, &name, keys, &memory, now).await;
-        let opened = opened.map_err(|error| halt(&error))?;
+        let finder = self.finder(now).with_memory(Memory::of(self.settings));
+        let opened = restore::open(&finder, Restorable::Snapshot(&name)).await;
+        let (opened, _) = opened.map_err(|error| halt(&error))?;
         self.checks.holds(names::OPENED, true, format!("snapshot {name} opens"), id.to_string());
         Ok((manifest, opened))
     }
@@ -233,36 +229,6 @@ impl Rehearsal<'_> {
         records.map_err(|error| Halt::of(names::CONTENT, READABLE, &error))
     }
 
-    /// As `etcdr restore --all-members DIR` without further flags.
-    pub(super) fn wanted(&self, manifest: &Manifest) -> Result<RestoreOptions, Halt> {
-        let urls: Vec<_> = self.names().iter().map(|name| (name, socket_peer_url(name))).collect();
-        let urls: Vec<_> = urls.iter().map(|(name, url)| format!("{name}={url}")).collect();
-        let cluster = InitialCluster::parse(&urls.join(","));
-        let target = |name: &&str| Target {
-            name: (*name).to_owned(),
-            data_dir: self.data_dir(name),
-            wal_dir: None,
-            advertise: None,
-        };
-        Ok(RestoreOptions {
-            command: format!("etcdr restore {}", manifest.id),
-            initial_cluster: cluster.map_err(|error| Halt::of(names::CONTENT, WHOLE, &error))?,
-            token: format!("etcdr-drill-{:016x}", self.caller.nonce),
-            targets: self.names().iter().map(target).collect(),
-            target_version: self.minor,
-            bump: match self.breaks(Defect::RevisionNotRaised) {
-                true => Bump::None,
-                false => Bump::AUTO,
-            },
-            mark_compacted: false,
-            replace: false,
-            skip_hash_check: false,
-            keep_alarms: false,
-            selection: Selection::default(),
-            now: (self.caller.clock)(),
-        })
-    }
-
     fn not_restored(&self, error: &Error) -> Halt {
         Halt::of(names::CONTENT, WHOLE, error)
     }
@@ -327,19 +293,25 @@ impl Rehearsal<'_> {
         (later && Some(until.cluster_id) == manifest.cluster_id).then_some(until)
     }
 
-    /// Reads files of the sandbox on a thread that may block.
-    pub(super) async fn offline<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> etcdr_restore_engine::Result<T> + Send + 'static,
-    ) -> Result<T, Halt> {
-        let done = spawn_blocking(work).await.map_err(|error| worker_ended(&error))?;
-        done.map_err(|error| Halt::of(names::CONTENT, READABLE, &error))
+    /// The cluster is gone, and a snapshot takes its place.
+    pub(super) async fn latest(&mut self) -> Result<(), Halt> {
+        let restored = self.restore().await?;
+        self.start_and_prove(&restored).await
     }
-}
 
-fn worker_ended(error: &tokio::task::JoinError) -> Halt {
-    let next = "Run it again with ETCDR_LOG=debug to see more.";
-    Halt::surroundings(names::CONTENT, READABLE, format!("a worker thread ended: {error}"), next)
+    /// Starts what was restored, and makes all checks.
+    pub(super) async fn start_and_prove(&mut self, restored: &Restored) -> Result<(), Halt> {
+        if self.breaks(Defect::TimeLimit) {
+            let boot = timeout(TOO_SHORT, self.boot(restored)).await;
+            return boot.map_err(|_| too_late(TOO_SHORT))?.map(drop);
+        }
+        let since = Instant::now();
+        let cluster = self.boot(restored).await?;
+        let live = self.prove(restored, cluster, since).await?;
+        // What does not end in time is killed.
+        let _ = live.cluster.stop().await;
+        Ok(())
+    }
 }
 
 /// When the data were those of the live cluster.
@@ -364,4 +336,10 @@ fn choose(all: &[EtcdBinary], wanted: Option<u16>, was: Option<u16>) -> Option<&
         .filter(|minor| of(*minor).next().is_some())
         .or_else(|| newer().filter(|_| was.is_some()));
     minor.and_then(|minor| of(minor).max_by_key(version)).or_else(|| all.iter().max_by_key(version))
+}
+
+pub(super) fn too_late(limit: std::time::Duration) -> Halt {
+    let expected = format!("an end within {} s", limit.as_secs());
+    let next = "Allow more time: --max-time.";
+    Halt::surroundings(names::TIME, expected, "the time is over", next)
 }

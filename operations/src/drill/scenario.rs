@@ -5,15 +5,16 @@ use std::path::Path;
 use etcdr_node::EtcdBinary;
 use etcdr_repository::Repository;
 use etcdr_schemas::report::DrillScenario;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::checklist::Checklist;
-use super::defects::{Defect, TOO_SHORT};
+use super::defects::Defect;
 use super::halt::Halt;
 use super::names;
 use super::outcome::Ended;
-use super::rehearsal::{Rehearsal, Restored, Seen};
+use super::rehearsal::{Rehearsal, Seen};
 use super::request::{Caller, Choice, DrillRequest};
+use super::restored::too_late;
 use super::sandbox::Sandbox;
 use super::steps::Steps;
 use crate::files::FileRepository;
@@ -98,12 +99,6 @@ async fn binaries(request: &DrillRequest, empty: &Path) -> Result<Vec<EtcdBinary
     request.etcd.locate().await.map_err(halt)
 }
 
-fn too_late(limit: std::time::Duration) -> Halt {
-    let expected = format!("an end within {} s", limit.as_secs());
-    let next = "Allow more time: --max-time.";
-    Halt::surroundings(names::TIME, expected, "the time is over", next)
-}
-
 impl Rehearsal<'_> {
     async fn play(&mut self, scenario: DrillScenario) -> Result<(), Halt> {
         match scenario {
@@ -121,25 +116,5 @@ impl Rehearsal<'_> {
             DrillScenario::LostConfig => self.lost_config().await,
             DrillScenario::StoreLoss => self.store_loss().await,
         }
-    }
-
-    /// The cluster is gone, and a snapshot takes its place.
-    pub(super) async fn latest(&mut self) -> Result<(), Halt> {
-        let restored = self.restore().await?;
-        self.start_and_prove(&restored).await
-    }
-
-    /// Starts what was restored, and makes all checks.
-    pub(super) async fn start_and_prove(&mut self, restored: &Restored) -> Result<(), Halt> {
-        if self.breaks(Defect::TimeLimit) {
-            let boot = timeout(TOO_SHORT, self.boot(restored)).await;
-            return boot.map_err(|_| too_late(TOO_SHORT))?.map(drop);
-        }
-        let since = Instant::now();
-        let cluster = self.boot(restored).await?;
-        let live = self.prove(restored, cluster, since).await?;
-        // What does not end in time is killed.
-        let _ = live.cluster.stop().await;
-        Ok(())
     }
 }

@@ -21,8 +21,6 @@ pub enum Work {
     Delete,
     /// A rotation of keys.
     Rotate,
-    /// An audit.
-    Audit,
 }
 
 impl Error {
@@ -33,7 +31,6 @@ impl Error {
             Work::Save => NOT_RECORDED,
             Work::Delete => ONLY_DECIDED,
             Work::Rotate => ALL_OPEN,
-            Work::Audit => ONLY_REPORTS,
         };
         match self {
             Self::Repository(RepositoryError::CommitUnsure { .. }) => self.diagnosis(),

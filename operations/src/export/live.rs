@@ -102,7 +102,7 @@ async fn pass_on(
     mut stream: SnapshotStream,
     send: mpsc::Sender<Piece>,
     pace: &Pace,
-) -> Result<Option<String>, crate::Error> {
+) -> Result<Option<String>, Error> {
     while let Some(chunk) = stream.next().await {
         let chunk = chunk?;
         pace.taken(chunk.len() as u64).await;

@@ -163,7 +163,7 @@ impl Fetcher<'_> {
             if archive::is_plain(&path)? {
                 return Ok(stored);
             }
-            let read = || settings.identities().map_err(Error::from);
+            let read = || settings.identities();
             let identities = archive::identities_for(&path, read)?;
             Ok(FetchedFile { temporary: Some(unpack(&path, &identities, out?, &flag)?), ..stored })
         })

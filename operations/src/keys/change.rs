@@ -6,7 +6,7 @@ use etcdr_repository::{Error as RepositoryError, Recipients, Repository};
 use etcdr_schemas::report::KeyChangeReport;
 
 use super::Error;
-use crate::settings::{self, Settings};
+use crate::settings::Settings;
 use crate::trust::{self, Accepted};
 
 /// Who is to be added and removed, as people write recipients.
@@ -106,7 +106,7 @@ async fn refuse_doubt(
         Err(Error::Repository(RepositoryError::UntrustedRecipients { reason })) => {
             return Err(Error::RepositoryChanged { change: reason });
         }
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(error),
     };
     match change {
         Some(change) => Err(Error::RepositoryChanged { change: change.to_string() }),

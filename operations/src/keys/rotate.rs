@@ -370,6 +370,7 @@ impl Run<'_> {
                 expires_at: None,
                 stream: None,
                 holders: Vec::new(),
+                of_archive: Some(false),
                 extra: Map::new(),
             },
         };

@@ -25,9 +25,9 @@ use super::moment::Folding;
 use super::survivor::Survivor;
 use crate::Clock;
 pub use crate::Error;
-use crate::restore::{self, Planned};
+use crate::restore::{self, Planned, Restorable};
 use crate::stop::StopFlag;
-use crate::stream::PointName;
+use crate::stream::{Finder, PointName};
 use crate::trust::newest::Memory;
 
 /// A plan that nobody has confirmed yet.
@@ -120,17 +120,10 @@ impl Proposing<'_> {
             None => self.newest().await?,
         };
         let name: SnapshotName = snapshot.to_string().parse()?;
-        let open = || {
-            restore::open_snapshot(
-                repository,
-                cluster,
-                &name,
-                self.identities,
-                self.memory,
-                self.now,
-            )
-        };
-        let opened = open().await?;
+        let finder = Finder::new(repository, cluster, self.identities, self.now);
+        let finder = finder.with_memory(self.memory.clone());
+        let open = || restore::open(&finder, Restorable::Snapshot(&name));
+        let (opened, _) = open().await?;
         let history = kept_history(repository, cluster, &snapshot).await?;
         let options = |bump| {
             let options = options(&members, &self.token, bump, Path::new("/no/such"), "", self.now);
@@ -139,7 +132,7 @@ impl Proposing<'_> {
         let raised = opened.plan(options(Bump::AUTO)?)?.into_report();
         let bump = raised.bump.map_or(0, |bump| bump.by);
         // Once more as the nodes will: the id of the cluster follows from it.
-        let report = open().await?.plan(options(Bump::By(bump))?)?.into_report();
+        let report = open().await?.0.plan(options(Bump::By(bump))?)?.into_report();
         let urls = |name: &str| members.iter().find(|member| member.name == name);
         let plan = RecoveryPlan {
             format: RECOVERY_FORMAT,
@@ -229,20 +222,8 @@ fn options(
         wal_dir: None,
         advertise: None,
     };
-    Ok(RestoreOptions {
-        command: String::new(),
-        initial_cluster: initial,
-        token: token.to_owned(),
-        targets: vec![target],
-        target_version: None,
-        bump,
-        mark_compacted: matches!(bump, Bump::By(1..)),
-        replace: false,
-        skip_hash_check: false,
-        keep_alarms: false,
-        selection: Selection::default(),
-        now,
-    })
+    let options = RestoreOptions::new(String::new(), initial, token.to_owned(), vec![target], now);
+    Ok(RestoreOptions { bump, mark_compacted: matches!(bump, Bump::By(1..)), ..options })
 }
 
 /// The plan that was confirmed for a lost cluster; `None` when there is none.
@@ -280,8 +261,8 @@ impl Prepared {
         now: DateTime<Utc>,
     ) -> Result<Self, Error> {
         let name: SnapshotName = plan.snapshot.to_string().parse()?;
-        let opened =
-            restore::open_snapshot(repository, cluster, &name, identities, memory, now).await?;
+        let finder = Finder::new(repository, cluster, identities, now).with_memory(memory.clone());
+        let (opened, _) = restore::open(&finder, Restorable::Snapshot(&name)).await?;
         // What was moved aside lies in the data directory, so the new data are written within it.
         let beside = etcd.data_dir().join("recovered");
         let own = plan.members.iter().find(|member| member.name == etcd.name());

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 
 use super::Error;
 use crate::kubeadm::Host;
-use crate::settings::{self, Settings};
+use crate::settings::Settings;
 
 /// How long a declaration counts: the host may have been started by hand since.
 const VALID_FOR: TimeDelta = TimeDelta::hours(12);

@@ -1,10 +1,12 @@
 //! The store is away already when an agent starts: what changes until it answers is written to this
 //! machine, after what waits there, so that another restart loses nothing of it.
 
+use std::time::Duration;
+
 use etcdr_node::{Client, Status};
 use etcdr_repository::Repository;
-use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{SegmentHead, SegmentKind};
+use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::sleep;
 
 use super::Error;
@@ -13,7 +15,7 @@ use super::archiver::Archiver;
 use super::leases::Leases;
 use super::received::Reader;
 use super::side::Compactions;
-use super::spool::Spool;
+use super::spool::{Spool, waits};
 use crate::trust;
 
 /// A member that is read from the newest segment on that waits on this machine.
@@ -113,5 +115,23 @@ impl<'a> Archiver<'a> {
             ahead.newest = segment.head().clone();
         }
         Ok(())
+    }
+
+    /// Opens the repository, as soon as the store answers. Where changes wait on this machine, it
+    /// was there before, and may be mounted again.
+    pub(super) async fn open(&self, changes_wait: bool) -> Result<Repository, Error> {
+        let away = |error: &Error| match error {
+            Error::Repository(error) => waits(error),
+            _ => false,
+        };
+        loop {
+            match self.settings.open().await {
+                Err(error) if !error.is_permanent() || changes_wait && away(&error) => {
+                    tracing::debug!(%error, "the stream waits for the store");
+                    sleep(Duration::from_secs(1)).await;
+                }
+                opened => return Ok(opened?.with_signer(self.settings.signing_key()?)),
+            }
+        }
     }
 }

@@ -2,25 +2,20 @@
 
 use std::time::Duration;
 
-use etcdr_node::Client;
-use etcdr_repository::{Identities, Repository};
+use etcdr_schemas::MemberId;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::stream::HistoryId;
-use etcdr_schemas::{Diagnose as _, MemberId, Revision, SnapshotId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Error;
 use super::archiver::{Archiver, Session};
 use super::beginning::{Joined, Why};
-use super::moment::PointName;
-use super::point::Finder;
 use super::received::{Reader, Turn};
-use super::records::{FoundRecord, is_damage, record_of};
-use super::spool::{Spool, waits};
+use super::records::is_damage;
+use super::spool::Spool;
 use super::witness::Witness;
 use super::writing::Writer;
-use crate::settings;
 
 /// Most revisions that a watch may begin behind: etcd reads a backlog again and again, and writes
 /// wait meanwhile (docs/format.md, "The stream").
@@ -187,24 +182,6 @@ impl<'a> Archiver<'a> {
         }
     }
 
-    /// Opens the repository, as soon as the store answers. Where changes wait on this machine, it
-    /// was there before, and may be mounted again.
-    pub(super) async fn open(&self, changes_wait: bool) -> Result<Repository, Error> {
-        let away = |error: &Error| match error {
-            Error::Repository(error) => waits(error),
-            _ => false,
-        };
-        loop {
-            match self.settings.open().await {
-                Err(error) if !error.is_permanent() || changes_wait && away(&error) => {
-                    tracing::debug!(%error, "the stream waits for the store");
-                    sleep(PAUSES.first).await;
-                }
-                opened => return Ok(opened?.with_signer(self.settings.signing_key()?)),
-            }
-        }
-    }
-
     /// Reads and writes in turn. What has come is written also when the watch ends.
     async fn follow(
         &'a self,
@@ -279,36 +256,5 @@ impl<'a> Archiver<'a> {
                 return Err(Error::NoBase { why });
             }
         }
-    }
-
-    /// Gives the snapshot that leads to the newest moment of a history, and fails where none does.
-    /// The record of the history is written again where it is lost.
-    pub(super) async fn is_whole(
-        &self,
-        repository: &Repository,
-        history: HistoryId,
-    ) -> Result<SnapshotId, Error> {
-        let (identities, now) = (&Identities::default(), (self.clock)());
-        let cluster = &self.settings.config.cluster;
-        if let Some(FoundRecord { record, lost: Some(why) }) =
-            record_of(repository, cluster, history).await?
-            && (self.rank)() == 0
-        {
-            tracing::warn!(%history, why, "the record of the stream is written again");
-            repository.mend_history(&record).await?;
-        }
-        let finder = Finder::new(repository, cluster, identities, now);
-        match finder.find_of(history, PointName::Now).await {
-            Err(Error::NotCovered { .. }) => {
-                Err(Error::NoBase { why: "the stream has a hole".to_owned() })
-            }
-            found => found.map(|found| found.base),
-        }
-    }
-
-    /// Reads all that changes after a revision.
-    pub(super) async fn read(&self, client: &Client, after: Revision) -> Result<Reader<'a>, Error> {
-        let watch = client.watch_all(Revision(after.0 + 1)).await?;
-        Ok(Reader::new(watch, after, self.clock, self.settings.config.stream.memory.0))
     }
 }

@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::Error;
+use super::received::Reader;
 use crate::Clock;
 use crate::capture::reach;
 use crate::settings::Settings;
@@ -203,4 +204,12 @@ pub(super) struct Session {
 /// The newest of these histories that is of the cluster that is watched.
 pub(super) fn newest(histories: Vec<HistoryId>, status: &Status) -> Option<HistoryId> {
     histories.into_iter().rev().find(|one| one.cluster_id == status.cluster_id)
+}
+
+impl<'a> Archiver<'a> {
+    /// Reads all that changes after a revision.
+    pub(super) async fn read(&self, client: &Client, after: Revision) -> Result<Reader<'a>, Error> {
+        let watch = client.watch_all(Revision(after.0 + 1)).await?;
+        Ok(Reader::new(watch, after, self.clock, self.settings.config.stream.memory.0))
+    }
 }

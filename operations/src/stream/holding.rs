@@ -10,7 +10,8 @@ use serde_json::Map;
 use super::{Error, FoundPoint, PointName};
 
 /// Why a snapshot is held for the stream itself.
-pub(super) const REASON: &str = "the stream goes on from it";
+/// Earlier builds know the hold by this text.
+const REASON: &str = "the stream goes on from it";
 /// Longest reason that two holds are put together to, in bytes.
 const LONGEST: usize = 1_000;
 
@@ -80,7 +81,7 @@ pub(crate) async fn copy_hold(
 
 /// Whether it is the stream's own hold, and nobody's.
 pub(crate) fn is_of_stream(hold: &Hold) -> bool {
-    hold.reason == REASON
+    hold.of_archive.unwrap_or(hold.reason == REASON)
 }
 
 /// Whether a hold keeps what another one does not.
@@ -91,7 +92,7 @@ fn keeps_more(hold: &Hold, than: &Hold) -> bool {
         (Some(one), Some(other)) => one > other,
         (_, None) => false,
     };
-    hold.reason != REASON && than.reason == REASON || longer || last(hold) > last(than)
+    !is_of_stream(hold) && is_of_stream(than) || longer || last(hold) > last(than)
 }
 
 /// Somebody's hold of a snapshot.
@@ -145,7 +146,7 @@ pub async fn holds_of_moment(
 
 fn held(id: SnapshotId, state: HoldState, keeps: impl Fn(&Holder) -> bool) -> Vec<Held> {
     let all = match state {
-        HoldState::Holds(hold) if hold.reason != REASON => holders(&hold),
+        HoldState::Holds(hold) if !is_of_stream(&hold) => holders(&hold),
         _ => Vec::new(),
     };
     let held = |one: Holder| Held {
@@ -184,7 +185,7 @@ pub async fn release(
         }
     };
     let left = repository.change_hold(cluster, &one.snapshot, now, without).await?;
-    Ok(left.filter(|hold| hold.reason != REASON && hold.holds(now)))
+    Ok(left.filter(|hold| !is_of_stream(hold) && hold.holds(now)))
 }
 
 /// The hold of the stream itself.
@@ -202,13 +203,14 @@ pub(super) fn of_stream(
         expires_at: Some(until),
         stream: None,
         holders: Vec::new(),
+        of_archive: Some(true),
         extra: Map::new(),
     }
 }
 
 /// A hold beside another one. Whoever holds the same again, holds it as they say last.
 fn together(before: Hold, wanted: Hold) -> Hold {
-    if before.reason == REASON {
+    if is_of_stream(&before) {
         return needed_until(wanted, before.expires_at);
     }
     let needed = before.stream.and_then(|stream| stream.needed_until);
@@ -255,6 +257,7 @@ fn of_all(all: Vec<Holder>, hold: &Hold) -> Option<Hold> {
         created_at,
         expires_at: ends.and_then(|ends| ends.into_iter().max()),
         stream: moments.map(|one| StreamHold { moments: Some(one), needed_until: None }),
+        of_archive: Some(!several && is_of_stream(hold)),
         holders: if several { all } else { Vec::new() },
         ..hold.clone()
     })
@@ -351,6 +354,23 @@ mod tests {
         ];
         for (hold, than, expected) in cases {
             assert_eq!(keeps_more(&hold, than), expected, "{hold:?} {than:?}");
+        }
+    }
+
+    #[test]
+    fn the_field_says_whose_hold_it_is_and_the_text_only_where_it_is_absent() {
+        let now = DateTime::UNIX_EPOCH;
+        let own = of_stream(SnapshotId::new(now, Revision(1), 0), None, now, now);
+        for (of_archive, reason, expected) in [
+            (own.of_archive, "other words", true),
+            (Some(false), REASON, false),
+            (None, REASON, true),
+            (None, "other words", false),
+        ] {
+            assert_eq!(
+                is_of_stream(&Hold { of_archive, reason: reason.into(), ..own.clone() }),
+                expected
+            );
         }
     }
 }

@@ -1,16 +1,18 @@
 //! Goes on with a history that is there, where the member has the same changes.
 
-use etcdr_repository::{ListedSegment, StoreFault};
-use etcdr_schemas::Revision;
-use etcdr_schemas::stream::SegmentHead;
+use etcdr_repository::{Identities, ListedSegment, Repository, StoreFault};
+use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::{Revision, SnapshotId};
 
 use super::Error;
 use super::archive::MOST_BEHIND;
 use super::archiver::{Archiver, Session, newest};
 use super::bases::{goes_on, state};
 use super::beginning::Joined;
+use super::moment::PointName;
+use super::point::Finder;
 use super::received::Reader;
-use super::records::{is_damage, record_of};
+use super::records::{FoundRecord, is_damage, record_of};
 
 /// Segments before the newest one that are compared.
 const MOST_COMPARED: usize = 16;
@@ -123,5 +125,30 @@ impl<'a> Archiver<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Gives the snapshot that leads to the newest moment of a history, and fails where none does.
+    /// The record of the history is written again where it is lost.
+    pub(super) async fn is_whole(
+        &self,
+        repository: &Repository,
+        history: HistoryId,
+    ) -> Result<SnapshotId, Error> {
+        let (identities, now) = (&Identities::default(), (self.clock)());
+        let cluster = &self.settings.config.cluster;
+        if let Some(FoundRecord { record, lost: Some(why) }) =
+            record_of(repository, cluster, history).await?
+            && (self.rank)() == 0
+        {
+            tracing::warn!(%history, why, "the record of the stream is written again");
+            repository.mend_history(&record).await?;
+        }
+        let finder = Finder::new(repository, cluster, identities, now);
+        match finder.find_of(history, PointName::Now).await {
+            Err(Error::NotCovered { .. }) => {
+                Err(Error::NoBase { why: "the stream has a hole".to_owned() })
+            }
+            found => found.map(|found| found.base),
+        }
     }
 }

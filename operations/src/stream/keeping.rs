@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::archiver::Archiver;
 use super::coverage;
-use super::holding::{REASON, needed_until, of_stream};
+use super::holding::{is_of_stream, needed_until, of_stream};
 use super::needed::{KnownSnapshots, OldSegments, based_histories};
 use super::records::{is_damage, is_unusable};
 
@@ -59,7 +59,7 @@ impl Keep {
     ) -> Result<(), RepositoryError> {
         let until = self.now + (self.now - self.since) + self.reserve;
         let held = |state| match state {
-            Some(HoldState::Holds(hold)) if hold.reason != REASON => {
+            Some(HoldState::Holds(hold)) if !is_of_stream(&hold) => {
                 Some(needed_until(hold, Some(until)))
             }
             None | Some(HoldState::Expired(_) | HoldState::Holds(_)) => {
@@ -297,7 +297,7 @@ pub async fn kept_by_agents(
     let needed = |(id, state): (SnapshotId, HoldState)| {
         let HoldState::Holds(hold) = state else { return None };
         let needed = hold.stream.and_then(|stream| stream.needed_until);
-        let own = hold.expires_at.filter(|_| hold.reason == REASON);
+        let own = hold.expires_at.filter(|_| is_of_stream(&hold));
         needed.or(own).filter(|until| *until > now).map(|_| id.time())
     };
     let oldest = repository.holds(cluster, now).await?.into_iter().filter_map(needed).min();

@@ -25,7 +25,7 @@ pub struct Finder<'a> {
     /// The time.
     pub now: DateTime<Utc>,
     /// What this machine has seen: a moment that is not covered any more is refused.
-    pub(super) memory: Option<Memory>,
+    pub(crate) memory: Option<Memory>,
 }
 
 /// What a finder has read so far, for questions that follow one another.

@@ -97,7 +97,7 @@ fn judge(seen: &SeenSnapshot, found: Found, newest: Option<SnapshotId>) -> Optio
 
 /// What this machine has seen of a repository. Nothing depends on it: what cannot be read or
 /// written is logged.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Memory {
     folder: Option<StateFolder>,
     /// How long changes are kept.

@@ -493,6 +493,7 @@ fn hold(id: SnapshotId, expires_at: Option<DateTime<Utc>>) -> Hold {
         expires_at,
         stream: None,
         holders: Vec::new(),
+        of_archive: Some(false),
         extra,
     }
 }

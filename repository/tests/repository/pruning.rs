@@ -6,14 +6,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::support::fault::{Fault, FaultStore, How};
-use crate::support::s3::S3Server;
-use crate::support::{Keys, id, info, init, keys_in, manifest, options, save, text, time};
 use chrono::{DateTime, Duration, Utc};
-use etcdr_repository::Proof;
-use etcdr_repository::SweepOptions;
 use etcdr_repository::{
-    Chain, HoldState, Location, Repository, SigningKey, StoreOptions, layout, sign,
+    Chain, HoldState, Location, Proof, Repository, SigningKey, StoreOptions, SweepOptions, layout,
+    sign,
 };
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{PruneOutcome, SweptKind};
@@ -21,6 +17,10 @@ use etcdr_schemas::{ClusterName, Hidden, Hold, Sha256Digest, SnapshotId};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
+
+use crate::support::fault::{Fault, FaultStore, How};
+use crate::support::s3::S3Server;
+use crate::support::{Keys, id, info, init, keys_in, manifest, options, save, text, time};
 
 /// What lies under a repository, seen past it.
 enum Ground {
@@ -445,6 +445,7 @@ async fn holds_are_kept_released_and_seen_at_the_last_moment() {
             expires_at,
             stream: None,
             holders: Vec::new(),
+            of_archive: Some(false),
             extra: serde_json::Map::new(),
         };
         repository.hold(&cluster(), &hold(0, None)).await.unwrap();

@@ -386,19 +386,6 @@ fn sibling_modules_form_no_circle() {
     }
 }
 
-/// Types whose methods still call each other over two files. Shorten the list, do not lengthen it.
-const METHOD_CIRCLES: &[&str] = &[
-    "Archiver: operations/src/stream/ahead.rs and operations/src/stream/archive.rs",
-    "Archiver: operations/src/stream/archive.rs and operations/src/stream/beginning.rs",
-    "Archiver: operations/src/stream/archive.rs and operations/src/stream/joining.rs",
-    "Archiver: operations/src/stream/archive.rs and operations/src/stream/witness.rs",
-    "Rehearsal: operations/src/drill/boot.rs and operations/src/drill/restored.rs",
-    "Rehearsal: operations/src/drill/circumstances.rs and operations/src/drill/scenario.rs",
-    "Rehearsal: operations/src/drill/member_loss.rs and operations/src/drill/scenario.rs",
-    "Rehearsal: operations/src/drill/moment.rs and operations/src/drill/restored.rs",
-    "Rehearsal: operations/src/drill/plant.rs and operations/src/drill/restored.rs",
-];
-
 #[test]
 fn methods_of_a_type_form_no_circle_over_files() {
     let found: Vec<_> = [&LIBRARIES[..], &["cli/src"]]
@@ -406,8 +393,7 @@ fn methods_of_a_type_form_no_circle_over_files() {
         .iter()
         .flat_map(|dir| circles::method_circles(&files(dir, ".rs")))
         .collect();
-    let found: Vec<_> = found.iter().map(String::as_str).collect();
-    assert_eq!(found, METHOD_CIRCLES, "end a new circle, and remove a line that is not needed");
+    assert_none(found);
 }
 
 #[test]

@@ -99,7 +99,6 @@ const SMALL_FILES: &[(&str, &[&str])] = &[
             "operations/src/capture/quorum.rs",
             "operations/src/drill/checklist.rs",
             "operations/src/drill/expected.rs",
-            "operations/src/elsewhere.rs",
             "operations/src/inspect.rs",
             "operations/src/keys/changes.rs",
             "operations/src/keys/survey.rs",

@@ -6,13 +6,13 @@ use chrono::{DateTime, DurationRound as _, TimeDelta, Utc};
 use etcdr_operations::key_pairs::{KeyFault, KeyPair};
 use etcdr_operations::stream::{Archived, ArchivedTimes};
 use etcdr_repository::StoreWait;
-use etcdr_schemas::ClusterId;
 use etcdr_schemas::report::{HashedRevision, StreamLag, StreamStatus};
 use etcdr_schemas::repository::AgentRecipients;
+use etcdr_schemas::{ClusterId, SnapshotId};
 
 use super::kinds::{self, ConditionKind};
 use super::{MAX_SEEN, State, cut};
-use crate::event::{ChangesSeen, ClaimOutcome, Event, ScheduleSeen, StreamSeen};
+use crate::event::{CatalogSeen, ChangesSeen, ClaimOutcome, Event, ScheduleSeen, StreamSeen};
 
 impl State {
     pub(super) fn claim(&mut self, schedule: &str, outcome: ClaimOutcome, now: DateTime<Utc>) {
@@ -54,6 +54,18 @@ impl State {
         if self.write_error.is_none() {
             self.conditions.clear_all(&kinds::STORE);
         }
+    }
+
+    pub(super) fn failed_over(&mut self, repository: &str, id: SnapshotId, now: DateTime<Utc>) {
+        self.conditions.clear_all(&kinds::FAILOVER);
+        let text = format!("The newest snapshot, {id}, is in the repository {repository}.");
+        self.conditions.raise(&kinds::FAILOVER, id, text, now);
+    }
+
+    /// That ends when the first repository has this snapshot, or a newer one.
+    pub(super) fn forget_failover(&mut self, seen: &CatalogSeen) {
+        let newest = seen.newest.first().map(|one| one.candidate.id);
+        self.conditions.retain(&kinds::FAILOVER, |id| id.parse::<SnapshotId>().ok() > newest);
     }
 
     pub(super) fn store_waits(&mut self, wait: &StoreWait, now: DateTime<Utc>) {

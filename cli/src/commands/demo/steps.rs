@@ -23,9 +23,8 @@ use etcdr_schemas::{ClusterName, Hidden, Progress, Revision};
 
 use super::objects::object;
 use super::stage_log::StageLog;
-use crate::context;
 use crate::failure::{Context as _, Failure, Result};
-use crate::output;
+use crate::{context, output};
 
 /// What the steps work with.
 pub(super) struct Setup {
@@ -195,22 +194,16 @@ async fn restore(
     let opened = operation::open_image(repository, manifest, identities).await?;
     let pairs: Vec<_> =
         MEMBERS.iter().zip(urls).map(|(name, url)| format!("{name}={url}")).collect();
-    let wanted = RestoreOptions {
-        command: format!("etcdr restore {}", manifest.id),
-        initial_cluster: InitialCluster::parse(&pairs.join(","))?,
-        token: format!("etcdr-demo-{}", context::random_hex::<8>()?),
-        targets: MEMBERS.iter().map(|name| target(&setup.root, name)).collect(),
-        target_version: None,
-        // Left where it was, to compare the hash. In an incident leave the default: it raises the
-        // revision.
-        bump: Bump::None,
-        mark_compacted: false,
-        replace: false,
-        skip_hash_check: false,
-        keep_alarms: false,
-        selection: Selection::default(),
-        now: context::now(),
-    };
+    let mut wanted = RestoreOptions::new(
+        format!("etcdr restore {}", manifest.id),
+        InitialCluster::parse(&pairs.join(","))?,
+        format!("etcdr-demo-{}", context::random_hex::<8>()?),
+        MEMBERS.iter().map(|name| target(&setup.root, name)).collect(),
+        context::now(),
+    );
+    // Left where it was, to compare the hash. In an incident leave the default: it raises the
+    // revision.
+    wanted.bump = Bump::None;
     let planned = opened.plan(wanted)?;
     let never = StopFlag::default();
     let receipt = planned.carry_out(Arc::new(context::now), hidden(), &never).await?;

@@ -46,6 +46,7 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
+        let global = &elsewhere::newest(global, &self.name).await?;
         let done = match (&self.file, &self.files) {
             (Some(path), _) => self.export(global, path, stop).await,
             (None, Some(folder)) => self.export_files(global, folder).await,

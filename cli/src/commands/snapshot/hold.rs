@@ -9,13 +9,11 @@ use etcdr_schemas::report::HoldReport;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, Hold, SnapshotId};
 
-use crate::context;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
-use crate::named;
 use crate::options::Global;
-use crate::output;
+use crate::{context, named, output};
 
 /// Keep a snapshot from being pruned, or let it go again
 ///
@@ -163,6 +161,7 @@ impl Args {
             expires_at: end.transpose()?,
             stream: moments.map(|one| StreamHold { moments: Some(one), needed_until: None }),
             holders: Vec::new(),
+            of_archive: Some(false),
             extra: serde_json::Map::new(),
         })
     }

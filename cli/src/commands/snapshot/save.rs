@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use etcdr_agent::schedule;
 use etcdr_operations::capture::{self, Always, SaveRequest, Saved, Stages, Tries};
 use etcdr_operations::key_pairs::{self, KeyPair};
 use etcdr_operations::trust::newest::Memory;
@@ -249,8 +248,8 @@ fn request(
     recipients: Option<Recipients>,
 ) -> Result<SaveRequest, Error> {
     let settings = &global.settings;
-    let in_window = schedule::in_window(&settings.config.agreement, context::now());
-    let mut request = SaveRequest::new(settings, recipients, nonce, context::VERSION, in_window)?;
+    let mut request =
+        SaveRequest::new(settings, recipients, nonce, context::VERSION, context::now())?;
     request.agreement.asked = asked;
     Ok(request)
 }
@@ -287,7 +286,14 @@ async fn by_agent(address: &str, files: &AgentFiles, global: &Global) -> Result<
     let all = saved.snapshots.into_iter().map(|(manifest, _)| {
         let warnings = warnings.take().unwrap_or_default();
         let (notes, succession) = (Vec::new(), Succession::Same);
-        Saved { manifest, warnings, notes, succession, stages: Stages::default() }
+        Saved {
+            manifest,
+            warnings,
+            notes,
+            succession,
+            without_quorum: false,
+            stages: Stages::default(),
+        }
     });
     finish_all(global, all.collect(), signed)
 }

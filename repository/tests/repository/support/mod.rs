@@ -133,6 +133,7 @@ pub(crate) fn hold(hour: u32) -> Hold {
         expires_at: None,
         stream: None,
         holders: Vec::new(),
+        of_archive: Some(false),
         extra: serde_json::Map::new(),
     }
 }

@@ -147,3 +147,44 @@ fn the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_
         || agent.get("/metrics").1,
     );
 }
+
+#[test]
+fn snapshots_go_to_the_second_store_while_the_first_is_down_and_come_back() {
+    let mut stage = Stage::new();
+    stage.place.unset("ETCDR_REPOSITORY");
+    let mut agents = ["a", "b"].map(|name| stage.agent(name, "@every 4s", json!({"within": "3s"})));
+    for agent in &mut agents {
+        agent.config["agent"]["takeover"] = json!("2s");
+        agent.write();
+        agent.start(&stage.place);
+    }
+    let (log, file) = (|| agents[0].said(), agents[0].file().display().to_string());
+    let run = |words: &[&str]| stage.place.run(&[words, &["--config", &file]].concat());
+    until("there is a copy", || !stage.copies().is_empty(), log);
+
+    let [first, away] = ["repository", "away"].map(|name| stage.place.path(name));
+    std::fs::rename(&first, &away).unwrap();
+    // No write that is under way makes the folder anew.
+    let _ = std::fs::write(&first, "");
+    stage.cluster.ctl(&["put", "/a", "2"]);
+    let says_where =
+        |agent: &Agent| agent.status().to_string().contains("in the repository bucket.");
+    until("both say where it is", || agents.iter().all(says_where), log);
+    assert!(agents[0].status().to_string().contains("store.failed"));
+    let saved = stage.copies().into_iter().max().unwrap();
+    let got = run(&["snapshot", "get", "now", "/a"]).ok().saying("from the repository bucket");
+    assert_eq!(got.stdout_text().trim(), "2");
+
+    // The first one is back, and has less.
+    agents.iter_mut().for_each(Agent::kill);
+    std::fs::remove_file(&first).or_else(|_| std::fs::remove_dir_all(&first)).unwrap();
+    std::fs::rename(&away, &first).unwrap();
+    let restored = run(&["restore", "now", "--data-dir", "restored", "--output", "json"]);
+    assert_eq!(restored.ok().saying("bucket, which has the newest").json()["plan"]["revision"], 3);
+
+    agents[0].start(&stage.place);
+    until("it is copied back", || run(&["verify", &saved]).code == 0, || agents[0].said());
+    let is_back = |id: &String| run(&["verify", id]).code == 0;
+    until("all are", || stage.copies().iter().all(is_back), || agents[0].said());
+    run(&["audit"]).ok();
+}
