@@ -68,8 +68,11 @@ pub(crate) fn note_snapshots(global: &Global, mut ids: Vec<SnapshotId>) {
     update(global, |names| names.snapshots = newest.collect());
 }
 
-/// Keeps its custom kinds.
+/// Keeps its custom kinds. A search by the index sees none, and forgets none.
 pub(crate) fn note_kinds(global: &Global, kinds: Vec<String>) {
+    if kinds.is_empty() {
+        return;
+    }
     let kinds = kinds.into_iter().filter(|kind| kind.len() <= MAX_KIND).take(MOST_NAMES);
     update(global, |names| names.kinds = kinds.collect());
 }

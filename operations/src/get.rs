@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use etcdr_repository::SealedImage;
+use etcdr_restore_engine::index::IndexSearch;
 use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectKind, Selector, compare};
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey, TakeRow};
@@ -95,6 +97,17 @@ impl Version {
 }
 
 impl Found {
+    /// A word can be both a key and a kind. Where there is such a key, the key is meant.
+    fn prefer_keys(&mut self) -> bool {
+        let keys = &self.selector.keys;
+        let are_keys = !keys.is_empty() && keys.iter().all(|key| self.keys.contains_key(key));
+        if are_keys {
+            self.selector.objects.clear();
+            self.keys.retain(|key, _| self.selector.fits(key));
+        }
+        are_keys
+    }
+
     /// The custom kinds of that state: `widgets.example.com`.
     #[must_use]
     pub fn custom_kinds(&self) -> Vec<String> {
@@ -112,7 +125,10 @@ pub async fn read(source: KeySource, selector: Selector, values: Values) -> Resu
     spawn_blocking(move || {
         let most = MOST_REPORTED;
         let search = Search { values, most, leaves_out: &|_| false, passes_over: &|_| false };
-        search.run(&source.rows()?, selector)
+        let rows = source.rows()?;
+        let image = source.image.filter(|_| source.changes.is_none());
+        let found = image.and_then(|image| search.by_index(&image, &rows, &selector));
+        found.map_or_else(|| search.run(&rows, selector), Ok)
     })
     .await?
 }
@@ -132,11 +148,7 @@ impl Search<'_> {
     /// One pass over the rows; one more for custom kinds, and one for near keys.
     pub(crate) fn run(&self, rows: &Rows<Medium>, mut selector: Selector) -> Result<Found, Error> {
         let mut found = self.pass(rows, &selector)?;
-        // A word can be both a key and a kind. Where there is such a key, the key is meant.
-        if !selector.keys.is_empty() && selector.keys.iter().all(|key| found.keys.contains_key(key))
-        {
-            found.selector.objects.clear();
-            found.keys.retain(|key, _| found.selector.fits(key));
+        if found.prefer_keys() {
             return Ok(found);
         }
         let all = found.keys.values().chain(found.containers.values());
@@ -149,6 +161,41 @@ impl Search<'_> {
             found.nearest = nearest(rows, &selector)?;
         }
         Ok(found)
+    }
+
+    /// Reads only the pages that lead to keys which are named one by one. `None` where one is not
+    /// found so, whatever the reason: a pass over all rows then says it.
+    fn by_index(
+        &self,
+        image: &SealedImage,
+        rows: &Rows<Medium>,
+        selector: &Selector,
+    ) -> Option<Found> {
+        let is_object = selector.is_single() && !selector.needs_definitions();
+        if selector.prefix || selector.keys.is_empty() && !is_object {
+            return None;
+        }
+        let mut search = IndexSearch::new(selector);
+        image.read_index(&mut |entries| search.push(entries))?;
+        let mut found = Found { selector: selector.clone(), ..Found::default() };
+        for (key, mut candidates) in search.candidates {
+            let version = loop {
+                let at = candidates.pop_last()?;
+                // It may be of a free page, or of another key with the same hash.
+                let Some(message) = rows.message(at).ok()? else { continue };
+                let row = KeyValue::parse(&message)?;
+                if row.key == key {
+                    break self.version(selector, true, at, &row)?;
+                }
+            };
+            if version.weight(&key) > self.most / 16 {
+                return None;
+            }
+            if !version.at.tombstone {
+                found.keys.insert(key, version);
+            }
+        }
+        (found.prefer_keys() || is_object && !found.keys.is_empty()).then_some(found)
     }
 
     fn pass(&self, rows: &Rows<Medium>, selector: &Selector) -> Result<Found, Error> {
@@ -245,6 +292,8 @@ pub struct KeySource {
     /// Gives a reader, whose caches end with it.
     open: Box<dyn Fn() -> Medium + Send>,
     changes: Option<Changes>,
+    /// For its index.
+    image: Option<SealedImage>,
 }
 
 /// A file or an image.
@@ -267,7 +316,7 @@ impl KeySource {
     /// When it cannot be opened.
     pub fn file(path: &Path) -> Result<Self, Error> {
         let file = Arc::new(LocalFile::open(path)?);
-        Ok(Self { open: Box::new(move || Medium(file.clone())), changes: None })
+        Ok(Self { open: Box::new(move || Medium(file.clone())), changes: None, image: None })
     }
 
     /// A snapshot of the finder's cluster.
@@ -277,7 +326,11 @@ impl KeySource {
     pub async fn snapshot(finder: &Finder<'_>, id: &SnapshotId) -> Result<Self, Error> {
         let manifest = finder.repository.manifest(finder.cluster, id).await?.manifest;
         let image = finder.repository.open_image(&manifest.image, finder.identities).await?;
-        Ok(Self { open: Box::new(move || Medium(Arc::new(image.random()))), changes: None })
+        Ok(Self {
+            image: Some(image.clone()),
+            open: Box::new(move || Medium(Arc::new(image.random()))),
+            changes: None,
+        })
     }
 
     /// A moment of the stream. No database is written for it, and so no HashKV is compared.

@@ -11,11 +11,11 @@ use etcdr_repository::{
 };
 use etcdr_restore_engine::bolt::ScanBudget;
 use etcdr_restore_engine::check as engine;
-use etcdr_restore_engine::check::{Content, Outline};
+use etcdr_restore_engine::check::Content;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::semantic::{self, Examined};
 use etcdr_restore_engine::stream::{Checked, Expected, Form};
-use etcdr_schemas::manifest::{Image, Manifest};
+use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{
     Finding, FindingKind, Level, Severity, Unusable, Verdict, VerifyReport,
 };
@@ -186,7 +186,7 @@ async fn image_levels(
     }
     let mut read = None;
     if run.wants(Level::Content) {
-        match read_content(repository, image, identities, run.report.level, progress).await {
+        match read_content(repository, manifest, identities, run.report.level, progress).await {
             Err(error) if !matches!(error.exit_code(), ExitCode::Damaged | ExitCode::Key) => {
                 return Err(error);
             }
@@ -197,7 +197,7 @@ async fn image_levels(
     // the object alone shows which level fails.
     let is_whole = matches!(&read, Some(Ok(read)) if read.content.sha256.is_some());
     object_level(repository, manifest, is_whole, run, progress).await?;
-    let ReadImage { sealed, content, outline } = match read.filter(|_| run.wants(Level::Content)) {
+    let ReadImage { sealed, content, examined } = match read.filter(|_| run.wants(Level::Content)) {
         None => return Ok(()),
         Some(Ok(read)) => read,
         Some(Err(error)) => {
@@ -208,12 +208,8 @@ async fn image_levels(
     if run.wants(Level::Structure) {
         let (random, shown) = (sealed.random(), Arc::clone(progress));
         let (level, manifest) = (run.report.level, manifest.clone());
-        let examined = spawn_blocking(move || {
-            match outline.map(|outline| outline.structure(&random)).transpose()?.flatten() {
-                Some(structure) => Ok(Examined { structure, semantic: None }),
-                None => examine(random, level, Some(&manifest), shown.as_ref()),
-            }
-        });
+        let again = move || examine(random, level, Some(&manifest), shown.as_ref());
+        let examined = spawn_blocking(move || examined.map_or_else(again, Ok));
         run.note_examined(examined.await?, &image.key)?;
     }
     Ok(())
@@ -276,38 +272,56 @@ pub(crate) fn unreadable(page: Unusable) -> Finding {
 struct ReadImage {
     sealed: SealedImage,
     content: Content,
-    /// At level `structure`. Level `semantic` needs the rows in order, and reads them itself.
-    outline: Option<Outline>,
+    /// The higher levels, where the same pass has shown the structure to be sound.
+    examined: Option<Examined>,
 }
 
 /// Decrypts, unpacks and hashes an image once.
 async fn read_content(
     repository: &Repository,
-    image: &Image,
+    manifest: &Manifest,
     identities: &Identities,
     level: Level,
     progress: &Arc<dyn Progress>,
 ) -> Result<ReadImage, Error> {
+    let (image, manifest) = (&manifest.image, manifest.clone());
     let (sealed, progress) =
         (repository.open_image(image, identities).await?, Arc::clone(progress));
     let (size, sha256) = (image.plain_size, image.plain_sha256);
     let expected = move |checked| Some(Expected { size, sha256, checked });
     let read = move || {
         let (chunks, by_reader) = (sealed.chunks(), expected(Checked::ByReader));
-        let (mut content, outline) = if level == Level::Structure {
-            let (content, outline) = engine::content_and_outline(chunks, by_reader, &*progress)?;
-            (content, Some(outline))
-        } else {
-            (engine::content(chunks, by_reader, &*progress)?, None)
+        let (mut content, examined) = match level {
+            Level::Semantic => semantic::content_and_rows(
+                chunks,
+                by_reader,
+                sealed.random(),
+                Some(&manifest),
+                workers(),
+                &*progress,
+            )?,
+            Level::Structure => {
+                let (content, outline) =
+                    engine::content_and_outline(chunks, by_reader, &*progress)?;
+                (
+                    content,
+                    outline.structure().map(|structure| Examined { structure, semantic: None }),
+                )
+            }
+            _ => (engine::content(chunks, by_reader, &*progress)?, None),
         };
         // The level promises that etcd's own digest was checked: the engine says what is wrong.
         let has_digest = content.form == Some(Form::Snapshot) && sealed.ends_with_digest();
         if content.findings.is_empty() && !has_digest {
             content = engine::content(sealed.chunks(), expected(Checked::Here), &*progress)?;
         }
-        Ok(ReadImage { sealed, content, outline })
+        Ok(ReadImage { sealed, content, examined })
     };
     spawn_blocking(read).await?
+}
+
+fn workers() -> usize {
+    thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS)
 }
 
 /// The levels that read a database, up to `level`.
@@ -317,7 +331,7 @@ fn examine(
     manifest: Option<&Manifest>,
     progress: &dyn Progress,
 ) -> etcdr_restore_engine::Result<Examined> {
-    let workers = thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS);
+    let workers = workers();
     if level >= Level::Semantic {
         let budget = ScanBudget { table: semantic::KEY_TABLE, ..workers.into() };
         return semantic::examine(image, manifest, budget, progress);

@@ -26,6 +26,7 @@ use seek_table::FRAME_SIZE;
 use spool::{Spool, UploadRoute};
 
 pub(crate) mod age_file;
+mod index;
 pub(crate) mod opened;
 pub(crate) mod pieces;
 pub(crate) mod pool;
@@ -333,6 +334,12 @@ impl SealedImage {
     #[must_use]
     pub fn ends_with_digest(&self) -> bool {
         self.opened.ends_with_digest.get() == Some(&true)
+    }
+
+    /// Gives the entries that [`Tap::index`] made to `visit`, in order. `None` where the image has
+    /// no index, it cannot be read, or `visit` says so. Blocks.
+    pub fn read_index(&self, visit: &mut dyn FnMut(&[u8]) -> Option<()>) -> Option<()> {
+        index::read(&self.opened, visit)
     }
 
     /// The snapshot file at any offset. The stored pieces are checked against their digests, where

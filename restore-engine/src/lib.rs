@@ -82,6 +82,7 @@ pub mod findings;
 pub mod check;
 mod disk;
 mod format;
+pub mod index;
 pub mod kubernetes;
 pub mod plan;
 pub mod replay;

@@ -15,6 +15,7 @@ use intake::{Intake, Sink};
 use scanner::FactsSink;
 
 pub(crate) mod intake;
+pub(crate) mod leaves;
 mod pages;
 mod scanner;
 

@@ -154,7 +154,7 @@ async fn go(connect: &ConnectOptions, record: &MemberRecord) -> Result<(), Obsta
 
 /// How often the member is asked who belongs to its cluster.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// The same while the others look for it at its old address: another member may move next.
+/// The same while it waits for its vote, or the others look for it at its old address: another member may move next.
 const LOOK_SOON: Duration = Duration::from_secs(1);
 
 /// What a person must know of a member that runs, and what to do.
@@ -176,7 +176,8 @@ impl Loop {
     /// One look. What does not answer is asked again later.
     pub(super) async fn look_after(&self) -> Seen {
         let record = self.folder.record().ok().flatten();
-        let pause = if self.moved(record.as_ref()) { LOOK_SOON } else { LOOK_EVERY };
+        let joins = record.as_ref().is_some_and(|record| record.raft_index == RaftIndex::default());
+        let pause = if joins || self.moved(record.as_ref()) { LOOK_SOON } else { LOOK_EVERY };
         sleep(pause).await;
         self.look(record.as_ref()).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "the member does not answer now");

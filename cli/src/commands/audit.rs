@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use etcdr_operations::Work;
 use etcdr_operations::audit::{
     self, AuditRequest, Audited, Budget, Destination, Error, Limits, Selection, Stop, kinds,
 };
@@ -20,7 +19,7 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, ExitCode, Progress};
 
 use super::verify::LevelArg;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::files::{self, Files};
 use crate::layers::Layers;
 use crate::options::{Global, duration};

@@ -8,8 +8,7 @@ use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
 use etcdr_operations::restore::{self, BuildOptions, Opened};
 use etcdr_operations::stop::{Interrupted, StopFlag};
-use etcdr_operations::stream::{BuiltPoint, WrittenPoint};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::stream::BuiltPoint;
 use etcdr_repository::archive;
 use etcdr_restore_engine::quote;
 use etcdr_schemas::ExitCode;
@@ -20,7 +19,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{child, context, elsewhere, files, output, progress};
+use crate::{child, context, elsewhere, output, progress};
 
 /// How long the removal of the copy may take after a signal.
 const TEAR_DOWN: Duration = Duration::from_secs(20);

@@ -10,6 +10,7 @@ use etcdr_repository::{
     BoxError, Error as RepositoryError, ImageUpload, ProvenImage, Repository, SealOptions, Tap,
 };
 use etcdr_restore_engine::Error as EngineError;
+use etcdr_restore_engine::index::IndexWriter;
 use etcdr_restore_engine::stream::{ScannedSnapshot, SnapshotScanner};
 use etcdr_schemas::{ClusterName, Progress, Sha256State, SnapshotId};
 use futures_util::{Stream, StreamExt as _, pin_mut};
@@ -63,7 +64,11 @@ pub(crate) async fn run<E: Into<Error>>(
     progress: &Arc<dyn Progress>,
 ) -> Result<Ingested, Error> {
     let Target { repository, cluster, seal, started_at, nonce, pace } = target;
-    let tap = ScanTap::Scanning(SnapshotScanner::new());
+    let tap = ScanTap {
+        scanner: SnapshotScanner::new(),
+        index: Some(IndexWriter::default()),
+        scanned: None,
+    };
     let began = Instant::now();
     let mut upload = repository.begin_image(cluster, seal, started_at, nonce, tap).await?;
     let filling = fill(&mut upload, stream, progress, pace);
@@ -78,7 +83,7 @@ pub(crate) async fn run<E: Into<Error>>(
     let streamed = began.elapsed();
     let (staged, tap) = upload.finish().await.map_err(engine_first)?;
     progress.end();
-    let ScanTap::Scanned(scanned) = tap else { return Err(RepositoryError::Stopped.into()) };
+    let scanned = tap.scanned.ok_or(RepositoryError::Stopped)?;
     // The id names the revision that the bytes hold, not the one that etcd reported before: writes
     // go on while it streams.
     let id = SnapshotId::new(started_at, scanned.facts.revision, nonce);
@@ -124,30 +129,31 @@ async fn fill<E: Into<Error>>(
 }
 
 /// Scans what flows by: etcd's digest, and the facts that the manifest records.
-enum ScanTap {
-    Scanning(SnapshotScanner),
-    Scanned(ScannedSnapshot),
+struct ScanTap {
+    scanner: SnapshotScanner,
+    index: Option<IndexWriter>,
+    scanned: Option<ScannedSnapshot>,
 }
 
 impl Tap for ScanTap {
     fn feed(&mut self, chunk: &[u8]) -> Result<(), BoxError> {
-        match self {
-            Self::Scanning(scanner) => Ok(scanner.push(chunk)?),
-            Self::Scanned(_) => Ok(()),
-        }
+        Ok(self.scanner.push(chunk)?)
     }
 
     fn sha256_state(&self) -> Option<Sha256State> {
-        match self {
-            Self::Scanning(scanner) => scanner.sha256_state(),
-            Self::Scanned(_) => None,
+        self.scanner.sha256_state()
+    }
+
+    fn index(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
+        let entries = self.index.as_mut()?.push(frame);
+        if entries.is_none() {
+            self.index = None;
         }
+        entries
     }
 
     fn finish(&mut self) -> Result<(), BoxError> {
-        if let Self::Scanning(scanner) = self {
-            *self = Self::Scanned(std::mem::take(scanner).finish()?);
-        }
+        self.scanned = Some(std::mem::take(&mut self.scanner).finish()?);
         Ok(())
     }
 }

@@ -22,6 +22,7 @@ use crate::bridge::{self, Blocking};
 use crate::buffers::Buffers;
 use crate::error::{BoxError, Error, Result};
 use crate::image::age_file::BadHeader;
+use crate::image::index::IndexParts;
 use crate::image::pieces::{PieceHasher, Pieces};
 use crate::image::pool::{self, Collect, MakeWork, Submit};
 use crate::image::seek_table::{FRAME_SIZE, Frame, SECTION, SectionStates, SeekTable};
@@ -42,6 +43,12 @@ pub trait Tap: Send + 'static {
     /// The state of the SHA-256 of all bytes that were seen. With it, readers can check the image
     /// on all processors.
     fn sha256_state(&self) -> Option<Sha256State> {
+        None
+    }
+
+    /// Entries of an index for a whole frame of the bytes that were seen. After `None`, the image
+    /// has no index.
+    fn index(&mut self, _: &[u8]) -> Option<Vec<u8>> {
         None
     }
 
@@ -92,11 +99,13 @@ pub(crate) struct PlainFrame {
     bytes: Vec<u8>,
     /// Those that are known before its sections.
     states: Vec<Sha256State>,
+    index: Option<Vec<u8>>,
 }
 
 /// One frame, packed.
 pub(crate) struct PackedFrame {
     states: Option<SectionStates>,
+    index: Option<Vec<u8>>,
     bytes: Vec<u8>,
     plain: u32,
 }
@@ -162,14 +171,14 @@ pub(crate) fn zstd(level: i32, buffers: FrameBuffers) -> MakeWork<PlainFrame, Pa
             context.set_parameter(parameter).map_err(Error::Compress)?;
         }
         let buffers = buffers.clone();
-        Ok(Box::new(move |PlainFrame { bytes: plain, states }| {
+        Ok(Box::new(move |PlainFrame { bytes: plain, states, index }| {
             let states = SectionStates::of(&states).filter(|_| plain.len() == FRAME_SIZE as usize);
             let mut bytes = buffers.packed.take(zstd::zstd_safe::compress_bound(plain.len()));
             context.compress_to_buffer(&plain, &mut bytes).map_err(Error::Compress)?;
             let size = u32::try_from(plain.len())
                 .map_err(|_| Error::Worker("a frame is too large".to_owned()))?;
             buffers.plain.give(plain);
-            Ok(PackedFrame { states, bytes, plain: size })
+            Ok(PackedFrame { states, index, bytes, plain: size })
         }))
     })
 }
@@ -220,6 +229,7 @@ fn frame_stage<T: Tap>(
                 frame.bytes.extend_from_slice(now);
                 rest = later;
                 if frame.bytes.len() == full {
+                    frame.index = tap.index(&frame.bytes);
                     // Taken after the other was given, so that one less is in memory.
                     submit.give(std::mem::take(&mut frame))?;
                     frame = empty();
@@ -229,6 +239,7 @@ fn frame_stage<T: Tap>(
     }
     tap.finish().map_err(Error::Tap)?;
     if !frame.bytes.is_empty() {
+        frame.index = tap.index(&frame.bytes);
         submit.give(frame)?;
     }
     submit.done()?;
@@ -245,14 +256,25 @@ fn seal_stage<S: Sink>(
     let sink = HashingWriter::new(sink, encryptor.is_some());
     let mut outer = OuterLayer::open(encryptor, sink).map_err(failed)?;
     let mut table = SeekTable::default();
-    while let Some(packed) = frames.next()? {
+    let (mut index, mut next) = (IndexParts::default(), frames.next()?);
+    index.push(next.as_mut().and_then(|first| first.index.take()));
+    while let Some(packed) = next {
+        // The index ends with the last full frame, and has the entries of the one after it.
+        next = frames.next()?;
+        if let Some(next) = &mut next {
+            index.push(next.index.take());
+        }
         let too_large = || Error::Worker("the database has too many frames".to_owned());
-        let states = packed.states.map(|states| states.encode()).unwrap_or_default();
-        let size = u32::try_from(states.len() + packed.bytes.len()).map_err(|_| too_large())?;
+        let mut skippable = packed.states.map(|states| states.encode()).unwrap_or_default();
+        if packed.plain == FRAME_SIZE {
+            let is_last = next.as_ref().is_none_or(|next| next.plain < FRAME_SIZE);
+            skippable.extend(index.part(skippable.len() + packed.bytes.len(), is_last));
+        }
+        let size = u32::try_from(skippable.len() + packed.bytes.len()).map_err(|_| too_large())?;
         if !table.push(Frame { packed: size, plain: packed.plain }) {
             return Err(too_large());
         }
-        outer.write_all(&states).map_err(failed)?;
+        outer.write_all(&skippable).map_err(failed)?;
         outer.write_all(&packed.bytes).map_err(failed)?;
         buffers.give(packed.bytes);
     }

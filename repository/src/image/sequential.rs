@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! pieces -> [sha256 xN] -> [sha256, age, frames] -> [zstd, sha256 of the content xN]
-//!        -> [hold back one] -> chunks
+//!        -> [hold back the last] -> chunks
 //! ```
 //! The seek table was read and checked against the manifest before: it says how large each frame
 //! is, so that no image unpacks to more than its manifest says. The last chunk is released only
@@ -41,10 +41,11 @@ pub(crate) fn read(opened: &Arc<OpenedImage>) -> PlainChunks {
     let (feed, stored) = mpsc::channel(1);
     let mut stream = opened.stored.stream(&opened.handle);
     let pump = async move {
-        while let Some(chunk) = stream.next().await {
-            if feed.send(chunk).await.is_err() {
-                return;
-            }
+        // Room first: a piece that waits for it is four megabytes.
+        while let Ok(room) = feed.reserve().await
+            && let Some(chunk) = stream.next().await
+        {
+            room.send(chunk);
         }
     };
     let _detached = opened.handle.spawn(pump);
@@ -162,7 +163,7 @@ fn matching(
     Err(Error::DigestMismatch { key: image.key.clone(), what, expected, found })
 }
 
-/// Puts frames out in order, one behind, and the last one only when everything matched: a reader
+/// Puts frames out in order, and the last one only when everything matched: a reader
 /// cannot take back what it has passed on, but without the last frame nothing looks complete.
 fn order_stage(
     opened: &OpenedImage,
@@ -172,13 +173,14 @@ fn order_stage(
 ) {
     let mut hasher = RunningSha256::new();
     let (image, mut before_last) = (&opened.image, hasher.clone());
-    let mut held: Option<Bytes> = None;
+    let (mut held, mut left) = (None, opened.table.frames().len());
     loop {
         let next = match frames.next() {
             Ok(Some(PlainFrame { bytes, hashed })) => {
                 before_last.clone_from(&hasher);
                 HashedFrame::feed(hashed, &bytes, &mut hasher);
-                held.replace(buffers.lend(bytes)).map(Ok)
+                (held, left) = (Some(buffers.lend(bytes)), left.saturating_sub(1));
+                held.take_if(|_| left > 0).map(Ok)
             }
             Ok(None) => break,
             Err(error) => {

@@ -110,7 +110,7 @@ pub fn content_and_outline(
     Ok((read(chunks, expected, &mut outline, progress)?, outline))
 }
 
-fn read(
+pub(super) fn read(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     expected: Option<Expected>,
     sink: &mut dyn Sink,

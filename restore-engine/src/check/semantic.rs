@@ -7,34 +7,40 @@
 //! each for a part of the keys.
 
 use std::cmp::Reverse;
+use std::io;
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{
     Breakdown, Contents, Counted, DanglingLease, EncryptionKey, Finding, LeaseSummary, OfflineHash,
     Tally,
 };
-use etcdr_schemas::{Progress, ReadAt};
+use etcdr_schemas::{Hidden, Progress, ReadAt};
 
 use super::error_finding;
-use super::structure::{Structure, check_with, structure};
+use super::file::{self, Content};
+use super::structure::{Outline, Structure, check_with, structure};
 use crate::format::bolt::page_reader::walk;
-use crate::format::bolt::{Bucket, Db, ScanBudget};
+use crate::format::bolt::{Bucket, Db, Root, ScanBudget};
 use crate::format::facts::{ImageFacts, facts_and_key_bucket};
 use crate::kubernetes::without_chance;
 use crate::scan::fingerprint::Names;
 use crate::scan::key_hash::KeyHash;
 use crate::scan::keys::{Keys, Marks};
 use crate::scan::rows::Extent;
+use crate::stream::Expected;
 use crate::{Error, Result};
 use history::{Counts, HistoryCheck, OrderCheck, Slots};
 use row::{AllNames, Leaf, RowFindings, Rows, form};
 use small_buckets::{MetaBucket, SmallBuckets};
+use summaries::{Summaries, Summarizer, Visitor};
 
 mod history;
 pub mod kinds;
 mod row;
 mod small_buckets;
+mod summaries;
 
 /// Bytes that the table of keys may grow to: 3.6 million keys in one reading of the rows.
 pub const KEY_TABLE: usize = 148 << 20;
@@ -77,7 +83,39 @@ pub fn examine<R: ReadAt>(
         return Ok(only_structure(structure(&image, progress)?));
     };
     let meta_bucket = MetaBucket { facts: &base.facts, manifest };
-    Reading::new(&db, &base, &meta_bucket, budget.into()).run(progress)
+    Reading::new(&db, &base, &meta_bucket, budget.into()).run(&db, None, progress)
+}
+
+/// Levels `content`, `structure` and `semantic` in one pass over `chunks`. Of `image`, which has
+/// the same bytes, only etcd's own records are read, leaves with a finding, and those with rows that
+/// a compaction has superseded. Without a result, [`examine`] says what is wrong.
+///
+/// # Errors
+/// [`Error::Source`] when the chunks end in an error.
+pub fn content_and_rows<R: ReadAt>(
+    chunks: impl Iterator<Item = io::Result<Bytes>>,
+    expected: Option<Expected>,
+    image: R,
+    manifest: Option<&Manifest>,
+    workers: usize,
+    progress: &dyn Progress,
+) -> Result<(Content, Option<Examined>)> {
+    let opened = Db::open(image).and_then(|db| Ok((Base::read(&db)?, db)));
+    let Ok((base @ Base { key: Bucket { root: Root::Page(_), .. }, .. }, db)) = opened else {
+        return Ok((file::content(chunks, expected, progress)?, None));
+    };
+    let meta_bucket = MetaBucket { facts: &base.facts, manifest };
+    let budget = ScanBudget { answers: Outline::ANSWERS, ..workers.into() };
+    let reading = Reading::new(&db, &base, &meta_bucket, budget);
+    let mut summarizer = Summarizer::new(reading.rows(true));
+    let content = file::read(chunks, expected, &mut summarizer, progress)?;
+    let examined = summarizer.finish().and_then(|(outline, summaries)| {
+        let examined = reading.run(&outline, Some(&summaries), &Hidden).ok()?;
+        // The leases of free pages may have taken the room for the names of these.
+        let dangling = examined.semantic.as_ref()?.contents.as_ref()?.leases.dangling_keys;
+        (examined.structure.findings.is_empty() && dangling == 0).then_some(examined)
+    });
+    Ok((content, examined))
 }
 
 const fn only_structure(structure: Structure) -> Examined {
@@ -135,7 +173,13 @@ impl<'a, R: ReadAt> Reading<'a, R> {
         Self { db, base, meta_bucket, budget, extent, names, recorded, findings }
     }
 
-    fn run(mut self, progress: &dyn Progress) -> Result<Examined> {
+    /// `pages` is the database itself, or with `summaries` its outline.
+    fn run(
+        mut self,
+        pages: &Db<impl ReadAt>,
+        summaries: Option<&Summaries>,
+        progress: &dyn Progress,
+    ) -> Result<Examined> {
         let (compact, finished) = (self.meta_bucket.compact(), self.meta_bucket.finished());
         let marks = Marks { at: self.extent.at.0, marked: compact };
         let keys = Keys::new(HistoryCheck { compact, finished }, marks, self.budget.table);
@@ -146,9 +190,9 @@ impl<'a, R: ReadAt> Reading<'a, R> {
             broken: None,
             first: true,
         };
-        let rows = self.rows(true);
+        let rows = Visitor { rows: self.rows(true), db: self.db, summaries };
         let take = &mut |leaves| pass.take(leaves);
-        let findings = check_with(self.db, self.budget, progress, &rows, take)?;
+        let findings = check_with(pages, self.budget, progress, &rows, take)?;
         let structure = Structure::of(self.db, findings)?;
         if structure.is_damaged() {
             return Ok(only_structure(structure));
@@ -156,13 +200,13 @@ impl<'a, R: ReadAt> Reading<'a, R> {
         pass.first = false;
         let page_size = u64::from(self.db.page_size());
         while pass.broken.is_none() && pass.hash.end_pass() {
-            let rows = self.rows(false);
+            let rows = Visitor { rows: self.rows(false), db: self.db, summaries };
             let take = &mut |leaves: Vec<(u64, Leaf)>| {
                 let offset = leaves.first().map_or(0, |(page, _)| page * page_size);
                 progress.go_on().map_err(|source| Error::Read { offset, source })?;
                 pass.take(leaves)
             };
-            walk(self.db, &self.base.key, self.budget, &rows, take)?;
+            walk(pages, &self.base.key, self.budget, &rows, take)?;
         }
         self.findings.extend(self.meta_bucket.findings(self.db, &self.base.buckets)?);
         self.findings.extend(self.base.small_buckets.findings.iter().cloned());

@@ -96,6 +96,12 @@ impl Selector {
         }
     }
 
+    /// Its keys, and the names of its objects.
+    pub fn names(&self) -> impl Iterator<Item = &[u8]> {
+        let objects = self.objects.iter().filter_map(|one| one.name.as_deref());
+        self.keys.iter().map(Vec::as_slice).chain(objects.map(str::as_bytes))
+    }
+
     /// Whether it names a kind that only a definition can explain.
     #[must_use]
     pub fn needs_definitions(&self) -> bool {

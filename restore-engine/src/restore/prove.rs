@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use etcdr_schemas::Progress;
-use etcdr_schemas::ReadAt;
 use etcdr_schemas::report::{Finding, OfflineHash, Severity};
+use etcdr_schemas::{Progress, ReadAt};
 
 use super::rebuild::{self, Dangling, Tally};
 use super::staging::MemberStage;
@@ -14,9 +13,8 @@ use crate::disk::durable::NewFile;
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Db, ScanBudget};
-use crate::format::snap;
-use crate::format::wal;
 use crate::format::wal::RESTORE_TERM;
+use crate::format::{snap, wal};
 use crate::plan::Plan;
 
 /// The budget of a proof. Two threads keep up with a disk, and memory is scarce where a restore
@@ -47,10 +45,11 @@ pub(super) fn database(
     progress: &dyn Progress,
 ) -> Result<Proof> {
     let db = Db::open(LocalFile::open(path)?)?;
-    let (examined, synced) = std::thread::scope(|scope| {
+    let (examined, synced, tallied) = std::thread::scope(|scope| {
         let sync = scope.spawn(|| file.sync());
+        let tally = scope.spawn(|| reads_back(&db, path, written));
         let examined = semantic::examine(db.source(), None, BUDGET, progress);
-        (examined, sync.join())
+        (examined, sync.join(), tally.join())
     });
     synced.map_err(|_| Error::SelfCheck {
         path: path.to_owned(),
@@ -64,7 +63,7 @@ pub(super) fn database(
     let Some((hash_kv, contents)) = contents.and_then(|all| Some((all.hash_kv?, all))) else {
         return Err(Error::Damaged { findings: rows });
     };
-    reads_back(&db, path, written)?;
+    tallied.unwrap_or(Err(Error::Stopped))?;
     let unsure = rows.iter().any(|finding| finding.code == kinds::LEASES_UNCHECKED.code);
     let dangling = match contents.leases.dangling_keys {
         0 if !unsure => Dangling::new(),

@@ -285,8 +285,8 @@ impl Tally {
 
     fn row(&mut self, key: &[u8], value: &[u8]) {
         self.rows += 1;
-        let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes).concat();
-        for bytes in [&lengths, key, value] {
+        let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes);
+        for bytes in [lengths.as_flattened(), key, value] {
             self.crc = crc32c::crc32c_append(self.crc, bytes);
         }
     }

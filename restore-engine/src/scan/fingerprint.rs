@@ -33,6 +33,16 @@ impl Fingerprint {
         Self { slot: Slot(slot.to_le_bytes()), table }
     }
 
+    /// What a table uses of it.
+    pub(crate) fn to_bytes(self) -> [u8; 9] {
+        let ([a, b, c, d, e, f, g, h], [top, ..]) = (self.slot.0, self.table.to_be_bytes());
+        [a, b, c, d, e, f, g, h, top]
+    }
+
+    pub(crate) fn from_bytes([slot @ .., top]: [u8; 9]) -> Self {
+        Self { slot: Slot(slot), table: u64::from(top) << 56 }
+    }
+
     pub(crate) fn shard(self) -> usize {
         usize::try_from(self.table >> 58).unwrap_or_default()
     }

@@ -105,6 +105,14 @@ impl<R: ReadAt> Rows<R> {
         Ok(unread)
     }
 
+    /// The message of a row of the snapshot.
+    ///
+    /// # Errors
+    /// When a page on the way is damaged or cannot be read.
+    pub fn message(&self, at: RowKey) -> Result<Option<Vec<u8>>> {
+        self.db.get(&self.bucket, &at.encode())
+    }
+
     /// The value of one row.
     ///
     /// # Errors
@@ -112,7 +120,7 @@ impl<R: ReadAt> Rows<R> {
     pub fn value(&self, at: RowKey) -> Result<Option<Vec<u8>>> {
         let value = |message: &[u8]| KeyValue::parse(message).map(|row| row.value.to_vec());
         let Some(changes) = self.changes.as_ref().filter(|changes| at.main > changes.after) else {
-            return Ok(self.db.get(&self.bucket, &at.encode())?.as_deref().and_then(value));
+            return Ok(self.message(at)?.as_deref().and_then(value));
         };
         let mut found = None;
         (changes.source)(at.main, &mut |row, message| {

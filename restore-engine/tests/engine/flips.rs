@@ -8,7 +8,6 @@ mod map;
 use std::collections::BTreeMap;
 use std::io::Cursor;
 
-use crate::support::{GOLDEN, Row, golden};
 use bytes::Bytes;
 use etcdr_restore_engine::bolt::page::{FREELIST, Header};
 use etcdr_restore_engine::bolt::patch::{self, Patch};
@@ -23,6 +22,9 @@ use etcdr_restore_engine::stream::{Checked, Expected};
 use etcdr_schemas::report::Severity;
 use etcdr_schemas::report::inspect::Form;
 use etcdr_schemas::{Hidden, Revision, Sha256Digest};
+
+use crate::semantic::examine_both;
+use crate::support::{GOLDEN, Row, golden};
 use map::{Kind, map};
 
 /// What the check must do about a kind of byte.
@@ -93,7 +95,7 @@ fn outline_is_sound(bytes: &[u8], chunk: usize) -> bool {
     let (size, sha256) = (bytes.len() as u64, Sha256Digest::from_bytes([0; 32]));
     let expected = Some(Expected { size, sha256, checked: Checked::ByReader });
     let (_, outline) = check::content_and_outline(chunks, expected, &Hidden).unwrap();
-    outline.structure(bytes).unwrap().is_some()
+    outline.structure().is_some()
 }
 
 #[test]
@@ -133,7 +135,7 @@ struct Count {
 
 /// Whether level `semantic` has a finding above a notice.
 fn means_something_else(bytes: &[u8]) -> bool {
-    let examined = examine(bytes, None, 1, &Hidden).unwrap();
+    let examined = examine_both(bytes, None, 1);
     let findings = examined.semantic.map(|semantic| semantic.findings).unwrap_or_default();
     findings.iter().any(|finding| finding.severity > Severity::Notice)
 }

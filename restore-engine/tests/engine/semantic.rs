@@ -6,12 +6,40 @@ mod planted;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use etcdr_restore_engine::Error;
 use etcdr_restore_engine::bolt::ScanBudget;
-use etcdr_restore_engine::semantic::examine;
-use etcdr_schemas::Progress;
+use etcdr_restore_engine::semantic::{Examined, content_and_rows, examine};
+use etcdr_restore_engine::stream::{Checked, Expected};
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::{Hidden, Progress, Sha256Digest};
 
 use crate::support::{etcd, many, meta};
+
+fn in_one_pass(bytes: &[u8], manifest: Option<&Manifest>) -> Option<Examined> {
+    let chunks = bytes.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
+    let (size, sha256) = (bytes.len() as u64, Sha256Digest::from_bytes([0; 32]));
+    let expected = Some(Expected { size, sha256, checked: Checked::ByReader });
+    content_and_rows(chunks, expected, bytes, manifest, 2, &Hidden).unwrap().1
+}
+
+/// Level `semantic`. Where one pass has a result, it is the same.
+pub(crate) fn examine_both(bytes: &[u8], manifest: Option<&Manifest>, workers: usize) -> Examined {
+    let examined = examine(bytes, manifest, workers, &Hidden).unwrap();
+    if let Some(once) = in_one_pass(bytes, manifest) {
+        assert_eq!(format!("{once:?}"), format!("{examined:?}"));
+    }
+    examined
+}
+
+#[test]
+fn a_sound_database_takes_one_pass() {
+    let db = etcd(4096, many(300, 5000), meta(9));
+    assert_eq!(
+        format!("{:?}", in_one_pass(&db, None).unwrap()),
+        format!("{:?}", examine_both(&db, None, 1))
+    );
+}
 
 /// Ends the work when it has asked so often.
 struct Patience {

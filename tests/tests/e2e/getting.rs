@@ -2,8 +2,11 @@
 
 use std::path::PathBuf;
 
+use etcdr_schemas::Sha256Digest;
 use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::proxy::{Fault, Proxy};
+use etcdr_tests::s3::S3;
 use etcdr_tests::versions;
 use serde_json::Value;
 
@@ -78,4 +81,48 @@ fn a_deleted_key_is_put_back_byte_by_byte() {
     // Whoever takes the last snapshot by habit is told of what it has not.
     let flags = ["--data-dir", &place.path("d"), "--name", "m0", "--dry-run"];
     place.run(&[&["restore", "latest"], &flags[..]].concat()).ok().saying("`now` in the place");
+}
+
+#[test]
+fn one_key_of_a_large_snapshot_is_found_by_its_index() {
+    let s3 = S3::start();
+    let proxy = Proxy::start(&s3.address, Fault::None);
+    let mut place = Backup::at(&s3.url(), &s3.env(&proxy.address));
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+    place.watch(&cluster);
+    for (name, value) in [("db", "old"), ("compacted", "x"), ("deleted", "x")] {
+        cluster.ctl(&["put", &format!("/registry/secrets/shop/{name}"), value]);
+    }
+    let noise = |n: u32| {
+        (0..20_000)
+            .flat_map(|at| Sha256Digest::of(&(n << 16 | at).to_le_bytes()).to_string().into_bytes())
+            .collect::<Vec<_>>()
+    };
+    for n in 0..80 {
+        cluster.ctl_with(&["put", &format!("/noise/{n}")], &noise(n));
+    }
+    cluster.ctl(&["del", "/registry/secrets/shop/compacted"]);
+    cluster.ctl(&["put", "/registry/secrets/bank/db", "other"]);
+    cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
+    cluster.ctl(&["put", "/registry/secrets/shop/db", "new"]);
+    cluster.ctl(&["del", "/registry/secrets/shop/deleted"]);
+    place.save();
+
+    let get = |words: &[&str]| {
+        let before = proxy.moved();
+        (place.run(&[&["snapshot", "get", "latest"], words].concat()), proxy.moved() - before)
+    };
+    assert!(get(&["-n", "shop"]).1 > 48 << 20);
+    for (words, value) in [
+        (&["secret/db", "-n", "shop"][..], b"new".to_vec()),
+        (&["/noise/40"], noise(40)),
+        (&["/noise/79"], noise(79)),
+    ] {
+        let (got, bytes) = get(words);
+        assert!(got.ok().stdout == value && bytes <= 32 << 20, "{words:?}: {bytes}");
+    }
+    for gone in ["secret/compacted", "secret/deleted"] {
+        get(&[gone, "-n", "shop"]).0.ends_with(1).saying("nearest");
+    }
+    place.run(&["verify", "latest", "--level", "semantic"]).ok();
 }

@@ -14,7 +14,7 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_repository::{Identities, Location, Repository, SealOptions, StoreOptions, keys};
 use etcdr_restore_engine::check;
 use etcdr_restore_engine::membership::InitialCluster;
-use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
+use etcdr_restore_engine::plan::{Bump, RestoreOptions, Target};
 use etcdr_schemas::config::AgreementConfig;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::etcd::RangeRequest;

@@ -2,28 +2,29 @@
 //!
 //! Almost all of a database is leaves of revisions. Each is checked by itself as it passes, and
 //! only its first and last key are kept; other pages are kept whole. The outline then reads as a
-//! database whose leaves have these two rows, and [`check`] runs on that. A leaf with a defect
+//! database whose leaves have these two rows, and the check runs on that. A leaf with a defect
 //! reads as zeroes, which is a finding if a tree leads to it: free pages may hold anything.
 //!
 //! So an outline can only show that nothing is wrong. What is wrong is asked of the real pages.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::ControlFlow;
 
 use etcdr_schemas::{Hidden, ReadAt};
 
 use super::page::{TreeId, leaf};
-use super::{Structure, check};
+use super::{Structure, check_with};
 use crate::Result;
-use crate::format::bolt::Db;
-use crate::format::bolt::page::{ELEMENT, HEADER, Header, LEAF, Node, u32_at};
+use crate::format::bolt::page::{ELEMENT, HEADER, Header, LEAF, Node};
+use crate::format::bolt::page_reader::NoVisitor;
+use crate::format::bolt::{Db, ScanBudget};
 use crate::format::mvcc::RowKey;
 use crate::stream::intake::{Shape, Sink};
+use crate::stream::leaves::{LeafScanner, VisitLeaf, has_revisions};
 
 /// Memory after which an outline is given up. That of 8 GB of pods has half of it.
 const MAX_BYTES: usize = 128 << 20;
-/// Leaves that may reach over the end of a chunk: one that is used, and some that are free.
-const MAX_OPEN: usize = 16;
 
 /// A key of bucket `key`: the last byte is 0 where it is no tombstone.
 type Key = [u8; RowKey::LEN + 1];
@@ -47,78 +48,57 @@ pub struct Outline {
     whole: BTreeMap<u64, Box<[u8]>>,
     /// Pages before this one belong to a logical page that is kept whole.
     whole_until: u64,
-    /// Leaves of which only a part has passed, with their lengths.
-    open: Vec<(Vec<u8>, usize)>,
-    /// Rows that were checked: overlapping leaves must not cost more than the file is long.
-    rows: u64,
+    scanner: LeafScanner,
 }
 
 impl Outline {
+    /// Bytes of the answers to one request: its pages cost nothing to read.
+    pub(crate) const ANSWERS: usize = 1 << 20;
+
     /// Level `structure` of the image that has passed, where the outline shows it to be sound.
-    /// Only etcd's own records are read from `image`.
-    ///
-    /// # Errors
-    /// When the medium fails.
-    pub fn structure(mut self, image: impl ReadAt) -> Result<Option<Structure>> {
+    #[must_use]
+    pub fn structure(self) -> Option<Structure> {
+        let (db, budget) = (self.open()?, ScanBudget { answers: Self::ANSWERS, ..1.into() });
+        let take = &mut |_| Ok(ControlFlow::Continue(()));
+        let findings = check_with(&db, budget, &Hidden, &NoVisitor, take).ok()?;
+        Structure::of(&db, findings).ok().filter(|structure| structure.findings.is_empty())
+    }
+
+    /// The database that it reads as.
+    pub(crate) fn open(mut self) -> Option<Db<Self>> {
         self.leaves.sort_unstable_by_key(|leaf| leaf.page);
-        let findings = Db::open(self).and_then(|db| check(&db, &Hidden));
-        match findings {
-            Ok(none) if none.is_empty() => Structure::of(&Db::open(image)?, none).map(Some),
-            _ => Ok(None),
+        Db::open(self).ok()
+    }
+
+    /// Takes whole pages, and shows `visit` each leaf of revisions that has no defect of its own.
+    pub(crate) fn push(&mut self, bytes: &[u8], visit: &mut VisitLeaf<'_>) {
+        if self.take(bytes, visit).is_none() {
+            *self = Self::default();
         }
     }
 
-    /// Takes whole pages; `None` when the outline has to be given up.
-    fn take(&mut self, bytes: &[u8]) -> Option<()> {
-        bytes.len().checked_rem(self.page_size).filter(|rest| *rest == 0)?;
-        for (mut part, len) in std::mem::take(&mut self.open) {
-            part.extend_from_slice(bytes.get(..len - part.len()).unwrap_or(bytes));
-            if part.len() < len {
-                self.open.push((part, len));
-            } else {
-                self.summarize(&part);
+    fn take(&mut self, bytes: &[u8], visit: &mut VisitLeaf<'_>) -> Option<()> {
+        self.scanner.push(bytes, &mut |header, node| {
+            if let Some(leaf) = Leaf::of(header, node) {
+                self.leaves.push(leaf);
+                visit(header, node);
             }
-        }
-        for at in (0..bytes.len()).step_by(self.page_size) {
-            self.page(bytes.get(at..)?)?;
+        })?;
+        for page in bytes.chunks_exact(self.page_size) {
+            let id = self.next_page;
             self.next_page += 1;
-        }
-        let open: usize = self.open.iter().map(|(part, _)| part.len()).sum();
-        let kept = self.whole.len() * self.page_size + size_of_val(self.leaves.as_slice());
-        (open + kept <= MAX_BYTES).then_some(())
-    }
-
-    /// Takes the page that `rest` begins with.
-    fn page(&mut self, rest: &[u8]) -> Option<()> {
-        let id = self.next_page;
-        if let Some(header) = Header::parse(rest).filter(|header| header.id == id) {
-            let pages = u64::from(header.overflow) + 1;
-            let key_size = usize::try_from(u32_at(rest, HEADER + 8)?).ok()?;
-            let has_revisions = header.flags == LEAF
-                && header.count > 0
-                && (RowKey::LEN..=RowKey::LEN + 1).contains(&key_size);
             // A logical page is kept whole or not at all: half of one could hide a defect.
-            if has_revisions && id >= self.whole_until {
-                let len = usize::try_from(pages).ok()?.checked_mul(self.page_size)?;
-                self.rows += u64::from(header.count);
-                if let Some(bytes) = rest.get(..len) {
-                    self.summarize(bytes);
-                } else {
-                    self.open.push((rest.to_vec(), len));
-                }
-                let most_rows = self.size() / ELEMENT as u64 + u64::from(u16::MAX);
-                return (self.open.len() <= MAX_OPEN && self.rows <= most_rows).then_some(());
+            if let Some(header) = Header::parse(page).filter(|header| header.id == id)
+                && (id < self.whole_until || !has_revisions(&header, page))
+            {
+                self.whole_until = self.whole_until.max(id + u64::from(header.overflow) + 1);
             }
-            self.whole_until = self.whole_until.max(id + pages);
+            if id < self.whole_until {
+                self.whole.insert(id, page.into());
+            }
         }
-        if id < self.whole_until {
-            self.whole.insert(id, rest.get(..self.page_size)?.into());
-        }
-        Some(())
-    }
-
-    fn summarize(&mut self, bytes: &[u8]) {
-        self.leaves.extend(Leaf::of(bytes));
+        let kept = self.whole.len() * self.page_size + size_of_val(self.leaves.as_slice());
+        (kept <= MAX_BYTES).then_some(())
     }
 
     /// Fills a page that is all zeroes.
@@ -133,9 +113,8 @@ impl Outline {
 }
 
 impl Leaf {
-    fn of(bytes: &[u8]) -> Option<Self> {
-        let (header, node) = (Header::parse(bytes)?, Node::parse(bytes).ok()?);
-        let found = leaf(&node, TreeId::new(0, true), None, None);
+    fn of(header: Header, node: &Node<'_>) -> Option<Self> {
+        let found = leaf(node, TreeId::new(0, true), None, None);
         if found.cut.is_some() || !found.problems.is_empty() {
             return None;
         }
@@ -171,13 +150,12 @@ impl Sink for Outline {
     fn begin(&mut self, shape: &Shape) -> Result<()> {
         // The meta pages.
         (self.page_size, self.whole_until) = (shape.meta.page_size as usize, 2);
+        self.scanner = LeafScanner::new(self.page_size);
         Ok(())
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        if self.take(bytes).is_none() {
-            *self = Self::default();
-        }
+        self.push(bytes, &mut |_, _| {});
         Ok(())
     }
 }

@@ -349,12 +349,7 @@ impl Siblings {
 impl<R: ReadAt> Db<R> {
     /// Brings one logical page into `window`; `ahead` is how many bytes from its start are worth
     /// reading.
-    pub(in crate::format::bolt) fn load<'w>(
-        &self,
-        window: &'w mut Window,
-        id: u64,
-        ahead: u64,
-    ) -> Result<Node<'w>> {
+    pub(crate) fn load<'w>(&self, window: &'w mut Window, id: u64, ahead: u64) -> Result<Node<'w>> {
         match self.try_load(window, id, ahead)? {
             Ok(node) => Ok(node),
             Err(problem) => Err(self.damaged(id, problem)),

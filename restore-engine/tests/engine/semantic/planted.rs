@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::bolt::page::FREELIST;
 use etcdr_restore_engine::semantic::{self, examine};
-use etcdr_restore_engine::stream::SnapshotScanner;
-use etcdr_restore_engine::stream::{Checked, Expected};
+use etcdr_restore_engine::stream::{Checked, Expected, SnapshotScanner};
 use etcdr_restore_engine::{Error, buckets, check, findings};
 use etcdr_schemas::Hidden;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Finding, Level};
 
 use super::model::{Change, Op, Store, Version};
+use crate::semantic::examine_both;
 use crate::support::victim::{COUNT, FIRST, FLAGS, OVERFLOW, Victim};
 use crate::support::{GOLDEN, Row, build, golden, put, with_digest};
 
@@ -465,7 +465,7 @@ fn at(level: Level, spoiled: &Spoiled) -> Vec<Finding> {
         Level::Content => check::file(file.as_slice(), level, &Hidden).unwrap().content.findings,
         Level::Structure => check::structure(file.as_slice(), &Hidden).unwrap().findings,
         Level::Semantic => {
-            let examined = examine(file.as_slice(), manifest.as_ref(), 2, &Hidden).unwrap();
+            let examined = examine_both(file.as_slice(), manifest.as_ref(), 2);
             examined.semantic.map(|semantic| semantic.findings).unwrap_or_default()
         }
     }
@@ -495,7 +495,7 @@ fn without_a_defect_nothing_is_found() {
         for level in Level::ALL {
             assert_eq!(at(level, &spoiled), [], "{level}");
         }
-        let examined = examine(spoiled.file, spoiled.manifest.as_ref(), 1, &Hidden).unwrap();
+        let examined = examine_both(&spoiled.file, spoiled.manifest.as_ref(), 1);
         let contents = examined.semantic.unwrap().contents.unwrap();
         assert_eq!(contents.hash_kv_matches, Some(true));
         assert!(contents.kubernetes);
@@ -531,7 +531,7 @@ fn the_table_has_every_code() {
 #[test]
 fn in_real_files_nothing_is_found() {
     for name in GOLDEN {
-        let examined = examine(golden(name), None, 2, &Hidden).unwrap();
+        let examined = examine_both(&golden(name), None, 2);
         assert_eq!(examined.structure.findings, [], "{name}");
         let semantic = examined.semantic.unwrap();
         assert_eq!(semantic.findings, [], "{name}");

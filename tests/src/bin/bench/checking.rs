@@ -17,11 +17,13 @@ use etcdr_restore_engine::scan::hash_kv;
 use etcdr_restore_engine::status;
 use etcdr_schemas::pb::disk::KeyValue;
 use etcdr_schemas::{Revision, RunningSha256};
+use etcdr_tests::proxy::{Fault, Proxy};
+use etcdr_tests::s3::S3;
 use prost::Message as _;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::measure::{Samples, measure, timed};
-use super::{Settings, pods};
+use super::{Keys, Settings, pods};
 
 /// Makes a file of about `megabytes` without etcd, and checks it.
 pub(super) fn standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<serde_json::Value> {
@@ -175,4 +177,54 @@ fn tool_with_hash_kv(settings: &Settings) -> Option<PathBuf> {
     let tool = settings.tool("etcdutl");
     let help = Command::new(&tool).arg("--help").output().ok()?;
     String::from_utf8_lossy(&help.stdout).contains("hashkv").then_some(tool)
+}
+
+// Keys out of a snapshot in a local S3 server, and the comparison that a dry run shows.
+
+/// Measures on a copy of the repository of `keys`, whose snapshots have `size` bytes.
+pub(crate) fn getting(settings: &Settings, keys: &Keys, size: u64) -> anyhow::Result<Value> {
+    let s3 = S3::start();
+    let proxy = Proxy::start(&s3.address, Fault::None);
+    let in_s3 = |words: &[&str]| {
+        let mut command = keys.etcdr(settings);
+        command.envs(s3.env(&proxy.address)).env("ETCDR_REPOSITORY", s3.url());
+        measure(command.current_dir(&keys.dir).args(words))
+    };
+    in_s3(&["init", "--recipient", "keys/recipient.txt"])?;
+    let mut copy = keys.etcdr(settings);
+    measure(copy.envs(s3.env(&s3.address)).args(["copy", "--all", "--to", &s3.url()]))?;
+
+    let mut one = Samples::new("get one key");
+    let mut namespace = Samples::new("get a namespace");
+    let mut semantic = Samples::new("verify semantic");
+    let mut compared = Samples::new("restore --dry-run");
+    let (rounds, mut read) = (settings.rounds as u64, 0);
+    for round in 0..rounds {
+        // From all parts of the file: no pod takes 5,000 bytes.
+        let (key, _) = pods::pod(size / 5000 * (round + 1) / rounds);
+        let before = proxy.moved();
+        one.push(in_s3(&["snapshot", "get", "latest", std::str::from_utf8(&key)?])?);
+        read = read.max(proxy.moved() - before);
+        namespace.push(in_s3(&["snapshot", "get", "latest", "-n", "team-1"])?);
+        semantic.push(in_s3(&["verify", "latest", "--level", "semantic"])?);
+        if rounds > 1 {
+            compared.push(in_s3(&["restore", "latest~1", "--data-dir", "none", "--dry-run"])?);
+        }
+    }
+    let all = [&one, &namespace, &semantic, &compared];
+    let peak =
+        [&one, &namespace, &compared].into_iter().filter_map(Samples::peak_mib).fold(0.0, f64::max);
+    let goals = [
+        ("one key, seconds", one.median(), "<= 1"),
+        ("one key, MiB read", read as f64 / f64::from(1 << 20), "<= 32"),
+        ("a namespace, seconds", namespace.median(), "<= 3"),
+        ("comparison / semantic", compared.median() / semantic.median(), "<= 1.5"),
+        ("MiB of these", peak, "<= 128"),
+    ];
+    all.iter().for_each(|samples| samples.print(size));
+    for (name, figure, wanted) in goals {
+        println!("{name:<28} {figure:>8.2}     wanted {wanted}");
+    }
+    let goal = |(name, ratio, wanted)| json!({ "name": name, "ratio": ratio, "wanted": wanted });
+    Ok(json!({ "samples": all.map(Samples::json), "ratios": goals.map(goal) }))
 }

@@ -61,6 +61,7 @@ async fn main() -> anyhow::Result<()> {
     for megabytes in &settings.megabytes {
         match only.as_deref() {
             Some("recovering") => sizes.push(recovering::standalone(&settings, *megabytes).await?),
+            Some("snapshots") => sizes.push(run(&settings, *megabytes).await?),
             Some("checking") => sizes.push(checking::standalone(&settings, *megabytes)?),
             Some("harm" | "streaming" | "scaling") => {}
             Some("rejoining") => rejoining.push(rejoining::run(&settings, *megabytes)?),
@@ -183,6 +184,7 @@ async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<serde_json::
     let mut report = report(megabytes, size, saving, restoring);
     report["checking"] = checking;
     report["recovering"] = recovering;
+    report["getting"] = tokio::task::block_in_place(|| checking::getting(settings, &keys, size))?;
     Ok(report)
 }
 
@@ -208,11 +210,12 @@ fn saving(
 }
 
 /// etcdutl on the plain file, us on the encrypted image, in turn; and a verification.
-fn restoring(settings: &Settings, keys: &Keys, plain: &Path) -> anyhow::Result<[Samples; 3]> {
+fn restoring(settings: &Settings, keys: &Keys, plain: &Path) -> anyhow::Result<[Samples; 4]> {
     let target = plain.with_file_name("restored");
     let mut etcdutl = Samples::new("etcdutl snapshot restore");
     let mut restore = Samples::new("etcdr restore (encrypted)");
     let mut verify = Samples::new("etcdr verify structure");
+    let mut disk = Samples::new("copy and sync the plain file");
     for _ in 0..settings.rounds {
         let mut official = Command::new(settings.tool("etcdutl"));
         official.args(["snapshot", "restore"]).arg(plain).arg("--data-dir").arg(&target);
@@ -223,23 +226,30 @@ fn restoring(settings: &Settings, keys: &Keys, plain: &Path) -> anyhow::Result<[
         restore.push(measure(&mut ours)?);
         std::fs::remove_dir_all(&target)?;
         verify.push(measure(keys.etcdr(settings).args(["verify", "latest"]))?);
+        let files = [format!("if={}", plain.display()), format!("of={}", target.display())];
+        disk.push(measure(Command::new("dd").args(files).args(["bs=128k", "conv=fsync"]))?);
+        std::fs::remove_file(&target)?;
     }
-    Ok([etcdutl, restore, verify])
+    Ok([etcdutl, restore, verify, disk])
 }
 
 fn report(
     megabytes: u64,
     size: u64,
     [drain, etcdctl, save]: [Samples; 3],
-    [etcdutl, restore, verify]: [Samples; 3],
+    [etcdutl, restore, verify, disk]: [Samples; 4],
 ) -> serde_json::Value {
     let ratios = [
         ("save / drain", save.median() / drain.median(), "<= 1.25"),
         ("save / etcdctl", save.median() / etcdctl.median(), "< 1"),
         ("restore / etcdutl", restore.median() / etcdutl.median(), "<= 0.45"),
         ("verify / restore", verify.median() / restore.median(), "<= 0.6"),
+        ("restore / copy and sync", restore.median() / disk.median(), "-"),
+        ("save cpu s/GB", save.cpu_seconds().unwrap_or(f64::NAN) / (size as f64 / 1e9), "<= 3.3"),
+        ("restore MiB", restore.peak_mib().unwrap_or(f64::NAN), "<= 64"),
+        ("verify MiB", verify.peak_mib().unwrap_or(f64::NAN), "<= 64"),
     ];
-    let samples = [drain, etcdctl, save, etcdutl, restore, verify];
+    let samples = [drain, etcdctl, save, etcdutl, restore, verify, disk];
     samples.iter().for_each(|sample| sample.print(size));
     for (name, ratio, wanted) in ratios {
         println!("{name:<28} {ratio:>8.2}     wanted {wanted}");

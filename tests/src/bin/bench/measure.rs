@@ -87,7 +87,7 @@ impl Samples {
     }
 
     #[allow(clippy::cast_precision_loss)]
-    fn peak_mib(&self) -> Option<f64> {
+    pub(crate) fn peak_mib(&self) -> Option<f64> {
         let peak = self.samples.iter().filter_map(|sample| sample.peak_kib).max()?;
         Some(peak as f64 / 1024.0)
     }

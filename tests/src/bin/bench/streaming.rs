@@ -122,8 +122,8 @@ pub(crate) async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<V
     let late = began.elapsed().as_secs_f64() - written;
     let proc = format!("/proc/{}", agent.0.id());
     let (cpu, peak) = (processor(Path::new(&proc)), high_water(Path::new(&proc)));
-    println!("{revisions} changes in {written:.1} s, archived {late:.1} s later");
-    println!("agent: cpu {cpu:?} s, peak {peak:?} KiB");
+    println!("{revisions} changes in {written:.1} s, archived {late:.1} s later, wanted <= 5");
+    println!("agent: cpu {cpu:?} s, peak {peak:?} KiB, wanted <= 125000");
     let late_at_half = lateness(&config, &client, revisions as f64 / written / 2.0).await?;
     println!("{:<28} {late_at_half:>8.2} s   wanted <= 1", "written late at most");
     drop(agent);
