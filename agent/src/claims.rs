@@ -119,7 +119,7 @@ pub(crate) async fn contend<'a>(
             // The store creates the number only where there is none: of several agents, one gets
             // it, and the others read its claim in the next turn of the loop.
             if held.write(number, ClaimStage::Working).await? {
-                *held.state.get_mut() = State::holding(number);
+                *held.state.get_mut() = ClaimState::holding(number);
                 return Ok(ClaimResult::Held(Box::new(held), outcome));
             }
             continue;
@@ -145,7 +145,7 @@ pub(crate) async fn hold<'a>(
     let mut held = HeldClaim::new(repository, slot, identity, terms, clock);
     for _ in 0..MAX_SECONDS {
         if held.write(0, ClaimStage::Working).await? {
-            *held.state.get_mut() = State::holding(0);
+            *held.state.get_mut() = ClaimState::holding(0);
             return Ok(held);
         }
         held.slot.tick += TimeDelta::seconds(1);
@@ -160,7 +160,7 @@ pub(crate) struct HeldClaim<'a> {
     identity: &'a Identity,
     terms: Terms,
     clock: &'a etcdr_operations::Clock,
-    state: Mutex<State>,
+    state: Mutex<ClaimState>,
     /// Whether it is lost because the store did not answer.
     unanswered: AtomicBool,
 }
@@ -261,7 +261,7 @@ impl<'a> HeldClaim<'a> {
     }
 
     /// Gives it up, as the store has taken no sign of life.
-    fn store_is_silent(&self, state: &mut State) {
+    fn store_is_silent(&self, state: &mut ClaimState) {
         state.lost = true;
         self.unanswered.store(true, Ordering::Relaxed);
     }
@@ -274,7 +274,7 @@ impl<'a> HeldClaim<'a> {
     }
 
     /// Writes the next number. Numbers of our own whose answers were lost are passed over.
-    async fn write_next(&self, state: &mut State, stage: &ClaimStage) -> Result<(), Error> {
+    async fn write_next(&self, state: &mut ClaimState, stage: &ClaimStage) -> Result<(), Error> {
         // Bounded: each turn passes over numbers of our own, of which there are a few at most.
         for _ in 0..8 {
             let number = state.number + 1;
@@ -388,7 +388,7 @@ pub(crate) fn duty(lineage: Lineage, name: &str, tick: DateTime<Utc>) -> Slot {
 
 /// How far it is.
 #[derive(Default)]
-struct State {
+struct ClaimState {
     /// Number of our newest claim.
     number: u32,
     /// When the newest claim was known to be in the store.
@@ -399,7 +399,7 @@ struct State {
     lost: bool,
 }
 
-impl State {
+impl ClaimState {
     fn holding(number: u32) -> Self {
         Self { number, renewed: Some(Instant::now()), ..Self::default() }
     }

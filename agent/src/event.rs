@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::archive::{Archived, ArchivedTimes};
 use etcdr_operations::capture::{LineageRemarks, Stages};
 use etcdr_operations::drill_reports::KeptDrills;
 use etcdr_operations::key_pairs::KeyFault;
-use etcdr_operations::stream::{Archived, ArchivedTimes};
 use etcdr_repository::{Candidate, Clusters, DeletedSnapshot, ImageBytes, StoreWait};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest, Member};
@@ -214,8 +214,8 @@ pub enum Event {
     },
     /// The certificates that this machine shows to others: when they have changed, and every hour.
     Certificates(Vec<CertificateStatus>),
-    /// How far the stream of changes is, or why it does not go on.
-    Stream(StreamSeen),
+    /// How far the archive of changes is, or why it does not go on.
+    Stream(ArchiveSeen),
     /// When the database reaches its quota, if it grows as before.
     Quota {
         /// The quota in bytes.
@@ -380,9 +380,9 @@ impl From<&PruneReport> for PruneSeen {
     }
 }
 
-/// What is known of the stream of changes.
+/// What is known of the archive of changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StreamSeen {
+pub enum ArchiveSeen {
     /// How far it is.
     Archived(Archived),
     /// Of which times it is in the repository.
@@ -394,6 +394,9 @@ pub enum StreamSeen {
     /// Changes are not archived any more: that was configured.
     Off,
 }
+
+#[doc(hidden)]
+pub use ArchiveSeen as StreamSeen;
 
 // What is known of the members.
 

@@ -9,7 +9,7 @@ use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{DrillReport, DrillVerdict, Level, Verdict};
 use tracing::{debug, error, info, warn};
 
-use crate::event::{Captured, ClaimOutcome, Event, MemberSeen, PruneSeen, StreamSeen};
+use crate::event::{ArchiveSeen, Captured, ClaimOutcome, Event, MemberSeen, PruneSeen};
 
 /// Seconds between two clocks from which on a line is written.
 const MAX_SKEW: i64 = 10;
@@ -20,7 +20,7 @@ pub struct Log {
     /// Who took the last tick of each schedule.
     takers: Mutex<BTreeMap<String, String>>,
     /// What was said of the repository last, by its subject.
-    said: Mutex<BTreeMap<String, Vec<String>>>,
+    logged: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
 impl Log {
@@ -65,9 +65,9 @@ impl Log {
             }
             Event::Stream(seen) => {
                 let failed = match seen {
-                    StreamSeen::Failed(error) => vec![error.clone()],
-                    StreamSeen::Archived(_) | StreamSeen::Off => Vec::new(),
-                    StreamSeen::Kept(_) | StreamSeen::Compared(_) => return,
+                    ArchiveSeen::Failed(error) => vec![error.clone()],
+                    ArchiveSeen::Archived(_) | ArchiveSeen::Off => Vec::new(),
+                    ArchiveSeen::Kept(_) | ArchiveSeen::Compared(_) => return,
                 };
                 for error in self.news("stream", failed) {
                     warn!(error, "changes are not archived now");
@@ -91,8 +91,8 @@ impl Log {
 
     /// What of this was not said the last time.
     fn news(&self, subject: &str, texts: Vec<String>) -> Vec<String> {
-        let Ok(mut said) = self.said.lock() else { return texts };
-        let before = said.insert(subject.to_owned(), texts.clone()).unwrap_or_default();
+        let Ok(mut logged) = self.logged.lock() else { return texts };
+        let before = logged.insert(subject.to_owned(), texts.clone()).unwrap_or_default();
         texts.into_iter().filter(|text| !before.contains(text)).collect()
     }
 
@@ -147,10 +147,13 @@ fn line(event: &Event) {
         Event::MemberBack { member } => {
             info!(member = %member.id, name = member.name, "an etcd member answers again");
         }
-        Event::QuorumChanged(quorum) => match quorum.held {
-            true => info!("{quorum}: it is there again"),
-            false => error!("{quorum}; snapshots are taken all the same, and marked suspect"),
-        },
+        Event::QuorumChanged(quorum) => {
+            if quorum.held {
+                info!("{quorum}: it is there again");
+            } else {
+                error!("{quorum}; snapshots are taken all the same, and marked suspect");
+            }
+        }
         Event::Verified { id, level, verdict } => verified(id, *level, verdict),
         Event::Heartbeat { failure: Some(failure) } => {
             warn!(failure, "the dead man's switch did not get its call");
@@ -181,12 +184,13 @@ fn line(event: &Event) {
 
 /// The store does not keep the condition of writes; that is news where it was expected to.
 fn unconditional(expected: bool) {
-    match expected {
-        false => debug!("the store keeps no write conditions: only one agent at a time is safe"),
-        true => warn!(
+    if !expected {
+        debug!("the store keeps no write conditions: only one agent at a time is safe");
+    } else {
+        warn!(
             "the store wrote an object where there was one already, and kept that condition \
-             before: only one agent at a time is safe"
-        ),
+         before: only one agent at a time is safe"
+        );
     }
 }
 
@@ -212,15 +216,16 @@ fn verified(id: &SnapshotId, level: Level, verdict: &Verdict) {
 /// A member that has fallen silent.
 fn silent(member: &MemberSeen, reason: &str) {
     let (id, name) = (member.id, &member.name);
-    match member.own {
-        true => error!(
+    if member.own {
+        error!(
             member = %id,
             name,
             reason,
             "the etcd member beside this agent does not answer; snapshots are taken from another \
              one, where there is one"
-        ),
-        false => warn!(member = %id, name, reason, "an etcd member does not answer"),
+        );
+    } else {
+        warn!(member = %id, name, reason, "an etcd member does not answer");
     }
 }
 

@@ -177,10 +177,7 @@ async fn one(members: &Members, member: MemberId) -> Result<(u64, u64), Defragme
 async fn caught_up(client: &Client) -> Result<Option<u64>, NodeError> {
     let status = client.status().await?;
     // A learner serves no linearizable read; its own revision must do.
-    let cluster = match status.learner {
-        true => status.revision,
-        false => client.current_revision().await?,
-    };
+    let cluster = if status.learner { status.revision } else { client.current_revision().await? };
     Ok(plan::behind(cluster, status.revision))
 }
 
@@ -281,10 +278,7 @@ impl Members {
 
     async fn ask(&self, member: Member, own: &Status) -> MemberSeen {
         let is_own = member.id == own.member_id;
-        let state = match is_own {
-            true => Ok(state(own.clone())),
-            false => self.state_of(&member).await,
-        };
+        let state = if is_own { Ok(state(own.clone())) } else { self.state_of(&member).await };
         MemberSeen {
             id: member.id,
             name: member.name,
@@ -322,9 +316,10 @@ impl Members {
         };
         let asked = tokio::time::timeout(PATIENCE, asked).await;
         let (client, status) = asked.unwrap_or(Err(ReachError::Late))?;
-        match status.member_id == member.id {
-            true => Ok(status),
-            false => Err(ReachError::Other(client.endpoint().to_owned(), status.member_id)),
+        if status.member_id == member.id {
+            Ok(status)
+        } else {
+            Err(ReachError::Other(client.endpoint().to_owned(), status.member_id))
         }
     }
 

@@ -30,14 +30,14 @@ const NIGHTLY: &str = "15 5 * * *";
 const RETRY: TimeDelta = TimeDelta::hours(1);
 
 /// The last survey, and the settings that it was made with.
-struct Seen {
+struct LastSeen {
     settings: Settings,
     surveys: Vec<Survey>,
 }
 
 struct NightWatch {
     outside: Outside,
-    seen: watch::Sender<Option<Arc<Seen>>>,
+    seen: watch::Sender<Option<Arc<LastSeen>>>,
     /// Asks for a survey before its time.
     look_again: Notify,
 }
@@ -104,7 +104,8 @@ impl NightWatch {
                     tracing::warn!(repository = repository.name, error, "it cannot be listed");
                 }
             }
-            self.seen.send_replace(Some(Arc::new(Seen { settings: settings.clone(), surveys })));
+            self.seen
+                .send_replace(Some(Arc::new(LastSeen { settings: settings.clone(), surveys })));
             let (now, every) = (self.now(), settings.config.watch.every.0);
             let tick = schedule(&settings.config).and_then(|schedule| schedule.next_after(now));
             let until_tick = tick.and_then(|tick| (tick - now).to_std().ok());

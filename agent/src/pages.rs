@@ -87,9 +87,10 @@ async fn serve_guarded(
     let router = router.layer(middleware::from_fn(move |request: Request, next: Next| {
         let fits = names.as_ref().is_none_or(|names| names.fit(request.headers()));
         async move {
-            match fits {
-                true => next.run(request).await,
-                false => (StatusCode::MISDIRECTED_REQUEST, STRANGE_NAME).into_response(),
+            if fits {
+                next.run(request).await
+            } else {
+                (StatusCode::MISDIRECTED_REQUEST, STRANGE_NAME).into_response()
             }
         }
     }));
@@ -166,9 +167,10 @@ async fn readyz(State(pages): State<Pages>) -> (StatusCode, String) {
 /// Whether the member beside the agent serves, as the agent saw it last. The store has no say in
 /// it: its outage must not take etcd out of service.
 async fn etcd_readyz(State(pages): State<Pages>) -> (StatusCode, &'static str) {
-    match pages.status.own_member_serves() {
-        true => (StatusCode::OK, "ready\n"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "the etcd member does not answer\n"),
+    if pages.status.own_member_serves() {
+        (StatusCode::OK, "ready\n")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "the etcd member does not answer\n")
     }
 }
 

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use etcdr_operations::Clock;
+use etcdr_operations::archive::Archived;
 use etcdr_operations::settings::Settings;
-use etcdr_operations::stream::Archived;
 use etcdr_repository::{Lineage, StoreWatch};
 use etcdr_schemas::config::{Config, Problem};
 use etcdr_schemas::pause::{SharedPause, holding};
@@ -30,6 +30,7 @@ use crate::event::{Event, FailureCause, MemberSeen, cluster_of};
 use crate::interlock::{self, Liveness};
 use tasks::Tasks;
 
+mod archiving;
 mod capturing;
 mod copying;
 pub(crate) mod drilling;
@@ -40,7 +41,6 @@ mod pauses;
 mod requests;
 mod round;
 mod store_monitor;
-mod streaming;
 mod tasks;
 mod trust;
 
@@ -104,7 +104,7 @@ struct Shared {
     reported: Mutex<monitor::Reported>,
     /// The etcd cluster, as soon as a member has said so.
     cluster_id: Mutex<Option<ClusterId>>,
-    /// How far the stream of changes is.
+    /// How far the archive of changes is.
     archived: channel::Sender<Option<Archived>>,
     /// The last good snapshot that this agent has saved, and the etcd cluster that it is of.
     saved: channel::Sender<Option<(SnapshotId, Option<ClusterId>)>>,
@@ -114,8 +114,8 @@ struct Shared {
     stored: tokio::sync::Notify,
     /// Who comes before this agent, and since when none of them has been heard of.
     silence: monitor::PeerSilence,
-    /// The same, of those that write the stream.
-    stream_silence: monitor::PeerSilence,
+    /// The same, of those that write the archive.
+    archive_silence: monitor::PeerSilence,
     /// Whether it answers.
     first_store: Arc<failover::FirstStore>,
     /// How far the end is.
@@ -234,7 +234,7 @@ pub async fn run(
         captures: channel::Sender::new(0),
         stored: tokio::sync::Notify::new(),
         silence: monitor::PeerSilence::default(),
-        stream_silence: monitor::PeerSilence::default(),
+        archive_silence: monitor::PeerSilence::default(),
         shutdown: channel::Sender::new(Shutdown::No),
     });
     let mut tasks = Tasks::default();
@@ -311,7 +311,7 @@ fn start_tasks(tasks: &mut Tasks, shared: &Arc<Shared>, stop: &channel::Receiver
         }
     }
     let archiving: (&str, Monitor) =
-        ("_stream", |shared, stop| streaming::follow(shared, stop).boxed());
+        ("_stream", |shared, stop| archiving::follow(shared, stop).boxed());
     let archiving = shared.settings().config.stream.enabled.then_some(archiving);
     // Each asks one peer: what one does not answer must not keep the others from being asked.
     let monitors: [(&str, Monitor); 4] = [

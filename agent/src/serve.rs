@@ -7,7 +7,7 @@ use std::time::Duration;
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Clock, Error as OperationError};
 use etcdr_schemas::report::Named as _;
 use etcdr_schemas::{Diagnose, SnapshotId};

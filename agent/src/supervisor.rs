@@ -495,9 +495,10 @@ impl Progress for TimeLimit {
     fn end(&self) {}
 
     fn go_on(&self) -> io::Result<()> {
-        match self.0.load(Ordering::Relaxed) {
-            true => Err(carry(etcdr_operations::stop::Interrupted)),
-            false => Ok(()),
+        if self.0.load(Ordering::Relaxed) {
+            Err(carry(etcdr_operations::stop::Interrupted))
+        } else {
+            Ok(())
         }
     }
 }

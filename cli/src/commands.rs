@@ -148,9 +148,8 @@ pub(crate) fn typed(detail: Detail) -> Result<ArgMatches, clap::Error> {
 }
 
 fn without_repository(command: clap::Command) -> clap::Command {
-    let hidden = |arg: clap::Arg| match OF_REPOSITORY.iter().any(|id| arg.get_id() == *id) {
-        true => arg.hide(true),
-        false => arg,
+    let hidden = |arg: clap::Arg| {
+        if OF_REPOSITORY.iter().any(|id| arg.get_id() == *id) { arg.hide(true) } else { arg }
     };
     command.mut_args(hidden).mut_subcommands(without_repository)
 }

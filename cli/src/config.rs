@@ -10,12 +10,11 @@ use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, Refused, Runner};
 use etcdr_schemas::{ExitCode, secrets};
 
-use crate::context;
 use crate::document::{Document, DocumentError};
 use crate::exit::CliError;
 use crate::layers::Layers;
 use crate::options::Global;
-use crate::output;
+use crate::{context, output};
 
 /// The name of a configuration that is found without being named.
 const NAME: &str = "etcdr.yaml";
@@ -51,10 +50,8 @@ impl Global {
         withhold(&mut config);
         self.cluster = config.cluster.clone();
         let variables = context::store_variables();
-        let watch = match self.quiet {
-            true => StoreWatch::default(),
-            false => StoreWatch::new(output::store_waits),
-        };
+        let watch =
+            if self.quiet { StoreWatch::default() } else { StoreWatch::new(output::store_waits) };
         let user_state = context::user_state();
         *self.settings = Settings {
             config,

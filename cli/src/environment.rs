@@ -21,9 +21,8 @@ pub(crate) fn corrected() -> Vec<(OsString, String)> {
         let value = value.to_str()?;
         // A password may begin or end with a space, and not with a line end.
         let secret = ours == "ETCDCTL_PASSWORD" || ours == "ETCDCTL_USER";
-        let around = |c: char| match secret {
-            true => matches!(c, '\n' | '\r'),
-            false => c.is_whitespace() || c == '\u{feff}',
+        let around = |c: char| {
+            if secret { matches!(c, '\n' | '\r') } else { c.is_whitespace() || c == '\u{feff}' }
         };
         let trimmed = value.trim_matches(around).to_owned();
         (trimmed.len() < value.len()).then_some((name, trimmed))

@@ -76,9 +76,10 @@ pub(crate) async fn cluster(global: &Global) -> Result<ClusterName> {
 
 /// Refuses the levels that compare with a manifest, where there is none.
 pub(crate) fn check_level(global: &Global, level: Level) -> Result<(), Error> {
-    match global.settings.config.repository.has_files() && level < Level::Content {
-        true => Err(Error::NeedsManifest(format!("level {level}"))),
-        false => Ok(()),
+    if global.settings.config.repository.has_files() && level < Level::Content {
+        Err(Error::NeedsManifest(format!("level {level}")))
+    } else {
+        Ok(())
     }
 }
 

@@ -76,9 +76,10 @@ pub(crate) fn front(program: Command, all: bool) -> Command {
     let is_shown = |name: &str| GROUPS.iter().any(|(_, commands)| commands.contains(&name));
     let others = program.get_subcommands().filter(|one| !one.is_hide_set());
     let others: Vec<_> = others.filter(|one| !is_shown(one.get_name())).collect();
-    text += &match all {
-        true => heading("More") + &others.into_iter().map(line).collect::<String>(),
-        false => format!("`etcdr help --all` shows {} more commands.\n", others.len()),
+    text += &if all {
+        heading("More") + &others.into_iter().map(line).collect::<String>()
+    } else {
+        format!("`etcdr help --all` shows {} more commands.\n", others.len())
     };
     let options = heading("Options");
     let template = format!(

@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::archive::finder::Finder;
+use etcdr_operations::archive::{BuiltMoment, Error, FoundMoment, MakeFile, MomentName};
 use etcdr_operations::restore::{self, BuildOptions, Opened, Restorable};
-use etcdr_operations::stream::point::Finder;
-use etcdr_operations::stream::{BuiltPoint, Error, FoundPoint, MakeFile, PointName};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
@@ -28,8 +28,8 @@ pub(crate) struct MomentFlags {
 impl MomentFlags {
     /// The moment that a name means. A command without one needs no key, and must not ask for the
     /// file that holds it.
-    pub(crate) fn means(self, name: &SnapshotName) -> Option<PointName> {
-        PointName::of(name).filter(|_| !self.snapshot_only)
+    pub(crate) fn means(self, name: &SnapshotName) -> Option<MomentName> {
+        MomentName::of(name).filter(|_| !self.snapshot_only)
     }
 
     /// The moment that a name means, where it means one of the stream.
@@ -38,9 +38,9 @@ impl MomentFlags {
         global: &Global,
         finder: &Finder<'_>,
         name: &SnapshotName,
-    ) -> Result<Option<FoundPoint>> {
-        let Some(point) = self.means(name) else { return Ok(None) };
-        let found = finder.find(point, name.cluster_id()).await?;
+    ) -> Result<Option<FoundMoment>> {
+        let Some(moment) = self.means(name) else { return Ok(None) };
+        let found = finder.find(moment, name.cluster_id()).await?;
         if found.is_none() {
             not_archived(global, name);
         }
@@ -54,7 +54,7 @@ impl MomentFlags {
         name: &SnapshotName,
         build: BuildOptions<'_>,
         skip_hash_check: bool,
-    ) -> Result<(Opened, Option<BuiltPoint>)> {
+    ) -> Result<(Opened, Option<BuiltMoment>)> {
         if global.settings.config.repository.has_files() {
             let fetched = files::fetch(global, name).await?;
             return Ok((restore::open_fetched(&fetched, skip_hash_check).await?, None));
@@ -83,12 +83,12 @@ impl MomentFlags {
         name: &SnapshotName,
         history: History,
         file: &MakeFile<'_>,
-    ) -> Result<Option<BuiltPoint>> {
-        let Some(point) = self.means(name) else { return Ok(None) };
+    ) -> Result<Option<BuiltMoment>> {
+        let Some(moment) = self.means(name) else { return Ok(None) };
         let identities = global.identities()?;
         let finder = finder(global, repository, &identities);
         let progress = progress::for_stderr(global.quiet);
-        let built = finder.build(point, name.cluster_id(), history, file, &progress).await?;
+        let built = finder.build(moment, name.cluster_id(), history, file, &progress).await?;
         match &built {
             Some(built) => say(global, name, built),
             None => not_archived(global, name),
@@ -104,7 +104,7 @@ impl MomentFlags {
         repository: &Repository,
         name: &SnapshotName,
         file: &MakeFile<'_>,
-    ) -> Result<Option<(BuiltPoint, Sha256Digest)>> {
+    ) -> Result<Option<(BuiltMoment, Sha256Digest)>> {
         let built = self.build(global, repository, name, History::All, file).await?;
         let Some(mut built) = built else { return Ok(None) };
         built.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
@@ -134,7 +134,7 @@ pub(crate) fn finder<'a>(
 }
 
 /// The exit code of what was made of a moment.
-pub(crate) fn code(built: &BuiltPoint) -> ExitCode {
+pub(crate) fn code(built: &BuiltMoment) -> ExitCode {
     if built.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings }
 }
 
@@ -150,20 +150,21 @@ pub(crate) fn temporary() -> Result<OutFile, Error> {
 }
 
 /// Says which moment was meant, what it is built from, and whether that was proven.
-fn say(global: &Global, name: &SnapshotName, BuiltPoint { found, written, .. }: &BuiltPoint) {
+fn say(global: &Global, name: &SnapshotName, BuiltMoment { found, written, .. }: &BuiltMoment) {
     if global.quiet {
         return;
     }
     let time = |at: DateTime<Utc>| at.format("%Y-%m-%d %H:%M:%S%.3f UTC");
     let at = found.at.map(|at| format!(", {}", time(at)));
     let changes = found.segments();
-    let from = match found.is_cut_back() {
-        true => ", which was taken later".to_owned(),
-        false => format!(
+    let from = if found.is_cut_back() {
+        ", which was taken later".to_owned()
+    } else {
+        format!(
             " and {} of changes in {changes} {}",
             output::bytes(found.changed_bytes()),
             if changes == 1 { "object" } else { "objects" },
-        ),
+        )
     };
     output::say(format!(
         "note: {name} is revision {}{}, from snapshot {}{from}",

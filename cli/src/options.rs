@@ -259,10 +259,7 @@ fn joined(parts: &[String]) -> Vec<String> {
 /// A length of time that is more than nothing, as [`Span`] reads it.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let Span(duration) = text.parse().map_err(|error: UnitError| error.to_string())?;
-    match duration.is_zero() {
-        false => Ok(duration),
-        true => Err(format!("{text:?} is not a positive time")),
-    }
+    if !duration.is_zero() { Ok(duration) } else { Err(format!("{text:?} is not a positive time")) }
 }
 
 #[cfg(test)]

@@ -76,17 +76,17 @@ struct Stage {
     total: Option<u64>,
     since: Instant,
     /// When the last line was due.
-    said: Duration,
+    printed_at: Duration,
 }
 
 impl Stage {
     /// Counts bytes; after `elapsed`, there may be something to say.
     fn advance(&mut self, bytes: u64, elapsed: Duration) -> Option<String> {
         self.bytes = self.bytes.saturating_add(bytes);
-        if elapsed.saturating_sub(self.said) < EVERY {
+        if elapsed.saturating_sub(self.printed_at) < EVERY {
             return None;
         }
-        self.said = elapsed;
+        self.printed_at = elapsed;
         let of = self.total.map(|total| format!(" of {}", HumanBytes(total))).unwrap_or_default();
         let (so_far, seconds) = (HumanBytes(self.bytes), elapsed.as_secs());
         Some(format!("{}: {so_far}{of} after {seconds} s", self.name))
@@ -95,9 +95,9 @@ impl Stage {
 
 impl Progress for Lines {
     fn begin(&self, name: &'static str, total: Option<u64>) {
-        let (since, said) = (Instant::now(), Duration::ZERO);
+        let (since, printed_at) = (Instant::now(), Duration::ZERO);
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(Stage { name, bytes: 0, total, since, said });
+            Some(Stage { name, bytes: 0, total, since, printed_at });
     }
 
     fn advance(&self, bytes: u64) {
@@ -120,8 +120,8 @@ mod tests {
 
     #[test]
     fn a_long_stage_says_every_ten_seconds_how_far_it_is() {
-        let (since, said) = (Instant::now(), Duration::ZERO);
-        let mut stage = Stage { name: "saving", bytes: 0, total: Some(4 << 30), since, said };
+        let (since, printed_at) = (Instant::now(), Duration::ZERO);
+        let mut stage = Stage { name: "saving", bytes: 0, total: Some(4 << 30), since, printed_at };
         let lines =
             (1..=25).filter_map(|second| stage.advance(100 << 20, Duration::from_secs(second)));
         assert_eq!(

@@ -1,6 +1,6 @@
 //! Bytes as a file that somebody brings: plain, packed, or in an archive.
 
-use etcdr_repository::{Identities, archive};
+use etcdr_repository::{Identities, unpack};
 
 /// Most bytes that are unpacked from one input.
 const LIMIT: usize = 64 << 20;
@@ -9,9 +9,9 @@ const LIMIT: usize = 64 << 20;
 pub(crate) fn run(data: &[u8]) {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(file.path(), data).expect("a file");
-    let plain = archive::is_plain(file.path()).expect("the file is there");
+    let plain = unpack::is_plain(file.path()).expect("the file is there");
     let identities = Identities::parse(super::image::IDENTITY, "fuzz").expect("an identity");
-    for opened in [archive::open(file.path()), archive::open_with(file.path(), &identities)] {
+    for opened in [unpack::open(file.path()), unpack::open_with(file.path(), &identities)] {
         let Ok(chunks) = opened else {
             assert!(!plain, "a plain file is refused");
             continue;

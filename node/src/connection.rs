@@ -37,10 +37,10 @@ const FIRST_LOG_IN: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct Connection {
     channel: Channel,
-    shared: Arc<Shared>,
+    shared: Arc<SharedConnection>,
 }
 
-struct Shared {
+struct SharedConnection {
     context: CallContext,
     auth: Auth,
     command_timeout: Duration,
@@ -71,7 +71,7 @@ impl Connection {
         };
         let pings = options.keepalive_time.max(LEAST_KEEPALIVE);
         let channel = dial(&target, dialer, &context, pings).await?;
-        let shared = Shared { context, auth, command_timeout: options.command_timeout };
+        let shared = SharedConnection { context, auth, command_timeout: options.command_timeout };
         let connection = Self { channel, shared: Arc::new(shared) };
         connection.log_in_first().await?;
         Ok(connection)

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 
 pub use crate::Error;
 use crate::trust::TrustedRecipients;
-use crate::trust::newest::Memory;
+use crate::trust::memory::Memory;
 use crate::{Clock, reports};
 use baseline::Prepared;
 use checkpoints::Checkpoints;
@@ -198,8 +198,8 @@ pub async fn last(
         match reports::read(repository, cluster, name, &[]).await {
             Ok(Some(report)) => return Ok((report, key)),
             Ok(None) => {}
-            Err(doubt) => {
-                let (kind, message) = history::finding(doubt)?;
+            Err(distrust) => {
+                let (kind, message) = history::finding(distrust)?;
                 return Err(Error::BadReport { key, kind, message });
             }
         }

@@ -168,7 +168,7 @@ pub async fn save<G: Gate>(
         comparison::earlier(repository, &request.cluster, cluster),
     );
     let examine = began.elapsed();
-    let mut run = Run {
+    let mut run = Saving {
         repository,
         request: &request,
         clock,
@@ -238,7 +238,7 @@ async fn reach_one(members: &[MemberId], health: &Health) -> Option<Source> {
 }
 
 /// One run of a save, which may take more than one snapshot.
-struct Run<'a> {
+struct Saving<'a> {
     repository: &'a Repository,
     request: &'a SaveRequest,
     clock: &'a Clock,
@@ -255,7 +255,7 @@ struct Image {
     held: Option<Duration>,
 }
 
-impl Run<'_> {
+impl Saving<'_> {
     /// Stores the bytes of one member. `number` counts the snapshots of one run, so that their ids
     /// differ.
     async fn store_image(&self, source: &Source, number: usize) -> Result<Image, Error> {

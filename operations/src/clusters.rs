@@ -102,9 +102,10 @@ fn with_vanished(
     let there: BTreeSet<_> = found.iter().map(|one| one.cluster.clone()).collect();
     for one in before {
         // However long ago the last survey was, it is said once.
-        let missed = match one.has(ProblemKind::Gone) {
-            true => now - one.seen_at <= REMEMBERED,
-            false => one.bytes > 0,
+        let missed = if one.has(ProblemKind::Gone) {
+            now - one.seen_at <= REMEMBERED
+        } else {
+            one.bytes > 0
         };
         if missed && !there.contains(&one.cluster) {
             let ClusterStatus { cluster, seen_at, .. } = one;

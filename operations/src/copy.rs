@@ -25,7 +25,7 @@ pub use survey::{Survey, Wanted};
 
 use crate::Clock;
 pub use crate::Error;
-use crate::stream::{copy_hold, is_of_stream};
+use crate::archive::{copy_hold, is_of_archive};
 
 /// What is copied, and from where to where.
 pub struct CopyRequest<'a> {
@@ -75,7 +75,7 @@ impl CopyRequest<'_> {
     /// copied, and the others are.
     pub async fn run(&self, survey: &Survey, attendants: &Attendants<'_>) -> Copied {
         let mut rows = survey.rows(&self.wanted, (attendants.clock)());
-        let mut run = Run { request: self, warnings: Vec::new() };
+        let mut run = Copying { request: self, warnings: Vec::new() };
         let mut failure = run.all(survey, &mut rows, attendants).await.err();
         if failure.is_none() {
             failure = run.holds(survey, &rows, (attendants.clock)()).await.err();
@@ -126,12 +126,12 @@ impl CopyRequest<'_> {
 }
 
 /// One run.
-struct Run<'a> {
+struct Copying<'a> {
     request: &'a CopyRequest<'a>,
     warnings: Vec<String>,
 }
 
-impl Run<'_> {
+impl Copying<'_> {
     async fn all(
         &mut self,
         survey: &Survey,
@@ -181,9 +181,10 @@ impl Run<'_> {
         let here = survey.ids_there();
         let explained = to.explain_gaps(cluster, origin, (&here, coming), now).await;
         if !explained.map_err(|error| self.target(error))? {
-            let why = match to.deletes_unsigned() {
-                true => "is not signed (--signing-key)",
-                false => "cannot be written",
+            let why = if to.deletes_unsigned() {
+                "is not signed (--signing-key)"
+            } else {
+                "cannot be written"
             };
             self.warnings.push(format!(
                 "the ledger of the copies {why}: an audit there will miss snapshots that were not \
@@ -270,7 +271,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// What the stream holds is the one that has taken the place of another. What people hold
+    /// What the archive holds is the one that has taken the place of another. What people hold
     /// stays, too: nobody but they may end that.
     async fn hold_instead(
         &self,
@@ -280,9 +281,9 @@ impl Run<'_> {
     ) -> Result<(), RepositoryError> {
         let CopyRequest { to, cluster, .. } = self.request;
         if let Some(HoldState::Holds(held)) = to.hold_of(cluster, &old, now).await? {
-            let of_stream = is_of_stream(&held);
+            let of_archive = is_of_archive(&held);
             copy_hold(to, cluster, Hold { snapshot: new, ..held }, now).await?;
-            if of_stream {
+            if of_archive {
                 to.release(cluster, &old).await?;
             }
         }

@@ -11,15 +11,14 @@ use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::Diagnose;
 use etcdr_schemas::report::{Checked, ConfigCheck};
 
-use crate::Clock;
 use crate::settings::Settings;
 use crate::trust::recipients::Anchor;
 use crate::trust::{self, Chosen};
-use crate::{host_files, key_pairs};
+use crate::{Clock, host_files, key_pairs};
 
 /// Tries everything. `instance` is random text of this run, for the probe in the store.
 pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<ConfigCheck> {
-    let mut run = Run { settings, checks: Vec::new() };
+    let mut run = Examination { settings, checks: Vec::new() };
     run.watched(clock()).await;
     if !settings.config.has_etcd() {
         return run.checks;
@@ -35,12 +34,12 @@ pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<
     run.checks
 }
 
-struct Run<'a> {
+struct Examination<'a> {
     settings: &'a Settings,
     checks: Vec<ConfigCheck>,
 }
 
-impl Run<'_> {
+impl Examination<'_> {
     fn note(&mut self, name: &str, result: Checked, detail: impl Into<String>, next: Option<&str>) {
         self.checks.push(ConfigCheck {
             name: name.to_owned(),

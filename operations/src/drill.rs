@@ -9,24 +9,24 @@
 //!
 //! A backup is bad when the data accuse it: damage, a difference, an etcd that serves an empty
 //! directory and not the restored one. Whatever else goes wrong means that the drill could not be
-//! carried out, and `halt` is the one place that tells the two apart.
+//! carried out, and `abort` is the one place that tells the two apart.
 //!
 //! Modules in reading order: [`request`]; `sandbox` and `estimate`; `scenario`, which works on a
 //! `rehearsal` in three steps, `restored`, `boot` and `checks`; `outcome`, which judges.
-//! `moment` finds and writes any moment of the stream. `member_loss` and `circumstances` are the
+//! `moment` finds and writes any moment of the archive. `member_loss` and `disasters` are the
 //! other scenarios. [`defects`], `plant` and `breaking` are what a drill does to itself to show
 //! that its checks can fail. `file` opens what another program has written.
 //! [`open`] uses the sandbox to serve a moment, and checks nothing.
 
+mod abort;
 mod boot;
 mod checklist;
 mod checks;
-mod circumstances;
 pub mod defects;
+mod disasters;
 mod estimate;
 mod expected;
 mod file;
-mod halt;
 mod member_loss;
 mod moment;
 pub mod names;

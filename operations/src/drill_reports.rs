@@ -7,7 +7,7 @@ use etcdr_schemas::report::{DoubtfulReport, DrillHistory, DrillReport, DrillVerd
 use etcdr_schemas::{ClusterName, DrillId};
 use futures_util::{StreamExt as _, stream};
 
-use crate::reports::{self, Doubt, KeptReport, Origin};
+use crate::reports::{self, Distrust, KeptReport, Origin};
 use crate::settings::Settings;
 use crate::{Error, notify};
 
@@ -123,11 +123,12 @@ pub async fn read(
     // Unread: however many there are, they must not take the place of the newest true one.
     let ahead = |(drill, _): &&ListedDrill| drill.time() > later(now, newest::SKEW);
     let (dated_ahead, mut rest): (Vec<&ListedDrill>, Vec<_>) = listed.iter().partition(ahead);
-    let doubt = |drill: DrillId, reason: &str| DoubtfulReport { drill, reason: reason.to_owned() };
+    let distrust =
+        |drill: DrillId, reason: &str| DoubtfulReport { drill, reason: reason.to_owned() };
     let history = DrillHistory {
         cluster: cluster.clone(),
         drills: Vec::new(),
-        doubtful: dated_ahead.iter().take(MAX_AHEAD).map(|one| doubt(one.0, AHEAD)).collect(),
+        doubtful: dated_ahead.iter().take(MAX_AHEAD).map(|one| distrust(one.0, AHEAD)).collect(),
         earlier: rest.len().saturating_sub(most) as u64,
     };
     let mut found = KeptDrills { newest: None, history };
@@ -144,8 +145,8 @@ pub async fn read(
                 found.history.drills.push(report.summarised());
                 found.newest.get_or_insert(report);
             }
-            Err(Doubt::Store(error)) => return Err(error),
-            Err(other) => found.history.doubtful.push(doubt(drill, &other.to_string())),
+            Err(Distrust::Store(error)) => return Err(error),
+            Err(other) => found.history.doubtful.push(distrust(drill, &other.to_string())),
         }
     }
     Ok(found)
@@ -157,11 +158,11 @@ async fn read_one(
     (drill, stored_at): ListedDrill,
     others: &[PublicKey],
     now: DateTime<Utc>,
-) -> (DrillId, Result<Option<DrillReport>, Doubt>) {
+) -> (DrillId, Result<Option<DrillReport>, Distrust>) {
     let read = reports::read::<DrillReport>(repository, cluster, drill, others).await;
     let read = read.and_then(|report| {
         let wrong = report.as_ref().and_then(|report| implausible(report, stored_at, now));
-        wrong.map_or(Ok(report), |reason| Err(Doubt::Damaged(reason.to_owned())))
+        wrong.map_or(Ok(report), |reason| Err(Distrust::Damaged(reason.to_owned())))
     });
     (drill, read)
 }

@@ -13,10 +13,10 @@ use etcdr_schemas::report::{FileState, FindingKind};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, SnapshotId};
 
+use crate::archive::MomentName;
 use crate::member::survivor::Survivor;
 use crate::recover::PATIENCE;
-use crate::stream::PointName;
-use crate::trust::newest::changes::MissingChanges;
+use crate::trust::memory::changes::MissingChanges;
 
 mod diagnosis;
 
@@ -369,7 +369,7 @@ pub enum Error {
     #[error("{wanted} is not of the etcd cluster that is saved now: the one before it had it")]
     OtherCluster {
         /// What was asked for.
-        wanted: PointName,
+        wanted: MomentName,
         /// The other one.
         cluster_id: ClusterId,
     },
@@ -377,7 +377,7 @@ pub enum Error {
     #[error("{wanted} is of the cluster before it was set back")]
     SetBack {
         /// What was asked for.
-        wanted: PointName,
+        wanted: MomentName,
         /// When it was there.
         at: DateTime<Utc>,
     },

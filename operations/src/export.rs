@@ -33,9 +33,10 @@ impl Destination {
     /// # Errors
     /// [`Error::Exists`].
     pub fn file(path: PathBuf) -> Result<Self, Error> {
-        match path.symlink_metadata().is_ok() {
-            true => Err(Error::Exists { path }),
-            false => Ok(Self(Sink::NewFile(path))),
+        if path.symlink_metadata().is_ok() {
+            Err(Error::Exists { path })
+        } else {
+            Ok(Self(Sink::NewFile(path)))
         }
     }
 

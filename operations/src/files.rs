@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::archive::{Folder, Head, ListedFile};
+use etcdr_repository::unpack::{Folder, Head, ListedFile};
 use etcdr_repository::{SnapshotName, StoreFault};
 use etcdr_schemas::config::FILES;
 use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};

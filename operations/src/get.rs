@@ -23,7 +23,7 @@ use etcdr_schemas::{ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;
-use crate::stream::{Finder, FoundPoint};
+use crate::archive::{Finder, FoundMoment};
 
 mod at_rest;
 
@@ -333,17 +333,17 @@ impl KeySource {
         })
     }
 
-    /// A moment of the stream. No database is written for it, and so no HashKV is compared.
+    /// A moment of the archive. No database is written for it, and so no HashKV is compared.
     ///
     /// # Errors
     /// As [`KeySource::snapshot`].
-    pub async fn moment(finder: &Finder<'_>, point: &FoundPoint) -> Result<Self, Error> {
-        let segments = Mutex::new(finder.changes_to(point));
+    pub async fn moment(finder: &Finder<'_>, moment: &FoundMoment) -> Result<Self, Error> {
+        let segments = Mutex::new(finder.changes_to(moment));
         let source = Arc::new(move |up_to, take: &mut TakeRow<'_>| {
             segments.lock().unwrap_or_else(PoisonError::into_inner).rows(up_to, take)
         });
-        let changes = Changes { source, after: point.base.revision(), up_to: point.revision };
-        Ok(Self { changes: Some(changes), ..Self::snapshot(finder, &point.base).await? })
+        let changes = Changes { source, after: moment.base.revision(), up_to: moment.revision };
+        Ok(Self { changes: Some(changes), ..Self::snapshot(finder, &moment.base).await? })
     }
 
     /// What happens to the keys of `newest` when a selection of this state is restored.

@@ -221,10 +221,8 @@ impl Host {
     pub fn api_url(&self) -> Option<(String, PathBuf)> {
         let pod = self.api_server.as_ref()?;
         let address = pod.flag("advertise-address").unwrap_or("127.0.0.1");
-        let address = match address.contains(':') {
-            true => format!("[{address}]"),
-            false => address.to_owned(),
-        };
+        let address =
+            if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
         let port = pod.flag("secure-port").unwrap_or("6443");
         let authority = pod.flag("client-ca-file")?;
         Some((format!("https://{address}:{port}"), PathBuf::from(authority)))

@@ -25,14 +25,14 @@
 //!   does not keep.
 //! - [`files`] reads a folder of other programs' snapshot files as a repository; [`clusters`] tells
 //!   how the backups of all clusters are.
-//! - [`copy`] brings snapshots into another repository, byte by byte; [`elsewhere`] asks the other
+//! - [`copy`] brings snapshots into another repository, byte by byte; [`replicas`] asks the other
 //!   repositories when one does not answer.
 //! - [`restore`] opens a source, plans, and writes data directories; [`export`] writes the plain
 //!   snapshot file, and [`mod@get`] reads the value of a key.
 //!   [`undelete`] puts objects of Kubernetes back that were deleted. [`drill`] restores into a
 //!   sandbox, starts real etcd on it, and compares.
 //! - [`recover`] brings the control plane of a host back that [`kubeadm`] has set up.
-//! - [`stream`] archives every change, and finds any moment again.
+//! - [`archive`] archives every change, and finds any moment again.
 //! - [`member`] looks after the etcd member of this machine: whether its data are sound, and how it
 //!   joins its cluster again when they are lost.
 //!
@@ -92,15 +92,15 @@
 use chrono::{DateTime, Utc};
 
 pub mod alias;
+mod anomalies;
+pub mod archive;
 pub mod audit;
 pub mod capture;
 pub mod clusters;
 pub mod copy;
 pub mod doctor;
-mod doubts;
 pub mod drill;
 pub mod drill_reports;
-pub mod elsewhere;
 mod error;
 pub mod export;
 pub mod files;
@@ -116,13 +116,13 @@ pub mod member;
 mod notify;
 pub mod prune;
 pub mod recover;
+pub mod replicas;
 mod reports;
 pub mod restore;
 pub mod schedule;
 pub mod settings;
 pub mod state;
 pub mod stop;
-pub mod stream;
 pub mod trust;
 pub mod undelete;
 pub mod verify;
@@ -130,6 +130,10 @@ pub mod webhook;
 pub mod write_condition;
 
 pub use error::{Error, Work};
+
+// Earlier names.
+#[doc(hidden)]
+pub use {archive as stream, replicas as elsewhere};
 
 /// Asks for the time: a parameter, so that operations can be tested.
 pub type Clock = dyn Fn() -> DateTime<Utc> + Send + Sync;

@@ -11,7 +11,7 @@ use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
 use etcdr_schemas::{ClusterName, RaftIndex, Revision, SnapshotId};
 
-use crate::trust::newest::{Memory, Missing};
+use crate::trust::memory::{Memory, Missing};
 use crate::{audit, drill_reports};
 
 /// What an audit says of a damaged snapshot.
@@ -79,9 +79,10 @@ pub async fn snapshots(
             asked += 1;
             there = row.has_image(repository, cluster).await?;
         }
-        let damaged = match there {
-            false => Some(NO_IMAGE),
-            true => (audited == Some(&Proof::Damaged)).then_some(FOUND_DAMAGED),
+        let damaged = if !there {
+            Some(NO_IMAGE)
+        } else {
+            (audited == Some(&Proof::Damaged)).then_some(FOUND_DAMAGED)
         };
         let held = holds.get(&one.id).and_then(HoldState::holding);
         let earlier = all.get(place + 1..).unwrap_or_default();

@@ -30,9 +30,9 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::{StreamExt, stream};
 
 pub use crate::Error;
+use crate::archive::{KnownSnapshots, needed, prune as prune_changes};
 use crate::audit;
-use crate::stream::{KnownSnapshots, needed, prune as prune_changes};
-use crate::trust::newest::Memory;
+use crate::trust::memory::Memory;
 
 pub use changes::old_changes;
 
@@ -108,7 +108,7 @@ pub async fn run(
     let options = SweepOptions { now, age, dry_run };
     let mut swept_before = Swept::default();
     if let Mode::Execute { by } = mode {
-        let run = Run { repository, cluster, inventory: &inventory, by, now };
+        let run = Pruning { repository, cluster, inventory: &inventory, by, now };
         match run.delete(&mut snapshots).await {
             // Deletions are written down first, for which there is no room. What nobody names any
             // more can go without that.
@@ -172,8 +172,8 @@ fn verdicts(
 /// a manifest that cannot be used.
 ///
 /// # Errors
-/// [`Error::Held`], [`Error::NewestSnapshot`], [`Error::UnusableManifest`]; [`Error::Repository`] when the store
-/// fails.
+/// [`Error::Held`], [`Error::NewestSnapshot`], [`Error::UnusableManifest`]; [`Error::Repository`]
+/// when the store fails.
 pub async fn delete(
     repository: &Repository,
     cluster: &ClusterName,
@@ -295,7 +295,7 @@ fn why(reasons: &[PruneReason]) -> String {
 }
 
 /// The part of a prune that deletes snapshots.
-struct Run<'a> {
+struct Pruning<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
     inventory: &'a Inventory,
@@ -303,7 +303,7 @@ struct Run<'a> {
     now: DateTime<Utc>,
 }
 
-impl Run<'_> {
+impl Pruning<'_> {
     /// Deletes what was decided and is not deleted yet.
     async fn delete(&self, snapshots: &mut [PrunedSnapshot]) -> Result<(), RepositoryError> {
         let deletions = snapshots.iter().filter(|row| goes(row));
@@ -368,9 +368,10 @@ fn totals(snapshots: &[PrunedSnapshot], swept: &Swept) -> PruneTotals {
     for row in snapshots {
         let goes = row.action == PruneAction::Delete
             && !matches!(row.outcome, Some(PruneOutcome::Withheld | PruneOutcome::Held));
-        let (count, bytes) = match goes {
-            true => (&mut totals.deleted, &mut totals.deleted_bytes),
-            false => (&mut totals.kept, &mut totals.kept_bytes),
+        let (count, bytes) = if goes {
+            (&mut totals.deleted, &mut totals.deleted_bytes)
+        } else {
+            (&mut totals.kept, &mut totals.kept_bytes)
         };
         *count = count.saturating_add(1);
         *bytes = bytes.saturating_add(row.stored_size);

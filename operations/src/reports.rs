@@ -28,7 +28,7 @@ pub(crate) struct Origin<'a, N> {
 
 /// Why a report is not believed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Doubt {
+pub(crate) enum Distrust {
     /// It could not be read at all.
     #[error(transparent)]
     Store(RepositoryError),
@@ -67,23 +67,23 @@ pub(crate) async fn read<R: KeptReport>(
     cluster: &ClusterName,
     name: R::Name,
     others: &[PublicKey],
-) -> Result<Option<R>, Doubt> {
+) -> Result<Option<R>, Distrust> {
     let stored = match repository.report(cluster, name, others).await {
         Ok(Some(stored)) => stored,
         Ok(None) => return Ok(None),
         Err(RepositoryError::BadReportSignature { reason, .. }) => {
-            return Err(Doubt::Signature(reason));
+            return Err(Distrust::Signature(reason));
         }
         Err(error @ RepositoryError::Damaged { .. }) => {
-            return Err(Doubt::Damaged(error.to_string()));
+            return Err(Distrust::Damaged(error.to_string()));
         }
-        Err(error) => return Err(Doubt::Store(error)),
+        Err(error) => return Err(Distrust::Store(error)),
     };
     let signed = repository.checks_signatures() || !others.is_empty();
     if signed && stored.signature != SignatureState::Verified {
-        return Err(Doubt::Unsigned);
+        return Err(Distrust::Unsigned);
     }
-    let report: R = parse(&stored.bytes).map_err(|error| Doubt::Damaged(error.to_string()))?;
+    let report: R = parse(&stored.bytes).map_err(|error| Distrust::Damaged(error.to_string()))?;
     let (found, place) =
         (report.origin(), Origin { name, cluster, repository_id: repository.id() });
     if found.name == place.name
@@ -94,7 +94,7 @@ pub(crate) async fn read<R: KeptReport>(
     }
     let Origin { name, cluster, repository_id } = found;
     let text = format!("it is {name} of cluster {cluster} in repository {repository_id:.40}");
-    Err(Doubt::Damaged(text))
+    Err(Distrust::Damaged(text))
 }
 
 /// Why bytes are no report.

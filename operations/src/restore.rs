@@ -26,11 +26,11 @@ use tokio::task::spawn_blocking;
 
 use crate::Clock;
 pub use crate::Error;
-use crate::doubts::{self, Doubt};
+use crate::anomalies::{self, Anomaly};
+use crate::archive::accounts::older_accounts;
+use crate::archive::{Finder, FoundMoment, LastChange, MomentName, WrittenMoment};
 use crate::stop::{StopFlag, Stoppable};
-use crate::stream::accounts::older_accounts;
-use crate::stream::{Finder, FoundPoint, LastChange, PointName, WrittenPoint};
-use crate::trust::newest::Memory;
+use crate::trust::memory::Memory;
 
 pub use file::{open_fetched, open_file, open_file_with};
 pub use source::{BuildOptions, Fallback, Restorable, open};
@@ -85,12 +85,12 @@ pub async fn open_snapshot(
     let loaded = repository.manifest(cluster, &resolved.id).await?;
     memory.note([&loaded], now);
     let opened = open_image(repository, &loaded.manifest, identities).await?;
-    let doubts = doubts::of(repository, &listing, &loaded.manifest, now).await;
-    warnings.extend(doubts.iter().map(ToString::to_string));
+    let anomalies = anomalies::of(repository, &listing, &loaded.manifest, now).await;
+    warnings.extend(anomalies.iter().map(ToString::to_string));
     // What is wrong with the changes is no reason to refuse a snapshot.
     let finder = Finder::new(repository, cluster, identities, now);
-    if doubts.is_empty() && name.is_latest() {
-        let newest = finder.find(PointName::Now, None).await.ok().flatten();
+    if anomalies.is_empty() && name.is_latest() {
+        let newest = finder.find(MomentName::Now, None).await.ok().flatten();
         warnings.extend(newest.and_then(|newest| newest.set_back_warning()));
     }
     // Of all snapshots, not of this one only: clients may have seen the newest of these revisions,
@@ -188,29 +188,29 @@ pub async fn open_image(
     })
 }
 
-/// Opens the database of a moment of the stream, which was written for this. A restore may make it
+/// Opens the database of a moment of the archive, which was written for this. A restore may make it
 /// the new one, which [`SourceBytes::File`] tells.
 ///
 /// # Errors
 /// [`Error`]: the file or the repository cannot be read.
-pub async fn open_point(
+pub async fn open_moment(
     repository: &Repository,
     cluster: &ClusterName,
-    written: &WrittenPoint,
-    point: &FoundPoint,
+    written: &WrittenMoment,
+    moment: &FoundMoment,
     now: DateTime<Utc>,
 ) -> Result<Opened, Error> {
     let listing = repository.list(cluster).await?;
     let highest = repository.highest_revision(cluster, &listing).await?;
-    let base = repository.manifest(cluster, &point.base).await?.manifest;
-    let doubts = doubts::of(repository, &listing, &base, now).await;
-    let began_anew = doubts.iter().filter(|one| matches!(one, Doubt::BeganAnew { .. }));
+    let base = repository.manifest(cluster, &moment.base).await?.manifest;
+    let anomalies = anomalies::of(repository, &listing, &base, now).await;
+    let began_anew = anomalies.iter().filter(|one| matches!(one, Anomaly::BeganAnew { .. }));
     let began_anew = began_anew.map(ToString::to_string);
     let suspect = base.suspect.iter();
     let suspect = suspect
         .map(|why| format!("snapshot {}, which it is built from, is suspect: {why}", base.id));
-    let accounts = older_accounts(point, written)?;
-    let (label, path) = (format!("@r{}", point.revision), written.path());
+    let accounts = older_accounts(moment, written)?;
+    let (label, path) = (format!("@r{}", moment.revision), written.path());
     let expected = Expected {
         size: written.size,
         sha256: written.content,
@@ -221,11 +221,11 @@ pub async fn open_point(
     Ok(Opened {
         source: spawn_blocking(inspect).await??,
         bytes,
-        // Clients may have seen everything that the stream has.
-        highest_seen: highest.revision.max(Some(point.newest)),
+        // Clients may have seen everything that the archive has.
+        highest_seen: highest.revision.max(Some(moment.newest)),
         warnings: began_anew.chain(suspect).chain(accounts).chain(unproven(&highest)).collect(),
         notes: Vec::new(),
-        taken_at: point.at,
+        taken_at: moment.at,
     })
 }
 

@@ -188,10 +188,11 @@ impl Settings {
         let variables = self.store_variables()?;
         let endpoints = variables.iter().filter(|(name, _)| name.contains("ENDPOINT"));
         let endpoints = endpoints.map(|(name, value)| (name.as_str(), value.as_str()));
-        let url = match self.config.repository.has_files() {
+        let url = if self.config.repository.has_files() {
             // No id tells two folders of one relative name apart.
-            true => format!("{FILES}{}", self.store_location()?.absolute()),
-            false => self.location()?.to_string(),
+            format!("{FILES}{}", self.store_location()?.absolute())
+        } else {
+            self.location()?.to_string()
         };
         Ok(Some(StateFolder::of(&dir, &url, &endpoints.collect())))
     }
@@ -203,9 +204,10 @@ impl Settings {
     /// among other programs' files.
     pub fn location(&self) -> Result<Location, Error> {
         let location = self.store_location()?;
-        match self.config.repository.has_files() {
-            true => Err(Error::OnlyFiles { location: location.to_string() }),
-            false => Ok(location),
+        if self.config.repository.has_files() {
+            Err(Error::OnlyFiles { location: location.to_string() })
+        } else {
+            Ok(location)
         }
     }
 

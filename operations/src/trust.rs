@@ -2,9 +2,9 @@
 //! change `etcdr.json`, and delete the newest snapshots; neither goes unnoticed here.
 //!
 //! [`recipients`] decides whom new images are encrypted to, and never stops a snapshot for what it
-//! finds: it goes on with the list that is known, and says so. [`newest`] remembers the newest
+//! finds: it goes on with the list that is known, and says so. [`memory`] remembers the newest
 //! snapshot of each lineage. `known` holds what was read of a cluster, so that decisions over it
-//! are pure functions, here and in [`crate::stream`].
+//! are pure functions, here and in [`crate::archive`].
 
 use std::io;
 
@@ -19,8 +19,11 @@ use recipients::{Anchor, Change, Decision, Kept, Listed};
 mod first_use;
 mod holds;
 pub(crate) mod known;
-pub mod newest;
+pub mod memory;
 pub mod recipients;
+
+#[doc(hidden)]
+pub use memory as newest;
 
 /// Whom images are encrypted to, and what is to be said of it.
 #[derive(Debug, Clone)]
@@ -94,7 +97,7 @@ pub struct Weighed {
     /// What follows.
     pub decision: Decision,
     /// Why the list needs a look, where this machine knows nothing of the repository.
-    doubt: Option<String>,
+    distrust: Option<String>,
     folder: Option<StateFolder>,
     configured: Option<Recipients>,
 }
@@ -129,15 +132,15 @@ pub async fn weigh(
     let decision = decided.map_err(|recipients::Untrusted(reason)| {
         etcdr_repository::Error::UntrustedRecipients { reason }
     })?;
-    let doubt = match decision.anchor {
+    let distrust = match decision.anchor {
         Anchor::Configuration | Anchor::Pin => None,
         _ if matches!(kept, Kept::Pin(_)) => None,
         Anchor::Signature | Anchor::FirstUse | Anchor::Nothing => {
             let cluster = &settings.config.cluster;
-            first_use::doubt(repository, cluster, &listed, &signature, now).await?
+            first_use::distrust(repository, cluster, &listed, &signature, now).await?
         }
     };
-    Ok(Weighed { listed, signature, kept, decision, doubt, folder, configured })
+    Ok(Weighed { listed, signature, kept, decision, distrust, folder, configured })
 }
 
 /// Who has signed `etcdr.json`. With an operator's key, nobody else counts, and one that he has not
@@ -172,7 +175,7 @@ pub struct TrustedRecipients {
     /// The one that counts now, and those that did before; none where nothing vouches for any.
     pub lists: Vec<Vec<String>>,
     /// Why `etcdr.json` is not believed.
-    pub doubt: Option<String>,
+    pub distrust: Option<String>,
 }
 
 impl TrustedRecipients {
@@ -187,7 +190,7 @@ impl TrustedRecipients {
     ) -> Result<Self, Error> {
         let Weighed { kept, decision, .. } = match weigh(settings, repository, now).await {
             Err(Error::Repository(etcdr_repository::Error::UntrustedRecipients { reason })) => {
-                return Ok(Self { doubt: Some(reason), ..Self::default() });
+                return Ok(Self { distrust: Some(reason), ..Self::default() });
             }
             other => other?,
         };
@@ -199,7 +202,7 @@ impl TrustedRecipients {
             lists.extend(std::iter::once(pin.recipients).filter(|list| !list.is_empty()));
             lists.extend(pin.earlier);
         }
-        Ok(Self { lists, doubt: decision.change.map(|change| change.to_string()) })
+        Ok(Self { lists, distrust: decision.change.map(|change| change.to_string()) })
     }
 }
 
@@ -232,7 +235,7 @@ impl Weighed {
         };
         let note = self.note(written.as_ref(), plain_by_itself);
         let warning = decision.change.as_ref().map(|change| self.warning(change));
-        let warning = warning.or_else(|| self.doubt.clone());
+        let warning = warning.or_else(|| self.distrust.clone());
         let (anchor, change) = (decision.anchor, decision.change.clone());
         Ok(Chosen { recipients, anchor, change, warning, note })
     }
@@ -242,13 +245,14 @@ impl Weighed {
             [] => "new snapshots stay unencrypted, as this machine knows the repository".to_owned(),
             list => format!("new snapshots stay encrypted to {} only", list.join(", ")),
         };
-        let next = match change.is_of_content() {
-            true => format!(
+        let next = if change.is_of_content() {
+            format!(
                 "If the change is yours, accept it on this machine: `{}`. If not, find out who can \
-                 write to the store.",
+             write to the store.",
                 accepting(&self.listed, change)
-            ),
-            false => "Find out who changed it; `etcdr repository sign` signs it again.".to_owned(),
+            )
+        } else {
+            "Find out who changed it; `etcdr repository sign` signs it again.".to_owned()
         };
         format!(
             "etcdr.json of the repository is not what this machine knows: {change}. {used}. {next}"

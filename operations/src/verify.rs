@@ -7,7 +7,7 @@ use std::{io, thread};
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Chain, Error as RepositoryError, Identities, Repository, SealedImage, archive,
+    Chain, Error as RepositoryError, Identities, Repository, SealedImage, unpack,
 };
 use etcdr_restore_engine::bolt::ScanBudget;
 use etcdr_restore_engine::check as engine;
@@ -23,7 +23,7 @@ use etcdr_schemas::{ClusterName, Diagnose, ExitCode, Hidden, Progress, ReadAt, S
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;
-use crate::doubts::{self, Doubt};
+use crate::anomalies::{self, Anomaly};
 
 pub use remembered::{found_good, remember};
 
@@ -125,7 +125,7 @@ pub async fn snapshot(
     progress: &Arc<dyn Progress>,
     now: DateTime<Utc>,
 ) -> Result<VerifyReport, Error> {
-    let mut run = Run::new(id.to_string(), level);
+    let mut run = Verification::new(id.to_string(), level);
     let loaded = match repository.manifest(cluster, id).await {
         Ok(loaded) => loaded,
         Err(error) => {
@@ -135,15 +135,15 @@ pub async fn snapshot(
     };
     let mut findings = chain_findings(repository.chain(&loaded).await?, id);
     let listing = repository.list(cluster).await?;
-    let doubts = doubts::of(repository, &listing, &loaded.manifest, now).await;
-    findings.extend(doubts.iter().filter_map(|doubt| {
-        let kind = match doubt {
-            Doubt::Suspect(_) => SUSPECT,
-            Doubt::WentBack { .. } => REVISION_BACK,
+    let anomalies = anomalies::of(repository, &listing, &loaded.manifest, now).await;
+    findings.extend(anomalies.iter().filter_map(|anomaly| {
+        let kind = match anomaly {
+            Anomaly::Suspect(_) => SUSPECT,
+            Anomaly::WentBack { .. } => REVISION_BACK,
             // That matters to whoever restores.
-            Doubt::BeganAnew { .. } => return None,
+            Anomaly::BeganAnew { .. } => return None,
         };
-        Some(kind.at(id.to_string(), doubt.to_string()))
+        Some(kind.at(id.to_string(), anomaly.to_string()))
     }));
     run.note(Level::Manifest, findings);
     let end = image_levels(repository, &loaded.manifest, identities, &mut run, progress).await;
@@ -166,7 +166,7 @@ pub async fn image(
     identities: &Identities,
     progress: &Arc<dyn Progress>,
 ) -> (VerifyReport, Result<(), Error>) {
-    let mut run = Run::new(manifest.id.to_string(), level);
+    let mut run = Verification::new(manifest.id.to_string(), level);
     run.note(Level::Manifest, Vec::new());
     let outcome = image_levels(repository, manifest, identities, &mut run, progress).await;
     (run.report, outcome)
@@ -176,7 +176,7 @@ async fn image_levels(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
-    run: &mut Run,
+    run: &mut Verification,
     progress: &Arc<dyn Progress>,
 ) -> Result<(), Error> {
     let image = &manifest.image;
@@ -220,7 +220,7 @@ async fn object_level(
     repository: &Repository,
     manifest: &Manifest,
     is_whole: bool,
-    run: &mut Run,
+    run: &mut Verification,
     progress: &Arc<dyn Progress>,
 ) -> Result<(), Error> {
     let image = &manifest.image;
@@ -352,10 +352,10 @@ pub async fn file(
     progress: &Arc<dyn Progress>,
 ) -> Result<VerifyReport, Error> {
     let subject = path.display().to_string();
-    let mut run = Run::new(subject.clone(), level.max(Level::Content));
+    let mut run = Verification::new(subject.clone(), level.max(Level::Content));
     // The database in a plain file is checked while its bytes are hashed: both mostly wait for the
     // same pages of the file.
-    let plain = level >= Level::Structure && archive::is_plain(path)?;
+    let plain = level >= Level::Structure && unpack::is_plain(path)?;
     let examined = if plain { Some(LocalFile::open(path)?) } else { None };
     let examined = examined.map(|file| spawn_blocking(move || examine(file, level, None, &Hidden)));
     let shown = Arc::clone(progress);
@@ -397,11 +397,11 @@ pub fn verdict<E: Diagnose + ?Sized>(found: &[Finding], end: Result<(), &E>) -> 
 }
 
 /// Runs levels one after the other until one fails.
-struct Run {
+struct Verification {
     report: VerifyReport,
 }
 
-impl Run {
+impl Verification {
     fn new(subject: String, level: Level) -> Self {
         Self {
             report: VerifyReport {

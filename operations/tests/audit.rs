@@ -15,7 +15,7 @@ use etcdr_operations::audit::{
     self, AuditRequest, Audited, Budget, Destination, Limits, Selection, Stop, kinds,
 };
 use etcdr_operations::settings::Settings;
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{
     AuditReportName, Identities, Location, PublicKey, Repository, SigningKey, StoreOptions, layout,
     sign,

@@ -10,9 +10,10 @@ mod support;
 mod world;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::stream::{Error, FoundPoint};
+use etcdr_operations::archive::{Error, FoundMoment};
 use etcdr_repository::Error as RepositoryError;
 use etcdr_schemas::Revision;
+
 use world::Step::{Archived, Begun, Deleted, Flipped, Imported, Looked, Saved, Spoiled};
 use world::{After, Line, Step, World, after, at, live};
 
@@ -42,7 +43,7 @@ struct Case {
 }
 
 /// What a person hears of it, in short.
-fn told(found: Result<Option<FoundPoint>, Error>) -> String {
+fn told(found: Result<Option<FoundMoment>, Error>) -> String {
     let second = |time: DateTime<Utc>| (time - at(0)).num_seconds();
     let left =
         |before: Option<Revision>| before.map_or_else(String::new, |before| before.to_string());

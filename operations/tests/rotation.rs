@@ -15,7 +15,7 @@ use chrono::Utc;
 use etcdr_operations::keys::{Error, RotateRequest, Rotated};
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::settings::Settings;
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::keys::{AgePair, generate};
 use etcdr_repository::{
     Identities, Location, Recipients, Repository, SealOptions, SigningKey, sign,

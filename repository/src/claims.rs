@@ -224,9 +224,9 @@ impl Repository {
     pub async fn announce_recipients(
         &self,
         cluster: &ClusterName,
-        said: &AgentRecipients,
+        announcement: &AgentRecipients,
     ) -> Result<()> {
-        self.put_record(&key(cluster, &said.agent), said).await
+        self.put_record(&key(cluster, &announcement.agent), announcement).await
     }
 
     /// Whom the agents of a cluster encrypt to. Whoever can write to the store can write here: this

@@ -140,7 +140,7 @@ pub enum Error {
     },
     /// Someone else was first.
     #[error("{key} exists already: another process has written it")]
-    Claimed {
+    AlreadyExists {
         /// Key of the object.
         key: String,
     },
@@ -234,7 +234,7 @@ pub enum Error {
     },
 
     /// The object store refused or failed.
-    #[error("{operation} {key}: {fault}: {}{}", Said(said), Waited(*waited))]
+    #[error("{operation} {key}: {fault}: {}{}", StoreMessage(said), Waited(*waited))]
     Store {
         /// What was tried, e.g. `read`.
         operation: &'static str,
@@ -492,7 +492,7 @@ impl Diagnose for Error {
             Self::TooManySnapshots { .. } => {
                 permanent(Failed, "Use one cluster name per cluster, and prune.")
             }
-            Self::Claimed { .. } => {
+            Self::AlreadyExists { .. } => {
                 permanent(Claimed, "Look at what the other process wrote before trying again.")
             }
             Self::NoIdentity { .. } | Self::WrongIdentity { .. } => permanent(Key, GIVE_IDENTITY),
@@ -544,9 +544,10 @@ fn of_store(fault: StoreFault) -> Diagnosis {
         StoreFault::NoBucket | StoreFault::Missing => UNCHANGED,
         _ => SNAPSHOTS_KEPT,
     };
-    match passes {
-        true => Diagnosis::transient(code, safe, next),
-        false => Diagnosis::permanent(code, safe, next),
+    if passes {
+        Diagnosis::transient(code, safe, next)
+    } else {
+        Diagnosis::permanent(code, safe, next)
     }
 }
 
@@ -557,9 +558,9 @@ const MAX_SAID: usize = 400;
 
 /// The store's own words where it answered; else the library's, with the causes, each once: stores
 /// repeat the cause in their own text or leave it out.
-struct Said<'a>(&'a object_store::Error);
+struct StoreMessage<'a>(&'a object_store::Error);
 
-impl std::fmt::Display for Said<'_> {
+impl std::fmt::Display for StoreMessage<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let texts: Vec<String> = fault::chain(self.0).iter().map(ToString::to_string).collect();
         if let Some(answer) = texts.iter().rev().find_map(|text| Answer::in_text(text)) {

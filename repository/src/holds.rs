@@ -95,7 +95,7 @@ impl Repository {
     /// `change` is asked again.
     ///
     /// # Errors
-    /// As [`Repository::hold`]; [`Error::Claimed`] when others write it again and again.
+    /// As [`Repository::hold`]; [`Error::AlreadyExists`] when others write it again and again.
     pub async fn change_hold(
         &self,
         cluster: &ClusterName,
@@ -251,7 +251,7 @@ enum Version {
 /// Whether somebody else has written or deleted the object meanwhile.
 fn was_changed(error: &Error) -> bool {
     let fault = error.store_fault();
-    matches!(error, Error::Claimed { .. })
+    matches!(error, Error::AlreadyExists { .. })
         || matches!(fault, Some(StoreFault::NotAsWritten | StoreFault::Missing))
 }
 

@@ -449,9 +449,10 @@ impl FromStr for ParsedRecipient {
         let secret = Identities::is_one(&text.to_ascii_uppercase());
         Err(Error::BadRecipient {
             text: if secret { "…" } else { text }.chars().take(120).collect(),
-            reason: match secret {
-                true => "this is a secret key; give the public one, which begins with age1",
-                false => "neither an age recipient nor an ssh-ed25519 or ssh-rsa public key",
+            reason: if secret {
+                "this is a secret key; give the public one, which begins with age1"
+            } else {
+                "neither an age recipient nor an ssh-ed25519 or ssh-rsa public key"
             }
             .to_owned(),
         })

@@ -423,9 +423,10 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
     if is_copy_record(cluster, key) {
         return KeyKind::CopyRecord;
     }
-    match RESERVED.iter().any(|folder| rest.starts_with(folder)) {
-        true => KeyKind::Reserved,
-        false => KeyKind::Unknown,
+    if RESERVED.iter().any(|folder| rest.starts_with(folder)) {
+        KeyKind::Reserved
+    } else {
+        KeyKind::Unknown
     }
 }
 
@@ -564,7 +565,7 @@ fn report_in<N: ReportName>(within: &str, suffix: &str) -> Option<N> {
     name.strip_suffix(suffix)?.parse().ok()
 }
 
-// Keys of the stream.
+// Keys of the archive.
 
 /// Prefix of the records of histories.
 #[must_use]

@@ -422,7 +422,7 @@ impl DeletedChains {
     }
 }
 
-// Changes of the stream that were deleted for their age.
+// Changes of the archive that were deleted for their age.
 
 /// Up to where the changes of each history were deleted.
 #[derive(Debug, Clone, Default)]

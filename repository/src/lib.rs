@@ -31,7 +31,7 @@
 //!   the others encrypt to; [`reports`] keeps what audits and drills found, and `recovery` how
 //!   nodes agree on a new cluster. `histories` and `segments` are the stream of changes between
 //!   snapshots.
-//! - [`keys`] (age) and [`sign`] (minisign) are who may read and whom to trust. [`archive`] opens
+//! - [`keys`] (age) and [`sign`] (minisign) are who may read and whom to trust. [`unpack`] opens
 //!   the snapshot files that people bring.
 //!
 //! What always holds:
@@ -100,7 +100,7 @@ mod publish;
 mod rewrap;
 mod transfer;
 
-pub mod archive;
+pub mod unpack;
 
 pub mod catalog;
 pub mod chain;
@@ -160,3 +160,5 @@ pub use store::retry::Patience;
 pub use store::retry::{StoreWait, StoreWatch};
 pub use sweep::{SweepOptions, Swept};
 pub use transfer::{Original, TransferError, Turn};
+#[doc(hidden)]
+pub use unpack as archive;

@@ -82,7 +82,7 @@ impl Repository {
     /// goes into the manifest.
     ///
     /// # Errors
-    /// [`Error::Claimed`] when there is an image of that id.
+    /// [`Error::AlreadyExists`] when there is an image of that id.
     pub async fn publish_image(&self, image: StagedImage, id: &SnapshotId) -> Result<StoredImage> {
         let (described, id) = (image.0, *id);
         let target = layout::image(&described.cluster, &id, &described.codec);
@@ -95,14 +95,15 @@ impl Repository {
         }
         match self.copy_new(from, &target, described.sealed.stored_size).await {
             Err(error) if error.store_fault() == Some(StoreFault::Exists) => {
-                Err(Error::Claimed { key: target.to_string() })
+                Err(Error::AlreadyExists { key: target.to_string() })
             }
-            Err(error @ Error::Claimed { .. }) => Err(error),
+            Err(error @ Error::AlreadyExists { .. }) => Err(error),
             Err(error) => {
                 // A file system without hard links refuses it each time.
-                match error.store_fault().is_some_and(StoreFault::lacks_condition) {
-                    true => tracing::debug!(%error, key = %from, "the image keeps its first key"),
-                    false => tracing::warn!(%error, key = %from, "the image keeps its first key"),
+                if error.store_fault().is_some_and(StoreFault::lacks_condition) {
+                    tracing::debug!(%error, key = %from, "the image keeps its first key");
+                } else {
+                    tracing::warn!(%error, key = %from, "the image keeps its first key");
                 }
                 Ok(StoredImage { image: described, id })
             }
@@ -142,8 +143,8 @@ impl Repository {
     /// no link of that chain: it was taken at another time than the saves around it.
     ///
     /// # Errors
-    /// [`Error::Claimed`] when another process has written that manifest; [`Error::Store`]. After
-    /// these there is no snapshot. [`Error::CommitUnsure`] when nobody can say.
+    /// [`Error::AlreadyExists`] when another process has written that manifest; [`Error::Store`].
+    /// After these there is no snapshot. [`Error::CommitUnsure`] when nobody can say.
     pub async fn commit(
         &self,
         mut manifest: Manifest,
@@ -207,7 +208,7 @@ impl Repository {
     async fn taken_back(&self, place: &Path, id: SnapshotId, error: Error) -> Error {
         let refused = match &error {
             Error::Store { operation, .. } => *operation == "write" && error.is_permanent(),
-            _ => matches!(error, Error::Claimed { .. }),
+            _ => matches!(error, Error::AlreadyExists { .. }),
         };
         if refused {
             return error;

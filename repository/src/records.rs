@@ -1,6 +1,6 @@
-//! Small JSON records: claims, pauses, holds, histories, plans, copies, pages of the ledger. How one
-//! is encoded, written, signed, read and listed. Its module says what it means, and in which order
-//! it and its signature are written.
+//! Small JSON records: claims, pauses, holds, histories, plans, copies, pages of the ledger. How
+//! one is encoded, written, signed, read and listed. Its module says what it means, and in which
+//! order it and its signature are written.
 
 use bytes::Bytes;
 use etcdr_schemas::claim::{ClaimRecord, MAX_CLAIM_BYTES};
@@ -192,7 +192,7 @@ pub(crate) fn optional<T>(read: Result<T>) -> Result<Option<T>> {
 pub(crate) fn is_first(created: Result<Proven>) -> Result<bool> {
     match created {
         Ok(_) => Ok(true),
-        Err(Error::Claimed { .. }) => Ok(false),
+        Err(Error::AlreadyExists { .. }) => Ok(false),
         Err(error) => Err(error),
     }
 }

@@ -134,7 +134,7 @@ impl Repository {
         match self.create_blindly(&key, &Bytes::from(text)).await {
             // The same bytes are those of an earlier run.
             Ok(_) => Ok(true),
-            Err(Error::Claimed { .. }) => Ok(false),
+            Err(Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }

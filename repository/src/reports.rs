@@ -28,8 +28,8 @@ impl Repository {
     /// Writes a report where there is none, after its signature.
     ///
     /// # Errors
-    /// [`Error::Claimed`] when another process has written a report of that name; [`Error::Store`],
-    /// and [`Error::Damaged`] for one that is too large to be read again.
+    /// [`Error::AlreadyExists`] when another process has written a report of that name;
+    /// [`Error::Store`], and [`Error::Damaged`] for one that is too large to be read again.
     pub async fn write_report<N: ReportName>(
         &self,
         cluster: &ClusterName,

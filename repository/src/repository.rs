@@ -95,7 +95,7 @@ impl Repository {
         let made = signed::write_first(store.as_ref(), &key(), &patience, info).await;
         match made.map_err(|error| missing(location, error)) {
             Ok((info, bytes)) => Ok(Self::assemble(store, location, info, bytes, patience)),
-            Err(Error::Claimed { .. }) => Err(Error::AlreadyRepository {
+            Err(Error::AlreadyExists { .. }) => Err(Error::AlreadyRepository {
                 location: location.to_string(),
                 id: Self::open_on(store, location, patience).await?.info.repository_id.clone(),
             }),
@@ -364,7 +364,8 @@ impl Repository {
         objects::read_version(self.store.as_ref(), key, limit, &self.patience).await
     }
 
-    /// Writes an object in the place of that version; [`Error::Claimed`] where there is another.
+    /// Writes an object in the place of that version; [`Error::AlreadyExists`] where there is
+    /// another.
     pub(crate) async fn put_in_place_of(
         &self,
         key: &Path,
@@ -453,7 +454,7 @@ impl Repository {
             other => return other,
         }
         if self.head(to).await?.is_some() {
-            return Err(Error::Claimed { key: to.to_string() });
+            return Err(Error::AlreadyExists { key: to.to_string() });
         }
         retried_with(&self.patience, size, || {
             in_time(&self.patience, "copy", from, self.store.copy(from, to))

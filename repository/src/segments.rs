@@ -1,5 +1,5 @@
-//! Segments of the stream: a head that anybody can read, and a body that is packed and encrypted as
-//! an image is (docs/format.md, "The stream").
+//! Segments of the archive: a head that anybody can read, and a body that is packed and encrypted
+//! as an image is (docs/format.md, "The stream").
 //!
 //! Each is written where there is none, and read back. Several writers need no coordinator: the
 //! rows of a revision are the same whoever writes them.
@@ -304,7 +304,7 @@ impl Repository {
     }
 }
 
-// Histories of the stream: each says where a line of revisions begins (docs/format.md, "The
+// Histories of the archive: each says where a line of revisions begins (docs/format.md, "The
 // stream").
 
 /// Most histories of a cluster.

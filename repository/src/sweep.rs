@@ -114,9 +114,10 @@ impl Repository {
         inventory: &Inventory,
         options: SweepOptions,
     ) -> Result<Swept> {
-        let fresh = match options.dry_run {
-            true => inventory.clone(),
-            false => inventory.read_again(self, cluster).await?,
+        let fresh = if options.dry_run {
+            inventory.clone()
+        } else {
+            inventory.read_again(self, cluster).await?
         };
         let mut swept = Swept {
             unusable: fresh.unusable.iter().skip(inventory.unusable.len()).cloned().collect(),
@@ -155,9 +156,10 @@ impl Repository {
         let mut kept = Vec::new();
         let mut erased = stream::iter(items)
             .map(|item| async move {
-                let outcome = match options.dry_run {
-                    true => None,
-                    false => Some(self.erase_item(cluster, &item).await?),
+                let outcome = if options.dry_run {
+                    None
+                } else {
+                    Some(self.erase_item(cluster, &item).await?)
                 };
                 Ok::<_, crate::Error>((item, outcome))
             })
@@ -375,10 +377,8 @@ impl Repository {
             uploads => uploads?,
         };
         for upload in uploads.into_iter().filter(|upload| grace.passed(objects, upload.at)) {
-            let outcome = match options.dry_run {
-                true => None,
-                false => Some(self.abort_upload(&upload).await?),
-            };
+            let outcome =
+                if options.dry_run { None } else { Some(self.abort_upload(&upload).await?) };
             let (key, kind, size) = (upload.key.to_string(), SweptKind::Part, upload.size);
             swept.count(SweptObject { key, kind, size, outcome });
         }

@@ -247,7 +247,7 @@ impl Repository {
             let key = layout::signature(cluster, id);
             match self.create(&key, signature).await {
                 // Of what was never there, or is no signature.
-                Err(Error::Claimed { .. }) => self.put(&key, signature).await?,
+                Err(Error::AlreadyExists { .. }) => self.put(&key, signature).await?,
                 other => other?,
             };
         }

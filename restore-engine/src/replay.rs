@@ -1,6 +1,6 @@
 //! A database as it was at one revision: the rows of a snapshot, and those that followed it.
 //!
-//! Rows are ordered by revision, so that those of the stream go behind those of the snapshot. The
+//! Rows are ordered by revision, so that those of the archive go behind those of the snapshot. The
 //! new file is written in one pass, in memory of a fixed size.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,9 +92,10 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
                 named = passing.leases;
             }
             buckets::LEASE => {
-                let ttl = match moment.at < moment.snapshot {
-                    true => ENDED_LEASE,
-                    false => longest(base, bucket, source.leases())?.max(UNKNOWN_LEASE),
+                let ttl = if moment.at < moment.snapshot {
+                    ENDED_LEASE
+                } else {
+                    longest(base, bucket, source.leases())?.max(UNKNOWN_LEASE)
                 };
                 let mut all: BTreeMap<_, _> = named.iter().map(|id| (*id, ttl)).collect();
                 all.extend(source.leases());

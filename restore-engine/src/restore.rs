@@ -45,7 +45,7 @@ const PRIVATE: u32 = 0o700;
 /// [`Error`] for a target that [`restore`] would refuse before it reads the source.
 pub fn preflight(plan: &Plan) -> Result<Remarks> {
     targets::require_space(plan, None)?;
-    examine_targets(plan).map(|(_, said)| said)
+    examine_targets(plan).map(|(_, remarks)| remarks)
 }
 
 /// Whether the targets hold exactly what this plan writes, and no etcd has run on them since: an
@@ -115,9 +115,9 @@ pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
 
     // The renames come last: until here an error, a kill or a power loss leaves the target as it
     // was.
-    let Installed { moved_aside, notices, said } = staging.install(plan)?;
+    let Installed { moved_aside, notices, remarks } = staging.install(plan)?;
     built.changes.extend(notices);
-    Ok(receipt::write(disk, plan, Finished { built, moved_aside, said, finished_at: clock() }))
+    Ok(receipt::write(disk, plan, Finished { built, moved_aside, remarks, finished_at: clock() }))
 }
 
 fn no_member() -> Error {

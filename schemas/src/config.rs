@@ -323,9 +323,10 @@ impl Config {
         let chosen = config.repositories.remove(at);
         config.repositories.insert(0, self.worked_on());
         let primary = config.repositories.iter().find(|one| one.name == PRIMARY);
-        let public_key = match chosen.name == PRIMARY {
-            true => None,
-            false => primary.and_then(|primary| primary.public_key.clone()),
+        let public_key = if chosen.name == PRIMARY {
+            None
+        } else {
+            primary.and_then(|primary| primary.public_key.clone())
         };
         config.repository = RepositoryConfig {
             url: chosen.typed_url(),

@@ -21,17 +21,19 @@ impl fmt::Display for Quorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { held, answering, voters } = *self;
         if voters == 0 {
-            return f.write_str(match held {
-                true => "quorum, of members that are not known",
-                false => "no quorum: the member that answers knows no leader",
+            return f.write_str(if held {
+                "quorum, of members that are not known"
+            } else {
+                "no quorum: the member that answers knows no leader"
             });
         }
         let verb = if answering == 1 { "answers" } else { "answer" };
         let lost = if held { "quorum" } else { "no quorum" };
         write!(f, "{lost}: {answering} of {voters} members {verb}")?;
-        match !held && answering.saturating_mul(2) > voters {
-            true => f.write_str(", and none of them knows a leader"),
-            false => Ok(()),
+        if !held && answering.saturating_mul(2) > voters {
+            f.write_str(", and none of them knows a leader")
+        } else {
+            Ok(())
         }
     }
 }

@@ -205,9 +205,10 @@ fn without_random(text: &str) -> Cow<'_, str> {
         // A `?` that ends a sentence.
         let end = if end == 0 { 1 } else { end };
         let (run, after) = from.split_at(end);
-        match query || is_random(run) {
-            true => clean.push_str(HIDDEN),
-            false => clean.push_str(run),
+        if query || is_random(run) {
+            clean.push_str(HIDDEN);
+        } else {
+            clean.push_str(run);
         }
         rest = after;
     }

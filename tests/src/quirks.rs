@@ -72,9 +72,10 @@ impl Quirks {
 
     /// A list with the times of a clock that is behind, or without what is new.
     pub(crate) fn with_clock(&self, list: &str) -> String {
-        let list = match self.lists_late.load(Ordering::Relaxed) {
-            true => without_manifests(list),
-            false => list.to_owned(),
+        let list = if self.lists_late.load(Ordering::Relaxed) {
+            without_manifests(list)
+        } else {
+            list.to_owned()
         };
         const TAG: &str = "<LastModified>";
         let behind = TimeDelta::seconds(self.clock_behind.load(Ordering::Relaxed));
@@ -97,9 +98,10 @@ impl Quirks {
     /// The answer to whoever may not know what is absent.
     pub(crate) fn shown(&self, answer: Response<Body>) -> Response<Body> {
         let absent = answer.status() == StatusCode::NOT_FOUND;
-        match absent && self.denies_absent.load(Ordering::Relaxed) {
-            true => refusal(403, "AccessDenied", ""),
-            false => answer,
+        if absent && self.denies_absent.load(Ordering::Relaxed) {
+            refusal(403, "AccessDenied", "")
+        } else {
+            answer
         }
     }
 

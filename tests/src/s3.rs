@@ -257,10 +257,7 @@ where
             let conditions = ["if-none-match", "if-match"];
             let conditional = conditions.iter().any(|one| request.headers().contains_key(*one))
                 || request.uri().path().contains("/holds/");
-            let _alone = match conditional {
-                true => Some(faults.conditional.lock().await),
-                false => None,
-            };
+            let _alone = if conditional { Some(faults.conditional.lock().await) } else { None };
             let object = faults.root.join(request.uri().path().trim_start_matches('/'));
             let target = request.uri().to_string();
             let (method, headers) = (request.method(), request.headers());

@@ -16,20 +16,18 @@ use etcdr_operations::capture::{self, AgreementPolicy, Always, SaveRequest};
 use etcdr_operations::export::{self, Destination};
 use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::prune::{self, Mode, Rules};
-use etcdr_operations::restore;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::trust::newest::Memory;
-use etcdr_operations::{doctor, inspect, verify};
+use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::{doctor, inspect, restore, verify};
 use etcdr_repository::{
-    Identities, Location, Recipients, Repository, SealOptions, SnapshotName, StoreOptions, archive,
-    keys,
+    Identities, Location, Recipients, Repository, SealOptions, SnapshotName, StoreOptions, keys,
+    unpack,
 };
 use etcdr_restore_engine::inspect::Options;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
-use etcdr_schemas::config::AgreementConfig;
-use etcdr_schemas::config::{Config, Retention};
+use etcdr_schemas::config::{AgreementConfig, Config, Retention};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{AuditVerdict, Checked, Level};
 use etcdr_schemas::repository::RepositoryInfo;
@@ -94,7 +92,7 @@ impl Place {
             tool_version: "test".to_owned(),
             taken_at: TakenAt::Unknown,
         };
-        let chunks = Box::new(archive::open(&file()).unwrap());
+        let chunks = Box::new(unpack::open(&file()).unwrap());
         let saved = import::import(&self.repository, request, chunks, &now, &hidden()).await;
         saved.unwrap().manifest
     }

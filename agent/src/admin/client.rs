@@ -184,9 +184,10 @@ impl Client {
 
     /// An agent that knows no pause for all has done it for itself.
     fn changed(&self, names: Vec<String>, all: bool, done: bool) -> Result<Vec<String>, Error> {
-        match all && !done {
-            true => Err(Error::OneAgentOnly { address: self.address.clone() }),
-            false => Ok(names),
+        if all && !done {
+            Err(Error::OneAgentOnly { address: self.address.clone() })
+        } else {
+            Ok(names)
         }
     }
 

@@ -366,9 +366,12 @@ pub(super) fn read_tls(path: &Path) -> Result<Vec<u8>, Error> {
     let read = File::open(path).and_then(|file| file.take(MAX_PEM + 1).read_to_end(&mut bytes));
     let good =
         bytes.len() as u64 <= MAX_PEM && bytes.windows(11).any(|part| part == b"-----BEGIN ");
-    let read = read.and_then(|_| match good {
-        true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::InvalidData, "not a PEM file")),
+    let read = read.and_then(|_| {
+        if good {
+            Ok(())
+        } else {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "not a PEM file"))
+        }
     });
     read.map_err(|source| Error::File { path: path.to_owned(), source })?;
     Ok(bytes)

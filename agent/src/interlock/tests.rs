@@ -234,24 +234,22 @@ async fn captures_and_rounds_never_overlap_whatever_the_timing() {
                 for _ in 0..4 {
                     // Captures leave room for rounds.
                     sleep(plan[0] * if number < 3 { 10 } else { 1 }).await;
-                    let held = match number < 3 {
-                        true => hold(store, who, &format!("s{number}")).await,
-                        false => hold(store, who, ROUNDS).await,
+                    let held = if number < 3 {
+                        hold(store, who, &format!("s{number}")).await
+                    } else {
+                        hold(store, who, ROUNDS).await
                     };
                     let side = async {
                         sleep(plan[1]).await;
-                        let (mine, other) = match number < 3 {
-                            true => {
-                                waited(store, &Mutex::default()).await;
-                                (capturing, defragmenting)
+                        let (mine, other) = if number < 3 {
+                            waited(store, &Mutex::default()).await;
+                            (capturing, defragmenting)
+                        } else {
+                            let looked = admit(store, &held, &mut Liveness::default()).await;
+                            if looked.unwrap().is_some() {
+                                return 0;
                             }
-                            false => {
-                                let looked = admit(store, &held, &mut Liveness::default()).await;
-                                if looked.unwrap().is_some() {
-                                    return 0;
-                                }
-                                (defragmenting, capturing)
-                            }
+                            (defragmenting, capturing)
                         };
                         sleep(plan[2]).await;
                         mine.fetch_add(1, Ordering::Relaxed);

@@ -148,9 +148,12 @@ fn facts(html: &mut Html, report: &DrillReport, proven: &ProvenRestore) {
     let snapshot = &proven.snapshot;
     let taken = snapshot.taken_at.map_or_else(
         || "of unknown age".to_owned(),
-        |at| match at.date_naive() == report.started_at.date_naive() {
-            true => at.format("today, %H:%M UTC").to_string(),
-            false => at.format("%b %-d, %H:%M UTC").to_string(),
+        |at| {
+            if at.date_naive() == report.started_at.date_naive() {
+                at.format("today, %H:%M UTC").to_string()
+            } else {
+                at.format("%b %-d, %H:%M UTC").to_string()
+            }
         },
     );
     let more = format!("{}, revision {}", bytes(snapshot.db_size), snapshot.revision);

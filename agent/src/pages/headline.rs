@@ -86,9 +86,10 @@ fn ready(html: &mut Html, report: &StatusReport) {
     html.raw("<div class=\"row\">");
     if report.ready {
         html.raw("<span class=\"good\"><span class=\"pill\">Ready</span></span>");
-        html.raw(match report.members.iter().all(|one| one.answered) {
-            true => "<span>etcd and the store answer</span>",
-            false => "<span>snapshots can be taken</span>",
+        html.raw(if report.members.iter().all(|one| one.answered) {
+            "<span>etcd and the store answer</span>"
+        } else {
+            "<span>snapshots can be taken</span>"
         });
     } else {
         html.raw("<span class=\"bad\"><span class=\"pill\">Cannot save</span></span>");

@@ -485,9 +485,10 @@ pub(super) async fn follow_schedule(
         let Some(config) = settings.schedule(&name) else { return };
         let Ok(schedule) = Schedule::parse(config, &settings.config.cluster) else { return };
         let now = (shared.clock)();
-        let next = match shared.is_paused(&name) || shared.pause_for_all(&name).is_some() {
-            true => Next::Never,
-            false => ticks.next(&schedule, config.on_start, now),
+        let next = if shared.is_paused(&name) || shared.pause_for_all(&name).is_some() {
+            Next::Never
+        } else {
+            ticks.next(&schedule, config.on_start, now)
         };
         let wait = match next {
             Next::Now(tick) => {

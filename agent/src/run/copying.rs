@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::alias;
+use etcdr_operations::archive::Archived;
 use etcdr_operations::copy::{
     self, Attendants, Copied, CopiedUntil, CopyChanges, CopyRequest, Error as CopyError, Survey,
     Wanted,
 };
 use etcdr_operations::settings::Settings;
-use etcdr_operations::stream::Archived;
 use etcdr_repository::{Lineage, Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::CopyConfig;
@@ -41,7 +41,7 @@ const DAMAGED_AGAIN: Duration = Duration::from_secs(6 * 3600);
 
 /// What is remembered from one look to the next.
 #[derive(Default)]
-struct Known {
+struct CopyState {
     survey: Option<Survey>,
     liveness: Liveness,
     /// Snapshots that could not be copied for what they are, and when.
@@ -53,7 +53,7 @@ struct Known {
 
 /// Follows one further repository as long as the configuration has it.
 pub(super) async fn follow(shared: Arc<Shared>, name: String, mut stop: watch::Receiver<bool>) {
-    let (mut known, mut saved) = (Known::default(), shared.saved.subscribe());
+    let (mut known, mut saved) = (CopyState::default(), shared.saved.subscribe());
     while !*stop.borrow() {
         let settings = shared.settings();
         let found = settings.config.copies().find(|one| one.name == name);
@@ -87,7 +87,7 @@ async fn pass(
     shared: &Arc<Shared>,
     settings: &Settings,
     config: &CopyConfig,
-    known: &mut Known,
+    known: &mut CopyState,
 ) -> bool {
     known.seen.repository.clone_from(&config.name);
     known.seen.url.clone_from(&config.url);
@@ -105,7 +105,7 @@ async fn bring_up_to_date(
     shared: &Arc<Shared>,
     settings: &Settings,
     config: &CopyConfig,
-    known: &mut Known,
+    known: &mut CopyState,
 ) -> Result<bool, Error> {
     let cluster = &settings.config.cluster;
     let from = settings.open().await?;
@@ -132,9 +132,10 @@ async fn bring_up_to_date(
     };
     let ids = known.note(&survey, config, now);
     shared.emit(&Event::Copies(known.seen.clone()));
-    let result = match ids.is_empty() || !config.copy {
-        true => Ok(false),
-        false => copy(shared, settings, config, (&from, &to), &survey, ids, known).await,
+    let result = if ids.is_empty() || !config.copy {
+        Ok(false)
+    } else {
+        copy(shared, settings, config, (&from, &to), &survey, ids, known).await
     };
     let back = match &result {
         Ok(false) if config.copy => copy_back(shared, config, (&to, &from), &survey, known).await,
@@ -150,7 +151,7 @@ async fn copy_back(
     config: &CopyConfig,
     (further, first): (&Repository, &Repository),
     survey: &Survey,
-    known: &mut Known,
+    known: &mut CopyState,
 ) -> Result<(), Error> {
     let (settings, now) = (shared.settings(), (shared.clock)());
     let (mut only_there, since) = (survey.ids_there(), since(config, now));
@@ -189,7 +190,7 @@ fn since(config: &CopyConfig, now: DateTime<Utc>) -> DateTime<Utc> {
     now.checked_sub_signed(span).unwrap_or(DateTime::<Utc>::MIN_UTC)
 }
 
-impl Known {
+impl CopyState {
     /// Notes how far the copies are. Returns what is missing and worth a try, the newest first.
     fn note(
         &mut self,
@@ -220,7 +221,7 @@ async fn copy(
     (from, to): (&Repository, &Repository),
     survey: &Survey,
     ids: Vec<SnapshotId>,
-    known: &mut Known,
+    known: &mut CopyState,
 ) -> Result<bool, Error> {
     let Some(held) = claim(shared, settings, (from, to), &mut known.liveness).await? else {
         return Ok(false);

@@ -175,11 +175,11 @@ impl Others<'_> {
 
 /// A drill that came to a verdict has a report that says it. One that was not carried out may have
 /// none.
-pub(crate) fn judge(code: Option<i32>, said: &str) -> Result<(), Error> {
+pub(crate) fn judge(code: Option<i32>, stderr: &str) -> Result<(), Error> {
     if matches!(code, Some(0 | 3 | 20)) {
         return Ok(());
     }
-    let reason = said.lines().find_map(|line| line.strip_prefix("error: "));
+    let reason = stderr.lines().find_map(|line| line.strip_prefix("error: "));
     let reason = reason.unwrap_or("its report may say why").chars().take(500).collect();
     Err(Error::DrillEnded { reason })
 }

@@ -6,21 +6,20 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::Client;
+use etcdr_operations::alias;
+use etcdr_operations::prune::{self, Rules};
+use etcdr_operations::settings::Error as SettingsError;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_schemas::config::{Config, CopyConfig, OnStart, PruneConfig};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::tasks::{Next, Ticks};
 use super::{Shared, drilling, monitor, round};
-use crate::Error;
 use crate::claims::{self, ClaimResult};
 use crate::event::{Event, PruneSeen};
-use crate::maintenance;
 use crate::schedule::Schedule;
-use etcdr_operations::alias;
-use etcdr_operations::prune::{self, Rules};
-use etcdr_operations::settings::Error as SettingsError;
-use etcdr_operations::trust::newest::Memory;
+use crate::{Error, maintenance};
 
 /// Longest sleep.
 const MAX_SLEEP: Duration = Duration::from_secs(1);

@@ -367,9 +367,10 @@ mod tests {
     use super::*;
 
     fn member(id: u64, answers: bool) -> MemberSeen {
-        let state = match answers {
-            true => Ok(crate::event::MemberState::default()),
-            false => Err("refused".to_owned()),
+        let state = if answers {
+            Ok(crate::event::MemberState::default())
+        } else {
+            Err("refused".to_owned())
         };
         MemberSeen {
             id: MemberId(id),

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use etcdr_operations::capture::Saved;
 use etcdr_schemas::report::Verdict;
 use tokio::task::JoinSet;
 
 use super::{Shared, Shutdown, capturing, monitor, pauses, round};
 use crate::command::Command;
 use crate::event::Event;
-use etcdr_operations::capture::Saved;
 
 /// Carries a request out in a task of its own. A caller that has gone away does not stop it.
 pub(super) fn spawn(requests: &mut JoinSet<()>, shared: &Arc<Shared>, command: Command) {
@@ -51,9 +51,10 @@ async fn serve(shared: &Arc<Shared>, command: Command) {
         }
         Command::Pause { schedule, pause, all, reply } => {
             let schedule = schedule.as_deref();
-            let changed = match all {
-                true => pauses::change(shared, schedule, pause).await,
-                false => Ok(set_paused(shared, schedule, pause)),
+            let changed = if all {
+                pauses::change(shared, schedule, pause).await
+            } else {
+                Ok(set_paused(shared, schedule, pause))
             };
             shared.emit(&Event::Schedules(monitor::next_ticks(shared)));
             drop(reply.send(changed));

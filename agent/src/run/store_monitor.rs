@@ -8,7 +8,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::write_condition::{self, By};
-use etcdr_operations::{audit, drill_reports, stream};
+use etcdr_operations::{archive, audit, drill_reports};
 use etcdr_repository::{
     AuditReportName, ClusterObjects, DeletedSnapshot, Proof, Recent, Repository, WriteCondition,
 };
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Shared, pauses, trust};
 use crate::Error;
-use crate::event::{CatalogSeen, Event, SnapshotSeen, StreamSeen};
+use crate::event::{ArchiveSeen, CatalogSeen, Event, SnapshotSeen};
 
 /// How often the repository is listed when nothing has changed in it as far as this agent knows.
 const LIST_EVERY: Duration = Duration::from_secs(300);
@@ -39,7 +39,7 @@ const MAX_WINDOWS: usize = 8;
 
 /// Monitors the store as long as the agent runs.
 pub(super) async fn follow(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
-    let (mut list_at, mut known) = (Instant::now(), Known::default());
+    let (mut list_at, mut known) = (Instant::now(), CatalogCache::default());
     let mut trial = Trial::default();
     while !*stop.borrow() {
         pauses::refresh(&shared).await;
@@ -97,7 +97,7 @@ const MAX_DELETED: usize = 200;
 
 /// What is kept of the repository from one list to the next.
 #[derive(Default)]
-struct Known {
+struct CatalogCache {
     /// The newest report of an audit, and what the audits found.
     report: Option<AuditReportName>,
     proofs: BTreeMap<SnapshotId, Proof>,
@@ -112,7 +112,7 @@ struct Known {
     newest_image: Option<Image>,
 }
 
-impl Known {
+impl CatalogCache {
     /// Reads the reports of audits where there are new ones, and the ledger where a snapshot is
     /// gone. What cannot be read changes nothing: to know less is no reason to show less.
     async fn read(&mut self, repository: &Repository, shared: &Shared, objects: &ClusterObjects) {
@@ -144,7 +144,7 @@ impl Known {
     }
 }
 
-impl Known {
+impl CatalogCache {
     /// Whether somebody drills here and the last drill has not proven a restore lately: then its
     /// successor is waited for.
     fn awaits_proof(&self, shared: &Shared) -> bool {
@@ -205,7 +205,7 @@ impl Known {
 }
 
 /// Lists the repository and emits what it holds. `false` when it could not be listed.
-async fn list(shared: &Shared, known: &mut Known) -> bool {
+async fn list(shared: &Shared, known: &mut CatalogCache) -> bool {
     match catalog(shared, known).await {
         Ok(catalog) => {
             shared.emit(&Event::Catalog(catalog));
@@ -218,7 +218,7 @@ async fn list(shared: &Shared, known: &mut Known) -> bool {
     }
 }
 
-async fn catalog(shared: &Shared, known: &mut Known) -> Result<CatalogSeen, Error> {
+async fn catalog(shared: &Shared, known: &mut CatalogCache) -> Result<CatalogSeen, Error> {
     let (settings, now) = (shared.settings(), (shared.clock)());
     let cluster = &settings.config.cluster;
     let repository = settings.open().await?;
@@ -258,8 +258,8 @@ async fn catalog(shared: &Shared, known: &mut Known) -> Result<CatalogSeen, Erro
     }
     trust::compare(shared, &settings, &repository, (&listing, &recent), &without_image).await;
     if settings.config.stream.enabled {
-        match stream::archived_times(&repository, cluster, &objects.ids).await {
-            Ok(times) => shared.emit(&Event::Stream(StreamSeen::Kept(times))),
+        match archive::archived_times(&repository, cluster, &objects.ids).await {
+            Ok(times) => shared.emit(&Event::Stream(ArchiveSeen::Kept(times))),
             Err(error) => tracing::debug!(%error, "it is not known which changes are archived"),
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::key_pairs;
 use etcdr_operations::settings::{Error as SettingsError, Settings};
-use etcdr_operations::trust::newest::{Fault, Memory};
+use etcdr_operations::trust::memory::{Fault, Memory};
 use etcdr_operations::trust::{self, Chosen};
 use etcdr_repository::{Error as RepositoryError, Listing, Recent, Repository};
 use etcdr_schemas::SnapshotId;

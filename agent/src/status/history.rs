@@ -130,8 +130,8 @@ impl History {
     }
 
     /// A snapshot was verified. One that was found damaged is none that a restore would take.
-    pub(super) fn verified(&mut self, id: SnapshotId, sound: bool) {
-        let changed = if sound { self.damaged.remove(&id) } else { self.damaged.insert(id) };
+    pub(super) fn verified(&mut self, id: SnapshotId, is_intact: bool) {
+        let changed = if is_intact { self.damaged.remove(&id) } else { self.damaged.insert(id) };
         while self.damaged.len() > MAX_DAMAGED {
             self.damaged.pop_first();
         }
@@ -141,7 +141,7 @@ impl History {
         let known = self.candidates.get(&id).map(|one| self.judged(one));
         let found = match known {
             Some(known) => outcome(&known),
-            None if sound => TimelineOutcome::Snapshot,
+            None if is_intact => TimelineOutcome::Snapshot,
             None => TimelineOutcome::Suspect,
         };
         for entry in self.entries.iter_mut().filter(|entry| entry.id == Some(id)) {

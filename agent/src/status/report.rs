@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::stream::LastChange;
+use etcdr_operations::archive::LastChange;
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Candidate, Taken};
 use etcdr_schemas::report::{

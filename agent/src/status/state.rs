@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::archive::LastChange;
 use etcdr_operations::drill_reports::KeptDrills;
-use etcdr_operations::stream::LastChange;
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{

@@ -154,7 +154,8 @@ async fn go(connect: &ConnectOptions, record: &MemberRecord) -> Result<(), Obsta
 
 /// How often the member is asked who belongs to its cluster.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// The same while it waits for its vote, or the others look for it at its old address: another member may move next.
+/// The same while it waits for its vote, or the others look for it at its old address: another
+/// member may move next.
 const LOOK_SOON: Duration = Duration::from_secs(1);
 
 /// What a person must know of a member that runs, and what to do.

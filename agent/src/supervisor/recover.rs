@@ -11,7 +11,7 @@ use etcdr_operations::member::join::{Obstacle, Others, Returning, Step};
 use etcdr_operations::member::moment::Folding;
 use etcdr_operations::member::recover::{Prepared, Proposal, Proposing, confirmed};
 use etcdr_operations::member::{Formation, MemberRecord, aside};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::Repository;
 use etcdr_schemas::config::OnDataLoss;
 use etcdr_schemas::manifest::Member;

@@ -2,14 +2,14 @@
 //! title, the verdict of `etcdr status` and its exit code.
 
 use chrono::TimeDelta;
-use etcdr_agent::event::{Event, MemberSeen, StreamSeen};
+use etcdr_agent::event::{ArchiveSeen, Event, MemberSeen};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
-use etcdr_operations::stream::Archived;
+use etcdr_operations::archive::Archived;
 use etcdr_schemas::report::{
-    CertificateStatus, HealthLevel as Level, HealthState as State, StatusReport,
+    CertificateStatus, HealthLevel as Level, HealthState as State, Level as Depth, StatusReport,
+    Verdict,
 };
-use etcdr_schemas::report::{Level as Depth, Verdict};
 use etcdr_schemas::{ClusterId, Quorum, Revision};
 
 use crate::samples::{
@@ -18,9 +18,12 @@ use crate::samples::{
 };
 
 fn silent(which: &[usize]) -> Event {
-    let refused = |(at, one): (usize, MemberSeen)| match which.contains(&at) {
-        true => MemberSeen { state: Err("connection refused".into()), ..one },
-        false => one,
+    let refused = |(at, one): (usize, MemberSeen)| {
+        if which.contains(&at) {
+            MemberSeen { state: Err("connection refused".into()), ..one }
+        } else {
+            one
+        }
     };
     Event::Members(members().into_iter().enumerate().map(refused).collect())
 }
@@ -219,7 +222,7 @@ fn one_error_is_said_once() {
         let status = stories().into_iter().find(|one| one.name == story).unwrap().tell();
         if story != "etcd is down" {
             status.apply(&Event::PruneFailed { error: error.to_owned() }, noon());
-            status.apply(&Event::Stream(StreamSeen::Failed(error.to_owned())), noon());
+            status.apply(&Event::Stream(ArchiveSeen::Failed(error.to_owned())), noon());
         }
         let text = plain(&pages::render(&status.report(noon())));
         let (shown, _) = text.split_once("Timeline").expect("the timeline");
@@ -234,7 +237,7 @@ fn with_a_stream_only_seconds_would_be_lost() {
     let until = Some(noon() - TimeDelta::seconds(3));
     let archived =
         Archived { history, durable: Revision(9), behind: 0, until, writes: true, compared: None };
-    status.apply(&Event::Stream(StreamSeen::Archived(archived)), noon());
+    status.apply(&Event::Stream(ArchiveSeen::Archived(archived)), noon());
     let loss = || status.report(noon()).health.unwrap().loss;
     assert!(loss().ends_with("11:59:57 UTC, 3 s ago"), "{}", loss());
     // A snapshot that is newer than the archived changes counts.

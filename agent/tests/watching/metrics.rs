@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcdr_agent::event::{ChangesSeen, Event, StreamSeen};
+use etcdr_agent::event::{ArchiveSeen, ChangesSeen, Event};
 use etcdr_agent::metrics::{Metrics, TABLE};
-use etcdr_operations::stream::Archived;
+use etcdr_operations::archive::Archived;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::{CertificateStatus, DrillVerdict, StatusReport};
 use etcdr_schemas::stream::{HistoryId, StreamHash};
@@ -35,7 +35,7 @@ fn the_table_tells_every_metric_and_no_other() {
     let history = HistoryId { cluster_id: etcdr_schemas::ClusterId(1), number: 0 };
     let (durable, compared) = (Revision(7), Some(Revision(6)));
     let archived = Archived { history, durable, behind: 0, until: None, writes: true, compared };
-    status.apply(&Event::Stream(StreamSeen::Archived(archived)), noon());
+    status.apply(&Event::Stream(ArchiveSeen::Archived(archived)), noon());
     let hash = StreamHash {
         revision: Revision(7),
         compact_revision: 2,
@@ -43,7 +43,7 @@ fn the_table_tells_every_metric_and_no_other() {
         agreed: Vec::new(),
         dissented: Vec::new(),
     };
-    status.apply(&Event::Stream(StreamSeen::Compared(hash)), noon());
+    status.apply(&Event::Stream(ArchiveSeen::Compared(hash)), noon());
     let copied = ChangesSeen {
         repository: "second".to_owned(),
         copies: true,

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::TimeDelta;
-use etcdr_agent::event::{Event, StreamSeen};
+use etcdr_agent::event::{ArchiveSeen, Event};
 use etcdr_agent::metrics::Metrics;
 use etcdr_agent::pages::{self, Pages};
 use etcdr_agent::status::AgentStatus;
-use etcdr_operations::stream::{Archived, ArchivedTimes};
+use etcdr_operations::archive::{Archived, ArchivedTimes};
 use etcdr_repository::DeletedSnapshot;
 use etcdr_schemas::report::{PeriodKind, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision};
@@ -116,9 +116,9 @@ fn archiving() -> AgentStatus {
             writes: true,
             compared: None,
         };
-        status.apply(&Event::Stream(StreamSeen::Archived(archived)), now);
+        status.apply(&Event::Stream(ArchiveSeen::Archived(archived)), now);
     }
-    status.apply(&Event::Stream(StreamSeen::Kept(ArchivedTimes { periods, lost: None })), noon());
+    status.apply(&Event::Stream(ArchiveSeen::Kept(ArchivedTimes { periods, lost: None })), noon());
     status
 }
 
@@ -136,7 +136,7 @@ fn the_page_shows_how_late_changes_were_archived_and_what_is_missing() {
     }
     // The bar reaches as far as is known now, and not as at the last listing.
     assert!(page.contains("to 2026-11-24 11:59:57"), "{page}");
-    status.apply(&Event::Stream(StreamSeen::Failed("no <room>".to_owned())), noon());
+    status.apply(&Event::Stream(ArchiveSeen::Failed("no <room>".to_owned())), noon());
     let page = pages::render(&status.report(noon()));
     assert!(page.contains("Not archived</span></span><span>no &lt;room"), "{page}");
 }

@@ -10,7 +10,7 @@ use etcdr_operations::audit::{
 };
 use etcdr_operations::stop::{Interrupted, StopFlag};
 use etcdr_operations::trust::TrustedRecipients;
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::report::{
     AuditOrder, AuditOutcome, AuditReport, AuditSample, AuditSet, AuditState, Level,
@@ -25,7 +25,7 @@ use crate::layers::Layers;
 use crate::options::{Global, duration};
 use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::signals::WIND_UP;
-use crate::{context, elsewhere, output, progress};
+use crate::{context, output, progress, replicas};
 
 mod show;
 mod sizes;
@@ -126,9 +126,10 @@ impl Args {
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let repository = match self.no_report && global.names_repository() {
-            true => global.settings.open_reports_or_empty().await?,
-            false => global.open_reports().await?,
+        let repository = if self.no_report && global.names_repository() {
+            global.settings.open_reports_or_empty().await?
+        } else {
+            global.open_reports().await?
         };
         if self.last {
             let (report, key) = audit::last(&repository, &files::cluster(global).await?).await?;
@@ -162,7 +163,7 @@ impl Args {
         let code = code_of(&report, tools.flag.is_raised());
         let damaged = report.results.iter().filter(|one| one.outcome == AuditOutcome::Damaged);
         let damaged: Vec<_> = damaged.map(|one| one.id).filter(|_| tools.files.is_none()).collect();
-        for advice in elsewhere::mending(global, &damaged).await {
+        for advice in replicas::mending(global, &damaged).await {
             output::say(advice);
         }
         output::print(global.output, report, show::one)?;
@@ -177,9 +178,10 @@ impl Args {
         budget: &mut Budget,
         tools: Tools<'_>,
     ) -> Result<ExitCode> {
-        let unknown_keys = match self.clusters.is_first() {
-            true => repository.unknown_root_keys().await?,
-            false => Vec::new(),
+        let unknown_keys = if self.clusters.is_first() {
+            repository.unknown_root_keys().await?
+        } else {
+            Vec::new()
         };
         let unknown = |key: String| kinds::OBJECT_UNKNOWN.at(key, "no part of a repository");
         let mut findings: Vec<_> = unknown_keys.into_iter().map(unknown).collect();
@@ -260,9 +262,10 @@ impl Args {
             None if !self.resume => Identities::none(),
             _ => global.identities()?,
         };
-        let destination = match self.no_report {
-            true => Destination::Nowhere,
-            false => Destination::Repository(global.settings.signing_key()?),
+        let destination = if self.no_report {
+            Destination::Nowhere
+        } else {
+            Destination::Repository(global.settings.signing_key()?)
         };
         let order = self.order.map(|order| match order {
             OrderArg::Newest => AuditOrder::Newest,

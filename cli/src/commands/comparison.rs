@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use etcdr_operations::archive::{Finder, FoundMoment, MomentName};
 use etcdr_operations::get::KeySource;
-use etcdr_operations::stream::{Finder, FoundPoint, PointName};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::{Comparison, KindChanges};
@@ -44,7 +44,8 @@ async fn try_compare(global: &Global, source: &str, selection: Selection) -> Res
     let identities = global.identities()?;
     let finder = moments::finder(global, &repository, &identities);
     let newest = Located::find(&finder, &"now".parse()?).await?;
-    let newest_at = newest.point.as_ref().and_then(|point| point.at).unwrap_or(newest.base.time());
+    let newest_at =
+        newest.moment.as_ref().and_then(|moment| moment.at).unwrap_or(newest.base.time());
     let same = Comparison { newest_revision: newest.revision(), newest_at, kinds: Vec::new() };
     let restored = match NameOrFile::parse(source)? {
         NameOrFile::File(path) => KeySource::file(&PlainFile::open(global, &path).await?.path())?,
@@ -67,27 +68,27 @@ async fn try_compare(global: &Global, source: &str, selection: Selection) -> Res
 /// A snapshot, or a moment that is built from it.
 struct Located {
     base: SnapshotId,
-    point: Option<FoundPoint>,
+    moment: Option<FoundMoment>,
 }
 
 impl Located {
     async fn find(finder: &Finder<'_>, name: &SnapshotName) -> Result<Self> {
-        if let Some(point) = PointName::of(name)
-            && let Some(point) = finder.find(point, name.cluster_id()).await?
+        if let Some(moment) = MomentName::of(name)
+            && let Some(moment) = finder.find(moment, name.cluster_id()).await?
         {
-            return Ok(Self { base: point.base, point: Some(point) });
+            return Ok(Self { base: moment.base, moment: Some(moment) });
         }
         let base = finder.repository.resolve(finder.cluster, name, finder.now).await?;
-        Ok(Self { base, point: None })
+        Ok(Self { base, moment: None })
     }
 
     fn revision(&self) -> Revision {
-        self.point.as_ref().map_or(self.base.revision(), |point| point.revision)
+        self.moment.as_ref().map_or(self.base.revision(), |moment| moment.revision)
     }
 
     async fn open(&self, finder: &Finder<'_>) -> Result<KeySource> {
-        Ok(match &self.point {
-            Some(point) => KeySource::moment(finder, point).await?,
+        Ok(match &self.moment {
+            Some(moment) => KeySource::moment(finder, moment).await?,
             None => KeySource::snapshot(finder, &self.base).await?,
         })
     }

@@ -21,7 +21,7 @@ use crate::layers::Layers;
 use crate::options::Global;
 use crate::shard::{ClusterFlags, Outcomes};
 use crate::short_ids::ShortIds;
-use crate::{context, named, output, progress, times};
+use crate::{context, output, progress, resolve, times};
 
 /// Copy snapshots into another repository
 ///
@@ -141,7 +141,7 @@ impl Args {
     async fn snapshots(&self, global: &Global, from: &Repository, to: &Repository) -> Result<Done> {
         let (mut ids, mut warned) = (Vec::new(), false);
         for name in &self.names {
-            let named = named::find(global, from, name).await?;
+            let named = resolve::find(global, from, name).await?;
             warned |= !named.warnings.is_empty();
             ids.push(named.id);
         }
@@ -264,7 +264,7 @@ fn human(report: &CopyReport) -> String {
         .iter()
         .map(|row| {
             let why = row.reason.clone().unwrap_or_default();
-            [ids.shown(&row.id), output::bytes(row.stored_size), said(row, report.dry_run), why]
+            [ids.shown(&row.id), output::bytes(row.stored_size), describe(row, report.dry_run), why]
         })
         .collect();
     let totals = &report.totals;
@@ -306,7 +306,7 @@ fn human(report: &CopyReport) -> String {
 }
 
 /// What became of one, for people.
-fn said(row: &CopiedSnapshot, dry_run: bool) -> String {
+fn describe(row: &CopiedSnapshot, dry_run: bool) -> String {
     let text = match row.outcome {
         CopyOutcome::Missing if dry_run => "would be copied",
         CopyOutcome::Missing => "missing",

@@ -10,12 +10,11 @@ use etcdr_repository::{Error as RepositoryError, Recipients, Repository, WriteCo
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::InitReport;
 
-use crate::context;
 use crate::exit::CliError;
 use crate::failure::{Context as _, Result};
 use crate::layers::Layers;
 use crate::options::Global;
-use crate::output;
+use crate::{context, output};
 
 /// What a store without conditional writes means.
 const SINGLE_WRITER: &str = "this store does not keep the condition of a write that there is no \
@@ -79,9 +78,10 @@ impl Args {
             )
             .into());
         }
-        let recipients = match self.no_encryption {
-            true => Vec::new(),
-            false => Recipients::parse_or_read(recipients)?.texts().to_vec(),
+        let recipients = if self.no_encryption {
+            Vec::new()
+        } else {
+            Recipients::parse_or_read(recipients)?.texts().to_vec()
         };
         let info = context::new_repository(recipients, self.no_encryption)?;
         let (settings, now) = (&global.settings, context::now());

@@ -13,8 +13,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::times;
-use crate::{files, named, output, progress};
+use crate::{files, output, progress, resolve, times};
 
 mod render;
 mod unpacked;
@@ -126,7 +125,7 @@ impl Args {
             let report = blocking(inspect).await??;
             return Ok(InspectReport { subject: name.to_string(), ..report });
         }
-        let id = named::find(global, &repository, &name).await?.id;
+        let id = resolve::find(global, &repository, &name).await?.id;
         let identities = global.identities()?;
         let inspected =
             inspect::snapshot(&repository, &global.cluster, &id, &identities, options, &progress);

@@ -41,10 +41,8 @@ const PUBLIC: u32 = 0o644;
 
 impl Args {
     pub(super) fn run(self, global: &Global) -> Result<ExitCode> {
-        let identity = match self.post_quantum {
-            true => keys::generate_post_quantum(),
-            false => keys::generate(),
-        };
+        let identity =
+            if self.post_quantum { keys::generate_post_quantum() } else { keys::generate() };
         let report = generate(&self.dir, identity)?;
         output::print(global.output, report, |report| {
             format!(

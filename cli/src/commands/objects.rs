@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etcdr_operations::archive::{self, BuiltMoment};
 use etcdr_operations::get::{EncryptionConfig, Found, KeySource};
-use etcdr_operations::stream::{self, BuiltPoint};
 use etcdr_operations::verify;
-use etcdr_repository::{SnapshotName, archive};
+use etcdr_repository::{SnapshotName, unpack};
 use etcdr_restore_engine::Error::{Page, Read};
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::report::{History, Level, UnreadRevisions};
@@ -16,7 +16,7 @@ use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{elsewhere, files, named, output, times};
+use crate::{files, output, replicas, resolve, times};
 
 /// Keys of etcd, or objects of Kubernetes.
 #[derive(Debug, clap::Args)]
@@ -95,7 +95,7 @@ impl NameOrFile {
 }
 
 /// A state of a cluster that keys are read from.
-pub(super) struct State {
+pub(super) struct OpenedKeys {
     pub(super) source: KeySource,
     /// A name that means the same tomorrow.
     pub(super) label: String,
@@ -103,7 +103,7 @@ pub(super) struct State {
     pub(super) code: ExitCode,
 }
 
-impl State {
+impl OpenedKeys {
     /// Opens what a name or a path means.
     pub(super) async fn open(global: &Global, from: &str, moment: MomentFlags) -> Result<Self> {
         match NameOrFile::parse(from)? {
@@ -112,15 +112,15 @@ impl State {
                 let source = KeySource::file(&path)?;
                 Ok(Self { source, label: from.to_owned(), code: ExitCode::Done })
             }
-            NameOrFile::Name(name) => match Self::named(global, &name, moment).await {
-                Err(error) => Err(elsewhere::advised(global, &name, error).await),
+            NameOrFile::Name(name) => match Self::by_name(global, &name, moment).await {
+                Err(error) => Err(replicas::advised(global, &name, error).await),
                 opened => opened,
             },
         }
     }
 
-    async fn named(global: &Global, name: &SnapshotName, moment: MomentFlags) -> Result<Self> {
-        let global = &elsewhere::newest(global, name).await?;
+    async fn by_name(global: &Global, name: &SnapshotName, moment: MomentFlags) -> Result<Self> {
+        let global = &replicas::newest(global, name).await?;
         if global.settings.config.repository.has_files() {
             let fetched = files::fetch(global, name).await?;
             let (path, file) = (fetched.path(), &fetched.file.facts);
@@ -133,7 +133,7 @@ impl State {
         match moment.build(global, &repository, name, History::All, &moments::temporary).await {
             Ok(Some(built)) => Self::built(&built),
             Ok(None) => {
-                let named = named::find(global, &repository, name).await?;
+                let named = resolve::find(global, &repository, name).await?;
                 let source = KeySource::snapshot(&finder, &named.id).await?;
                 Ok(Self { source, label: named.id.to_string(), code: named.code() })
             }
@@ -151,7 +151,7 @@ impl State {
     }
 
     /// The file of the moment can be read as long as it is open.
-    fn built(built: &BuiltPoint) -> Result<Self> {
+    fn built(built: &BuiltMoment) -> Result<Self> {
         built.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
         let source = KeySource::file(&built.written.path())?;
         Ok(Self {
@@ -164,14 +164,14 @@ impl State {
 
 /// Not where the rows can be read and have another hash: nobody knows which of them are wrong.
 fn has_damaged_snapshot(error: &Failure) -> bool {
-    let Some(stream::Error::Damaged { source, .. }) = error.downcast_ref() else { return false };
-    matches!(**source, stream::Error::Engine(Read { .. } | Page { .. }))
+    let Some(archive::Error::Damaged { source, .. }) = error.downcast_ref() else { return false };
+    matches!(**source, archive::Error::Engine(Read { .. } | Page { .. }))
 }
 
 /// Compares a file with the digest at its end, where it has one.
 async fn check(path: &Path, name: &str) -> Result<()> {
     let hidden: Arc<dyn Progress> = Arc::new(Hidden);
-    let report = verify::file(path, archive::open(path)?, Level::Content, &hidden).await?;
+    let report = verify::file(path, unpack::open(path)?, Level::Content, &hidden).await?;
     for finding in &report.findings {
         output::say(format!("note: {}", finding.message));
     }

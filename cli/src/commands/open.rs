@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
 use etcdr_operations::restore::{self, BuildOptions, Opened};
 use etcdr_operations::stop::{Interrupted, StopFlag};
-use etcdr_operations::stream::BuiltPoint;
-use etcdr_repository::archive;
+use etcdr_repository::unpack;
 use etcdr_restore_engine::quote;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{History, OpenReport};
@@ -19,7 +19,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{child, context, elsewhere, output, progress};
+use crate::{child, context, output, progress, replicas};
 
 /// How long the removal of the copy may take after a signal.
 const TEAR_DOWN: Duration = Duration::from_secs(20);
@@ -104,9 +104,10 @@ impl Args {
 
     fn request(&self, global: &Global) -> Result<OpenRequest> {
         let drills = &global.settings.config.drills;
-        let dirs = match self.etcd_bin_dir.is_empty() {
-            true => drills.etcd_bin_dirs.iter().map(PathBuf::from).collect(),
-            false => self.etcd_bin_dir.clone(),
+        let dirs = if self.etcd_bin_dir.is_empty() {
+            drills.etcd_bin_dirs.iter().map(PathBuf::from).collect()
+        } else {
+            self.etcd_bin_dir.clone()
         };
         // The programs run in the sandbox.
         let dirs = dirs.iter().map(|dir| context::absolute(dir)).collect::<Result<_, _>>()?;
@@ -145,15 +146,15 @@ impl Args {
         &self,
         global: &Global,
         sandbox: &Path,
-    ) -> Result<(Opened, Option<BuiltPoint>)> {
+    ) -> Result<(Opened, Option<BuiltMoment>)> {
         let name = match NameOrFile::parse(&self.from)? {
             NameOrFile::Name(name) => name,
             NameOrFile::File(path) => {
-                let identities = archive::identities_for(&path, || global.identities())?;
+                let identities = unpack::identities_for(&path, || global.identities())?;
                 return Ok((restore::open_file_with(path, false, identities).await?, None));
             }
         };
-        let global = &elsewhere::newest(global, &name).await?;
+        let global = &replicas::newest(global, &name).await?;
         let file = || {
             std::fs::create_dir_all(sandbox)?;
             moments::file_in(sandbox)

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use etcdr_operations::prune::{self, Mode, Rules};
-use etcdr_operations::trust::newest::Memory;
-use etcdr_operations::{Work, stream};
+use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::{Work, archive};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{
@@ -148,7 +148,7 @@ async fn prune(
     let mode = if dry_run { Mode::DryRun } else { Mode::Execute { by: None } };
     let (cluster, memory) = (&global.cluster, Memory::of(&global.settings));
     // This machine need not have the configuration of the agents.
-    let by_agents = stream::kept_by_agents(&repository, cluster, now).await?;
+    let by_agents = archive::kept_by_agents(&repository, cluster, now).await?;
     let keep = global.settings.config.stream.keep.max(by_agents);
     let rules = Rules { retention: policy, grace, changes: keep };
     let report = prune::run(&repository, cluster, rules, &memory, now, mode)
@@ -171,12 +171,11 @@ fn human(report: &PruneReport) -> String {
         let size = output::bytes(row.stored_size);
         [ids.shown(&row.id), size, verdict(row).to_owned(), why(row)]
     });
-    let mut text = match report.snapshots.is_empty() {
-        true => format!("no snapshots of cluster {}", report.cluster),
-        false => {
-            let columns = [("ID", 0), ("STORED", 1), ("VERDICT", 0), ("WHY", 0)];
-            output::table(columns, &rows.collect::<Vec<_>>())
-        }
+    let mut text = if report.snapshots.is_empty() {
+        format!("no snapshots of cluster {}", report.cluster)
+    } else {
+        let columns = [("ID", 0), ("STORED", 1), ("VERDICT", 0), ("WHY", 0)];
+        output::table(columns, &rows.collect::<Vec<_>>())
     };
     text.push_str("\n\n");
     text.push_str(&sums(&report.totals, report.dry_run, report.grace));

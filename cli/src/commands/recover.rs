@@ -20,7 +20,7 @@ use super::comparison;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::{context, elsewhere, named, output, prose};
+use crate::{context, output, prose, replicas, resolve};
 use look::Situation;
 use steps::{Steps, restart_kubelet};
 
@@ -133,7 +133,7 @@ impl Args {
             ));
         }
         let name = self.to.clone().map_or_else(|| "now".parse(), Ok)?;
-        let global = &elsewhere::newest(global, &name).await?;
+        let global = &replicas::newest(global, &name).await?;
         let recovery = Recovery::at(&std::path::absolute(&self.manifests)?);
         let situation = Situation::read(global, &recovery, self.data_dir.as_deref()).await?;
         let action = self.action(&situation, &recovery)?;
@@ -377,7 +377,7 @@ impl Args {
         let saves = answers && self.join.is_none() && survey.data >= survey.known;
         // `latest~1` counts from the snapshots that the person has seen.
         if let Some(name) = self.to.as_ref().filter(|name| name.to_string().starts_with("latest")) {
-            let found = named::find(steps.global, &steps.global.open().await?, name).await?;
+            let found = resolve::find(steps.global, &steps.global.open().await?, name).await?;
             origin = Origin::Moment(found.id.to_string());
         }
         if saves {

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::trust::recipients::{Anchor, Kept};
 use etcdr_operations::trust::{self, Accepted, NotAccepted};
 use etcdr_repository::{Error as RepositoryError, InfoSignature, Recipients, Repository};
@@ -12,12 +12,11 @@ use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
 use etcdr_schemas::repository::CopyRecord;
 use etcdr_schemas::{ExitCode, SnapshotId};
 
-use crate::context;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::layers::Layers;
 use crate::options::Global;
-use crate::output;
+use crate::{context, output};
 
 /// What can be done with the repository itself.
 #[derive(Debug, clap::Subcommand)]
@@ -229,9 +228,10 @@ impl AcceptArgs {
         repository: &Repository,
         now: DateTime<Utc>,
     ) -> Result<()> {
-        let recipients = match self.no_encryption {
-            true => Vec::new(),
-            false => Recipients::parse_or_read(&self.recipient)?.texts().to_vec(),
+        let recipients = if self.no_encryption {
+            Vec::new()
+        } else {
+            Recipients::parse_or_read(&self.recipient)?.texts().to_vec()
         };
         let accepted = Accepted { recipients, repository_id: self.repository_id.clone() };
         let settings = &global.settings;

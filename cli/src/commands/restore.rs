@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::ArgGroup;
+use etcdr_operations::archive::{self, BuiltMoment};
 use etcdr_operations::restore::{self, BuildOptions, Fallback, Opened};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::stream::{self, BuiltPoint};
-use etcdr_repository::{SnapshotName, archive};
+use etcdr_repository::{SnapshotName, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
 use etcdr_schemas::report::{History, RestorePlan};
@@ -25,7 +25,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{context, elsewhere, output, progress};
+use crate::{context, output, progress, replicas};
 use content::ContentFlags;
 use targets::{Members, TargetFlags};
 
@@ -114,7 +114,7 @@ impl Args {
         let Some(name) = &self.snapshot else {
             return self.restore(global, None, &[], &stop).await;
         };
-        let global = &elsewhere::newest(global, name).await?;
+        let global = &replicas::newest(global, name).await?;
         let (snapshot_only, scratch) = (self.moment.snapshot_only, std::env::temp_dir());
         let mut source = Fallback { name: name.clone(), warnings: Vec::new(), snapshot_only };
         loop {
@@ -125,7 +125,7 @@ impl Args {
             {
                 continue;
             }
-            return Err(elsewhere::advised(global, name, failure).await);
+            return Err(replicas::advised(global, name, failure).await);
         }
     }
 
@@ -220,12 +220,12 @@ impl Args {
         &self,
         global: &Global,
         name: Option<&SnapshotName>,
-    ) -> Result<(Opened, Option<BuiltPoint>)> {
+    ) -> Result<(Opened, Option<BuiltMoment>)> {
         let Some(name) = name else {
             let missing =
                 || CliError::usage("nothing to restore", "name a snapshot, or a file with --file");
             let file = self.file.clone().ok_or_else(missing)?;
-            let identities = archive::identities_for(&file, || global.identities())?;
+            let identities = unpack::identities_for(&file, || global.identities())?;
             return Ok((
                 restore::open_file_with(file, self.skip_hash_check, identities).await?,
                 None,
@@ -276,7 +276,7 @@ impl Args {
 
 /// A file for the database of a moment, on the disk that the data directory is on, or will be: what
 /// is written there need not be copied.
-fn file_for(data_dir: Option<&Path>) -> Result<OutFile, stream::Error> {
+fn file_for(data_dir: Option<&Path>) -> Result<OutFile, archive::Error> {
     let Some(data_dir) = data_dir else { return moments::temporary() };
     let there = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     // The directory itself may be a disk of its own, and must stay empty for all who look.

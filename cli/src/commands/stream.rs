@@ -1,9 +1,9 @@
 //! `etcdr stream`: what is archived between the snapshots.
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::archive::{self, Error, MomentName, SurveyedHistory};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::stream::{self, Error, PointName, SurveyedHistory};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::Identities;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{StreamPart, StreamReport};
@@ -53,7 +53,7 @@ impl Command {
 
 async fn status(global: &Global) -> Result<ExitCode> {
     let (repository, cluster) = (global.open().await?, &global.cluster);
-    let histories = stream::survey(&repository, cluster).await?;
+    let histories = archive::survey(&repository, cluster).await?;
     let parts = histories.iter().flat_map(SurveyedHistory::parts).collect();
     let hashed = histories.last().and_then(SurveyedHistory::hashed);
     let report = StreamReport { cluster: cluster.clone(), at: context::now(), parts, hashed };
@@ -71,7 +71,7 @@ async fn status(global: &Global) -> Result<ExitCode> {
     say_gone();
     // What is archived is of no use without a snapshot before it.
     let identities = Identities::default();
-    match finder(global, &repository, &identities).find(PointName::Now, None).await {
+    match finder(global, &repository, &identities).find(MomentName::Now, None).await {
         // That was said.
         Err(Error::Gone { .. }) => Ok(ExitCode::Warnings),
         Err(error) => {

@@ -1,8 +1,8 @@
 //! `etcdr timeline`: which moments can be restored.
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::trust::newest::Memory;
-use etcdr_operations::{drill_reports, list, stream};
+use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::{archive, drill_reports, list};
 use etcdr_repository::Repository;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{PeriodKind, SnapshotSummary, TimelinePeriod, TimelineReport};
@@ -25,7 +25,7 @@ impl Args {
         let (mut periods, _) = periods(global, &repository).await?;
         let most = drill_reports::MOST;
         match drill_reports::of_cluster(&global.settings, &repository, cluster, most, now).await {
-            Ok(drills) => stream::note_drills(&mut periods, &drills.history),
+            Ok(drills) => archive::note_drills(&mut periods, &drills.history),
             Err(error) => output::say(format!("note: what drills proved is not known: {error}")),
         }
         let code = if periods.is_empty() { ExitCode::Warnings } else { ExitCode::Done };
@@ -44,8 +44,8 @@ pub(super) async fn periods(
     let keys = global.settings.drill_public_keys()?;
     let listed = list::snapshots(repository, cluster, &memory, &keys, context::now()).await?;
     let snapshots = listed.list.snapshots;
-    let histories = stream::survey(repository, cluster).await?;
-    Ok((stream::timeline(&snapshots, &histories), snapshots))
+    let histories = archive::survey(repository, cluster).await?;
+    Ok((archive::timeline(&snapshots, &histories), snapshots))
 }
 
 fn human(report: &TimelineReport) -> String {
@@ -73,14 +73,16 @@ fn row(period: &TimelinePeriod, ids: &ShortIds, last: Option<DateTime<Utc>>) -> 
         }
         PeriodKind::Changes => {
             let held: Vec<_> = period.held.iter().map(|held| format!("@r{held}")).collect();
-            let held = match held.is_empty() {
-                true => String::new(),
-                false => format!("; held: {}", held.join(", ")),
+            let held = if held.is_empty() {
+                String::new()
+            } else {
+                format!("; held: {}", held.join(", "))
             };
             // So that the time has the last change, too, when it is typed.
-            let to = match Some(period.to) == last {
-                true => time(period.to),
-                false => period.to.format("%Y-%m-%d %H:%M:%S%.3f").to_string(),
+            let to = if Some(period.to) == last {
+                time(period.to)
+            } else {
+                period.to.format("%Y-%m-%d %H:%M:%S%.3f").to_string()
             };
             (to, format!("every second{held}"))
         }

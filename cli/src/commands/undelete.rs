@@ -11,7 +11,7 @@ use etcdr_schemas::config::Config;
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::{Diagnose as _, ExitCode};
 
-use super::objects::{self, ObjectFlags, State};
+use super::objects::{self, ObjectFlags, OpenedKeys};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::layers::Layers;
@@ -120,7 +120,8 @@ impl Args {
         encryption: &EncryptionConfig,
     ) -> Result<(Objects, ExitCode)> {
         let selector = self.objects.selector()?;
-        let State { source, label, code } = State::open(global, from, self.moment).await?;
+        let OpenedKeys { source, label, code } =
+            OpenedKeys::open(global, from, self.moment).await?;
         let (all, found) =
             undelete::read(source, selector, self.all_kinds, encryption.clone()).await?;
         name_cache::note_kinds(global, found.custom_kinds());

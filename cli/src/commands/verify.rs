@@ -7,7 +7,7 @@ use clap::builder::PossibleValue;
 use etcdr_operations::files::Error as FileError;
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::verify;
-use etcdr_repository::{Identities, Repository, SnapshotName, archive};
+use etcdr_repository::{Identities, Repository, SnapshotName, unpack};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{FileState, Finding, Level, VerifyReport};
 
@@ -17,7 +17,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{context, elsewhere, files, named, output, progress, prose};
+use crate::{context, files, output, progress, prose, replicas, resolve};
 
 mod contents;
 mod stream;
@@ -167,7 +167,7 @@ impl Args {
         say_findings(&report.findings);
         if !report.ok {
             let damaged = report.subject.parse().ok();
-            for advice in elsewhere::mending(global, damaged.as_slice()).await {
+            for advice in replicas::mending(global, damaged.as_slice()).await {
                 output::say(advice);
             }
             output::say(" safe: Looking changed nothing; other snapshots are not affected.");
@@ -210,9 +210,9 @@ async fn verify_file(
     stop: &StopFlag,
 ) -> Result<VerifyReport> {
     let progress = progress::for_stderr(global.quiet);
-    let identities = archive::identities_for(file, || global.identities())?;
-    let chunks = stop.guard(archive::open_with(file, &identities)?);
-    if level <= Level::Content || archive::is_plain(file)? {
+    let identities = unpack::identities_for(file, || global.identities())?;
+    let chunks = stop.guard(unpack::open_with(file, &identities)?);
+    if level <= Level::Content || unpack::is_plain(file)? {
         return Ok(verify::file(file, chunks, level, &progress).await?);
     }
     let content = verify::file(file, chunks, Level::Content, &progress).await?;
@@ -221,7 +221,7 @@ async fn verify_file(
     }
     // Deeper levels read at random.
     let plain = PlainFile::open_with(file, &identities).await?;
-    let chunks = stop.guard(archive::open(&plain.path())?);
+    let chunks = stop.guard(unpack::open(&plain.path())?);
     let report = verify::file(&plain.path(), chunks, level, &progress).await?;
     Ok(VerifyReport { subject: file.display().to_string(), ..report })
 }
@@ -257,7 +257,7 @@ async fn snapshot(
     name: &SnapshotName,
     level: Level,
 ) -> Result<(VerifyReport, bool)> {
-    let named = named::find(global, repository, name).await?;
+    let named = resolve::find(global, repository, name).await?;
     // Levels that need no key must not ask for the file that holds one.
     let identities = match level {
         Level::Manifest | Level::Object => Identities::default(),
@@ -277,9 +277,10 @@ fn say_findings(findings: &[Finding]) {
     let mut findings = findings.iter().peekable();
     while let Some(finding) = findings.next() {
         let Finding { code, place, message, .. } = finding;
-        match message.contains(place) {
-            true => output::say(format!("{code}: {message}")),
-            false => output::say(format!("{code}: {place}: {message}")),
+        if message.contains(place) {
+            output::say(format!("{code}: {message}"))
+        } else {
+            output::say(format!("{code}: {place}: {message}"))
         }
         // What the whole report ends with is not said twice.
         let is_last = findings.peek().is_none_or(|next| next.code != finding.code);

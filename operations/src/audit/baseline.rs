@@ -19,8 +19,8 @@ use super::history::{self, History};
 use super::manifest_facts::{self, ClusterFacts};
 use super::walk::{self, Steps};
 use super::{AuditRequest, Error, Limits, choose, compare, kinds, readers, timeline};
-use crate::stream::{check, survey};
-use crate::trust::newest::Fault;
+use crate::archive::{check, survey};
+use crate::trust::memory::Fault;
 use crate::verify;
 
 /// Second checks of objects that run at the same time.

@@ -12,7 +12,7 @@ use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 
 use super::choose::Selection;
 use super::kinds;
-use crate::reports::{self, Doubt, KeptReport, Origin};
+use crate::reports::{self, Distrust, KeptReport, Origin};
 
 /// Most reports that are read, newest first: what is older counts as never verified.
 const MAX_READ: usize = 200;
@@ -61,8 +61,8 @@ pub(super) async fn read(
         let report = match reports::read::<AuditReport>(repository, cluster, name, &[]).await {
             Ok(Some(report)) => report,
             Ok(None) => continue,
-            Err(doubt) => {
-                let (kind, message) = finding(doubt)?;
+            Err(distrust) => {
+                let (kind, message) = finding(distrust)?;
                 let key = layout::report(cluster, name).to_string();
                 history.findings.push(kind.at(key, message));
                 continue;
@@ -141,12 +141,12 @@ impl KeptReport for AuditReport {
 ///
 /// # Errors
 /// What the store says, where the report could not be read at all.
-pub(super) fn finding(doubt: Doubt) -> Result<(FindingKind, String), RepositoryError> {
-    let text = doubt.to_string();
-    Ok(match doubt {
-        Doubt::Store(error) => return Err(error),
-        Doubt::Signature(_) => (kinds::REPORT_SIGNATURE, text),
-        Doubt::Unsigned => (kinds::REPORT_UNSIGNED, text),
-        Doubt::Damaged(_) => (kinds::REPORT_DAMAGED, text),
+pub(super) fn finding(distrust: Distrust) -> Result<(FindingKind, String), RepositoryError> {
+    let text = distrust.to_string();
+    Ok(match distrust {
+        Distrust::Store(error) => return Err(error),
+        Distrust::Signature(_) => (kinds::REPORT_SIGNATURE, text),
+        Distrust::Unsigned => (kinds::REPORT_UNSIGNED, text),
+        Distrust::Damaged(_) => (kinds::REPORT_DAMAGED, text),
     })
 }

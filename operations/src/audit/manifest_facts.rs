@@ -181,10 +181,7 @@ fn names(cluster: &ClusterName, id: SnapshotId, manifest: &Manifest, key: &str) 
     if !layout::names_own_pieces(manifest) {
         differs("it names the pieces of another snapshot".to_owned());
     }
-    match found.is_empty() {
-        true => Vec::new(),
-        false => vec![kinds::MANIFEST_NAME.at(key, found.join("; "))],
-    }
+    if found.is_empty() { Vec::new() } else { vec![kinds::MANIFEST_NAME.at(key, found.join("; "))] }
 }
 
 /// What the save recorded itself.

@@ -47,8 +47,8 @@ pub(super) fn findings(
     listed: &[String],
 ) -> Vec<Finding> {
     let mut found = Vec::new();
-    if let Some(doubt) = &trusted.doubt {
-        found.push(kinds::REPOSITORY_CHANGED.at(layout::REPOSITORY, doubt.clone()));
+    if let Some(distrust) = &trusted.distrust {
+        found.push(kinds::REPOSITORY_CHANGED.at(layout::REPOSITORY, distrust.clone()));
     }
     let line = line(facts);
     // Without a list that is trusted, the oldest snapshot says how it was.
@@ -101,12 +101,11 @@ fn set<S: AsRef<str>>(list: &[S]) -> BTreeSet<&str> {
 }
 
 fn names(set: &BTreeSet<&str>) -> String {
-    match set.is_empty() {
-        true => "nobody".to_owned(),
-        false => {
-            let some: Vec<&str> = set.iter().copied().take(5).collect();
-            some.join(", ").chars().take(400).collect()
-        }
+    if set.is_empty() {
+        "nobody".to_owned()
+    } else {
+        let some: Vec<&str> = set.iter().copied().take(5).collect();
+        some.join(", ").chars().take(400).collect()
     }
 }
 
@@ -202,7 +201,7 @@ mod tests {
         ];
         for (line, trusted, listed, expected) in rows {
             let lists = trusted.split_whitespace().map(letters).collect();
-            let trusted = TrustedRecipients { lists, doubt: None };
+            let trusted = TrustedRecipients { lists, distrust: None };
             let facts = facts(line);
             let found = findings(&ClusterName::default(), &facts, &trusted, &letters(listed));
             let mut places: Vec<String> = found
@@ -215,8 +214,9 @@ mod tests {
             places.sort();
             assert_eq!(places.join(" "), expected, "{line} ({listed})");
         }
-        let doubt = TrustedRecipients { lists: vec![letters("a")], doubt: Some("x".to_owned()) };
-        let found = findings(&ClusterName::default(), &facts("a"), &doubt, &letters("ax"));
+        let distrust =
+            TrustedRecipients { lists: vec![letters("a")], distrust: Some("x".to_owned()) };
+        let found = findings(&ClusterName::default(), &facts("a"), &distrust, &letters("ax"));
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].code, kinds::REPOSITORY_CHANGED.code);
     }

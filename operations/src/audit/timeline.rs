@@ -180,9 +180,10 @@ pub(super) fn staleness(
 ) -> Vec<Finding> {
     let clusters = Clusters::of(all);
     let several = clusters.interleaved.len() > 1;
-    let ids: Vec<_> = match several {
-        true => clusters.interleaved.into_iter().map(Some).collect(),
-        false => vec![clusters.current],
+    let ids: Vec<_> = if several {
+        clusters.interleaved.into_iter().map(Some).collect()
+    } else {
+        vec![clusters.current]
     };
     let mut found = Vec::new();
     for id in ids {

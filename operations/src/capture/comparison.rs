@@ -103,9 +103,10 @@ pub(crate) async fn compare(
             answers.extend(silent(health));
             let verdict = agreement::weigh(at, status.member_id, &answers);
             let complete = is_complete(&verdict, &voices).then_some(slowest);
-            match verdict.hash_kv.is_some() {
-                true => Comparison { verdict, how, complete, ..blank },
-                false => Comparison { verdict, ..none("no member gave its HashKV".to_owned()) },
+            if verdict.hash_kv.is_some() {
+                Comparison { verdict, how, complete, ..blank }
+            } else {
+                Comparison { verdict, ..none("no member gave its HashKV".to_owned()) }
             }
         }
         _ => cached(source, health, &voices, blank).await,
@@ -166,9 +167,10 @@ async fn cached(
     answers.extend(silent(health));
     let verdict = agreement::weigh(found.at, own, &answers);
     let computed = found.computed;
-    match verdict.hash_kv.is_some() {
-        true => Comparison { verdict, how: AgreementKind::Cached, computed, ..blank },
-        false => Comparison { verdict, computed, ..none("no member keeps the hash") },
+    if verdict.hash_kv.is_some() {
+        Comparison { verdict, how: AgreementKind::Cached, computed, ..blank }
+    } else {
+        Comparison { verdict, computed, ..none("no member keeps the hash") }
     }
 }
 

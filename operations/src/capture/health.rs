@@ -179,9 +179,10 @@ async fn ask_others(source: &Source, members: &[Member]) -> (Vec<Reached>, Vec<N
         let reached = async {
             let (client, options) = reach(member, &source.options).await?;
             let status = client.status().await?;
-            match status.member_id == member.id {
-                true => Ok(Reached { client, options, status }),
-                false => Err(ReachError::Other(options.endpoint, status.member_id)),
+            if status.member_id == member.id {
+                Ok(Reached { client, options, status })
+            } else {
+                Err(ReachError::Other(options.endpoint, status.member_id))
             }
         };
         let reached = tokio::time::timeout(PATIENCE, reached).await;

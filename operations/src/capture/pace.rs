@@ -27,11 +27,11 @@ pub struct Pace {
     metrics_url: Option<String>,
     max_hold: Duration,
     began: Instant,
-    state: Mutex<State>,
+    state: Mutex<PaceState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct PaceState {
     rate: Option<Rate>,
     brake: Brake,
     /// When the stream was opened, and how many bytes it has.
@@ -47,7 +47,7 @@ impl Pace {
     #[must_use]
     pub fn new(config: &CaptureConfig, metrics_url: Option<String>) -> Arc<Self> {
         let max_hold = config.max_hold.0;
-        let state = State {
+        let state = PaceState {
             rate: config.rate_limit.map(|limit| Rate::new(limit.0)),
             // Half of the longest hold: pauses alone must not use up the time that the stream
             // needs.
@@ -144,7 +144,7 @@ impl Pace {
         Error::HeldTooLong { limit: self.max_hold, taken, total }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PaceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -11,7 +11,7 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 
 use crate::drill_reports;
 use crate::files::ClusterFiles;
-use crate::reports::{self, Doubt};
+use crate::reports::{self, Distrust};
 use crate::settings::Settings;
 
 /// Most reports of audits that are read to find one that is believed.
@@ -30,7 +30,7 @@ pub(super) struct Proofs {
 
 /// Reads reports.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a> {
+pub(super) struct ProofReader<'a> {
     pub(super) repository: &'a Repository,
     /// Keys that vouch for reports of drills.
     pub(super) keys: &'a [PublicKey],
@@ -48,13 +48,13 @@ pub async fn mark_files(
 ) -> Result<(), crate::Error> {
     let (repository, keys) =
         (settings.open_reports_or_empty().await?, settings.drill_public_keys()?);
-    let reader = Reader { repository: &repository, keys: &keys, now };
+    let reader = ProofReader { repository: &repository, keys: &keys, now };
     let listed = repository.overview(&all.cluster).await?;
     reader.proofs(&all.cluster, &listed, drill_reports::MOST).await?.mark(all);
     Ok(())
 }
 
-impl Reader<'_> {
+impl ProofReader<'_> {
     /// Reads reports of drills until `enough` have proven a restore, and that of the last audit.
     pub(super) async fn proofs(
         &self,
@@ -78,7 +78,7 @@ impl Reader<'_> {
                     found.note_audit(&report);
                     break;
                 }
-                Err(Doubt::Store(error)) => return Err(error),
+                Err(Distrust::Store(error)) => return Err(error),
                 Ok(None) | Err(_) => {}
             }
         }

@@ -8,7 +8,7 @@ use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind};
 use etcdr_schemas::{ClusterId, ClusterName, Diagnose as _};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::proofs::{Proofs, Reader};
+use super::proofs::{ProofReader, Proofs};
 use crate::files::{Error, FileRepository, RECENT};
 use crate::settings::Settings;
 
@@ -26,9 +26,10 @@ pub(super) async fn all(
     settings: &Settings,
     now: DateTime<Utc>,
 ) -> Result<(Vec<ClusterStatus>, Vec<String>), Error> {
-    let files = match settings.config.repository.has_files() {
-        true => Some(FileRepository::open(settings, now).await?),
-        false => None,
+    let files = if settings.config.repository.has_files() {
+        Some(FileRepository::open(settings, now).await?)
+    } else {
+        None
     };
     let (repository, keys) =
         (settings.open_reports_or_empty().await?, settings.drill_public_keys()?);
@@ -44,14 +45,14 @@ pub(super) async fn all(
         // A repository without any backup must not look like one without any problem.
         clusters.push(settings.config.cluster.clone());
     }
-    let reader = Reader { repository: &repository, keys: &keys, now };
+    let reader = ProofReader { repository: &repository, keys: &keys, now };
     let read = stream::iter(clusters).map(|cluster| one(reader, files.as_ref(), cluster));
     Ok((read.buffered(AT_ONCE).try_collect().await?, notes))
 }
 
 /// A store that does not answer ends the survey. A refusal may be for this cluster alone.
 async fn one(
-    reader: Reader<'_>,
+    reader: ProofReader<'_>,
     files: Option<&FileRepository>,
     cluster: ClusterName,
 ) -> Result<ClusterStatus, Error> {
@@ -99,7 +100,7 @@ async fn of_files(
 }
 
 async fn of_snapshots(
-    reader: Reader<'_>,
+    reader: ProofReader<'_>,
     listed: &Overview,
     proofs: &Proofs,
     status: &mut ClusterStatus,
@@ -162,7 +163,7 @@ fn fault(one: &RecentSnapshot, listed: &Overview) -> Option<&'static str> {
 
 /// As the newest segments say. Whether those before them are there is for an audit to find.
 async fn archived_until(
-    reader: Reader<'_>,
+    reader: ProofReader<'_>,
     listed: &Overview,
     cluster_id: Option<ClusterId>,
 ) -> Option<DateTime<Utc>> {

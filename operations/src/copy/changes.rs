@@ -11,7 +11,7 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 
 use super::Error;
-use crate::stream::records::{FoundRecord, is_damage, record_of};
+use crate::archive::records::{FoundRecord, is_damage, record_of};
 
 /// The changes of a cluster, and where they are copied to.
 pub struct CopyChanges<'a> {
@@ -45,7 +45,7 @@ impl CopyChanges<'_> {
         &self,
         goes_on: &(dyn Fn() -> bool + Send + Sync),
     ) -> Result<(CopiedChanges, Option<CopiedUntil>), Error> {
-        self.copy(goes_on, false).await.map_err(|error| self.said(error))
+        self.copy(goes_on, false).await.map_err(|error| self.of_transfer(error))
     }
 
     /// Says what [`CopyChanges::all`] would copy.
@@ -54,7 +54,7 @@ impl CopyChanges<'_> {
     /// [`Error`].
     pub async fn plan(&self) -> Result<CopiedChanges, Error> {
         let planned = self.copy(&|| true, true).await;
-        planned.map(|(planned, _)| planned).map_err(|error| self.said(error))
+        planned.map(|(planned, _)| planned).map_err(|error| self.of_transfer(error))
     }
 
     /// Copies the segments that have come since, one after the other, without a listing.
@@ -67,7 +67,8 @@ impl CopyChanges<'_> {
             let first = Revision(until.last.0.saturating_add(1));
             let next = self.from.live_segment(self.cluster, until.history, first, until.encrypted);
             let Some(next) = next.await.map_err(Error::CopySource)? else { return Ok(copied) };
-            let head = self.segment(&next, &mut copied).await.map_err(|error| self.said(error))?;
+            let head =
+                self.segment(&next, &mut copied).await.map_err(|error| self.of_transfer(error))?;
             until.last = head.last;
         }
     }
@@ -105,7 +106,7 @@ impl CopyChanges<'_> {
                 self.explain(history, &gone, &known).await?;
             }
             let listed = from.segments(cluster, history).await.map_err(TransferError::Source)?;
-            let newest = Newest::of(from, &listed).await?;
+            let newest = NewestSegment::of(from, &listed).await?;
             for segment in self.missing(history, &listed, &newest).await? {
                 if !goes_on() {
                     return Ok((copied, None));
@@ -183,7 +184,7 @@ impl CopyChanges<'_> {
         &self,
         history: HistoryId,
         listed: &'s [ListedSegment],
-        newest: &Newest,
+        newest: &NewestSegment,
     ) -> Result<Vec<&'s ListedSegment>, TransferError> {
         let there = self.to.segments(self.cluster, history).await.map_err(TransferError::Target)?;
         let there: BTreeSet<_> = there.iter().map(|one| (one.kind, one.first)).collect();
@@ -222,7 +223,7 @@ impl CopyChanges<'_> {
         Ok(())
     }
 
-    fn said(&self, error: TransferError) -> Error {
+    fn of_transfer(&self, error: TransferError) -> Error {
         match error {
             TransferError::Source(error) => Error::CopySource(error),
             TransferError::Target(error) => Error::target(self.to, error),
@@ -240,12 +241,12 @@ fn holds(pack: &SegmentHead, one: &ListedSegment) -> bool {
 }
 
 /// The heads of the newest segments of a listing, as far as they are sound.
-struct Newest {
+struct NewestSegment {
     pack: Option<SegmentHead>,
     any: Option<SegmentHead>,
 }
 
-impl Newest {
+impl NewestSegment {
     async fn of(from: &Repository, listed: &[ListedSegment]) -> Result<Self, TransferError> {
         let head = async |one: Option<&ListedSegment>| {
             let Some(one) = one else { return Ok(None) };

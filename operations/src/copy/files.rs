@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{LoadedManifest, Recipients, Repository, archive};
+use etcdr_repository::{LoadedManifest, Recipients, Repository, unpack};
 use etcdr_schemas::diagnose::carry;
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopyTotals, FileState};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, SnapshotId};
@@ -115,7 +115,7 @@ impl CopyFiles<'_> {
             tool_version: self.tool_version.to_owned(),
             taken_at: facts.taken_at.map_or(TakenAt::Unknown, TakenAt::Said),
         };
-        let chunks = Box::new(archive::open(&fetched.path())?);
+        let chunks = Box::new(unpack::open(&fetched.path())?);
         let saved = import::import(self.to, request, chunks, clock, self.fetcher.progress).await?;
         Ok(saved.manifest.id)
     }

@@ -54,9 +54,10 @@ impl Survey {
         let target = to.list_objects(cluster).await.map_err(failed)?;
         let here: BTreeSet<_> = target.ids.iter().collect();
         // Nobody asks the ledger where nothing is missing.
-        let deleted = match source.entries.keys().all(|id| here.contains(id)) {
-            true => BTreeSet::new(),
-            false => to.ledger(cluster).await.map_err(failed)?.deleted_ids(),
+        let deleted = if source.entries.keys().all(|id| here.contains(id)) {
+            BTreeSet::new()
+        } else {
+            to.ledger(cluster).await.map_err(failed)?.deleted_ids()
         };
         Ok(Self { source, target, deleted })
     }

@@ -8,7 +8,7 @@ use etcdr_schemas::report::Checked;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{MemberId, Revision};
 
-use super::Run;
+use super::Examination;
 use crate::capture::health::{self, Health};
 use crate::capture::question::{NoAnswer, PATIENCE, Question, ask};
 use crate::capture::source::Source;
@@ -17,7 +17,7 @@ use crate::capture::{policy, source};
 /// Longest wait for the first bytes of a snapshot, of which no more are read.
 const FIRST_BYTES: Duration = Duration::from_secs(10);
 
-impl Run<'_> {
+impl Examination<'_> {
     pub(super) async fn etcd(&mut self) {
         let connected = async { source::choose(vec![self.settings.own_member()?], u64::MAX).await };
         let source = match connected.await {

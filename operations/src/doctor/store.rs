@@ -7,7 +7,7 @@ use etcdr_schemas::config::CopyConfig;
 use etcdr_schemas::report::Checked;
 use tokio::time::Instant;
 
-use super::Run;
+use super::Examination;
 use crate::alias::{self, Relation};
 use crate::files::FileRepository;
 use crate::write_condition::{self, By};
@@ -16,7 +16,7 @@ use crate::{Clock, clusters};
 /// Seconds between two clocks beyond which there is a warning.
 const MAX_SKEW: i64 = 60;
 
-impl Run<'_> {
+impl Examination<'_> {
     pub(super) async fn store(&mut self, instance: &str, clock: &Clock) -> Option<Repository> {
         let began = Instant::now();
         let repository = match self.settings.open().await {
@@ -60,9 +60,10 @@ impl Run<'_> {
                 continue;
             }
             let listed = async {
-                match own.has_files() {
-                    true => FileRepository::open(&one, now).await?.clusters().await,
-                    false => Ok(one.open().await?.clusters().await?),
+                if own.has_files() {
+                    FileRepository::open(&one, now).await?.clusters().await
+                } else {
+                    Ok(one.open().await?.clusters().await?)
                 }
             };
             let name = format!("watched.{}", own.called());

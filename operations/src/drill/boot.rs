@@ -10,8 +10,8 @@ use etcdr_restore_engine::{buckets, quote};
 use etcdr_schemas::Diagnose as _;
 use etcdr_schemas::report::DrillStage;
 
+use super::abort::{Abort, brief, is_of_the_machine};
 use super::defects::Defect;
-use super::halt::{Halt, brief, is_of_the_machine};
 use super::names;
 use super::plant::{insert, message};
 use super::rehearsal::{Rehearsal, Restored, database};
@@ -38,7 +38,7 @@ const ROOT: &str = "root";
 
 impl Rehearsal<'_> {
     /// Each directory must say that it belongs to the one planned cluster, and to its member.
-    pub(super) async fn compare_identities(&mut self, restored: &Restored) -> Result<(), Halt> {
+    pub(super) async fn compare_identities(&mut self, restored: &Restored) -> Result<(), Abort> {
         let plan = &restored.receipt.plan;
         let expected = format!("{} member(s) of cluster {}", self.members, plan.cluster_id);
         let mut strangers = Vec::new();
@@ -61,7 +61,7 @@ impl Rehearsal<'_> {
     }
 
     /// Starts the members and waits until each serves.
-    pub(super) async fn boot(&mut self, restored: &Restored) -> Result<LocalCluster, Halt> {
+    pub(super) async fn boot(&mut self, restored: &Restored) -> Result<LocalCluster, Abort> {
         self.plant_at_boot().await?;
         if restored.records.auth_enabled {
             self.let_root_in().await?;
@@ -126,7 +126,7 @@ impl Rehearsal<'_> {
         error: NodeError,
         binary: &EtcdBinary,
         options: &ClusterOptions,
-    ) -> Halt {
+    ) -> Abort {
         let check = match error {
             NodeError::NotReady { .. } => names::HEALTHY,
             _ => names::BOOT,
@@ -135,24 +135,24 @@ impl Rehearsal<'_> {
         let machine = is_of_the_machine(&error)
             || !matches!(error, NodeError::Died { .. } | NodeError::NotReady { .. });
         let next = error.diagnosis().next;
-        let halt = Halt {
+        let abort = Abort {
             detail: error.to_string(),
-            ..Halt::surroundings(check, &*expected, brief(&error), next)
+            ..Abort::surroundings(check, &*expected, brief(&error), next)
         };
         if machine {
-            return halt;
+            return abort;
         }
         let control = [MemberSpec::new(CONTROL, self.data_dir(CONTROL))];
         match LocalCluster::start(binary, &control, options).await {
             Ok(control) => {
                 let _ = control.stop().await;
-                let found = format!("{}; an empty member of this etcd serves here", halt.found);
-                Halt { detail: halt.detail, ..Halt::backup(check, expected, found) }
+                let found = format!("{}; an empty member of this etcd serves here", abort.found);
+                Abort { detail: abort.detail, ..Abort::backup(check, expected, found) }
             }
             Err(other) => {
                 let next = "Mend this etcd first: an empty member does not serve here either.";
-                let detail = format!("{}\nAn empty one: {other}", halt.detail);
-                Halt { next: next.to_owned(), detail, ..halt }
+                let detail = format!("{}\nAn empty one: {other}", abort.detail);
+                Abort { next: next.to_owned(), detail, ..abort }
             }
         }
     }
@@ -183,7 +183,7 @@ impl Rehearsal<'_> {
     }
 
     /// Gives root the password of the sandbox, in the copies that are about to start.
-    async fn let_root_in(&self) -> Result<(), Halt> {
+    async fn let_root_in(&self) -> Result<(), Abort> {
         for name in self.names() {
             let db = database(&self.data_dir(name));
             let name = ROOT.as_bytes();

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use etcdr_schemas::report::{DrillCheck, DrillOutcome, DrillVerdict};
 
-use super::halt::Halt;
+use super::abort::Abort;
 
 /// What was compared so far.
 #[derive(Debug, Clone, Default)]
@@ -48,8 +48,8 @@ impl Checklist {
     }
 
     /// Notes what ended the scenario.
-    pub(super) fn halt(&mut self, halt: &Halt) {
-        self.0.push(halt.as_check());
+    pub(super) fn abort(&mut self, abort: &Abort) {
+        self.0.push(abort.as_check());
     }
 
     fn add(

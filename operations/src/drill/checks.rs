@@ -11,7 +11,7 @@ use etcdr_node::{Client, Error as NodeError, LocalCluster};
 use etcdr_schemas::Diagnose as _;
 use tokio::time::Instant;
 
-use super::halt::{Halt, brief, is_of_the_machine};
+use super::abort::{Abort, brief, is_of_the_machine};
 use super::rehearsal::{Rehearsal, Restored};
 
 /// A running cluster, and what it must be.
@@ -31,7 +31,7 @@ impl Rehearsal<'_> {
         restored: &'a Restored,
         cluster: LocalCluster,
         since: Instant,
-    ) -> Result<Live<'a>, Halt> {
+    ) -> Result<Live<'a>, Abort> {
         let mut live = Live { cluster, restored, clients: Vec::new(), since };
         for index in 0..self.names().len() {
             let client = live.cluster.client(index).await;
@@ -46,24 +46,25 @@ impl Rehearsal<'_> {
 
 impl Live<'_> {
     /// The first member.
-    pub(super) fn first(&self) -> Result<&Client, Halt> {
-        let none = || Halt::surroundings(super::names::HEALTHY, "a member", "there is none", "");
+    pub(super) fn first(&self) -> Result<&Client, Abort> {
+        let none = || Abort::surroundings(super::names::HEALTHY, "a member", "there is none", "");
         self.clients.first().ok_or_else(none)
     }
 
     /// What an error means that came in the middle of a check. A member that ended by itself, on
     /// data with which it had begun to serve, accuses the data.
-    pub(super) async fn halt(
+    pub(super) async fn abort(
         &mut self,
         check: &'static str,
         want: &str,
         error: &NodeError,
-    ) -> Halt {
+    ) -> Abort {
         for index in 0..self.clients.len() {
             if let Err(died) = self.cluster.check_alive(index).await {
-                return match is_of_the_machine(&died) {
-                    true => halted(check, want, &died),
-                    false => Halt::backup(check, want, brief(&died)),
+                return if is_of_the_machine(&died) {
+                    halted(check, want, &died)
+                } else {
+                    Abort::backup(check, want, brief(&died))
                 };
             }
         }
@@ -72,9 +73,9 @@ impl Live<'_> {
 }
 
 /// An answer that did not come says nothing about the backup.
-fn halted(check: &'static str, want: &str, error: &NodeError) -> Halt {
+fn halted(check: &'static str, want: &str, error: &NodeError) -> Abort {
     let next = error.diagnosis().next;
-    Halt::surroundings(check, want, brief(error), next)
+    Abort::surroundings(check, want, brief(error), next)
 }
 
 /// How etcdctl logs in, where authentication is on.

@@ -10,8 +10,8 @@ use etcdr_restore_engine::plan::SLACK_PER_MEMBER;
 use etcdr_restore_engine::restore::free_space;
 use etcdr_schemas::manifest::Manifest;
 
+use super::abort::Abort;
 use super::defects::Defect;
-use super::halt::Halt;
 use super::names;
 use super::request::Limits;
 
@@ -60,14 +60,14 @@ impl Needs {
     }
 
     /// Compares them with what was allowed and with what is there.
-    pub(super) fn check(&self, limits: &Limits, machine: &Machine) -> Result<(), Halt> {
-        let halt = |name, expected: String, found: String, next: &str| {
-            Err(Halt::surroundings(name, expected, found, next))
+    pub(super) fn check(&self, limits: &Limits, machine: &Machine) -> Result<(), Abort> {
+        let abort = |name, expected: String, found: String, next: &str| {
+            Err(Abort::surroundings(name, expected, found, next))
         };
         if let Some(most) = limits.db_size.filter(|most| self.db_size > *most) {
             let expected = format!("a database of at most {}", Bytes(most));
             let found = format!("one of {}", Bytes(self.db_size));
-            return halt(names::SIZE, expected, found, "Raise the limit: --max-size.");
+            return abort(names::SIZE, expected, found, "Raise the limit: --max-size.");
         }
         let room = machine.disk.saturating_sub(machine.reserved);
         if self.disk > room {
@@ -77,7 +77,7 @@ impl Needs {
             };
             let found = format!("{} are free{reserved}", Bytes(machine.disk));
             let next = "Name a directory on another disk: --sandbox DIR; or drill with one member.";
-            return halt(
+            return abort(
                 names::SPACE,
                 format!("{} for the sandbox", Bytes(self.disk)),
                 found,
@@ -87,16 +87,16 @@ impl Needs {
         let expected = format!("{} of memory", Bytes(self.memory));
         if let Some(most) = limits.memory.filter(|most| self.memory > *most) {
             let found = format!("{} are allowed", Bytes(most));
-            return halt(names::MEMORY, expected, found, "Raise the limit: --max-memory.");
+            return abort(names::MEMORY, expected, found, "Raise the limit: --max-memory.");
         }
         if let Some(free) = machine.memory.filter(|free| self.memory > *free) {
             let next = "Drill on a larger machine, or with one member.";
-            return halt(names::MEMORY, expected, format!("{} are free", Bytes(free)), next);
+            return abort(names::MEMORY, expected, format!("{} are free", Bytes(free)), next);
         }
         if self.time > limits.time {
             let expected = format!("an end within {} s", limits.time.as_secs());
             let found = format!("it takes about {} s", self.time.as_secs());
-            return halt(names::TIME, expected, found, "Allow more time: --max-time.");
+            return abort(names::TIME, expected, found, "Allow more time: --max-time.");
         }
         Ok(())
     }
@@ -222,8 +222,8 @@ mod tests {
             (limits, Machine { memory: Some(gib(3)), ..machine }, names::MEMORY),
         ];
         for (limits, machine, name) in short {
-            let halt = needs.check(&limits, &machine).unwrap_err();
-            assert_eq!(halt.check, name, "{halt:?}");
+            let abort = needs.check(&limits, &machine).unwrap_err();
+            assert_eq!(abort.check, name, "{abort:?}");
         }
     }
 

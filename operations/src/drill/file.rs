@@ -12,8 +12,8 @@ use etcdr_schemas::SnapshotId;
 use etcdr_schemas::manifest::{Codec, Image, Manifest};
 use etcdr_schemas::report::{DrillScenario, DrillStage, DrilledSnapshot};
 
+use super::abort::{Abort, Blame};
 use super::estimate::{Machine, Needs};
-use super::halt::{Blame, Halt};
 use super::names;
 use super::rehearsal::Rehearsal;
 use super::request::{Choice, DrillRequest};
@@ -43,12 +43,12 @@ impl Rehearsal<'_> {
         &mut self,
         repository: &FileRepository,
         id: Option<SnapshotId>,
-    ) -> Result<(Manifest, Opened), Halt> {
+    ) -> Result<(Manifest, Opened), Abort> {
         let latest = id.is_none() && self.choice == Choice::Named(SnapshotName::latest());
         let all = repository.look(&self.request.cluster, if latest { RECENT } else { MAX_FILES });
-        let mut all = all.await.map_err(halt)?;
+        let mut all = all.await.map_err(abort)?;
         let name = self.name_among(&all, id);
-        let facts = &all.find(&name).map_err(halt)?.facts;
+        let facts = &all.find(&name).map_err(abort)?.facts;
         if facts.reason.is_none() {
             let size = facts.db_size.unwrap_or(facts.size);
             let needs = Needs::of_size(size, size, self.members);
@@ -60,9 +60,9 @@ impl Rehearsal<'_> {
         let fetched = fetcher.among(&mut all, &name).await;
         // Also of one that is damaged: the report names it.
         self.seen.snapshot = all.find(&name).ok().map(drilled);
-        let fetched = fetched.map_err(halt)?;
+        let fetched = fetched.map_err(abort)?;
         let opened = restore::open_fetched(&fetched, false).await;
-        let opened = opened.map_err(|error| Halt::of(names::CONTENT, WHOLE, &error))?;
+        let opened = opened.map_err(|error| Abort::of(names::CONTENT, WHOLE, &error))?;
         let mut manifest = self.manifest_of(&fetched.file, opened.source());
         let path = fetched.path();
         let version = tokio::task::spawn_blocking(move || cluster_version(&path)).await;
@@ -123,16 +123,16 @@ impl Rehearsal<'_> {
         &self,
         repository: &FileRepository,
         id: &SnapshotId,
-    ) -> Result<Option<SnapshotId>, Halt> {
-        let all = repository.look(&self.request.cluster, MAX_FILES).await.map_err(halt)?;
+    ) -> Result<Option<SnapshotId>, Abort> {
+        let all = repository.look(&self.request.cluster, MAX_FILES).await.map_err(abort)?;
         Ok(all.before(id).map(|file| file.facts.id))
     }
 }
 
-fn halt(error: Error) -> Halt {
-    match Halt::of(names::OPENED, OPENS, &error) {
-        halt if halt.blame == Blame::Backup => Halt::of(names::CONTENT, WHOLE, &error),
-        halt => halt,
+fn abort(error: Error) -> Abort {
+    match Abort::of(names::OPENED, OPENS, &error) {
+        abort if abort.blame == Blame::Backup => Abort::of(names::CONTENT, WHOLE, &error),
+        abort => abort,
     }
 }
 

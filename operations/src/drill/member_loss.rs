@@ -7,8 +7,8 @@ use etcdr_node::{LocalCluster, MemberSpec, Surroundings, Tool, shell};
 use etcdr_schemas::Diagnose as _;
 use tokio::time::Instant;
 
+use super::abort::Abort;
 use super::defects::Defect;
-use super::halt::Halt;
 use super::names;
 use super::rehearsal::{MEMBERS, Rehearsal, Restored};
 
@@ -26,7 +26,7 @@ const REFUSED: &str = "one of three members refuses a write";
 impl Rehearsal<'_> {
     /// One of three data directories is gone: the member is replaced with the commands that a
     /// person types.
-    pub(super) async fn member_loss(&mut self) -> Result<(), Halt> {
+    pub(super) async fn member_loss(&mut self) -> Result<(), Abort> {
         self.members = 3;
         let restored = self.restore().await?;
         let mut cluster = self.boot(&restored).await?;
@@ -35,7 +35,7 @@ impl Rehearsal<'_> {
         // The lost one may have been the leader.
         for index in 0..at {
             let ready = cluster.wait_ready(index).await;
-            ready.map_err(|error| Halt::of(names::MEMBER, REPLACED, &error))?;
+            ready.map_err(|error| Abort::of(names::MEMBER, REPLACED, &error))?;
         }
         let plan = &restored.receipt.plan;
         let id = plan.members.iter().find(|member| member.name == name);
@@ -44,7 +44,7 @@ impl Rehearsal<'_> {
         cluster.forget(at);
         let add = format!("member add {name} --learner --peer-urls=unix://{name}:2380");
         self.etcdctl(&restored, &cluster, &add).await?;
-        let halted = |error: &etcdr_node::Error| Halt::of(names::MEMBER, REPLACED, error);
+        let halted = |error: &etcdr_node::Error| Abort::of(names::MEMBER, REPLACED, error);
         let joined = cluster.join(&MemberSpec::new(name, self.data_dir(name)));
         let joined = joined.map_err(|error| halted(&error))?;
         let started = cluster.command_lines().last().unwrap_or_default();
@@ -61,7 +61,7 @@ impl Rehearsal<'_> {
 
     /// Two of three data directories are gone: what is left takes no write, and the snapshot is
     /// restored.
-    pub(super) async fn quorum_loss(&mut self) -> Result<(), Halt> {
+    pub(super) async fn quorum_loss(&mut self) -> Result<(), Abort> {
         self.members = 3;
         let restored = self.restore().await?;
         let mut cluster = self.boot(&restored).await?;
@@ -77,7 +77,7 @@ impl Rehearsal<'_> {
         self.place = self.place.join("2");
         let made = std::fs::create_dir(&self.place);
         made.map_err(|error| {
-            Halt::surroundings(names::SANDBOX, "another directory", error.to_string(), "")
+            Abort::surroundings(names::SANDBOX, "another directory", error.to_string(), "")
         })?;
         self.steps.restart();
         self.latest().await
@@ -88,12 +88,12 @@ impl Rehearsal<'_> {
         &self,
         cluster: &mut LocalCluster,
         (index, name): (usize, &str),
-    ) -> Result<(), Halt> {
+    ) -> Result<(), Abort> {
         let want = "a member that can be lost";
         let killed = cluster.kill_member(index).await;
-        killed.map_err(|error| Halt::of(names::MEMBER, want, &error))?;
+        killed.map_err(|error| Abort::of(names::MEMBER, want, &error))?;
         let removed = std::fs::remove_dir_all(self.data_dir(name));
-        removed.map_err(|error| Halt::surroundings(names::MEMBER, want, error.to_string(), ""))
+        removed.map_err(|error| Abort::surroundings(names::MEMBER, want, error.to_string(), ""))
     }
 
     async fn refuses_writes(&self, cluster: &LocalCluster) -> bool {
@@ -110,11 +110,11 @@ impl Rehearsal<'_> {
         restored: &Restored,
         cluster: &LocalCluster,
         words: &str,
-    ) -> Result<(), Halt> {
+    ) -> Result<(), Abort> {
         let until = Instant::now() + CATCH_UP;
         loop {
             match self.type_once(restored, cluster, words).await {
-                Err(halt) if Instant::now() >= until => return Err(halt),
+                Err(abort) if Instant::now() >= until => return Err(abort),
                 Err(_) => tokio::time::sleep(AGAIN).await,
                 Ok(()) => {
                     self.seen.commands.push(format!("etcdctl {words}"));
@@ -129,11 +129,11 @@ impl Rehearsal<'_> {
         restored: &Restored,
         cluster: &LocalCluster,
         words: &str,
-    ) -> Result<(), Halt> {
+    ) -> Result<(), Abort> {
         let want = format!("exit code 0 of: etcdctl {words}");
         let Some(tool) = restored.binary.tool(Tool::Etcdctl) else {
             let next = "Install etcdctl beside etcd (Debian: etcd-client).";
-            return Err(Halt::surroundings(names::MEMBER, want, "there is no etcdctl", next));
+            return Err(Abort::surroundings(names::MEMBER, want, "there is no etcdctl", next));
         };
         let path = tool.parent().map(|dir| dir.as_os_str().to_owned()).unwrap_or_default();
         let first = cluster.endpoints().into_iter().next().unwrap_or_default();
@@ -147,7 +147,7 @@ impl Rehearsal<'_> {
         let place = Surroundings { dir: Some(self.place.clone()), ..Surroundings::default() };
         let ended = shell(OsStr::new(&command), &environment, &place, LIMIT).await;
         let ended = ended.map_err(|error| {
-            Halt::surroundings(names::MEMBER, &*want, error.to_string(), error.diagnosis().next)
+            Abort::surroundings(names::MEMBER, &*want, error.to_string(), error.diagnosis().next)
         })?;
         if ended.code == Some(0) {
             return Ok(());
@@ -155,13 +155,13 @@ impl Rehearsal<'_> {
         // The last line is the error; those before it are etcdctl's log.
         let said = ended.said.lines().last().unwrap_or_default();
         let next = "Run the drill again with ETCDR_LOG=debug to see more.";
-        Err(Halt::surroundings(names::MEMBER, want, said, next))
+        Err(Abort::surroundings(names::MEMBER, want, said, next))
     }
 
     /// A learner is taken for a voter once it has caught up.
-    async fn promote(&mut self, restored: &Restored, cluster: &LocalCluster) -> Result<(), Halt> {
+    async fn promote(&mut self, restored: &Restored, cluster: &LocalCluster) -> Result<(), Abort> {
         let members = async { cluster.client(0).await?.member_list(true).await };
-        let members = members.await.map_err(|e| Halt::of(names::MEMBER, REPLACED, &e))?;
+        let members = members.await.map_err(|e| Abort::of(names::MEMBER, REPLACED, &e))?;
         let learner = members.iter().find(|member| member.learner);
         let Some(id) = learner.map(|member| member.id) else { return Ok(()) };
         self.etcdctl(restored, cluster, &format!("member promote {id}")).await

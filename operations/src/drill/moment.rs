@@ -1,4 +1,4 @@
-//! A drill of any moment of the stream: its database is written into the sandbox, compared with
+//! A drill of any moment of the archive: its database is written into the sandbox, compared with
 //! what a member had said, and restored like a snapshot.
 
 use chrono::{DateTime, Utc};
@@ -8,35 +8,35 @@ use etcdr_schemas::manifest::{HashKv, Manifest};
 use etcdr_schemas::report::{DrillStage, History};
 use etcdr_schemas::stream::StreamHash;
 
-use super::halt::Halt;
+use super::abort::Abort;
 use super::rehearsal::Rehearsal;
 use super::request::Choice;
 use super::{expected, names};
+use crate::archive::finder::Finder;
+use crate::archive::{self, Error, FoundMoment, MomentName, WrittenMoment};
 use crate::restore::{self, BuildOptions, Opened, Restorable};
-use crate::stream::point::Finder;
-use crate::stream::{self, Error, FoundPoint, PointName, WrittenPoint};
-use crate::trust::newest::Memory;
+use crate::trust::memory::Memory;
 
 /// What must be there of the moment that was asked for.
 const COVERED: &str = "a moment that is covered";
-/// What the segments of the stream must give.
+/// What the segments of the archive must give.
 const AS_ARCHIVED: &str = "every change as it was archived";
 /// What a moment must come to.
 const AS_SAID: &str = "the hash that a member said";
 
 impl Rehearsal<'_> {
-    /// The moment that was asked for, where the stream has it.
+    /// The moment that was asked for, where the archive has it.
     pub(super) async fn find_moment(
         &mut self,
         now: DateTime<Utc>,
-    ) -> Result<Option<FoundPoint>, Halt> {
-        let of = |error: &Error| Halt::of(names::OPENED, COVERED, error);
+    ) -> Result<Option<FoundMoment>, Abort> {
+        let of = |error: &Error| Abort::of(names::OPENED, COVERED, error);
         let (name, cluster_id) = match &self.choice {
             _ if !self.request.moments => return Ok(None),
-            Choice::Named(name) => (PointName::of(name), name.cluster_id()),
+            Choice::Named(name) => (MomentName::of(name), name.cluster_id()),
             Choice::Random => {
                 let chosen = self.any_second(now).await.map_err(|error| of(&error))?;
-                (chosen.map(PointName::At), None)
+                (chosen.map(MomentName::At), None)
             }
         };
         let Some(name) = name else { return Ok(None) };
@@ -47,7 +47,7 @@ impl Rehearsal<'_> {
                 self.finder(now).find(name, cluster_id).await.map_err(|error| of(&error))
             }
             Err(error @ Error::Gone { .. }) => {
-                Err(Halt::backup(names::OPENED, COVERED, error.to_string()))
+                Err(Abort::backup(names::OPENED, COVERED, error.to_string()))
             }
             found => found.map_err(|error| of(&error)),
         }
@@ -60,22 +60,22 @@ impl Rehearsal<'_> {
     /// A second by chance, of all that can be restored.
     async fn any_second(&self, now: DateTime<Utc>) -> Result<Option<DateTime<Utc>>, Error> {
         let (repository, cluster) = (&self.repository, &self.request.cluster);
-        let histories = stream::survey(repository, cluster).await?;
+        let histories = archive::survey(repository, cluster).await?;
         if histories.is_empty() {
             return Ok(None);
         }
         let mut ids = repository.list(cluster).await?.ids;
         ids.retain(|id| id.time() <= now);
-        Ok(stream::any_second(&ids, &histories, self.caller.nonce))
+        Ok(archive::any_second(&ids, &histories, self.caller.nonce))
     }
 
     /// Writes the database of a moment, and compares it with what a member said on the way there.
     /// Gives it as a source, with the manifest that a snapshot of it would have.
     pub(super) async fn write_moment(
         &mut self,
-        found: &FoundPoint,
+        found: &FoundMoment,
         manifest: Manifest,
-    ) -> Result<(Manifest, Opened, Option<WrittenPoint>), Halt> {
+    ) -> Result<(Manifest, Opened, Option<WrittenMoment>), Abort> {
         self.steps.enter(DrillStage::Fetch);
         let now = (self.caller.clock)();
         let path = self.place.join("moment.db");
@@ -86,9 +86,12 @@ impl Rehearsal<'_> {
             Error::Damaged { source, .. } => matches!(**source, Error::Differs { .. }),
             _ => false,
         };
-        let (opened, built) = opened.map_err(|error| match differs(&error) {
-            true => Halt::of(names::HASH_SAVED, AS_SAID, &error),
-            false => Halt::of(names::CONTENT, AS_ARCHIVED, &error),
+        let (opened, built) = opened.map_err(|error| {
+            if differs(&error) {
+                Abort::of(names::HASH_SAVED, AS_SAID, &error)
+            } else {
+                Abort::of(names::CONTENT, AS_ARCHIVED, &error)
+            }
         })?;
         let Some(written) = built.map(|built| built.written) else {
             return Ok((manifest, opened, None));
@@ -121,7 +124,7 @@ impl Rehearsal<'_> {
     }
 
     /// As `etcdr restore @TIME` does it: what is compacted at once is left out.
-    pub(super) fn wanted_of_moment(&self, manifest: &Manifest) -> Result<RestoreOptions, Halt> {
+    pub(super) fn wanted_of_moment(&self, manifest: &Manifest) -> Result<RestoreOptions, Abort> {
         let mut wanted = self.wanted(manifest)?;
         wanted.command = format!("etcdr restore @r{}", manifest.revision);
         wanted.selection.history = History::Current;
@@ -131,7 +134,7 @@ impl Rehearsal<'_> {
 
 /// The manifest of the snapshot before a moment, as that of the moment: all that is known before
 /// its database is written.
-pub(super) fn manifest_of(base: Manifest, found: &FoundPoint) -> Manifest {
+pub(super) fn manifest_of(base: Manifest, found: &FoundMoment) -> Manifest {
     Manifest {
         revision: found.revision,
         started_at: found.at.unwrap_or(base.started_at),

@@ -76,8 +76,8 @@ pub async fn open(
     let binary = binary.ok_or_else(|| Error::unfit("no etcd was found", "Add --etcd-bin-dir."))?;
     clean(&request.sandbox, false).await;
     let sandbox = Sandbox::make(&request.sandbox, &format!("open-{:016x}", caller.nonce));
-    let sandbox =
-        sandbox.map_err(|halt| Error::unfit(format!("no sandbox: {}", halt.found), halt.next))?;
+    let sandbox = sandbox
+        .map_err(|abort| Error::unfit(format!("no sandbox: {}", abort.found), abort.next))?;
     let data_dir = sandbox.path().join(MEMBER);
     let planned = source.plan(restore_options(&data_dir, caller)?)?;
     let (clock, progress) = (Arc::clone(&caller.clock), Arc::clone(&caller.progress));

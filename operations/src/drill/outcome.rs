@@ -7,9 +7,9 @@ use etcdr_schemas::report::{
     DrillCheck, DrillOutcome, DrillRun, DrillScenario, DrillVerdict, DrilledSnapshot,
 };
 
+use super::abort::Abort;
 use super::checklist::Checklist;
-use super::halt::Halt;
-use super::rehearsal::Seen;
+use super::rehearsal::Observations;
 use super::steps::{self, Steps};
 
 /// One scenario that is over.
@@ -19,9 +19,9 @@ pub(super) struct Ended {
     pub(super) members: u32,
     pub(super) steps: Steps,
     pub(super) checks: Checklist,
-    pub(super) seen: Seen,
+    pub(super) seen: Observations,
     /// Why it ended before its last check.
-    pub(super) halt: Option<Halt>,
+    pub(super) abort: Option<Abort>,
     /// Its sandbox, where that was to stay.
     pub(super) kept: Option<PathBuf>,
 }
@@ -43,20 +43,20 @@ impl Ended {
             members,
             steps: Steps::begin(),
             checks: Checklist::default(),
-            seen: Seen::default(),
-            halt: None,
+            seen: Observations::default(),
+            abort: None,
             kept: None,
         }
     }
 
     pub(super) fn judge(mut self) -> Judged {
-        if let Some(halt) = &self.halt {
-            self.checks.halt(halt);
+        if let Some(abort) = &self.abort {
+            self.checks.abort(abort);
         }
         // A difference that was found counts, whatever came after it.
-        let verdict = match (self.checks.verdict(), &self.halt) {
+        let verdict = match (self.checks.verdict(), &self.abort) {
             (DrillVerdict::BackupBad, _) => DrillVerdict::BackupBad,
-            (_, Some(halt)) => halt.verdict(),
+            (_, Some(abort)) => abort.verdict(),
             (found, None) => found,
         };
         let steps = self.steps.report();
@@ -79,11 +79,11 @@ impl Ended {
             DrillVerdict::Proven => ExitCode::Done,
             DrillVerdict::ProvenWithWarnings => ExitCode::Warnings,
             DrillVerdict::BackupBad => ExitCode::Damaged,
-            DrillVerdict::NotCarriedOut => self.halt.as_ref().map_or(ExitCode::Failed, |h| h.code),
+            DrillVerdict::NotCarriedOut => self.abort.as_ref().map_or(ExitCode::Failed, |h| h.code),
         };
-        let next = match (&self.halt, verdict) {
-            (Some(halt), _) => Some(halt.next.clone()).filter(|next| !next.is_empty()),
-            (None, DrillVerdict::BackupBad) => Some(Halt::backup("", "", "").next),
+        let next = match (&self.abort, verdict) {
+            (Some(abort), _) => Some(abort.next.clone()).filter(|next| !next.is_empty()),
+            (None, DrillVerdict::BackupBad) => Some(Abort::backup("", "", "").next),
             (None, _) => None,
         };
         Judged { run, code, next, warnings: self.seen.warnings, kept: self.kept }

@@ -16,8 +16,8 @@ use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::{Error, Result, buckets};
 use etcdr_schemas::{Hidden, Revision};
 
+use super::abort::Abort;
 use super::defects::Defect;
-use super::halt::Halt;
 use super::names;
 use super::rehearsal::{Rehearsal, Restored, database};
 use crate::restore;
@@ -32,7 +32,7 @@ const TOO_MANY: &[u8] = b"etcdr-drill";
 
 impl Rehearsal<'_> {
     /// Defects that the files show.
-    pub(super) async fn plant_before_boot(&mut self, restored: &Restored) -> Result<(), Halt> {
+    pub(super) async fn plant_before_boot(&mut self, restored: &Restored) -> Result<(), Abort> {
         let Some(defect) = self.request.defect else { return Ok(()) };
         if matches!(defect, Defect::ForeignMember | Defect::WrongToken) {
             return self.exchange_a_member(restored).await;
@@ -57,7 +57,7 @@ impl Rehearsal<'_> {
     }
 
     /// A defect that only the members themselves show.
-    pub(super) async fn plant_at_boot(&mut self) -> Result<(), Halt> {
+    pub(super) async fn plant_at_boot(&mut self) -> Result<(), Abort> {
         if !self.breaks(Defect::MemberDiffers) {
             return Ok(());
         }
@@ -67,9 +67,9 @@ impl Rehearsal<'_> {
     }
 
     /// Restores the last member once more, for another cluster.
-    async fn exchange_a_member(&self, restored: &Restored) -> std::result::Result<(), Halt> {
-        let halt = |error: &dyn etcdr_schemas::Diagnose| {
-            Halt::of(names::IDENTITY, "a defect that can be planted", error)
+    async fn exchange_a_member(&self, restored: &Restored) -> std::result::Result<(), Abort> {
+        let abort = |error: &dyn etcdr_schemas::Diagnose| {
+            Abort::of(names::IDENTITY, "a defect that can be planted", error)
         };
         let manifest = &restored.manifest;
         let opened = restore::open_image(&self.repository, manifest, &self.identities).await;
@@ -81,17 +81,17 @@ impl Rehearsal<'_> {
         wanted.targets.iter_mut().for_each(|target| target.data_dir.clone_from(&other));
         if self.breaks(Defect::ForeignMember) {
             let alone = InitialCluster::parse(&format!("{last}=unix://{last}:1"));
-            wanted.initial_cluster = alone.map_err(|error| halt(&error))?;
+            wanted.initial_cluster = alone.map_err(|error| abort(&error))?;
         }
-        let planned = opened.map_err(|error| halt(&error))?.plan(wanted);
-        let planned = planned.map_err(|error| halt(&error))?;
+        let planned = opened.map_err(|error| abort(&error))?.plan(wanted);
+        let planned = planned.map_err(|error| abort(&error))?;
         let clock = Arc::clone(&self.caller.clock);
         let done = planned.carry_out(clock, Arc::new(Hidden), &StopFlag::default()).await;
-        done.map_err(|error| halt(&error))?;
+        done.map_err(|error| abort(&error))?;
         let target = self.data_dir(last);
         let moved = fs::remove_dir_all(&target).and_then(|()| fs::rename(&other, &target));
         moved.map_err(|error| {
-            Halt::surroundings(
+            Abort::surroundings(
                 names::IDENTITY,
                 "a defect that can be planted",
                 error.to_string(),

@@ -14,16 +14,16 @@ use etcdr_schemas::report::{DrillRpo, DrilledSnapshot, RestoreReceipt};
 use etcdr_schemas::{Progress, TargetVersion};
 use tokio::task::spawn_blocking;
 
+use super::abort::Abort;
 use super::checklist::Checklist;
 use super::defects::Defect;
 use super::expected::Keys;
-use super::halt::Halt;
 use super::names;
 use super::request::{Caller, Choice, DrillRequest};
 use super::steps::Steps;
+use crate::archive::FoundMoment;
 use crate::files::{FetchedFile, FileRepository};
 use crate::settings::Settings;
-use crate::stream::FoundPoint;
 
 /// Names of the members, in order.
 pub(super) const MEMBERS: [&str; 3] = ["a", "b", "c"];
@@ -43,8 +43,8 @@ pub(super) struct Rehearsal<'a> {
     pub(super) place: PathBuf,
     /// What is restored.
     pub(super) choice: Choice,
-    /// The moment of the stream that was opened last, where it was one.
-    pub(super) moment: Option<FoundPoint>,
+    /// The moment of the archive that was opened last, where it was one.
+    pub(super) moment: Option<FoundMoment>,
     /// Members of the cluster that is restored.
     pub(super) members: u32,
     /// The etcd minor that is wanted.
@@ -53,12 +53,12 @@ pub(super) struct Rehearsal<'a> {
     pub(super) binaries: Vec<EtcdBinary>,
     pub(super) steps: Steps,
     pub(super) checks: Checklist,
-    pub(super) seen: Seen,
+    pub(super) seen: Observations,
 }
 
 /// What a scenario tells besides its checks.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen {
+pub(super) struct Observations {
     pub(super) snapshot: Option<DrilledSnapshot>,
     pub(super) etcd_version: Option<String>,
     pub(super) rpo: Option<DrillRpo>,
@@ -103,13 +103,13 @@ impl Rehearsal<'_> {
     pub(super) async fn offline<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> etcdr_restore_engine::Result<T> + Send + 'static,
-    ) -> Result<T, Halt> {
+    ) -> Result<T, Abort> {
         let done = spawn_blocking(work).await.map_err(|error| worker_ended(&error))?;
-        done.map_err(|error| Halt::of(names::CONTENT, READABLE, &error))
+        done.map_err(|error| Abort::of(names::CONTENT, READABLE, &error))
     }
 
     /// As `etcdr restore --all-members DIR` without further flags.
-    pub(super) fn wanted(&self, manifest: &Manifest) -> Result<RestoreOptions, Halt> {
+    pub(super) fn wanted(&self, manifest: &Manifest) -> Result<RestoreOptions, Abort> {
         let urls: Vec<_> = self.names().iter().map(|name| (name, socket_peer_url(name))).collect();
         let urls: Vec<_> = urls.iter().map(|(name, url)| format!("{name}={url}")).collect();
         let cluster = InitialCluster::parse(&urls.join(","));
@@ -121,7 +121,7 @@ impl Rehearsal<'_> {
         };
         let options = RestoreOptions::new(
             format!("etcdr restore {}", manifest.id),
-            cluster.map_err(|error| Halt::of(names::CONTENT, WHOLE, &error))?,
+            cluster.map_err(|error| Abort::of(names::CONTENT, WHOLE, &error))?,
             format!("etcdr-drill-{:016x}", self.caller.nonce),
             self.names().iter().map(target).collect(),
             (self.caller.clock)(),
@@ -136,9 +136,9 @@ pub(super) fn database(data_dir: &Path) -> PathBuf {
     data_dir.join("member/snap/db")
 }
 
-pub(super) fn worker_ended(error: &tokio::task::JoinError) -> Halt {
+pub(super) fn worker_ended(error: &tokio::task::JoinError) -> Abort {
     let next = "Run it again with ETCDR_LOG=debug to see more.";
-    Halt::surroundings(names::CONTENT, READABLE, format!("a worker thread ended: {error}"), next)
+    Abort::surroundings(names::CONTENT, READABLE, format!("a worker thread ended: {error}"), next)
 }
 
 pub(super) const WHOLE: &str = "every byte as it was saved";

@@ -22,7 +22,7 @@ pub struct DrillRequest {
     pub cluster: ClusterName,
     /// Which snapshot.
     pub snapshot: Choice,
-    /// Whether a name may mean a moment of the stream.
+    /// Whether a name may mean a moment of the archive.
     pub moments: bool,
     /// What is rehearsed, one after the other.
     pub scenarios: Vec<DrillScenario>,
@@ -53,7 +53,7 @@ pub struct DrillRequest {
 pub enum Choice {
     /// The one of this name.
     Named(SnapshotName),
-    /// An old one by chance, or a second of the stream.
+    /// An old one by chance, or a second of the archive.
     Random,
 }
 

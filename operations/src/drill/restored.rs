@@ -14,51 +14,51 @@ use etcdr_schemas::{Diagnose, ExitCode, SnapshotId, TargetVersion};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
+use super::abort::{Abort, Blame};
 use super::defects::{self, Defect, TOO_SHORT};
 use super::estimate::{Machine, Needs, with_defect};
-use super::halt::{Blame, Halt};
 use super::moment::manifest_of;
 use super::rehearsal::{READABLE, Rehearsal, Restored, WHOLE, database, worker_ended};
 use super::request::Choice;
 use super::{expected, names};
 use crate::Error;
+use crate::archive::{LastChange, WrittenMoment};
 use crate::files::FetchedFile;
 use crate::restore::{self, Opened, Restorable};
-use crate::stream::{LastChange, WrittenPoint};
-use crate::trust::newest::Memory;
+use crate::trust::memory::Memory;
 
 impl Rehearsal<'_> {
     /// Restores the snapshot of the request into directories of the sandbox. Where that was
     /// allowed, one that is damaged makes way for the one before it.
-    pub(super) async fn restore(&mut self) -> Result<Restored, Halt> {
+    pub(super) async fn restore(&mut self) -> Result<Restored, Abort> {
         let mut name = None;
         loop {
-            let halt = match self.restore_one(name.take()).await {
-                Err(halt) if self.request.fallback && halt.blame == Blame::Backup => halt,
+            let abort = match self.restore_one(name.take()).await {
+                Err(abort) if self.request.fallback && abort.blame == Blame::Backup => abort,
                 other => return other,
             };
             let Some(id) = self.seen.snapshot.as_ref().map(|snapshot| snapshot.id) else {
-                return Err(halt);
+                return Err(abort);
             };
-            let Some(before) = self.before(&id).await? else { return Err(halt) };
-            let found = format!("{id} is damaged, {before} was restored instead: {}", halt.found);
-            self.checks.warning(halt.check, &halt.expected, found);
+            let Some(before) = self.before(&id).await? else { return Err(abort) };
+            let found = format!("{id} is damaged, {before} was restored instead: {}", abort.found);
+            self.checks.warning(abort.check, &abort.expected, found);
             name = Some(before);
         }
     }
 
     /// The snapshot before this one.
-    pub(super) async fn before(&self, id: &SnapshotId) -> Result<Option<SnapshotId>, Halt> {
+    pub(super) async fn before(&self, id: &SnapshotId) -> Result<Option<SnapshotId>, Abort> {
         if let Some(files) = self.files {
             return self.file_before(files, id).await;
         }
         let (now, cluster) = ((self.caller.clock)(), &self.request.cluster);
         let before = restore::before(&self.repository, cluster, id, now).await;
-        before.map_err(|error| Halt::of(names::OPENED, "the snapshot before it", &error))
+        before.map_err(|error| Abort::of(names::OPENED, "the snapshot before it", &error))
     }
 
     /// Restores one snapshot, that of the request where no other is named.
-    pub(super) async fn restore_one(&mut self, id: Option<SnapshotId>) -> Result<Restored, Halt> {
+    pub(super) async fn restore_one(&mut self, id: Option<SnapshotId>) -> Result<Restored, Abort> {
         self.steps.enter(DrillStage::List);
         if self.breaks(Defect::ImageByte) {
             let (manifest, _) = self.open(id).await?;
@@ -99,9 +99,10 @@ impl Rehearsal<'_> {
         let first = self.data_dir(self.names().first().copied().unwrap_or_default());
         let (db, total, shown) = (database(&first), receipt.live_keys, Arc::clone(self.progress()));
         let keys = self.offline(move || expected::keys(&db, total, &shown)).await?;
-        let undecoded = match self.request.kubernetes {
-            true => self.offline(move || expected::undecoded(&database(&first))).await?,
-            false => None,
+        let undecoded = if self.request.kubernetes {
+            self.offline(move || expected::undecoded(&database(&first))).await?
+        } else {
+            None
         };
         let restored = Restored { manifest, receipt, records, keys, undecoded, binary };
         self.plant_before_boot(&restored).await?;
@@ -117,7 +118,7 @@ impl Rehearsal<'_> {
     pub(super) async fn open(
         &mut self,
         id: Option<SnapshotId>,
-    ) -> Result<(Manifest, Opened), Halt> {
+    ) -> Result<(Manifest, Opened), Abort> {
         if let Some(files) = self.files {
             self.fetched = None;
             return self.open_file(files, id).await;
@@ -132,13 +133,13 @@ impl Rehearsal<'_> {
             Some(name) => name,
             None => self.name(now).await?,
         };
-        let halt = |error: &dyn Diagnose| match error.exit_code() {
-            ExitCode::Damaged => Halt::of(names::CONTENT, WHOLE, error),
-            _ => Halt::of(names::OPENED, format!("snapshot {name} opens"), error),
+        let abort = |error: &dyn Diagnose| match error.exit_code() {
+            ExitCode::Damaged => Abort::of(names::CONTENT, WHOLE, error),
+            _ => Abort::of(names::OPENED, format!("snapshot {name} opens"), error),
         };
         let (repository, cluster) = (&self.repository, &self.request.cluster);
-        let id = repository.resolve(cluster, &name, now).await.map_err(|error| halt(&error))?;
-        let loaded = repository.manifest(cluster, &id).await.map_err(|error| halt(&error))?;
+        let id = repository.resolve(cluster, &name, now).await.map_err(|error| abort(&error))?;
+        let loaded = repository.manifest(cluster, &id).await.map_err(|error| abort(&error))?;
         let manifest = match &self.moment {
             Some(found) => manifest_of(loaded.manifest, found),
             None => loaded.manifest,
@@ -155,12 +156,12 @@ impl Rehearsal<'_> {
         });
         let finder = self.finder(now).with_memory(Memory::of(self.settings));
         let opened = restore::open(&finder, Restorable::Snapshot(&name)).await;
-        let (opened, _) = opened.map_err(|error| halt(&error))?;
+        let (opened, _) = opened.map_err(|error| abort(&error))?;
         self.checks.holds(names::OPENED, true, format!("snapshot {name} opens"), id.to_string());
         Ok((manifest, opened))
     }
 
-    async fn name(&self, now: DateTime<Utc>) -> Result<SnapshotName, Halt> {
+    async fn name(&self, now: DateTime<Utc>) -> Result<SnapshotName, Abort> {
         let latest = SnapshotName::latest();
         if self.breaks(Defect::NoSnapshot) {
             return Ok(defects::no_snapshot().unwrap_or(latest));
@@ -170,7 +171,7 @@ impl Rehearsal<'_> {
             return Ok(name.clone());
         };
         let listing = self.repository.list(&self.request.cluster).await;
-        let listing = listing.map_err(|error| Halt::of(names::OPENED, "a list", &error))?;
+        let listing = listing.map_err(|error| Abort::of(names::OPENED, "a list", &error))?;
         // What is dated ahead is none that a restore would take.
         let ids: Vec<_> = listing.ids.iter().filter(|id| id.time() <= now).collect();
         let count = ids.len().max(1) as u64;
@@ -178,7 +179,7 @@ impl Rehearsal<'_> {
         Ok(chosen.and_then(|id| id.to_string().parse().ok()).unwrap_or(latest))
     }
 
-    fn estimate(&self, manifest: &Manifest) -> Result<(), Halt> {
+    fn estimate(&self, manifest: &Manifest) -> Result<(), Abort> {
         let needs = Needs::of(manifest, self.members);
         tracing::info!("{}", needs.sentence());
         let (limits, machine) = (self.request.limits, Machine::look(&self.place));
@@ -188,7 +189,7 @@ impl Rehearsal<'_> {
 
     /// The etcd of the wanted minor; where none was asked for, that of the lost cluster, else the
     /// next newer one, else the newest.
-    fn choose_etcd(&mut self, manifest: &Manifest) -> Result<EtcdBinary, Halt> {
+    fn choose_etcd(&mut self, manifest: &Manifest) -> Result<EtcdBinary, Abort> {
         let was = manifest.source.server_version.as_deref().and_then(|text| text.parse().ok());
         let was = was.map(|version: etcdr_schemas::EtcdVersion| version.minor);
         let wanted = self.minor.map(TargetVersion::minor);
@@ -203,7 +204,7 @@ impl Rehearsal<'_> {
                 self.binaries.iter().map(|binary| binary.version().to_string()).collect();
             let next = "Name the directory of that version: --etcd-bin-dir DIR.";
             let found = format!("only {}", versions.join(", "));
-            return Err(Halt::surroundings(names::BINARY, expected, found, next));
+            return Err(Abort::surroundings(names::BINARY, expected, found, next));
         };
         self.checks.holds(names::BINARY, true, expected, binary.version().to_string());
         self.seen.etcd_version = Some(binary.version().to_string());
@@ -215,26 +216,26 @@ impl Rehearsal<'_> {
     async fn records(
         &self,
         manifest: &Manifest,
-        written: Option<&WrittenPoint>,
-    ) -> Result<Records, Halt> {
+        written: Option<&WrittenMoment>,
+    ) -> Result<Records, Abort> {
         self.steps.enter(DrillStage::Checks);
         let fetched = self.fetched.as_ref().map(FetchedFile::path);
-        if let Some(path) = written.map(WrittenPoint::path).or(fetched) {
+        if let Some(path) = written.map(WrittenMoment::path).or(fetched) {
             return self.offline(move || expected::of_image(LocalFile::open(&path)?)).await;
         }
         let image = self.repository.open_image(&manifest.image, &self.identities).await;
-        let image = image.map_err(|error| Halt::of(names::OPENED, READABLE, &error))?.random();
+        let image = image.map_err(|error| Abort::of(names::OPENED, READABLE, &error))?.random();
         let records = spawn_blocking(move || expected::of_image(image)).await;
         let records = records.map_err(|error| worker_ended(&error))?;
-        records.map_err(|error| Halt::of(names::CONTENT, READABLE, &error))
+        records.map_err(|error| Abort::of(names::CONTENT, READABLE, &error))
     }
 
-    fn not_restored(&self, error: &Error) -> Halt {
-        Halt::of(names::CONTENT, WHOLE, error)
+    fn not_restored(&self, error: &Error) -> Abort {
+        Abort::of(names::CONTENT, WHOLE, error)
     }
 
     /// The restored rows must give the hash that the live members gave.
-    async fn compare_with_saved(&mut self, restored: &Restored) -> Result<(), Halt> {
+    async fn compare_with_saved(&mut self, restored: &Restored) -> Result<(), Abort> {
         let Some(saved) = restored.manifest.hash_kv.clone() else {
             let why = match self.files {
                 Some(_) => "it needs a manifest: a file records no HashKV of the members",
@@ -294,13 +295,13 @@ impl Rehearsal<'_> {
     }
 
     /// The cluster is gone, and a snapshot takes its place.
-    pub(super) async fn latest(&mut self) -> Result<(), Halt> {
+    pub(super) async fn latest(&mut self) -> Result<(), Abort> {
         let restored = self.restore().await?;
         self.start_and_prove(&restored).await
     }
 
     /// Starts what was restored, and makes all checks.
-    pub(super) async fn start_and_prove(&mut self, restored: &Restored) -> Result<(), Halt> {
+    pub(super) async fn start_and_prove(&mut self, restored: &Restored) -> Result<(), Abort> {
         if self.breaks(Defect::TimeLimit) {
             let boot = timeout(TOO_SHORT, self.boot(restored)).await;
             return boot.map_err(|_| too_late(TOO_SHORT))?.map(drop);
@@ -338,8 +339,8 @@ fn choose(all: &[EtcdBinary], wanted: Option<u16>, was: Option<u16>) -> Option<&
     minor.and_then(|minor| of(minor).max_by_key(version)).or_else(|| all.iter().max_by_key(version))
 }
 
-pub(super) fn too_late(limit: std::time::Duration) -> Halt {
+pub(super) fn too_late(limit: std::time::Duration) -> Abort {
     let expected = format!("an end within {} s", limit.as_secs());
     let next = "Allow more time: --max-time.";
-    Halt::surroundings(names::TIME, expected, "the time is over", next)
+    Abort::surroundings(names::TIME, expected, "the time is over", next)
 }

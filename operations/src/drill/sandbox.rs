@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::halt::Halt;
+use super::abort::Abort;
 use super::names;
 
 /// What the names of these directories begin with.
@@ -35,10 +35,10 @@ pub(super) struct Sandbox {
 
 impl Sandbox {
     /// Makes the directory, with mode 0700, below `root`.
-    pub(super) fn make(root: &Path, name: &str) -> Result<Self, Halt> {
+    pub(super) fn make(root: &Path, name: &str) -> Result<Self, Abort> {
         let failed = |error: io::Error| {
             let next = "Name another directory with --sandbox.";
-            Halt::surroundings(names::SANDBOX, private(root), error.to_string(), next)
+            Abort::surroundings(names::SANDBOX, private(root), error.to_string(), next)
         };
         fs::create_dir_all(root).map_err(failed)?;
         let root = root.canonicalize().map_err(failed)?;
@@ -49,7 +49,7 @@ impl Sandbox {
             let found = format!("the names of its sockets have {length} bytes");
             let expected = format!("a path whose sockets have names of {LONGEST_SOCKET} bytes");
             let next = "Name a directory with a shorter path: --sandbox DIR.";
-            return Err(Halt::surroundings(names::SANDBOX, expected, found, next));
+            return Err(Abort::surroundings(names::SANDBOX, expected, found, next));
         }
         DirBuilder::new().mode(0o700).create(&path).map_err(failed)?;
         let lock = File::open(&path).map_err(failed)?;
@@ -83,12 +83,12 @@ fn private(root: &Path) -> String {
 }
 
 /// A sandbox in the data directory of a member would be taken for a part of it.
-fn refuse_data_directory(root: &Path) -> Result<(), Halt> {
+fn refuse_data_directory(root: &Path) -> Result<(), Abort> {
     let holds = |dir: &&Path| dir.join("member/snap").is_dir() || dir.join("snap/db").is_file();
     let Some(found) = root.ancestors().find(holds) else { return Ok(()) };
     let found = format!("{} is a data directory of etcd", found.display());
     let next = "Name a directory outside of it: --sandbox DIR.";
-    Err(Halt::surroundings(names::SANDBOX, private(root), found, next))
+    Err(Abort::surroundings(names::SANDBOX, private(root), found, next))
 }
 
 /// Removes a directory; what still writes into it ends soon.
@@ -171,12 +171,12 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("live/member/snap")).unwrap();
         for place in ["live", "live/member", "live/x/y"] {
-            let halt = Sandbox::make(&root.path().join(place), "1").unwrap_err();
-            assert!(halt.found.contains("data directory"), "{halt:?}");
+            let abort = Sandbox::make(&root.path().join(place), "1").unwrap_err();
+            assert!(abort.found.contains("data directory"), "{abort:?}");
         }
         assert!(Sandbox::make(&root.path().join("other"), "1").is_ok());
         let deep = root.path().join("x".repeat(90));
-        let halt = Sandbox::make(&deep, "1").unwrap_err();
-        assert!(halt.next.contains("shorter"), "{halt:?}");
+        let abort = Sandbox::make(&deep, "1").unwrap_err();
+        assert!(abort.next.contains("shorter"), "{abort:?}");
     }
 }

@@ -7,12 +7,12 @@ use etcdr_repository::Repository;
 use etcdr_schemas::report::DrillScenario;
 use tokio::time::timeout;
 
+use super::abort::Abort;
 use super::checklist::Checklist;
 use super::defects::Defect;
-use super::halt::Halt;
 use super::names;
 use super::outcome::Ended;
-use super::rehearsal::{Rehearsal, Seen};
+use super::rehearsal::{Observations, Rehearsal};
 use super::request::{Caller, Choice, DrillRequest};
 use super::restored::too_late;
 use super::sandbox::Sandbox;
@@ -37,15 +37,15 @@ pub(super) async fn carry_out(common: Common<'_>, scenario: DrillScenario, name:
     let mut ended = Ended::new(scenario, common.request.members);
     let mut sandbox = match make_sandbox(common.request, name) {
         Ok(sandbox) => sandbox,
-        Err(halt) => return Ended { halt: Some(halt), ..ended },
+        Err(abort) => return Ended { abort: Some(abort), ..ended },
     };
     let mut rehearsal = match begin(common, &sandbox, &ended.steps).await {
         Ok(rehearsal) => rehearsal,
-        Err(halt) => return Ended { halt: Some(halt), ..ended },
+        Err(abort) => return Ended { abort: Some(abort), ..ended },
     };
     let limit = common.request.limits.time;
     let outcome = timeout(limit, rehearsal.play(scenario)).await;
-    ended.halt = outcome.unwrap_or_else(|_| Err(too_late(limit))).err();
+    ended.abort = outcome.unwrap_or_else(|_| Err(too_late(limit))).err();
     ended.members = rehearsal.members;
     (ended.checks, ended.seen) = (rehearsal.checks, rehearsal.seen);
     if common.request.keep {
@@ -55,7 +55,7 @@ pub(super) async fn carry_out(common: Common<'_>, scenario: DrillScenario, name:
     ended
 }
 
-fn make_sandbox(request: &DrillRequest, name: &str) -> Result<Sandbox, Halt> {
+fn make_sandbox(request: &DrillRequest, name: &str) -> Result<Sandbox, Abort> {
     match request.defect {
         Some(Defect::NoSandbox) => Sandbox::make(Path::new("/proc/etcdr"), name),
         _ => Sandbox::make(&request.sandbox, name),
@@ -66,14 +66,14 @@ async fn begin<'a>(
     Common { settings, request, caller, repository, files }: Common<'a>,
     sandbox: &Sandbox,
     steps: &Steps,
-) -> Result<Rehearsal<'a>, Halt> {
+) -> Result<Rehearsal<'a>, Abort> {
     let identities = settings.identities();
     let mut rehearsal = Rehearsal {
         settings,
         request,
         caller,
         repository: repository.clone(),
-        identities: identities.map_err(|e| Halt::of(names::OPENED, "an identity", &e))?,
+        identities: identities.map_err(|e| Abort::of(names::OPENED, "an identity", &e))?,
         place: sandbox.path().to_owned(),
         choice: request.snapshot.clone(),
         moment: None,
@@ -84,23 +84,23 @@ async fn begin<'a>(
         binaries: binaries(request, sandbox.path()).await?,
         steps: steps.clone(),
         checks: Checklist::default(),
-        seen: Seen::default(),
+        seen: Observations::default(),
     };
     let place = sandbox.path().display().to_string();
     rehearsal.checks.holds(names::SANDBOX, true, "a directory that only its user enters", place);
     Ok(rehearsal)
 }
 
-async fn binaries(request: &DrillRequest, empty: &Path) -> Result<Vec<EtcdBinary>, Halt> {
-    let halt = |error: etcdr_node::Error| Halt::of(names::BINARY, "an etcd", &error);
+async fn binaries(request: &DrillRequest, empty: &Path) -> Result<Vec<EtcdBinary>, Abort> {
+    let abort = |error: etcdr_node::Error| Abort::of(names::BINARY, "an etcd", &error);
     if request.defect == Some(Defect::NoEtcd) {
-        return EtcdBinary::locate_all(empty).await.map_err(halt);
+        return EtcdBinary::locate_all(empty).await.map_err(abort);
     }
-    request.etcd.locate().await.map_err(halt)
+    request.etcd.locate().await.map_err(abort)
 }
 
 impl Rehearsal<'_> {
-    async fn play(&mut self, scenario: DrillScenario) -> Result<(), Halt> {
+    async fn play(&mut self, scenario: DrillScenario) -> Result<(), Abort> {
         match scenario {
             DrillScenario::Latest => self.latest().await,
             DrillScenario::RandomSecond => {

@@ -8,8 +8,8 @@ use etcdr_schemas::report::{FileState, Severity};
 use etcdr_schemas::{Diagnose, Diagnosis, Revision};
 
 use super::Error;
+use crate::archive::MomentName;
 use crate::stop;
-use crate::stream::PointName;
 use crate::verify::USE_ANOTHER;
 
 /// Work that can promise more after a failure than the library that failed.
@@ -274,7 +274,7 @@ impl Diagnose for Error {
             Self::SetBack { at, .. } => permanent(
                 NotCovered,
                 AS_THEY_WERE,
-                &format!("If you mean the state of that time, name it: `{}`.", PointName::At(*at)),
+                &format!("If you mean the state of that time, name it: `{}`.", MomentName::At(*at)),
             ),
             Self::Differs { .. } => permanent(
                 Damaged,
@@ -379,7 +379,7 @@ fn transient(code: ExitCode, safe: &'static str, next: &str) -> Diagnosis {
 fn what_is_left(wanted: &str, before: Option<Revision>) -> String {
     let left = match before {
         Some(before) => format!("`@r{before}` is the newest that is left. "),
-        None if wanted == PointName::Now.to_string() => {
+        None if wanted == MomentName::Now.to_string() => {
             "`latest` is the newest snapshot. ".to_owned()
         }
         None => "--snapshot-only takes the snapshot before it. ".to_owned(),

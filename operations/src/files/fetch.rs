@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_repository::{Error as RepositoryError, Identities, SnapshotName, archive};
+use etcdr_repository::{Error as RepositoryError, Identities, SnapshotName, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::stream::as_snapshot_file;
@@ -61,12 +61,13 @@ impl FetchedFile {
         progress: &Arc<dyn Progress>,
     ) -> Result<VerifyReport, Error> {
         let (path, name, stop) = (self.path(), &self.file.facts.name, StopOnDrop::default());
-        let chunks = stop.0.guard(archive::open(&path)?);
+        let chunks = stop.0.guard(unpack::open(&path)?);
         let mut report = verify::file(&path, chunks, level, progress).await?;
         for finding in &mut report.findings {
-            finding.place = match finding.place == report.subject {
-                true => name.clone(),
-                false => format!("{name}: {}", finding.place),
+            finding.place = if finding.place == report.subject {
+                name.clone()
+            } else {
+                format!("{name}: {}", finding.place)
             };
         }
         Ok(VerifyReport { subject: name.clone(), ..report })
@@ -137,8 +138,8 @@ impl Fetcher<'_> {
     /// Fetches a file.
     ///
     /// # Errors
-    /// [`Error::UnusableFile`] and [`Error::LockedFile`]; when the store does not answer, or the disk is
-    /// full.
+    /// [`Error::UnusableFile`] and [`Error::LockedFile`]; when the store does not answer, or the
+    /// disk is full.
     pub async fn fetch(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
         file.check()?;
         let fetched = self.plain(file).await;
@@ -160,11 +161,11 @@ impl Fetcher<'_> {
         let flag = stop.0.clone();
         blocking(move || {
             let path = stored.path();
-            if archive::is_plain(&path)? {
+            if unpack::is_plain(&path)? {
                 return Ok(stored);
             }
             let read = || settings.identities();
-            let identities = archive::identities_for(&path, read)?;
+            let identities = unpack::identities_for(&path, read)?;
             Ok(FetchedFile { temporary: Some(unpack(&path, &identities, out?, &flag)?), ..stored })
         })
         .await
@@ -191,7 +192,7 @@ impl Fetcher<'_> {
     fn blame(&self, file: &FoundFile, error: Error) -> Error {
         use RepositoryError::{Archive, Damaged, NoIdentity, WrongIdentity};
         let ends_early = match &error {
-            Error::Repository(error) => archive::ends_early(error),
+            Error::Repository(error) => unpack::ends_early(error),
             Error::Engine(EngineError::Length { expected, actual }) => actual < expected,
             _ => false,
         };
@@ -226,7 +227,7 @@ fn unpack(
     mut out: OutFile,
     stop: &StopFlag,
 ) -> Result<OutFile, Error> {
-    let chunks = stop.guard(archive::open_with(path, identities)?);
+    let chunks = stop.guard(unpack::open_with(path, identities)?);
     let written = chunks.map(|chunk| chunk.and_then(|bytes| out.write_all(&bytes).map(|()| bytes)));
     match as_snapshot_file(written, &mut |_| Ok(())) {
         // Whoever uses it compares the digest; `inspect` and --skip-hash-check go on without.

@@ -1,8 +1,8 @@
 //! Decides from a listing and the first bytes of a file what it is, and when it was taken. Pure.
 
 use chrono::{DateTime, NaiveTime, TimeDelta, Utc};
-use etcdr_repository::archive::{Content, Head, ListedFile};
 use etcdr_repository::newest::SKEW;
+use etcdr_repository::unpack::{Content, Head, ListedFile};
 use etcdr_restore_engine::bolt::Meta;
 use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};
 use etcdr_schemas::{Revision, SnapshotId};

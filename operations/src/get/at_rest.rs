@@ -164,7 +164,7 @@ fn aesgcm(secret: &[u8], sealed: &[u8], etcd_key: &[u8]) -> Option<Vec<u8>> {
 /// A nonce, a tag and the bytes. The tag is not checked: the question is whether the key is right.
 fn secretbox(secret: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
     let mut cipher = XSalsa20::new_from_slices(secret, sealed.get(..24)?).ok()?;
-    // The first bytes of the stream are the key of the tag.
+    // The first bytes of the archive are the key of the tag.
     cipher.apply_keystream(&mut [0; 32]);
     let mut plain = sealed.get(40..)?.to_vec();
     cipher.apply_keystream(&mut plain);

@@ -25,7 +25,7 @@ use serde_json::Map;
 use super::survey::Survey;
 use super::{Error, changes};
 use crate::Clock;
-use crate::trust::newest::Memory;
+use crate::trust::memory::Memory;
 
 /// Snapshots whose end is noted together.
 const BATCH: usize = 16;
@@ -108,8 +108,14 @@ impl RotateRequest<'_> {
         for (cluster, survey) in surveys {
             let rows = report.snapshots.iter_mut().filter(|row| row.cluster == *cluster);
             let rows: Vec<_> = rows.filter(|row| row.outcome == RotateOutcome::Due).collect();
-            let run =
-                Run { request: self, cluster, survey, clock, progress, moved: BTreeMap::new() };
+            let run = Rotation {
+                request: self,
+                cluster,
+                survey,
+                clock,
+                progress,
+                moved: BTreeMap::new(),
+            };
             failure = run.all(rows).await.err();
             if failure.is_none() {
                 failure = self.changes(cluster, &mut report.changes).await.err();
@@ -213,7 +219,7 @@ fn own_fault(error: RepositoryError) -> Result<(RotateOutcome, String), Reposito
 }
 
 /// The snapshots of one cluster.
-struct Run<'a> {
+struct Rotation<'a> {
     request: &'a RotateRequest<'a>,
     cluster: &'a ClusterName,
     survey: Survey,
@@ -223,7 +229,7 @@ struct Run<'a> {
     moved: BTreeMap<Sha256Digest, Sha256Digest>,
 }
 
-impl Run<'_> {
+impl Rotation<'_> {
     async fn all(mut self, mut rows: Vec<&mut RotatedSnapshot>) -> Result<(), RepositoryError> {
         for batch in rows.chunks_mut(BATCH) {
             let (mut written, mut failed) = (Vec::new(), None);

@@ -175,29 +175,32 @@ pub fn next_step(
         // Both the cluster that must agree to it, and the one that is left.
         let voters = left + usize::from(!lost.learner);
         let needed = quorum(voters).max(quorum(left));
-        return match serve >= needed {
-            true => Ok(Step::Remove(lost.id)),
-            false => Err(Obstacle::TooFew { serving: serve, needed }),
+        return if serve >= needed {
+            Ok(Step::Remove(lost.id))
+        } else {
+            Err(Obstacle::TooFew { serving: serve, needed })
         };
     }
     if let Some(ours) = members.iter().find(|member| same_urls(member)) {
-        return match ours.learner && ours.name.is_empty() {
-            true => Ok(Step::Start {
+        return if ours.learner && ours.name.is_empty() {
+            Ok(Step::Start {
                 member: ours.id,
                 cluster,
                 members: members.to_vec(),
                 initial_cluster: initial_cluster(members, ours.id, &own.name),
-            }),
-            false => Err(Obstacle::UrlsTaken(ours.id)),
+            })
+        } else {
+            Err(Obstacle::UrlsTaken(ours.id))
         };
     }
     if let Some(other) = members.iter().find(|member| member.learner) {
         return Err(Obstacle::AnotherLearner(other.id));
     }
     let (voters, serve) = others(None);
-    match serve >= quorum(voters) {
-        true => Ok(Step::Add),
-        false => Err(Obstacle::TooFew { serving: serve, needed: quorum(voters) }),
+    if serve >= quorum(voters) {
+        Ok(Step::Add)
+    } else {
+        Err(Obstacle::TooFew { serving: serve, needed: quorum(voters) })
     }
 }
 

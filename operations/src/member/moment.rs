@@ -6,16 +6,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Identities, Repository, archive};
+use etcdr_repository::{Identities, Repository, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
 use etcdr_schemas::{ClusterId, ClusterName, Progress, SnapshotId};
 
+use crate::archive::finder::Finder;
+use crate::archive::{BuiltMoment, MomentName};
 use crate::import::{self, ImportRequest};
 use crate::settings::Settings;
-use crate::stream::point::Finder;
-use crate::stream::{BuiltPoint, PointName};
-use crate::trust::newest::Memory;
+use crate::trust::memory::Memory;
 use crate::{Clock, Error, trust};
 
 /// How a snapshot is made of archived changes.
@@ -50,7 +50,7 @@ impl Folding<'_> {
     /// changes are not archived here, and the name means the snapshot before that moment.
     pub(super) async fn at(
         &self,
-        name: PointName,
+        name: MomentName,
         (repository, cluster, lost): (&Repository, &ClusterName, ClusterId),
         identities: &Identities,
         now: DateTime<Utc>,
@@ -72,9 +72,9 @@ impl Folding<'_> {
         now: DateTime<Utc>,
     ) -> Result<Option<SnapshotId>, Error> {
         let finder = self.finder(repository, cluster, identities, now);
-        let found = finder.find(PointName::Now, Some(lost)).await?;
+        let found = finder.find(MomentName::Now, Some(lost)).await?;
         match found.filter(|found| found.revision > newest.revision()) {
-            Some(_) => self.save(&finder, PointName::Now, lost).await,
+            Some(_) => self.save(&finder, MomentName::Now, lost).await,
             None => Ok(None),
         }
     }
@@ -82,7 +82,7 @@ impl Folding<'_> {
     async fn save(
         &self,
         finder: &Finder<'_>,
-        name: PointName,
+        name: MomentName,
         lost: ClusterId,
     ) -> Result<Option<SnapshotId>, Error> {
         let Finder { repository, cluster, now, .. } = *finder;
@@ -90,7 +90,7 @@ impl Folding<'_> {
         let path = self.room.join(format!(".etcdr-moment-{:08x}", self.nonce));
         let file = || Ok(OutFile::create(&path)?);
         let built = finder.build(name, Some(lost), History::All, &file, &self.progress).await?;
-        let Some(BuiltPoint { found, mut written, warnings }) = built else { return Ok(None) };
+        let Some(BuiltMoment { found, mut written, warnings }) = built else { return Ok(None) };
         for why in warnings {
             tracing::warn!(why, "the moment that is restored needs a look");
         }
@@ -105,7 +105,7 @@ impl Folding<'_> {
             tool_version: self.tool_version.clone(),
             taken_at: found.taken_at(),
         };
-        let chunks = Box::new(archive::open(&written.path())?);
+        let chunks = Box::new(unpack::open(&written.path())?);
         let saved = import::import(repository, request, chunks, self.clock, &self.progress).await?;
         Ok(Some(saved.manifest.id))
     }

@@ -25,10 +25,10 @@ use super::moment::Folding;
 use super::survivor::Survivor;
 use crate::Clock;
 pub use crate::Error;
+use crate::archive::{Finder, MomentName};
 use crate::restore::{self, Planned, Restorable};
 use crate::stop::StopFlag;
-use crate::stream::{Finder, PointName};
-use crate::trust::newest::Memory;
+use crate::trust::memory::Memory;
 
 /// A plan that nobody has confirmed yet.
 #[derive(Debug)]
@@ -93,8 +93,8 @@ impl Proposing<'_> {
         let losses = self.repository.losses(self.cluster, self.lost).await?;
         let (voters, silent) = voters(&losses);
         let declared = voters.len() - silent.len();
-        let named = |member: &&Member| self.given_up.contains(&member.name);
-        let names = silent.iter().filter(|member| !named(member));
+        let is_given_up = |member: &&Member| self.given_up.contains(&member.name);
+        let names = silent.iter().filter(|member| !is_given_up(member));
         let names: Vec<String> = names.map(|member| member.name.clone()).collect();
         let connect = self.folding.settings.own_member()?;
         let asked = silent.iter().map(|member| Survivor::ask(&connect, member));
@@ -116,7 +116,7 @@ impl Proposing<'_> {
     async fn plan(&self, members: Vec<Member>, given_up: Vec<String>) -> Result<Proposal, Error> {
         let (repository, cluster) = (self.repository, self.cluster);
         let (snapshot, left_out) = match &self.snapshot {
-            Some(name) => (self.named(name).await?, None),
+            Some(name) => (self.snapshot_of(name).await?, None),
             None => self.newest().await?,
         };
         let name: SnapshotName = snapshot.to_string().parse()?;
@@ -162,9 +162,9 @@ impl Proposing<'_> {
     }
 
     /// The snapshot that somebody has named, or that of the moment.
-    async fn named(&self, name: &SnapshotName) -> Result<SnapshotId, Error> {
+    async fn snapshot_of(&self, name: &SnapshotName) -> Result<SnapshotId, Error> {
         let (repository, cluster) = (self.repository, self.cluster);
-        if let Some(moment) = PointName::of(name) {
+        if let Some(moment) = MomentName::of(name) {
             let whose = (repository, cluster, self.lost);
             let saved = self.folding.at(moment, whose, self.identities, self.now).await?;
             if let Some(saved) = saved {

@@ -3,9 +3,9 @@
 use chrono::{DateTime, Utc};
 use etcdr_schemas::config::Config;
 
+use crate::archive::{self, KnownSnapshots};
 use crate::audit;
 use crate::settings::{Error, Settings};
-use crate::stream::{self, KnownSnapshots};
 
 /// Deletes what is too old by the configuration, as whoever archives asks for it. What fails is in
 /// the log.
@@ -21,6 +21,6 @@ async fn delete(settings: &Settings, now: DateTime<Utc>) -> Result<(), Error> {
     let proofs = audit::proofs(&repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
-    stream::prune(&repository, cluster, known, stream.keep, now, false).await?;
+    archive::prune(&repository, cluster, known, stream.keep, now, false).await?;
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_repository::{Identities, archive};
+use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir;
 use etcdr_restore_engine::local::LocalFile;
@@ -38,7 +38,7 @@ pub async fn open_file_with(
     let (inspected, keys) = (path.clone(), identities.clone());
     let inspect = move || inspect_file(label, &inspected, skip_hash_check, &keys);
     let source = spawn_blocking(inspect).await??;
-    let bytes = SourceBytes::Chunks(Box::new(archive::open_with(&path, &identities)?) as Chunks);
+    let bytes = SourceBytes::Chunks(Box::new(unpack::open_with(&path, &identities)?) as Chunks);
     let notes = if path.ends_with("snap/db") { only_in_log(&path) } else { None };
     let (warnings, notes) = (Vec::new(), notes.into_iter().collect());
     Ok(Opened { source, bytes, highest_seen: None, taken_at: None, warnings, notes })
@@ -91,9 +91,9 @@ fn inspect_file(
     skip_hash_check: bool,
     identities: &Identities,
 ) -> Result<Source, Error> {
-    if archive::is_plain(path)? {
+    if unpack::is_plain(path)? {
         Ok(Source::inspect(label, LocalFile::open(path)?, None, skip_hash_check)?)
     } else {
-        Ok(Source::inspect_stream(label, archive::open_with(path, identities)?)?)
+        Ok(Source::inspect_stream(label, unpack::open_with(path, identities)?)?)
     }
 }

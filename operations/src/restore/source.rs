@@ -8,11 +8,11 @@ use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::report::History;
 use etcdr_schemas::{Diagnose as _, ExitCode, Hidden, Progress, SnapshotId};
 
-use super::{Opened, before, open_point, open_snapshot};
+use super::{Opened, before, open_moment, open_snapshot};
 use crate::Error;
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
 use crate::files::{Fetcher, FileRepository, MAX_FILES};
 use crate::settings::Settings;
-use crate::stream::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName};
 
 /// What is to be restored.
 #[derive(Clone, Copy)]
@@ -23,7 +23,7 @@ pub enum Restorable<'a> {
     /// over where another way leads there.
     Name(&'a SnapshotName, BuildOptions<'a>),
     /// A moment that was found, by just that way.
-    Moment(&'a FoundPoint, BuildOptions<'a>),
+    Moment(&'a FoundMoment, BuildOptions<'a>),
 }
 
 /// How the database of a moment is written.
@@ -45,7 +45,7 @@ pub struct BuildOptions<'a> {
 pub async fn open(
     finder: &Finder<'_>,
     source: Restorable<'_>,
-) -> Result<(Opened, Option<BuiltPoint>), Error> {
+) -> Result<(Opened, Option<BuiltMoment>), Error> {
     let Finder { repository, cluster, identities, now, .. } = *finder;
     let snapshot = |name| async move {
         let memory = finder.memory.clone().unwrap_or_default();
@@ -54,19 +54,19 @@ pub async fn open(
     let built = match source {
         Restorable::Snapshot(name) => return snapshot(name).await,
         Restorable::Name(name, BuildOptions { history, file, progress }) => {
-            let Some(moment) = PointName::of(name) else { return snapshot(name).await };
+            let Some(moment) = MomentName::of(name) else { return snapshot(name).await };
             match finder.build(moment, name.cluster_id(), history, file, progress).await? {
                 Some(built) => built,
                 None => return snapshot(name).await,
             }
         }
-        Restorable::Moment(found, BuildOptions { history, file, progress }) => BuiltPoint {
+        Restorable::Moment(found, BuildOptions { history, file, progress }) => BuiltMoment {
             written: finder.write(found, history, file()?, Arc::clone(progress)).await?,
             warnings: found.set_back_warning().into_iter().collect(),
             found: found.clone(),
         },
     };
-    let mut opened = open_point(repository, cluster, &built.written, &built.found, now).await?;
+    let mut opened = open_moment(repository, cluster, &built.written, &built.found, now).await?;
     opened.warnings.extend_from_slice(&built.warnings);
     Ok((opened, Some(built)))
 }
@@ -120,7 +120,7 @@ impl Fallback {
             return self.pass_changes(&format!("revision {before}"), &format!("@r{before}"), error);
         }
         let repository = settings.open().await?;
-        let is_moment = PointName::of(&self.name).is_some()
+        let is_moment = MomentName::of(&self.name).is_some()
             && !self.snapshot_only
             && (matches!(error, Error::Gone { .. })
                 || !repository.histories(cluster).await?.is_empty());

@@ -49,7 +49,7 @@ pub(super) fn assignments(text: &str) -> Result<BTreeMap<String, String>, BadAss
             return Err(BadAssignment { line: line.unwrap_or(0) + 1, reason });
         }
     };
-    let mut reader = Reader { lines: text.lines(), line: 0, variables: BTreeMap::new() };
+    let mut reader = Parser { lines: text.lines(), line: 0, variables: BTreeMap::new() };
     let mut is_read = true;
     while let Some(line) = reader.next() {
         match section(line) {
@@ -58,7 +58,7 @@ pub(super) fn assignments(text: &str) -> Result<BTreeMap<String, String>, BadAss
             None => {}
         }
     }
-    let Reader { variables, .. } = reader;
+    let Parser { variables, .. } = reader;
     let is_of_store = |name: &String| STORES.iter().any(|store| name.starts_with(store));
     if variables.is_empty() || variables.keys().any(is_of_store) {
         return Ok(variables);
@@ -75,14 +75,14 @@ fn section(line: &str) -> Option<&str> {
     Some(name.strip_prefix("profile ").unwrap_or(name).trim())
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     lines: Lines<'a>,
     /// Number of the last line that was read.
     line: usize,
     variables: BTreeMap<String, String>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Parser<'a> {
     fn next(&mut self) -> Option<&'a str> {
         self.line += 1;
         self.lines.next()

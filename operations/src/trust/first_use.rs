@@ -17,7 +17,7 @@ const NONE_USABLE: &str = "none of the newest snapshots can be used here: etcdr.
 ///
 /// # Errors
 /// [`Error::Store`] when the store does not answer.
-pub(super) async fn doubt(
+pub(super) async fn distrust(
     repository: &Repository,
     cluster: &ClusterName,
     listed: &Listed,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcdr_repository::HoldState;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
-use super::newest::Memory;
+use super::memory::Memory;
 use crate::state::HeldSnapshot;
 
 /// Most holds that are remembered.

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::archive::{Error, Finder, FoundMoment, MomentName};
 use etcdr_operations::settings::Settings;
-use etcdr_operations::stream::{Error, Finder, FoundPoint, PointName};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Location, Repository, SealOptions, SealedSegment};
 use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::mvcc::RowKey;
@@ -446,12 +446,12 @@ impl World {
     }
 
     /// Looks for a moment: `now`, `r50`, or `t50` for second 50; `now@7` of one etcd cluster.
-    pub(crate) async fn find(&self, question: &str) -> Result<Option<FoundPoint>, Error> {
+    pub(crate) async fn find(&self, question: &str) -> Result<Option<FoundMoment>, Error> {
         let (name, cluster_id) = question.split_once('@').unwrap_or((question, ""));
         let name = match name.split_at(1) {
-            ("r", revision) => PointName::Revision(revision.parse().unwrap()),
-            ("t", second) => PointName::At(at(second.parse().unwrap())),
-            _ => PointName::Now,
+            ("r", revision) => MomentName::Revision(revision.parse().unwrap()),
+            ("t", second) => MomentName::At(at(second.parse().unwrap())),
+            _ => MomentName::Now,
         };
         let identities = Identities::none();
         let finder = Finder::new(&self.repository, &self.cluster, &identities, now());

@@ -65,9 +65,10 @@ impl Answer {
 
 impl std::fmt::Display for Answer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.message.is_empty() {
-            true => f.write_str(&self.code)?,
-            false => write!(f, "{}: {}", self.code, self.message)?,
+        if self.message.is_empty() {
+            f.write_str(&self.code)?;
+        } else {
+            write!(f, "{}: {}", self.code, self.message)?;
         }
         match &self.region {
             Some(region) => write!(f, " (the bucket is in {region})"),

@@ -73,9 +73,10 @@ impl<R: BufRead> BufRead for AgeFile<R> {
     }
 
     fn consume(&mut self, amount: usize) {
-        match self.header.is_empty() {
-            true => self.payload.consume(amount),
-            false => drop(self.header.split_to(amount)),
+        if self.header.is_empty() {
+            self.payload.consume(amount);
+        } else {
+            drop(self.header.split_to(amount));
         }
     }
 

@@ -67,10 +67,10 @@ impl OpenedImage {
         opening.join().await
     }
 
-    /// The packed bytes, at any offset. `ahead` is how many stored bytes are read at once.
-    pub(crate) fn packed(&self, ahead: Arc<AtomicU64>) -> Result<PackedReader<ObjectReader>> {
+    /// The packed bytes, at any offset. `read_ahead` is how many stored bytes are read at once.
+    pub(crate) fn packed(&self, read_ahead: Arc<AtomicU64>) -> Result<PackedReader<ObjectReader>> {
         let (stored, handle) = (self.stored.clone(), self.handle.clone());
-        let stored = ObjectReader::new(stored, handle, self.header.len() as u64, ahead);
+        let stored = ObjectReader::new(stored, handle, self.header.len() as u64, read_ahead);
         PackedReader::open(&self.image, &self.identities, self.header.clone(), stored)
     }
 
@@ -162,19 +162,19 @@ pub(crate) struct ObjectReader {
     position: u64,
     window: Bytes,
     window_at: u64,
-    ahead: Arc<AtomicU64>,
+    read_ahead: Arc<AtomicU64>,
 }
 
 impl ObjectReader {
-    /// Begins at `position`. `ahead` is how many bytes a read that misses the window asks for; it
-    /// can be changed while the reader is deep inside other layers.
+    /// Begins at `position`. `read_ahead` is how many bytes a read that misses the window asks for;
+    /// it can be changed while the reader is deep inside other layers.
     pub(crate) fn new(
         stored: StoredBytes,
         handle: Handle,
         position: u64,
-        ahead: Arc<AtomicU64>,
+        read_ahead: Arc<AtomicU64>,
     ) -> Self {
-        Self { stored, handle, position, window: Bytes::new(), window_at: 0, ahead }
+        Self { stored, handle, position, window: Bytes::new(), window_at: 0, read_ahead }
     }
 
     /// The part of the window from the current position on.
@@ -186,10 +186,10 @@ impl ObjectReader {
 
     fn load(&mut self) -> Result<()> {
         let (stored, position) = (self.stored.clone(), self.position);
-        let ahead = self.ahead.load(Ordering::Relaxed).max(1);
+        let read_ahead = self.read_ahead.load(Ordering::Relaxed).max(1);
         // The old window goes first: two would double the memory.
         self.window = Bytes::new();
-        let loading = async move { stored.around(position, ahead).await };
+        let loading = async move { stored.around(position, read_ahead).await };
         (self.window_at, self.window) = bridge::wait(&self.handle, loading)?;
         Ok(())
     }
@@ -294,10 +294,10 @@ impl StoredBytes {
     }
 
     /// Bytes around `offset`, and where they begin: the whole piece, or, in an image without
-    /// digests, `ahead` bytes from there on.
-    pub(crate) async fn around(&self, offset: u64, ahead: u64) -> Result<(u64, Bytes)> {
+    /// digests, `read_ahead` bytes from there on.
+    pub(crate) async fn around(&self, offset: u64, read_ahead: u64) -> Result<(u64, Bytes)> {
         let Some(pieces) = &self.pieces else {
-            let end = offset.saturating_add(ahead).min(self.size());
+            let end = offset.saturating_add(read_ahead).min(self.size());
             return Ok((offset, self.object.range(offset..end).await?));
         };
         let read = pieces.division().read_at(offset);

@@ -28,7 +28,7 @@ pub struct RandomImage {
     opened: Arc<OpenedImage>,
     /// Where each frame begins in the packed bytes.
     starts: Vec<u64>,
-    state: Mutex<State>,
+    state: Mutex<FrameCache>,
     /// Signalled when a frame has arrived, or its thread gave up.
     arrived: Condvar,
     /// Memory of frames that left the cache: fresh memory for each costs half as much as unpacking.
@@ -36,25 +36,25 @@ pub struct RandomImage {
 }
 
 #[derive(Default)]
-struct State {
+struct FrameCache {
     /// Idle readers: as many as there were threads at once. One that failed is not used again,
     /// because age's reader keeps half-read chunks.
-    sources: Vec<Source>,
+    sources: Vec<FrameReader>,
     /// Most recently used last.
     frames: VecDeque<(usize, Bytes)>,
     /// Frames that threads are unpacking.
     in_progress: Vec<usize>,
 }
 
-struct Source {
+struct FrameReader {
     packed: PackedReader<ObjectReader>,
-    ahead: Arc<AtomicU64>,
+    read_ahead: Arc<AtomicU64>,
     unpacker: Unpacker,
     /// Packed bytes of its last frame.
     bytes: Vec<u8>,
 }
 
-impl State {
+impl FrameCache {
     fn cached(&mut self, index: usize) -> Option<Bytes> {
         let at = self.frames.iter().position(|(cached, _)| *cached == index)?;
         let entry = self.frames.remove(at)?;
@@ -89,7 +89,7 @@ impl RandomImage {
         Self { opened, starts, state: Mutex::default(), arrived: Condvar::new(), plain }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FrameCache> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -119,7 +119,7 @@ impl RandomImage {
         Ok(frame)
     }
 
-    fn unpack(&self, idle: Option<Source>, index: usize) -> Result<(Source, Bytes)> {
+    fn unpack(&self, idle: Option<FrameReader>, index: usize) -> Result<(FrameReader, Bytes)> {
         let mut source = match idle {
             Some(source) => source,
             None => self.open()?,
@@ -128,20 +128,20 @@ impl RandomImage {
         Ok((source, frame))
     }
 
-    fn open(&self) -> Result<Source> {
-        let ahead = Arc::new(AtomicU64::new(64 << 10));
-        let packed = self.opened.packed(Arc::clone(&ahead))?;
-        Ok(Source { packed, ahead, unpacker: Unpacker::new()?, bytes: Vec::new() })
+    fn open(&self) -> Result<FrameReader> {
+        let read_ahead = Arc::new(AtomicU64::new(64 << 10));
+        let packed = self.opened.packed(Arc::clone(&read_ahead))?;
+        Ok(FrameReader { packed, read_ahead, unpacker: Unpacker::new()?, bytes: Vec::new() })
     }
 
-    fn load(&self, source: &mut Source, index: usize) -> Result<Bytes> {
+    fn load(&self, source: &mut FrameReader, index: usize) -> Result<Bytes> {
         let key = &self.opened.image.key;
         let failed = |error| Error::from_io(key, error);
         let beyond = || Error::damaged(key, format!("it has no frame {index}"));
         let &Frame { packed, plain } = self.opened.table.frames().get(index).ok_or_else(beyond)?;
         let &start = self.starts.get(index).ok_or_else(beyond)?;
         // One request for the frame, with the chunk borders of age around it.
-        source.ahead.store(u64::from(packed).saturating_add(160 << 10), Ordering::Relaxed);
+        source.read_ahead.store(u64::from(packed).saturating_add(160 << 10), Ordering::Relaxed);
         source.packed.seek(SeekFrom::Start(start)).map_err(failed)?;
         // Bounded: the table was checked when the image was opened.
         source.bytes.resize(packed as usize, 0);

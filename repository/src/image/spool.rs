@@ -44,7 +44,7 @@ pub(crate) struct SpoolReader(Arc<Ring>);
 struct Ring {
     file: File,
     size: u64,
-    state: Mutex<State>,
+    state: Mutex<SpoolState>,
     changed: Condvar,
     /// Bytes that the disk takes before it is full.
     #[cfg(test)]
@@ -52,7 +52,7 @@ struct Ring {
 }
 
 #[derive(Default)]
-struct State {
+struct SpoolState {
     /// Bytes that were written to the file, from the beginning.
     written: u64,
     /// Bytes of them that were taken out.
@@ -125,17 +125,17 @@ impl Ring {
         self.file.write_all_at(data, offset)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SpoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut SpoolState)) {
         change(&mut self.lock());
         self.changed.notify_all();
     }
 
     /// Waits until the condition no longer holds, or the other end is gone.
-    fn wait(&self, waiting: impl Fn(&State) -> bool) -> Result<MutexGuard<'_, State>> {
+    fn wait(&self, waiting: impl Fn(&SpoolState) -> bool) -> Result<MutexGuard<'_, SpoolState>> {
         let state = self.changed.wait_while(self.lock(), |state| !state.broken && waiting(state));
         let state = state.unwrap_or_else(PoisonError::into_inner);
         if state.broken { Err(Error::Stopped) } else { Ok(state) }

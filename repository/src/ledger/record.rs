@@ -148,7 +148,7 @@ fn is_written(created: Result<Proven>) -> Result<bool> {
     match created {
         Ok(_) => Ok(true),
         // Some stores answer with a conflict where a policy refuses.
-        Err(Error::Claimed { .. }) => Ok(false),
+        Err(Error::AlreadyExists { .. }) => Ok(false),
         Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(false),
         Err(error) => Err(error),
     }

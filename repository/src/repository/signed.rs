@@ -130,14 +130,14 @@ const MAX_INFO: u64 = 1 << 20;
 /// recipients of the first, and later snapshots would open with other keys than the earlier ones.
 ///
 /// # Errors
-/// [`Error::Claimed`] when there is one; [`Error::Store`].
+/// [`Error::AlreadyExists`] when there is one; [`Error::Store`].
 pub(super) async fn write_first(
     store: &dyn ObjectStore,
     key: &Path,
     patience: &Patience,
     info: RepositoryInfo,
 ) -> Result<(RepositoryInfo, Bytes)> {
-    let taken = || Error::Claimed { key: key.to_string() };
+    let taken = || Error::AlreadyExists { key: key.to_string() };
     match read_small(store, key, MAX_INFO, patience).await {
         Ok(_) | Err(Error::Damaged { .. }) => return Err(taken()),
         Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
@@ -150,13 +150,12 @@ pub(super) async fn write_first(
         Err(error) if refuses_condition(&error) => false,
         Err(error) => return Err(error),
     };
-    let (written, json) = match works {
-        true => (kept, json),
-        false => {
-            let (not_kept, json) = described(&info, false)?;
-            put(store, key, &json, patience).await?;
-            (not_kept, json)
-        }
+    let (written, json) = if works {
+        (kept, json)
+    } else {
+        let (not_kept, json) = described(&info, false)?;
+        put(store, key, &json, patience).await?;
+        (not_kept, json)
     };
     // Another `init` at this moment may have written its own over ours.
     match read_small(store, key, MAX_INFO, patience).await? {

@@ -106,9 +106,10 @@ impl HttpService for Client {
         if let Some(skipped) = self.skipped_keys.as_ref().filter(|_| lists(request.uri())) {
             return without_odd_keys(self.once(request).await?, skipped).await;
         }
-        match joins(request.method(), request.uri()) {
-            true => self.join(request).await,
-            false => self.once(request).await,
+        if joins(request.method(), request.uri()) {
+            self.join(request).await
+        } else {
+            self.once(request).await
         }
     }
 }
@@ -142,9 +143,10 @@ impl Client {
             return Ok(no_credentials(why));
         }
         let size = request.body().content_length();
-        let limit = match is_quick(request.method(), request.uri(), request.headers(), size) {
-            true => self.deadlines.answer,
-            false => self.deadlines.transfer,
+        let limit = if is_quick(request.method(), request.uri(), request.headers(), size) {
+            self.deadlines.answer
+        } else {
+            self.deadlines.transfer
         };
         let answered = tokio::time::timeout(limit, self.inner.execute(request)).await;
         let answered = answered

@@ -111,8 +111,8 @@ async fn read_once(
 /// afterwards: two writers at once can still both believe that they were the first.
 ///
 /// A request whose answer was lost may have written it; the repetition then finds the object. What
-/// is there is compared, so that only somebody else's object counts as [`Error::Claimed`], and an
-/// object that is there as it should be is never reported as a failure. One that is not is
+/// is there is compared, so that only somebody else's object counts as [`Error::AlreadyExists`],
+/// and an object that is there as it should be is never reported as a failure. One that is not is
 /// [`StoreFault::NotAsWritten`].
 pub(crate) async fn create(
     store: &dyn ObjectStore,
@@ -134,8 +134,8 @@ pub(crate) async fn create(
 }
 
 /// Writes an object in the place of a version of it that was read. One that somebody else has
-/// written since is [`Error::Claimed`], where the store can tell; where it cannot, the later one
-/// stays.
+/// written since is [`Error::AlreadyExists`], where the store can tell; where it cannot, the later
+/// one stays.
 pub(crate) async fn replace(
     store: &dyn ObjectStore,
     key: &Path,
@@ -192,7 +192,7 @@ impl Found {
     fn verdict(self, key: &Path) -> Result<Proven> {
         match self {
             Self::Ours => Ok(Proven(())),
-            Self::Others => Err(Error::Claimed { key: key.to_string() }),
+            Self::Others => Err(Error::AlreadyExists { key: key.to_string() }),
         }
     }
 }
@@ -246,15 +246,17 @@ impl Writer<'_> {
         }
         match self.look_once().await {
             Ok(Some(Found::Ours)) => Ok(Some(Proven(()))),
-            Ok(Some(Found::Others)) if exists => Err(Error::Claimed { key: self.key.to_string() }),
+            Ok(Some(Found::Others)) if exists => {
+                Err(Error::AlreadyExists { key: self.key.to_string() })
+            }
             // The version that was to be replaced is gone.
             Ok(None) if exists && matches!(mode, PutMode::Update(_)) => {
-                Err(Error::Claimed { key: self.key.to_string() })
+                Err(Error::AlreadyExists { key: self.key.to_string() })
             }
             // It exists and is not there: another request on the key is under way.
             Ok(None) if exists => Err(conflict(self.key)),
             Err(other) if exists && other.is_permanent() => {
-                Err(Error::Claimed { key: self.key.to_string() })
+                Err(Error::AlreadyExists { key: self.key.to_string() })
             }
             Err(other) if exists => Err(other),
             _ => Err(error),

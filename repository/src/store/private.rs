@@ -40,9 +40,10 @@ pub(super) struct Modes {
 impl Modes {
     /// Those of a new repository.
     pub(super) const fn new(group_readable: bool) -> Self {
-        match group_readable {
-            true => Self { file: 0o640, directory: 0o750 },
-            false => Self { file: 0o600, directory: 0o700 },
+        if group_readable {
+            Self { file: 0o640, directory: 0o750 }
+        } else {
+            Self { file: 0o600, directory: 0o700 }
         }
     }
 

@@ -250,9 +250,9 @@ type Listener = dyn Fn(&StoreWait) + Send + Sync;
 /// Tells a listener of waits; nobody, by default. Cloning it is cheap, and clones share what they
 /// know.
 #[derive(Clone, Default)]
-pub struct StoreWatch(Option<Arc<Shared>>);
+pub struct StoreWatch(Option<Arc<SharedWait>>);
 
-struct Shared {
+struct SharedWait {
     listener: Box<Listener>,
     waits: Mutex<Waits>,
 }
@@ -271,7 +271,7 @@ impl StoreWatch {
     /// Tells `listener`, from any thread.
     pub fn new(listener: impl Fn(&StoreWait) + Send + Sync + 'static) -> Self {
         let listener = Box::new(listener);
-        Self(Some(Arc::new(Shared { listener, waits: Mutex::default() })))
+        Self(Some(Arc::new(SharedWait { listener, waits: Mutex::default() })))
     }
 
     /// A request begins, with a body of so many bytes.
@@ -281,7 +281,7 @@ impl StoreWatch {
         Wait { watch: self.clone(), began, say_at: began + patience, number: None, why: None }
     }
 
-    fn lock(&self) -> Option<(&Shared, MutexGuard<'_, Waits>)> {
+    fn lock(&self) -> Option<(&SharedWait, MutexGuard<'_, Waits>)> {
         let shared = self.0.as_deref()?;
         Some((shared, shared.waits.lock().unwrap_or_else(PoisonError::into_inner)))
     }
@@ -393,10 +393,7 @@ mod tests {
         for text in ["broken off", "tcp connect error: Connection refused"] {
             let (began, patience) = (Instant::now(), patience());
             let work = || async {
-                match began.elapsed() < Duration::from_secs(10) {
-                    true => Err(failing(text)),
-                    false => Ok(7),
-                }
+                if began.elapsed() < Duration::from_secs(10) { Err(failing(text)) } else { Ok(7) }
             };
             assert_eq!(retried(&patience, work).await.unwrap(), 7, "{text}");
         }

@@ -212,9 +212,10 @@ async fn complete(
         return Ok(());
     };
     let may_be_lost = !error.is_permanent() || error.store_fault() == Some(StoreFault::Missing);
-    match may_be_lost && in_time(patience, "look at", key, store.head(key)).await.is_ok() {
-        true => Ok(()),
-        false => Err(error),
+    if may_be_lost && in_time(patience, "look at", key, store.head(key)).await.is_ok() {
+        Ok(())
+    } else {
+        Err(error)
     }
 }
 

@@ -60,10 +60,7 @@ impl Repository {
             return Ok(PruneOutcome::Withheld);
         }
         // Whoever holds it looks afterwards whether it is there.
-        let held_since = match held_too {
-            true => None,
-            false => self.hold_of(cluster, id, now).await?,
-        };
+        let held_since = if held_too { None } else { self.hold_of(cluster, id, now).await? };
         if held_since.is_some_and(|hold| hold.holding().is_some()) {
             self.create(&layout::manifest(cluster, id), &bytes).await?;
             self.erase(&layout::tombstone_signature(cluster, id)).await?;

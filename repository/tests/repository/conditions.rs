@@ -145,7 +145,7 @@ async fn a_manifest_is_never_written_over_on_a_store_without_conditions() {
             },
             None,
         );
-        assert!(matches!(second.await, Err(Error::Claimed { .. })), "{on_create:?}");
+        assert!(matches!(second.await, Err(Error::AlreadyExists { .. })), "{on_create:?}");
         let read = repository.manifest(&ClusterName::default(), &first.id).await.unwrap();
         assert_eq!(read.manifest.tool_version, first.tool_version);
     }
@@ -165,7 +165,7 @@ async fn where_nobody_has_tried_it_looks_before_it_writes() {
         etcdr_schemas::manifest::Manifest { tool_version: "another".to_owned(), ..first.clone() },
         None,
     );
-    assert!(matches!(second.await, Err(Error::Claimed { .. })));
+    assert!(matches!(second.await, Err(Error::AlreadyExists { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -151,7 +151,7 @@ async fn a_snapshot_is_claimed_once() {
         let mut other = first.clone();
         other.tool_version = "other".to_owned();
         let error = repository.commit(other, None).await.unwrap_err();
-        assert!(matches!(error, Error::Claimed { .. }), "{error}");
+        assert!(matches!(error, Error::AlreadyExists { .. }), "{error}");
         let loaded = repository.manifest(&ClusterName::default(), &id(1)).await.unwrap();
         assert_eq!(loaded.manifest, first);
         // An identical manifest that exists is a write whose answer was lost, not a conflict.

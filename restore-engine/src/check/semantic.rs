@@ -87,8 +87,8 @@ pub fn examine<R: ReadAt>(
 }
 
 /// Levels `content`, `structure` and `semantic` in one pass over `chunks`. Of `image`, which has
-/// the same bytes, only etcd's own records are read, leaves with a finding, and those with rows that
-/// a compaction has superseded. Without a result, [`examine`] says what is wrong.
+/// the same bytes, only etcd's own records are read, leaves with a finding, and those with rows
+/// that a compaction has superseded. Without a result, [`examine`] says what is wrong.
 ///
 /// # Errors
 /// [`Error::Source`] when the chunks end in an error.

@@ -1,4 +1,4 @@
-//! The blocks of a segment of the stream (docs/format.md, "The stream"): rows of bucket `key` of a
+//! The blocks of a segment of the archive (docs/format.md, "The stream"): rows of bucket `key` of a
 //! range of revisions, packed closer than in a database, with an index of keys and times.
 //!
 //! A block is one byte of kind and a payload. Numbers are unsigned LEB128.
@@ -80,14 +80,13 @@ impl Encoder {
         if full && !self.block.is_empty() {
             self.done.push(std::mem::take(&mut self.block));
         }
-        let before = match self.block.is_empty() {
-            true => {
-                self.block.push(b'R');
-                put(&mut self.block, number(at.main.0));
-                self.parts.push((at.main, 0));
-                at.main
-            }
-            false => self.last.map_or(at.main, |last| last.main),
+        let before = if self.block.is_empty() {
+            self.block.push(b'R');
+            put(&mut self.block, number(at.main.0));
+            self.parts.push((at.main, 0));
+            at.main
+        } else {
+            self.last.map_or(at.main, |last| last.main)
         };
         put(&mut self.block, number(at.main.0 - before.0) << 1 | u64::from(at.tombstone));
         put(&mut self.block, number(at.sub));
@@ -112,7 +111,7 @@ impl Encoder {
 
     /// Ends the segment with the times of its revisions, and lines of JSON beside it.
     #[must_use]
-    pub fn finish(mut self, times: &[Received], side: &[u8]) -> Encoded {
+    pub fn finish(mut self, times: &[Received], metadata: &[u8]) -> Encoded {
         if !self.block.is_empty() {
             self.done.push(std::mem::take(&mut self.block));
         }
@@ -120,7 +119,7 @@ impl Encoder {
         let mut blocks = self.done;
         blocks.push(encode_times(times));
         blocks.extend(Some(index).filter(|index| index.len() <= MAX_INDEX));
-        let mut lines = side;
+        let mut lines = metadata;
         while !lines.is_empty() {
             // Whole lines: each block is read by itself.
             let part = lines.get(..BLOCK).unwrap_or(lines);

@@ -182,9 +182,10 @@ fn compaction(facts: Option<&KubernetesFacts>) -> Option<CheckStep> {
 }
 
 fn kept(count: &Count<'_>, keeps_leases: bool) -> CheckStep {
-    let events = match keeps_leases {
-        true => "events expire by themselves an hour after the start",
-        false => "events have no lease any more and stay until they are deleted",
+    let events = if keeps_leases {
+        "events expire by themselves an hour after the start"
+    } else {
+        "events have no lease any more and stay until they are deleted"
     };
     step(
         "Know what was kept",

@@ -200,7 +200,7 @@ enum Level {
 /// Whether `bytes` are one item and nothing else. JSON's depth limit is kept in a list, not on the
 /// stack.
 fn is_whole_cbor(bytes: &[u8]) -> bool {
-    let mut reader = Reader { left: bytes };
+    let mut reader = ValueReader { left: bytes };
     let mut levels = vec![Level::Items(1)];
     while let Some(level) = levels.last_mut() {
         if let Level::Items(left) = level {
@@ -230,11 +230,11 @@ enum Next {
     Down(Level),
 }
 
-struct Reader<'a> {
+struct ValueReader<'a> {
     left: &'a [u8],
 }
 
-impl Reader<'_> {
+impl ValueReader<'_> {
     fn item(&mut self, inside: Level) -> Option<Next> {
         let (&head, left) = self.left.split_first()?;
         self.left = left;

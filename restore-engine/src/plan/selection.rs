@@ -68,9 +68,10 @@ impl Selection {
             }
         };
         // Without their leases, the entries of lost API servers would stay for ever.
-        let own: Vec<String> = match self.kubernetes || self.drop_leases {
-            true => kubernetes::registrations().collect(),
-            false => Vec::new(),
+        let own: Vec<String> = if self.kubernetes || self.drop_leases {
+            kubernetes::registrations().collect()
+        } else {
+            Vec::new()
         };
         let excluded = self.exclude_prefixes.iter().chain(&own).map(String::as_str);
         let planned = PlannedRebuild {
@@ -152,9 +153,10 @@ pub(super) fn flags(planned: &PlannedRebuild) -> String {
     for (flag, prefixes) in
         [("--only-prefix", &planned.only_prefixes), ("--exclude-prefix", &planned.exclude_prefixes)]
     {
-        let implied: Vec<String> = match planned.kubernetes || planned.drop_leases {
-            true => kubernetes::registrations().collect(),
-            false => Vec::new(),
+        let implied: Vec<String> = if planned.kubernetes || planned.drop_leases {
+            kubernetes::registrations().collect()
+        } else {
+            Vec::new()
         };
         let profile = |prefix: &&String| !implied.contains(prefix);
         flags.extend(

@@ -5,7 +5,7 @@
 //! show at its end only. Then it is read in order and written again beside, and the staged copy is
 //! removed. That takes twice the room for a while, and no memory that grows with the database.
 
-use std::io::{self, BufWriter, Seek, SeekFrom, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 

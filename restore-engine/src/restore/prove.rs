@@ -56,7 +56,7 @@ pub(super) fn database(
         reason: "the thread that synced it stopped".to_owned(),
     })??;
     let Examined { structure, semantic } = examined?;
-    let mut findings = sound(structure.findings)?;
+    let mut findings = require_undamaged(structure.findings)?;
     let Some(Semantic { contents, findings: rows }) = semantic else {
         return Err(Error::Damaged { findings });
     };
@@ -85,11 +85,11 @@ pub(super) fn structure<R: ReadAt>(db: &Db<R>, progress: &dyn Progress) -> Resul
     progress.begin("check", Some(db.size()));
     let findings = check(db, progress)?;
     progress.end();
-    sound(findings)
+    require_undamaged(findings)
 }
 
 /// Findings short of damage; damage is an error.
-fn sound(findings: Vec<Finding>) -> Result<Vec<Finding>> {
+fn require_undamaged(findings: Vec<Finding>) -> Result<Vec<Finding>> {
     if findings.iter().any(|finding| finding.severity == Severity::Damage) {
         return Err(Error::Damaged { findings });
     }

@@ -160,9 +160,12 @@ impl<R: ReadAt, W: Write + Seek> Job<'_, R, W> {
         self.settle(&mut attached)?;
         while attached.next_pass() {
             let mut filter = Filter::new(self.plan, self.prescan);
-            rows(db, bucket, &mut |row| match filter.keeps(&row) {
-                true => follow(&mut attached, &row, self.lease_to_follow(&row)?),
-                false => Ok(()),
+            rows(db, bucket, &mut |row| {
+                if filter.keeps(&row) {
+                    follow(&mut attached, &row, self.lease_to_follow(&row)?)
+                } else {
+                    Ok(())
+                }
             })?;
             self.settle(&mut attached)?;
         }

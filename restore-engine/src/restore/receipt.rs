@@ -19,7 +19,7 @@ use crate::plan::{Plan, commands};
 pub(super) struct Finished {
     pub(super) built: Built,
     pub(super) moved_aside: Vec<MovedAside>,
-    pub(super) said: Remarks,
+    pub(super) remarks: Remarks,
     pub(super) finished_at: DateTime<Utc>,
 }
 
@@ -61,8 +61,8 @@ fn compose(plan: &Plan, done: Finished) -> RestoreReceipt {
     let built = done.built;
     let found = built.proof.findings.iter();
     report.warnings.extend(found.map(|f| format!("{} at {}: {}", f.code, f.place, f.message)));
-    report.warnings.extend(done.said.warnings);
-    report.notes.extend(done.said.notes);
+    report.warnings.extend(done.remarks.warnings);
+    report.notes.extend(done.remarks.notes);
     if built.kubernetes.is_some() {
         let keeps_leases = report.rebuild.as_ref().is_none_or(|rebuild| !rebuild.drop_leases);
         let facts = built.kubernetes.as_ref();

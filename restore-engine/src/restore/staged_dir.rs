@@ -11,7 +11,7 @@ use std::path::{Component, Path, PathBuf};
 use etcdr_schemas::escape;
 use etcdr_schemas::report::MovedAside;
 
-use super::targets::{Place, SNAP, State, entries, stays};
+use super::targets::{Place, SNAP, TargetState, entries, stays};
 use crate::disk::durable::{Disk, MOVED, aside_name, aside_name_in, parent, sibling};
 use crate::disk::local::{Attributes, Lock};
 use crate::error::{Error, Result, quote};
@@ -65,21 +65,23 @@ impl StagedDir {
     ) -> Result<Cleared> {
         let path = &self.place.path;
         let aside = match self.place.state {
-            State::Absent | State::Empty => return Ok(Cleared { moved: None, exchange: None }),
-            State::Occupied => aside_name(path, &plan.stamp()),
-            State::OccupiedInPlace => aside_name_in(path, &plan.stamp()),
+            TargetState::Absent | TargetState::Empty => {
+                return Ok(Cleared { moved: None, exchange: None });
+            }
+            TargetState::Occupied => aside_name(path, &plan.stamp()),
+            TargetState::OccupiedInPlace => aside_name_in(path, &plan.stamp()),
         };
         let text = |path: &Path| path.display().to_string();
         let moved = MovedAside { from: text(path), to: text(&aside) };
         renames.record(&record_path(&aside), &record_text(plan, &moved))?;
         let exchange = match self.place.state {
-            State::OccupiedInPlace => self.clear_inside(disk, &aside, renames)?,
+            TargetState::OccupiedInPlace => self.clear_inside(disk, &aside, renames)?,
             _ => self.exchange(&self.stage.content, path, &aside),
         };
         if let Some(exchange) = &exchange {
             self.remember(disk, exchange)?;
             renames.rename(&exchange.built, &exchange.aside)?;
-        } else if self.place.state == State::Occupied {
+        } else if self.place.state == TargetState::Occupied {
             renames.rename(path, &aside)?;
         }
         Ok(Cleared { moved: Some(moved), exchange })
@@ -127,7 +129,7 @@ impl StagedDir {
     /// Renames what was built into place.
     pub(super) fn rename_into_place(&self, renames: &mut RenameLog) -> Result<()> {
         let path = &self.place.path;
-        if matches!(self.place.state, State::Absent | State::Occupied) {
+        if matches!(self.place.state, TargetState::Absent | TargetState::Occupied) {
             return renames.rename(&self.stage.content, path);
         }
         for entry in entries(&self.stage.content)? {
@@ -281,11 +283,11 @@ pub(super) fn take_over_owner(disk: &Disk, tree: &NewTree<'_>) -> Result<Option<
     let mut denied = Denied { names: Vec::new() };
     let place = tree.place;
     match place.state {
-        State::Absent => give_all(disk, tree.content, None, model, &mut denied)?,
-        State::Occupied => {
+        TargetState::Absent => give_all(disk, tree.content, None, model, &mut denied)?,
+        TargetState::Occupied => {
             give_all(disk, tree.content, Some(&place.path), &place.path, &mut denied)?;
         }
-        State::Empty | State::OccupiedInPlace => {
+        TargetState::Empty | TargetState::OccupiedInPlace => {
             for entry in children(tree.content)? {
                 let old = place.path.join(entry.file_name().unwrap_or_default());
                 give_all(disk, &entry, Some(&old), &place.path, &mut denied)?;

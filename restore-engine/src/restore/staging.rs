@@ -14,7 +14,7 @@ use std::time::Duration;
 use etcdr_schemas::report::MovedAside;
 
 use super::staged_dir::{self, Cleared, Exchange, RenameLog, Stage, StagedDir};
-use super::targets::{self, Occupancy, Place, Remarks, SNAP, State, WAL, examine_targets};
+use super::targets::{self, Occupancy, Place, Remarks, SNAP, TargetState, WAL, examine_targets};
 use crate::disk::durable::{Disk, STAGE, parent, sibling};
 use crate::disk::local::{Lock, Watch};
 use crate::error::{Error, Result};
@@ -45,7 +45,7 @@ pub(super) struct Staging {
     /// What was found at the targets; empty when all of them are new children of one directory.
     found: Vec<Occupancy>,
     /// What a person must know of the targets.
-    said: Remarks,
+    remarks: Remarks,
     /// What interrupted restores had left and was removed.
     notices: Vec<String>,
 }
@@ -55,7 +55,7 @@ pub(super) struct Installed {
     pub(super) moved_aside: Vec<MovedAside>,
     /// What interrupted restores had left and was removed.
     pub(super) notices: Vec<String>,
-    pub(super) said: Remarks,
+    pub(super) remarks: Remarks,
 }
 
 /// Name of a copy of the source that is only read from, beside what is built.
@@ -72,7 +72,7 @@ impl Staging {
 
     /// Examines the targets, refuses what must not be touched, and makes the stages.
     pub(super) fn prepare(disk: &Disk, plan: &Plan) -> Result<Self> {
-        let (found, said) = examine_targets(plan)?;
+        let (found, remarks) = examine_targets(plan)?;
         let mut staging = Self {
             disk: disk.clone(),
             stamp: plan.stamp(),
@@ -80,7 +80,7 @@ impl Staging {
             made: Vec::new(),
             members: Vec::new(),
             found: Vec::new(),
-            said,
+            remarks,
             notices: Vec::new(),
         };
         if let Some(common) = common_parent(plan, &found) {
@@ -92,7 +92,7 @@ impl Staging {
     }
 
     fn stage_together(&mut self, plan: &Plan, common: PathBuf) -> Result<()> {
-        let state = State::Absent;
+        let state = TargetState::Absent;
         let place = Place { inside: None, path: common, state, stay: Vec::new() };
         let content = self.stage(place, None, true)?;
         for target in &plan.targets {
@@ -137,7 +137,7 @@ impl Staging {
 
     /// Makes a stage for a place and returns the directory to build in.
     fn stage(&mut self, place: Place, model: Option<&Path>, whole: bool) -> Result<PathBuf> {
-        let root = if matches!(place.state, State::Empty | State::OccupiedInPlace) {
+        let root = if matches!(place.state, TargetState::Empty | TargetState::OccupiedInPlace) {
             place.path.join(format!("{STAGE}{}", self.stamp))
         } else {
             sibling(&place.path, ".", &format!("{STAGE}{}", self.stamp))
@@ -190,7 +190,7 @@ impl Staging {
     /// place.
     pub(super) fn install(mut self, plan: &Plan) -> Result<Installed> {
         for dir in &self.dirs {
-            self.said.warnings.extend(staged_dir::take_over_owner(&self.disk, &dir.new_tree())?);
+            self.remarks.warnings.extend(staged_dir::take_over_owner(&self.disk, &dir.new_tree())?);
             // Everything is on disk before the first rename: a file system may write a rename back
             // before the content that it names.
             sync_tree(&self.disk, &dir.stage.root)?;
@@ -236,7 +236,7 @@ impl Staging {
         self.dirs.clear();
         self.made.clear();
         let notices = std::mem::take(&mut self.notices);
-        Ok(Installed { moved_aside, notices, said: std::mem::take(&mut self.said) })
+        Ok(Installed { moved_aside, notices, remarks: std::mem::take(&mut self.remarks) })
     }
 
     /// A restore may take hours, in which somebody can start etcd or fill the target.
@@ -346,9 +346,10 @@ impl Held {
     pub(super) fn refuse_openers(&self) -> Result<()> {
         let Some(path) = self.data_dirs.first().cloned() else { return Ok(()) };
         std::thread::sleep(SETTLE);
-        match self.watch.saw_an_opener() {
-            true => Err(Error::Busy { path, by: "its files were opened during the restore" }),
-            false => Ok(()),
+        if self.watch.saw_an_opener() {
+            Err(Error::Busy { path, by: "its files were opened during the restore" })
+        } else {
+            Ok(())
         }
     }
 }

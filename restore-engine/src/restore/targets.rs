@@ -19,7 +19,7 @@ use crate::plan::{Plan, SLACK_PER_MEMBER, Target};
 /// Examines all targets, and refuses what must not be touched.
 pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<Occupancy>, Remarks)> {
     let mut found = Vec::new();
-    let mut said = Remarks::default();
+    let mut remarks = Remarks::default();
     for target in &plan.targets {
         let occupancy = examine(target)?;
         let occupied = occupancy.places.iter().find(|place| place.state.is_occupied());
@@ -29,11 +29,11 @@ pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<Occupancy>, Remarks)> 
             }
             refuse_obstacles(&occupancy, target)?;
         }
-        remark_on_target(&occupancy, target, &mut said)?;
+        remark_on_target(&occupancy, target, &mut remarks)?;
         found.push(occupancy);
     }
-    remark_on_owner(plan, &found, &mut said);
-    Ok((found, said))
+    remark_on_owner(plan, &found, &mut remarks);
+    Ok((found, remarks))
 }
 
 // What is at the directories of a target before a restore.
@@ -48,7 +48,7 @@ const HARMLESS: &str = "lost+found";
 
 /// What is at a directory before the restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum TargetState {
     Absent,
     /// An empty directory.
     Empty,
@@ -67,7 +67,7 @@ pub(super) struct Place {
     pub(super) inside: Option<PathBuf>,
     /// Its path; symbolic links are followed.
     pub(super) path: PathBuf,
-    pub(super) state: State,
+    pub(super) state: TargetState,
     /// Entries that stay, because they are mount points or symbolic links themselves.
     pub(super) stay: Vec<OsString>,
 }
@@ -94,7 +94,7 @@ pub(super) struct Occupancy {
 impl Occupancy {
     /// A directory of the target that is there already.
     pub(super) fn existing(&self) -> Option<&Path> {
-        let place = self.places.iter().find(|place| place.state != State::Absent);
+        let place = self.places.iter().find(|place| place.state != TargetState::Absent);
         place.map(|place| place.path.as_path())
     }
 
@@ -110,7 +110,7 @@ impl Occupancy {
     }
 }
 
-impl State {
+impl TargetState {
     /// Whether there is content that must be moved aside.
     pub(super) const fn is_occupied(self) -> bool {
         matches!(self, Self::Occupied | Self::OccupiedInPlace)
@@ -240,16 +240,16 @@ fn place(
     fixed: bool,
 ) -> Result<Place> {
     if !exists(&path)? {
-        return Ok(Place { inside, path, state: State::Absent, stay });
+        return Ok(Place { inside, path, state: TargetState::Absent, stay });
     }
     if !path.is_dir() {
         return Err(Error::request(format!("{} is not a directory", path.display())));
     }
     let occupied = entries(&path)?.iter().any(|entry| !stays(&stay, entry));
     let state = match occupied {
-        false => State::Empty,
-        true if fixed || !can_be_renamed(&path)? => State::OccupiedInPlace,
-        true => State::Occupied,
+        false => TargetState::Empty,
+        true if fixed || !can_be_renamed(&path)? => TargetState::OccupiedInPlace,
+        true => TargetState::Occupied,
     };
     Ok(Place { inside, path, state, stay })
 }
@@ -499,19 +499,19 @@ const LOG_INSIDE: &str = "The log is written inside the data directory. If etcd'
      has --wal-dir or ETCD_WAL_DIR, restore with the same --wal-dir: etcd would replay the old \
      log over the restored data.";
 
-fn remark_on_target(occupancy: &Occupancy, target: &Target, said: &mut Remarks) -> Result<()> {
+fn remark_on_target(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) -> Result<()> {
     for place in &occupancy.places {
-        said.notes.extend(stays_in_place(place));
-        said.notes.extend(kept(place)?);
+        remarks.notes.extend(stays_in_place(place));
+        remarks.notes.extend(kept(place)?);
     }
-    remark_on_log(occupancy, target, said);
+    remark_on_log(occupancy, target, remarks);
     Ok(())
 }
 
 /// A directory below the data directory that is filled where it is.
 fn stays_in_place(place: &Place) -> Option<String> {
     let inside = place.inside.as_ref()?;
-    let below = !inside.as_os_str().is_empty() && place.state == State::OccupiedInPlace;
+    let below = !inside.as_os_str().is_empty() && place.state == TargetState::OccupiedInPlace;
     below.then(|| {
         format!(
             "{} stays where it is, because it or a directory in it is a mount point or a symbolic \
@@ -523,7 +523,7 @@ fn stays_in_place(place: &Place) -> Option<String> {
 
 /// Owner, mode and attributes, where they are not those of any new directory.
 fn kept(place: &Place) -> Result<Option<String>> {
-    if place.state == State::Absent {
+    if place.state == TargetState::Absent {
         return Ok(None);
     }
     let Attributes { owner, mode, extended } = Attributes::read(&place.path)?;
@@ -539,7 +539,7 @@ fn kept(place: &Place) -> Result<Option<String>> {
     )))
 }
 
-fn remark_on_log(occupancy: &Occupancy, target: &Target, said: &mut Remarks) {
+fn remark_on_log(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) {
     let data_dir = &occupancy.data_dir;
     let inside = data_dir.join(WAL);
     let was_inside = !segments(&inside).is_empty();
@@ -547,24 +547,24 @@ fn remark_on_log(occupancy: &Occupancy, target: &Target, said: &mut Remarks) {
     match (&target.wal_dir, &occupancy.log) {
         (None, _) if was_inside => {}
         (None, _) => {
-            if !said.notes.iter().any(|note| note == LOG_INSIDE) {
-                said.notes.push(LOG_INSIDE.to_owned());
+            if !remarks.notes.iter().any(|note| note == LOG_INSIDE) {
+                remarks.notes.push(LOG_INSIDE.to_owned());
             }
         }
-        (Some(_), Some(_)) if orphan => said.warnings.push(format!(
+        (Some(_), Some(_)) if orphan => remarks.warnings.push(format!(
             "The old log of {} is elsewhere, and etcd would replay it over the restored data: take \
              --wal-dir and ETCD_WAL_DIR out of etcd's start command, or let them name {}.",
             data_dir.display(),
             data_dir.join(occupancy.log.as_deref().unwrap_or(Path::new(WAL))).display()
         )),
-        (Some(wal), None) if orphan && segments(wal).is_empty() => said.warnings.push(format!(
+        (Some(wal), None) if orphan && segments(wal).is_empty() => remarks.warnings.push(format!(
             "The old log of {} was not found, neither inside nor in {}. If etcd's start command \
              names another --wal-dir or ETCD_WAL_DIR, change it: etcd would replay the old log \
              over the restored data.",
             data_dir.display(),
             wal.display()
         )),
-        (Some(wal), None) if was_inside => said.notes.push(format!(
+        (Some(wal), None) if was_inside => remarks.notes.push(format!(
             "The old log is in {}, the new one in {}: etcd's start command needs --wal-dir.",
             inside.display(),
             wal.display()
@@ -574,7 +574,7 @@ fn remark_on_log(occupancy: &Occupancy, target: &Target, said: &mut Remarks) {
 }
 
 /// Whom the new files belong to, where nothing was there whose owner could be kept.
-fn remark_on_owner(plan: &Plan, found: &[Occupancy], said: &mut Remarks) {
+fn remark_on_owner(plan: &Plan, found: &[Occupancy], remarks: &mut Remarks) {
     let fresh = plan.targets.iter().zip(found).filter(|(_, found)| found.existing().is_none());
     let dirs: Vec<&Path> = fresh
         .flat_map(|(target, _)| std::iter::once(&target.data_dir).chain(&target.wal_dir))
@@ -583,11 +583,12 @@ fn remark_on_owner(plan: &Plan, found: &[Occupancy], said: &mut Remarks) {
     let Some(first) = dirs.first() else { return };
     let all: Vec<_> = dirs.iter().map(|dir| quote(&dir.display().to_string())).collect();
     let all = all.join(" ");
-    let relabel = match has_label(&existing_ancestor(parent(first))) {
-        true => format!(", then `restorecon -R {all}`"),
-        false => String::new(),
+    let relabel = if has_label(&existing_ancestor(parent(first))) {
+        format!(", then `restorecon -R {all}`")
+    } else {
+        String::new()
     };
-    said.notes.push(format!(
+    remarks.notes.push(format!(
         "The new files belong to {} (user:group). If etcd runs as another user, for example etcd, \
          say before it starts: `chown -R etcd:etcd {all}`{relabel}",
         Owner::own()

@@ -61,7 +61,7 @@ impl Hash for Slot {
 }
 
 fn sip128(bytes: &[u8]) -> [u64; 2] {
-    let mut state = State::new();
+    let mut state = SipState::new();
     state.0[1] ^= 0xee;
     state.feed(bytes);
     state.0[2] ^= 0xee;
@@ -70,9 +70,9 @@ fn sip128(bytes: &[u8]) -> [u64; 2] {
     [first, state.finish()]
 }
 
-struct State([u64; 4]);
+struct SipState([u64; 4]);
 
-impl State {
+impl SipState {
     const fn new() -> Self {
         // The key is zero: it would have to be in this program anyway.
         Self([
@@ -283,7 +283,7 @@ mod tests {
         /// The standard library has the same with 64 bits, which differ in one constant.
         #[test]
         fn it_is_siphash(bytes: Vec<u8>) {
-            let mut state = State::new();
+            let mut state = SipState::new();
             state.feed(&bytes);
             state.0[2] ^= 0xff;
             let mut standard = DefaultHasher::new();

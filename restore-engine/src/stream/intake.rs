@@ -277,9 +277,10 @@ impl Splitter {
     }
 
     fn check_limit(&self) -> Result<()> {
-        match self.taken > self.limit {
-            true => Err(Error::Length { expected: self.limit, actual: self.taken }),
-            false => Ok(()),
+        if self.taken > self.limit {
+            Err(Error::Length { expected: self.limit, actual: self.taken })
+        } else {
+            Ok(())
         }
     }
 

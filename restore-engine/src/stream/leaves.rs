@@ -21,7 +21,8 @@ pub(crate) struct LeafScanner {
     next_page: u64,
     /// Leaves of which only a part has passed, with their lengths.
     open: Vec<(Vec<u8>, usize)>,
-    /// Rows and bytes of all leaves: overlapping ones must not cost much more than the file is long.
+    /// Rows and bytes of all leaves: overlapping ones must not cost much more than the file is
+    /// long.
     rows: u64,
     bytes: u64,
 }

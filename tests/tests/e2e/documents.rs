@@ -293,10 +293,11 @@ fn the_pages_restore_what_they_say_or_start_nothing() {
             let Some(said) = in_namespace(&place, &script) else { return };
             let case = format!("{headings:?}, mounted: {mounted}, {typed}\n{said:?}");
             let shown = said.stdout_text();
-            let began = match page.contains("kubernetes") {
-                true => !shown.contains("no manifest"),
-                false => std::fs::read_to_string(place.path("started"))
-                    .is_ok_and(|found| found.contains("member/snap/db")),
+            let began = if page.contains("kubernetes") {
+                !shown.contains("no manifest")
+            } else {
+                std::fs::read_to_string(place.path("started"))
+                    .is_ok_and(|found| found.contains("member/snap/db"))
             };
             assert_eq!(began, starts, "{case}");
             let status: Value = serde_json::from_str(shown.lines().last().unwrap()).unwrap();

@@ -99,9 +99,10 @@ fn what_is_published_is_complete_and_runs() {
         (".rpm", "rpmbuild", "rpm2archive - <\"$1\" | tar -xz"),
     ];
     for (ending, maker, unpacker) in packages {
-        match has(maker) {
-            true => check_installed(&place, &package(&out, ending), unpacker),
-            false => eprintln!("SKIPPED: without {maker}, no {ending} was made"),
+        if has(maker) {
+            check_installed(&place, &package(&out, ending), unpacker)
+        } else {
+            eprintln!("SKIPPED: without {maker}, no {ending} was made")
         }
     }
     if has("dpkg-deb") {

@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use etcdr_operations::stream::check::KINDS;
+use etcdr_operations::archive::check::KINDS;
 use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, until};
-use etcdr_tests::process;
 use etcdr_tests::s3::{Rule, S3};
-use etcdr_tests::versions;
 use etcdr_tests::workload::Rng;
+use etcdr_tests::{process, versions};
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 

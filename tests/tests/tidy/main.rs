@@ -238,9 +238,10 @@ fn contains_word(line: &str, word: &str) -> bool {
 
 /// A crate that does not take the workspace's lints would not forbid unsafe code.
 fn lint_findings(path: &str, text: &str) -> Vec<String> {
-    match text.contains("[lints]\nworkspace = true") {
-        true => Vec::new(),
-        false => vec![format!("{path} does not take the workspace's lints")],
+    if text.contains("[lints]\nworkspace = true") {
+        Vec::new()
+    } else {
+        vec![format!("{path} does not take the workspace's lints")]
     }
 }
 

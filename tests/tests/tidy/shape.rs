@@ -65,7 +65,7 @@ const SMALL_FILES: &[(&str, &[&str])] = &[
             "cli/src/environment.rs",
             "cli/src/failure.rs",
             "cli/src/layers.rs",
-            "cli/src/named.rs",
+            "cli/src/resolve.rs",
             "cli/src/prose.rs",
             "cli/src/restart.rs",
             "cli/src/short_ids.rs",
@@ -107,8 +107,8 @@ const SMALL_FILES: &[(&str, &[&str])] = &[
             "operations/src/member/survivor.rs",
             "operations/src/notify.rs",
             "operations/src/prune/changes.rs",
-            "operations/src/stream/coverage.rs",
-            "operations/src/stream/packing.rs",
+            "operations/src/archive/coverage.rs",
+            "operations/src/archive/packing.rs",
             "operations/src/trust/first_use.rs",
             "operations/src/trust/holds.rs",
             "operations/src/verify/remembered.rs",
@@ -137,9 +137,10 @@ const MAX_COLUMNS: usize = 100;
 
 fn file_length_findings(path: &str, text: &str) -> Vec<String> {
     let lines = without_tests(text).lines().count();
-    match lines > MAX_FILE_LINES {
-        true => vec![format!("{path}: {lines} lines without tests, more than {MAX_FILE_LINES}")],
-        false => Vec::new(),
+    if lines > MAX_FILE_LINES {
+        vec![format!("{path}: {lines} lines without tests, more than {MAX_FILE_LINES}")]
+    } else {
+        Vec::new()
     }
 }
 

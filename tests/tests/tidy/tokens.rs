@@ -55,10 +55,7 @@ fn piece(text: &str) -> (usize, bool) {
     if first.is_ascii_digit() {
         return (word(text), false);
     }
-    match text.starts_with("::") {
-        true => (2, true),
-        false => (first.len_utf8(), !first.is_whitespace()),
-    }
+    if text.starts_with("::") { (2, true) } else { (first.len_utf8(), !first.is_whitespace()) }
 }
 
 fn is_word_start(c: char) -> bool {
@@ -92,9 +89,12 @@ fn block_comment(text: &str) -> usize {
 fn string(text: &str) -> Option<usize> {
     let prefix = ["br", "cr", "r", "b", "c", ""].into_iter().find(|prefix| {
         let rest = text.strip_prefix(*prefix);
-        rest.is_some_and(|rest| match prefix.ends_with('r') {
-            true => rest.trim_start_matches('#').starts_with('"'),
-            false => rest.starts_with('"'),
+        rest.is_some_and(|rest| {
+            if prefix.ends_with('r') {
+                rest.trim_start_matches('#').starts_with('"')
+            } else {
+                rest.starts_with('"')
+            }
         })
     })?;
     let rest = &text[prefix.len()..];
@@ -126,10 +126,7 @@ fn character_or_lifetime(text: &str) -> usize {
         return end.map_or(text.len(), |(at, _)| open + at + 1);
     }
     let length = inside.chars().next().map_or(0, char::len_utf8);
-    match inside[length..].starts_with('\'') {
-        true => open + length + 1,
-        false => open + word(inside),
-    }
+    if inside[length..].starts_with('\'') { open + length + 1 } else { open + word(inside) }
 }
 
 #[test]

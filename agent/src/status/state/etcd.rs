@@ -230,9 +230,8 @@ impl State {
         if live.is_empty() {
             return self.conditions.clear_all(&kinds::TWO_CLUSTERS);
         }
-        let called = |id: &ClusterId| match self.own_cluster == Some(*id) {
-            true => format!("{id} (this one)"),
-            false => id.to_string(),
+        let called = |id: &ClusterId| {
+            if self.own_cluster == Some(*id) { format!("{id} (this one)") } else { id.to_string() }
         };
         let ids: Vec<_> = live.iter().map(called).collect();
         let text = format!("Several etcd clusters save under this name: {}.", ids.join(", "));

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, DurationRound as _, TimeDelta, Utc};
+use etcdr_operations::archive::{Archived, ArchivedTimes};
 use etcdr_operations::key_pairs::{KeyFault, KeyPair};
-use etcdr_operations::stream::{Archived, ArchivedTimes};
 use etcdr_repository::StoreWait;
 use etcdr_schemas::report::{HashedRevision, StreamLag, StreamStatus};
 use etcdr_schemas::repository::AgentRecipients;
@@ -12,7 +12,7 @@ use etcdr_schemas::{ClusterId, SnapshotId};
 
 use super::kinds::{self, ConditionKind};
 use super::{MAX_SEEN, State, cut};
-use crate::event::{CatalogSeen, ChangesSeen, ClaimOutcome, Event, ScheduleSeen, StreamSeen};
+use crate::event::{ArchiveSeen, CatalogSeen, ChangesSeen, ClaimOutcome, Event, ScheduleSeen};
 
 impl State {
     pub(super) fn claim(&mut self, schedule: &str, outcome: ClaimOutcome, now: DateTime<Utc>) {
@@ -89,7 +89,7 @@ impl State {
     }
 }
 
-// How far the stream of changes is.
+// How far the archive of changes is.
 
 /// Time without a word of what is archived after which it is said.
 const LATE: TimeDelta = TimeDelta::minutes(2);
@@ -98,17 +98,17 @@ const LAG_EVERY: TimeDelta = TimeDelta::minutes(5);
 const MAX_LAGS: usize = 288;
 
 impl State {
-    pub(super) fn stream(&mut self, seen: &StreamSeen, now: DateTime<Utc>) {
+    pub(super) fn stream(&mut self, seen: &ArchiveSeen, now: DateTime<Utc>) {
         let before = self.stream.take().unwrap_or_default();
         let mut status = match seen {
-            StreamSeen::Off => return self.conditions.clear_all(&kinds::STREAM),
-            StreamSeen::Kept(ArchivedTimes { periods, lost }) => {
+            ArchiveSeen::Off => return self.conditions.clear_all(&kinds::STREAM),
+            ArchiveSeen::Kept(ArchivedTimes { periods, lost }) => {
                 let of_ours = |(cluster, _): &(ClusterId, _)| self.own_cluster == Some(*cluster);
                 self.lost = lost.filter(of_ours).map(|(_, last)| last);
                 self.stream = Some(StreamStatus { periods: periods.clone(), ..before });
                 return;
             }
-            StreamSeen::Compared(said) => {
+            ArchiveSeen::Compared(said) => {
                 let hashed = Some(HashedRevision {
                     revision: said.revision,
                     members: said.agreed.len() as u64,
@@ -116,7 +116,7 @@ impl State {
                 self.stream = Some(StreamStatus { hashed, ..before });
                 return;
             }
-            StreamSeen::Archived(Archived {
+            ArchiveSeen::Archived(Archived {
                 durable,
                 behind,
                 until,
@@ -132,7 +132,7 @@ impl State {
                 error: None,
                 ..before
             },
-            StreamSeen::Failed(error) => StreamStatus { error: Some(cut(error)), ..before },
+            ArchiveSeen::Failed(error) => StreamStatus { error: Some(cut(error)), ..before },
         };
         let late = status.until.is_none_or(|until| now - until > LATE);
         match &status.error {
@@ -304,9 +304,12 @@ impl State {
         let every = names.len() > 1 && names.len() == self.schedules.len();
         let items: BTreeSet<(&str, String)> = names
             .into_iter()
-            .map(|name| match every {
-                true => ("", "Every schedule is paused at this agent.".to_owned()),
-                false => (name, format!("Schedule {name} is paused at this agent.")),
+            .map(|name| {
+                if every {
+                    ("", "Every schedule is paused at this agent.".to_owned())
+                } else {
+                    (name, format!("Schedule {name} is paused at this agent."))
+                }
             })
             .collect();
         self.conditions.retain(&kinds::PAUSED, |one| items.iter().any(|(name, _)| *name == one));

@@ -28,9 +28,10 @@ impl Args {
     pub(super) async fn run(self, global: &Global, pause: bool) -> Result<ExitCode> {
         let client = self.agent.files.connect(self.agent.agent.as_deref(), global).await?;
         let (name, all) = (self.schedule, self.all);
-        let changed = match pause {
-            true => client.pause(name.clone(), all).await?,
-            false => client.resume(name.clone(), all).await?,
+        let changed = if pause {
+            client.pause(name.clone(), all).await?
+        } else {
+            client.resume(name.clone(), all).await?
         };
         let status = client.status().await?;
         if changed.is_empty()
@@ -84,9 +85,10 @@ fn still_paused(status: &StatusReport, name: Option<&str>, all: bool) -> Option<
     let names: Vec<_> =
         status.schedules.iter().filter(rests).map(|one| one.name.as_str()).collect();
     let names = Some(names.join(", ")).filter(|names| !names.is_empty())?;
-    Some(match all {
-        true => format!("{names} is paused at this agent: `etcdr agent resume`"),
-        false => format!("{names} is paused for all agents: `etcdr agent resume --all`"),
+    Some(if all {
+        format!("{names} is paused at this agent: `etcdr agent resume`")
+    } else {
+        format!("{names} is paused for all agents: `etcdr agent resume --all`")
     })
 }
 

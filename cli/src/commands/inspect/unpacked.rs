@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use etcdr_repository::{Identities, archive};
+use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error;
 use etcdr_restore_engine::outfile::OutFile;
 
@@ -22,7 +22,7 @@ pub(in crate::commands) struct PlainFile {
 impl PlainFile {
     /// Opens a file; identities are read only for an encrypted one.
     pub(in crate::commands) async fn open(global: &Global, path: &Path) -> Result<Self> {
-        let identities = archive::identities_for(path, || global.identities())?;
+        let identities = unpack::identities_for(path, || global.identities())?;
         Self::open_with(path, &identities).await
     }
 
@@ -32,10 +32,10 @@ impl PlainFile {
         identities: &Identities,
     ) -> Result<Self> {
         let given = path.to_owned();
-        if archive::is_plain(path)? {
+        if unpack::is_plain(path)? {
             return Ok(Self { given, content: None });
         }
-        let (chunks, mut out) = (archive::open_with(path, identities)?, moments::temporary()?);
+        let (chunks, mut out) = (unpack::open_with(path, identities)?, moments::temporary()?);
         let unpack = move || {
             for chunk in chunks {
                 out.write_all(&chunk.map_err(|source| Error::Source { source })?)?;

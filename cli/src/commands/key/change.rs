@@ -78,13 +78,14 @@ fn human(report: &KeyChangeReport) -> String {
     if report.dry_run {
         return lines.join("\n");
     }
-    lines.push(match report.signed {
-        true => "Machines with the public key follow this list by themselves. On each other one, \
-                 accept it:"
-            .to_owned(),
-        false => "Every other machine stays with the list that it knows, and warns. On each one, \
-                  accept this one:"
-            .to_owned(),
+    lines.push(if report.signed {
+        "Machines with the public key follow this list by themselves. On each other one, \
+         accept it:"
+            .to_owned()
+    } else {
+        "Every other machine stays with the list that it knows, and warns. On each one, \
+          accept this one:"
+            .to_owned()
     });
     let named = report.recipients.iter().map(|one| format!(" --recipient '{one}'"));
     lines.push(format!("  etcdr repository accept{}", named.collect::<String>()));

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use etcdr_operations::keys::{RotateRequest, Rotated};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Work, trust};
 use etcdr_repository::Recipients;
 use etcdr_schemas::ExitCode;
@@ -134,8 +134,8 @@ fn human(report: &KeyRotateReport) -> String {
         .map(|row| {
             let new = row.replaced_by.as_ref().map_or("-".to_owned(), |id| ids.shown(id));
             let why = row.reason.clone().unwrap_or_default();
-            let said = said(row, report.dry_run).to_owned();
-            [row.cluster.to_string(), ids.shown(&row.id), new, said, why]
+            let describe = describe(row, report.dry_run).to_owned();
+            [row.cluster.to_string(), ids.shown(&row.id), new, describe, why]
         })
         .collect();
     let mut text = String::new();
@@ -165,7 +165,7 @@ fn human(report: &KeyRotateReport) -> String {
 }
 
 /// What became of one, for people.
-const fn said(row: &RotatedSnapshot, dry_run: bool) -> &'static str {
+const fn describe(row: &RotatedSnapshot, dry_run: bool) -> &'static str {
     match row.outcome {
         RotateOutcome::Due if dry_run => "would be new",
         RotateOutcome::Due => "still old",

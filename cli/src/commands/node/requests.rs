@@ -10,7 +10,7 @@ use etcdr_operations::member::moment::Folding;
 use etcdr_operations::member::recover::{Prepared, Proposal, Proposing, confirmed};
 use etcdr_operations::member::{NodeFolder, Order};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
 use etcdr_schemas::{ExitCode, NodePhase};

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use chrono::TimeDelta;
 use etcdr_agent::pages::format::relative;
+use etcdr_operations::archive::{HistoryQuestion, MomentName, key_history};
 use etcdr_operations::kubeadm::Host;
 use etcdr_operations::recover::{self, Journal, Members, Recovery, SavedFiles, Survey};
-use etcdr_operations::stream::{HistoryQuestion, PointName, key_history};
 use etcdr_repository::Repository;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::quote;
@@ -173,7 +173,7 @@ impl Backups {
         };
         let identities = global.identities().unwrap_or_default();
         let finder = finder(global, repository, &identities);
-        let before = match finder.find(PointName::Now, None).await {
+        let before = match finder.find(MomentName::Now, None).await {
             Ok(Some(found)) => found
                 .set_back
                 .filter(|lost| lost.is_told(last.last, now))

@@ -68,10 +68,7 @@ pub(super) fn receipt(receipt: &RestoreReceipt) -> String {
     }
     let heading = "Once it runs, the other members can join, one after the other:";
     lines.extend(commands(heading, &plan.join_commands));
-    lines.extend(match all {
-        true => checklist(&plan.checklist),
-        false => steps(&plan.checklist),
-    });
+    lines.extend(if all { checklist(&plan.checklist) } else { steps(&plan.checklist) });
     lines.extend(end(receipt));
     lines.join("\n")
 }

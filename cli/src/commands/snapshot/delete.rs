@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Work, prune};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::ExitCode;
@@ -13,7 +13,7 @@ use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::layers::Layers;
 use crate::options::Global;
-use crate::{context, named, output};
+use crate::{context, output, resolve};
 
 /// Delete snapshots by name
 ///
@@ -50,7 +50,7 @@ impl Args {
         let repository = global.open_distinct().await?.with_signer(global.settings.signing_key()?);
         let mut ids = Vec::new();
         for name in &self.names {
-            let id = named::find(global, &repository, name).await?.id;
+            let id = resolve::find(global, &repository, name).await?.id;
             if !ids.contains(&id) {
                 ids.push(id);
             }

@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::export::{self, Destination};
 use etcdr_operations::host_files;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::stream::BuiltPoint;
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ExitCode;
@@ -17,7 +17,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{elsewhere, named, output, progress};
+use crate::{output, progress, replicas, resolve};
 
 /// Write a snapshot as the plain file that `etcdctl snapshot save` writes
 ///
@@ -46,21 +46,21 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let global = &elsewhere::newest(global, &self.name).await?;
+        let global = &replicas::newest(global, &self.name).await?;
         let done = match (&self.file, &self.files) {
             (Some(path), _) => self.export(global, path, stop).await,
             (None, Some(folder)) => self.export_files(global, folder).await,
             (None, None) => Err(CliError::usage("nowhere to write", "name a file").into()),
         };
         match done {
-            Err(error) => Err(elsewhere::advised(global, &self.name, error).await),
+            Err(error) => Err(replicas::advised(global, &self.name, error).await),
             done => done,
         }
     }
 
     async fn export_files(&self, global: &Global, folder: &Path) -> Result<ExitCode> {
         let repository = global.open().await?;
-        let named = named::find(global, &repository, &self.name).await?;
+        let named = resolve::find(global, &repository, &self.name).await?;
         let manifest = repository.manifest(&global.cluster, &named.id).await?.manifest;
         let archive = manifest.files.as_ref().ok_or_else(|| CliError {
             what: format!("no files were saved with {}", named.id),
@@ -91,17 +91,18 @@ impl Args {
 
     async fn export(&self, global: &Global, path: &Path, stop: StopFlag) -> Result<ExitCode> {
         let to_stdout = path == Path::new("-");
-        let destination = match to_stdout {
-            true => Destination::stream(output::stdout()),
-            false => Destination::file(path.to_owned())?,
+        let destination = if to_stdout {
+            Destination::stream(output::stdout())
+        } else {
+            Destination::file(path.to_owned())?
         };
         let repository = global.open().await?;
         let (cluster, identities) = (&global.cluster, global.identities()?);
-        if let Some(code) = self.export_point(global, &repository, path).await? {
+        if let Some(code) = self.export_moment(global, &repository, path).await? {
             return Ok(code);
         }
         let progress = progress::for_stderr(global.quiet);
-        let named = named::find(global, &repository, &self.name).await?;
+        let named = resolve::find(global, &repository, &self.name).await?;
         let (id, code) = (named.id, named.code());
         let exported =
             export::snapshot(&repository, cluster, id, &identities, destination, &progress, &stop);
@@ -123,21 +124,18 @@ impl Args {
     }
 
     /// Writes a moment of the stream, where it was named and there is a stream.
-    async fn export_point(
+    async fn export_moment(
         &self,
         global: &Global,
         repository: &Repository,
         path: &Path,
     ) -> Result<Option<ExitCode>> {
         let to_stdout = path == Path::new("-");
-        let file = || match to_stdout {
-            true => moments::temporary(),
-            false => Ok(OutFile::create(path)?),
-        };
+        let file = || if to_stdout { moments::temporary() } else { Ok(OutFile::create(path)?) };
         let written = self.moment.write(global, repository, &self.name, &file).await?;
         let Some((built, sha256)) = written else { return Ok(None) };
         let code = moments::code(&built);
-        let BuiltPoint { found, written, .. } = built;
+        let BuiltMoment { found, written, .. } = built;
         if to_stdout {
             let path = written.path();
             let copy = move || std::io::copy(&mut File::open(path)?, &mut output::stdout());

@@ -7,7 +7,7 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 
-use crate::commands::objects::{self, ObjectFlags, State};
+use crate::commands::objects::{self, ObjectFlags, OpenedKeys};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::MomentFlags;
@@ -39,7 +39,7 @@ pub(in crate::commands) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let selector = self.objects.selector()?;
-        let state = State::open(global, &self.from, self.moment).await?;
+        let state = OpenedKeys::open(global, &self.from, self.moment).await?;
         let values =
             if global.output == OutputFormat::Table { Values::Single } else { Values::All };
         let found = get::read(state.source, selector, values).await?;

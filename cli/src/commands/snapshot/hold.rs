@@ -1,8 +1,8 @@
 //! `etcdr snapshot hold`: holds a snapshot, or releases it.
 
 use chrono::{DateTime, Duration, Utc};
-use etcdr_operations::stream::{self, FoundPoint, Held};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::archive::{self, FoundMoment, Held};
+use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{HoldState, Repository, SnapshotName};
 use etcdr_schemas::hold::StreamHold;
 use etcdr_schemas::report::HoldReport;
@@ -13,7 +13,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{context, named, output};
+use crate::{context, output, resolve};
 
 /// Keep a snapshot from being pruned, or let it go again
 ///
@@ -53,10 +53,8 @@ const MAX_REASON: usize = 1_000;
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let repository = match self.release {
-            true => global.open_distinct().await?,
-            false => global.open().await?,
-        };
+        let repository =
+            if self.release { global.open_distinct().await? } else { global.open().await? };
         let cluster = &global.cluster;
         let found = match self.moment.means(&self.name) {
             Some(_) => {
@@ -68,16 +66,15 @@ impl Args {
         };
         let id = match &found {
             Some(found) => found.base,
-            None => named::find(global, &repository, &self.name).await?.id,
+            None => resolve::find(global, &repository, &self.name).await?.id,
         };
         let now = context::now();
-        let (hold, code) = match self.release {
-            true => self.release(global, &repository, found.as_ref(), id, now).await?,
-            false => {
-                let wanted = self.wanted(found.as_ref(), id, now)?;
-                let hold = stream::hold(&repository, cluster, wanted).await?;
-                (Some(hold), ExitCode::Done)
-            }
+        let (hold, code) = if self.release {
+            self.release(global, &repository, found.as_ref(), id, now).await?
+        } else {
+            let wanted = self.wanted(found.as_ref(), id, now)?;
+            let hold = archive::hold(&repository, cluster, wanted).await?;
+            (Some(hold), ExitCode::Done)
         };
         let report = HoldReport { cluster: cluster.clone(), id, held: hold.is_some(), hold };
         output::print(global.output, report, human)?;
@@ -89,14 +86,14 @@ impl Args {
         &self,
         global: &Global,
         repository: &Repository,
-        found: Option<&FoundPoint>,
+        found: Option<&FoundMoment>,
         id: SnapshotId,
         now: DateTime<Utc>,
     ) -> Result<(Option<Hold>, ExitCode)> {
         let cluster = &global.cluster;
         let held = match found {
-            Some(found) => stream::holds_of_moment(repository, cluster, found, now).await?,
-            None => stream::holds_of(repository, cluster, id, now).await?,
+            Some(found) => archive::holds_of_moment(repository, cluster, found, now).await?,
+            None => archive::holds_of(repository, cluster, id, now).await?,
         };
         let last = found.map_or(id.revision(), |found| found.revision);
         let named = |one: &&Held| {
@@ -107,7 +104,7 @@ impl Args {
             [one] => {
                 // A prune on this machine would miss it. It notes again what is still held.
                 Memory::of(&global.settings).forget_hold(&one.snapshot);
-                let left = stream::release(repository, cluster, one, now).await?;
+                let left = archive::release(repository, cluster, one, now).await?;
                 return Ok((left, ExitCode::Done));
             }
             [] if held.is_empty() => {
@@ -137,7 +134,7 @@ impl Args {
 
     fn wanted(
         self,
-        found: Option<&FoundPoint>,
+        found: Option<&FoundMoment>,
         snapshot: SnapshotId,
         now: DateTime<Utc>,
     ) -> Result<Hold> {
@@ -152,7 +149,7 @@ impl Args {
                 CliError::usage("that time is too long", "Leave --expires away to hold for ever.")
             })
         });
-        let moments = found.and_then(FoundPoint::to_hold);
+        let moments = found.and_then(FoundMoment::to_hold);
         Ok(Hold {
             snapshot,
             reason,

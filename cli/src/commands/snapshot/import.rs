@@ -7,7 +7,7 @@ use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::{Work, trust};
 use etcdr_repository::newest::SKEW;
-use etcdr_repository::{Repository, archive};
+use etcdr_repository::{Repository, unpack};
 use etcdr_schemas::ExitCode;
 
 use super::save::{StoringFlags, finish, remark};
@@ -32,7 +32,7 @@ pub(in crate::commands) struct Args {
     /// When it was taken, as 2026-11-22T07:00:00Z or "2026-11-22 07:00" (UTC), or `unknown`
     /// [default: when the file was last written]
     #[arg(long, value_name = "TIME", value_parser = taken_at)]
-    taken_at: Option<Said>,
+    taken_at: Option<TakenAtFlag>,
 
     #[command(flatten)]
     storing: StoringFlags,
@@ -40,16 +40,16 @@ pub(in crate::commands) struct Args {
 
 /// What was said of when the file was taken.
 #[derive(Debug, Clone, Copy)]
-enum Said {
+enum TakenAtFlag {
     Time(DateTime<Utc>),
     Unknown,
 }
 
-fn taken_at(text: &str) -> Result<Said, String> {
+fn taken_at(text: &str) -> Result<TakenAtFlag, String> {
     if text == "unknown" {
-        return Ok(Said::Unknown);
+        return Ok(TakenAtFlag::Unknown);
     }
-    times::time(text).map(Said::Time).map_err(|why| format!("{why}; or say unknown"))
+    times::time(text).map(TakenAtFlag::Time).map_err(|why| format!("{why}; or say unknown"))
 }
 
 impl Args {
@@ -62,13 +62,13 @@ impl Args {
     fn taken_at(&self) -> Result<TakenAt> {
         let now = context::now();
         match self.taken_at {
-            Some(Said::Unknown) => Ok(TakenAt::Unknown),
-            Some(Said::Time(time)) if time > now + SKEW => Err(CliError::usage(
+            Some(TakenAtFlag::Unknown) => Ok(TakenAt::Unknown),
+            Some(TakenAtFlag::Time(time)) if time > now + SKEW => Err(CliError::usage(
                 format!("{time} is in the future: nothing can have been taken then"),
                 "Say when the file was taken, or `--taken-at unknown`.",
             )
             .into()),
-            Some(Said::Time(time)) => Ok(TakenAt::Said(time)),
+            Some(TakenAtFlag::Time(time)) => Ok(TakenAt::Said(time)),
             None => {
                 let modified = self.file.metadata().and_then(|file| file.modified()).ok();
                 Ok(TakenAt::of_file(modified.map(DateTime::from), now))
@@ -105,8 +105,8 @@ pub(in crate::commands) async fn store(
         tool_version: context::VERSION.to_owned(),
         taken_at,
     };
-    let identities = archive::identities_for(file, || global.identities())?;
-    let chunks = stop.guard(archive::open_with(file, &identities)?);
+    let identities = unpack::identities_for(file, || global.identities())?;
+    let chunks = stop.guard(unpack::open_with(file, &identities)?);
     let progress = progress::for_stderr(global.quiet);
     let saved = import::import(repository, request, Box::new(chunks), &context::now, &progress);
     let mut saved = saved.await.map_err(Failure::after(Work::Save))?;

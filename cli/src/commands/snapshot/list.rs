@@ -1,18 +1,16 @@
 //! `etcdr snapshot list`: a table of the snapshots of a cluster.
 
 use etcdr_operations::list::{self, Listed};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{clusters, verify};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary};
 
-use crate::context;
 use crate::failure::Result;
 use crate::files::Files;
-use crate::name_cache;
 use crate::options::Global;
-use crate::output;
 use crate::short_ids::ShortIds;
+use crate::{context, name_cache, output};
 
 /// List the snapshots of the cluster, newest first
 ///

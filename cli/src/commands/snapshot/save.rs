@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::ArgMatches;
 use etcdr_operations::capture::{self, Always, SaveRequest, Saved, Stages, Tries};
 use etcdr_operations::key_pairs::{self, KeyPair};
-use etcdr_operations::trust::newest::Memory;
+use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::trust::{self, Chosen};
 use etcdr_operations::{Error, Work};
 use etcdr_repository::{Recipients, Repository, Succession};

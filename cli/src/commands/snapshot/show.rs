@@ -9,11 +9,9 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::manifest::{Agreement, AgreementKind, Encryption, ImageKind, Manifest};
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
 
-use crate::context;
 use crate::failure::Result;
-use crate::named;
 use crate::options::Global;
-use crate::{output, prose};
+use crate::{context, output, prose, resolve};
 
 /// Show all that is recorded of one snapshot
 #[derive(Debug, clap::Args)]
@@ -26,7 +24,7 @@ pub(in crate::commands) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let repository = global.open().await?;
-        let id = named::find(global, &repository, &self.name).await?.id;
+        let id = resolve::find(global, &repository, &self.name).await?.id;
         let LoadedManifest { manifest, signature, .. } =
             repository.manifest(&global.cluster, &id).await?;
         let warnings = [&manifest.suspect[..], &manifest.warnings].concat();

@@ -99,8 +99,9 @@ pub(super) fn verdict(health: &Health, report: &StatusReport) -> Vec<String> {
 }
 
 fn clipped(line: &str, columns: usize) -> String {
-    match line.chars().count() > columns {
-        true => line.chars().take(columns.saturating_sub(1)).chain(['…']).collect(),
-        false => line.to_owned(),
+    if line.chars().count() > columns {
+        line.chars().take(columns.saturating_sub(1)).chain(['…']).collect()
+    } else {
+        line.to_owned()
     }
 }

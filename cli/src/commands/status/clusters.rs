@@ -48,9 +48,10 @@ fn kinds() -> impl TypedValueParser<Value = ProblemKind> {
 impl ClustersFlags {
     /// Asks the stores. Gives the exit code, too.
     pub(super) async fn report(&self, global: &Global) -> Result<(ClustersReport, ExitCode)> {
-        let repositories = match global.has_typed_repository() {
-            true => vec![(*global.settings).clone()],
-            false => clusters::repositories(&global.settings),
+        let repositories = if global.has_typed_repository() {
+            vec![(*global.settings).clone()]
+        } else {
+            clusters::repositories(&global.settings)
         };
         if repositories.is_empty() {
             global.location()?;

@@ -1,7 +1,7 @@
 //! `etcdr stream fold`: makes a snapshot of a moment.
 
+use etcdr_operations::archive::MomentName;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::stream::PointName;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::ExitCode;
 
@@ -37,7 +37,7 @@ impl Args {
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let name = &self.name;
-        if PointName::of(name).is_none() {
+        if MomentName::of(name).is_none() {
             let what = format!("{name} is a snapshot already");
             return Err(CliError::usage(what, "Name a moment: @TIME, @rREVISION or now.").into());
         }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::archive::{Finder, HistoryQuestion, key_history};
 use etcdr_operations::get::{self, Found, KeySource, Values};
-use etcdr_operations::stream::{Finder, HistoryQuestion, key_history};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::quote;
@@ -64,9 +64,10 @@ impl Args {
             question.selector = saved.selector.clone();
             report = key_history(&finder, question.clone()).await?;
         }
-        let note = match report.changes.is_empty() {
-            true => why_none(&finder, question, saved).await?,
-            false => before_deletion(&report, &question.selector),
+        let note = if report.changes.is_empty() {
+            why_none(&finder, question, saved).await?
+        } else {
+            before_deletion(&report, &question.selector)
         };
         let damaged = report.damaged.clone();
         output::print(global.output, report, human)?;
@@ -232,10 +233,7 @@ fn changes(report: &KeyHistoryReport) -> String {
     });
     let columns = [("REVISION", 0), ("RECEIVED (UTC)", 0), ("WHAT", 0), ("KEY", 0), ("BY", 0)];
     let table = output::table(columns, &rows.collect::<Vec<_>>());
-    match report.cut {
-        true => format!("older changes are left out\n{table}"),
-        false => table,
-    }
+    if report.cut { format!("older changes are left out\n{table}") } else { table }
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use etcdr_operations::archive::accounts::Accounts;
+use etcdr_operations::archive::{Archived, Archiver, BasePace, Error};
 use etcdr_operations::prune;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::stream::accounts::Accounts;
-use etcdr_operations::stream::{Archived, Archiver, BasePace, Error};
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
 use futures_util::FutureExt as _;
 
@@ -49,10 +49,10 @@ impl Args {
         let ends = stop.wind_up(settings.config.agent.grace.0);
         let (name, instance) = (agent::name(global), context::random_hex::<8>()?);
         tracing::info!(cluster = %global.cluster, "archiving every change");
-        let (pace, said) = (BasePace::default(), Mutex::new(None));
+        let (pace, printed_at) = (BasePace::default(), Mutex::new(None));
         let take_base = || pace.take(snapshot(global)).boxed();
         let prune = || prune::old_changes(settings, context::now()).boxed();
-        let (rank, hear) = (|| 0, |archived: Archived| say(&said, archived));
+        let (rank, hear) = (|| 0, |archived: Archived| say(&printed_at, archived));
         let accounts = Accounts::default();
         let archiver = Archiver {
             settings,
@@ -94,10 +94,10 @@ async fn snapshot(global: &Global) -> Result<SnapshotId, String> {
 }
 
 /// Says how far the stream is: at its beginning, and from time to time.
-fn say(said: &Mutex<Option<Instant>>, archived: Archived) {
-    let Ok(mut said) = said.lock() else { return };
-    if said.is_none_or(|said| said.elapsed() >= SAY_EVERY) {
-        *said = Some(Instant::now());
+fn say(printed_at: &Mutex<Option<Instant>>, archived: Archived) {
+    let Ok(mut printed_at) = printed_at.lock() else { return };
+    if printed_at.is_none_or(|printed_at| printed_at.elapsed() >= SAY_EVERY) {
+        *printed_at = Some(Instant::now());
         let (revision, behind) = (archived.durable.0, archived.behind);
         tracing::info!(revision, behind, "every change up to this revision is archived");
     }

@@ -1,6 +1,6 @@
 //! `etcdr verify --stream`: checks what is archived between the snapshots.
 
-use etcdr_operations::stream::check::check;
+use etcdr_operations::archive::check::check;
 use etcdr_repository::Identities;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{Level, Severity, StreamVerifyReport};

@@ -7,8 +7,8 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::pb::etcd::RangeRequest;
 
+use super::super::abort::Abort;
 use super::super::defects::Defect;
-use super::super::halt::Halt;
 use super::super::names;
 use super::super::rehearsal::Rehearsal;
 use super::Live;
@@ -21,7 +21,7 @@ const SHOWN: usize = 5;
 const LEASE_GRACE: i64 = 2;
 
 impl Rehearsal<'_> {
-    pub(super) async fn held(&mut self, live: &mut Live<'_>) -> Result<(), Halt> {
+    pub(super) async fn held(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
         if self.breaks(Defect::MemberAdded) {
             add_a_member(live).await;
         }
@@ -36,7 +36,7 @@ impl Rehearsal<'_> {
         ];
         for (check, outcome) in outcomes {
             if let Err(error) = outcome {
-                return Err(live.halt(check, "an answer", &error).await);
+                return Err(live.abort(check, "an answer", &error).await);
             }
         }
         Ok(())
@@ -131,10 +131,8 @@ impl Rehearsal<'_> {
             }
         }
         let expired = expected.iter().filter(|(id, ttl)| !alive.contains(id) && due(**ttl)).count();
-        let found = match wrong.is_empty() {
-            true => format!("{} leases", alive.len()),
-            false => shown(&wrong),
-        };
+        let found =
+            if wrong.is_empty() { format!("{} leases", alive.len()) } else { shown(&wrong) };
         let wanted = format!("{} leases with their times to live", expected.len());
         self.checks.holds(names::LEASES, wrong.is_empty(), wanted, found);
         if expired > 0 {

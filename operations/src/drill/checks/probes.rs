@@ -7,8 +7,8 @@ use etcdr_node::{Error as NodeError, Surroundings, shell};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd::RangeRequest;
 
+use super::super::abort::Abort;
 use super::super::defects::Defect;
-use super::super::halt::Halt;
 use super::super::names;
 use super::super::rehearsal::Rehearsal;
 use super::super::request::{ExpectedPrefix, Probes};
@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 const NOBODYS: &str = "/etcdr/drill/nobody-has-this-key";
 
 impl Rehearsal<'_> {
-    pub(super) async fn probes(&mut self, live: &Live<'_>) -> Result<(), Halt> {
+    pub(super) async fn probes(&mut self, live: &Live<'_>) -> Result<(), Abort> {
         let probes = with_defect(&self.request.probes, self.request.defect);
         let at = live.restored.receipt.hash_kv.revision;
         let client = live.first()?;

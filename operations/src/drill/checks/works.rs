@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcdr_node::{Client, Error as NodeError};
-use etcdr_repository::archive;
+use etcdr_repository::unpack;
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::{Level, Severity};
@@ -13,8 +13,8 @@ use futures_util::StreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::Instant;
 
+use super::super::abort::Abort;
 use super::super::defects::Defect;
-use super::super::halt::Halt;
 use super::super::rehearsal::Rehearsal;
 use super::super::{expected, names};
 use super::Live;
@@ -32,14 +32,14 @@ const SHORT: Duration = Duration::from_secs(3);
 const STALL: Duration = Duration::from_secs(30);
 
 impl Rehearsal<'_> {
-    pub(super) async fn works(&mut self, live: &mut Live<'_>) -> Result<(), Halt> {
+    pub(super) async fn works(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
         if let Err(error) = self.write(live).await {
             return Err(match error {
                 // It answered, and refused.
                 NodeError::Rpc { .. } | NodeError::Unavailable { .. } => {
-                    Halt::surroundings(names::WRITE, "an accepted write", error.to_string(), DISK)
+                    Abort::surroundings(names::WRITE, "an accepted write", error.to_string(), DISK)
                 }
-                other => live.halt(names::WRITE, "an accepted write", &other).await,
+                other => live.abort(names::WRITE, "an accepted write", &other).await,
             });
         }
         if live.clients.len() == 3 {
@@ -72,7 +72,7 @@ impl Rehearsal<'_> {
     }
 
     /// Kills one member as a power failure would: the others go on, and it catches up.
-    async fn failover(&mut self, live: &mut Live<'_>) -> Result<(), Halt> {
+    async fn failover(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
         const WANT: &str = "two members write, and the third catches up";
         let mut patience = ELECTION;
         let mut died = live.cluster.kill_member(0).await;
@@ -103,13 +103,13 @@ impl Rehearsal<'_> {
             }
             Err(error @ (NodeError::Timeout { .. } | NodeError::Unavailable { .. })) => {
                 self.checks.holds(names::FAILOVER, false, WANT, error.to_string());
-                Err(Halt::backup(names::FAILOVER, WANT, "two of three members do not write"))
+                Err(Abort::backup(names::FAILOVER, WANT, "two of three members do not write"))
             }
-            Err(error) => Err(live.halt(names::FAILOVER, WANT, &error).await),
+            Err(error) => Err(live.abort(names::FAILOVER, WANT, &error).await),
         }
     }
 
-    async fn defragment(&mut self, live: &mut Live<'_>) -> Result<(), Halt> {
+    async fn defragment(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
         const WANT: &str = "a defragmented database that serves";
         if self.breaks(Defect::EtcdKilled) {
             let killed = live.cluster.kill_member(0).await;
@@ -124,7 +124,7 @@ impl Rehearsal<'_> {
             };
             match outcome.await {
                 Ok(status) => sizes.push(status.db_size.to_string()),
-                Err(error) => return Err(live.halt(names::DEFRAGMENT, WANT, &error).await),
+                Err(error) => return Err(live.abort(names::DEFRAGMENT, WANT, &error).await),
             }
         }
         let found = format!("{} bytes", sizes.join(", "));
@@ -133,7 +133,7 @@ impl Rehearsal<'_> {
     }
 
     /// A cluster that cannot be backed up is no cluster to go on with.
-    async fn back_up(&mut self, live: &mut Live<'_>) -> Result<(), Halt> {
+    async fn back_up(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
         const WANT: &str = "a snapshot that is good at level structure";
         let path = self.place.join("again.db");
         if self.breaks(Defect::KubernetesValue)
@@ -143,9 +143,9 @@ impl Rehearsal<'_> {
         }
         if let Err(error) = save(live, &path).await {
             return Err(match error {
-                Failed::Node(error) => live.halt(names::SNAPSHOT, WANT, &error).await,
+                Failed::Node(error) => live.abort(names::SNAPSHOT, WANT, &error).await,
                 Failed::Local(error) => {
-                    Halt::surroundings(names::SNAPSHOT, WANT, error.to_string(), DISK)
+                    Abort::surroundings(names::SNAPSHOT, WANT, error.to_string(), DISK)
                 }
             });
         }
@@ -156,10 +156,10 @@ impl Rehearsal<'_> {
             })
             .await?;
         }
-        let halt = |error: &dyn etcdr_schemas::Diagnose| Halt::of(names::SNAPSHOT, WANT, error);
-        let chunks = archive::open(&path).map_err(|error| halt(&error))?;
+        let abort = |error: &dyn etcdr_schemas::Diagnose| Abort::of(names::SNAPSHOT, WANT, error);
+        let chunks = unpack::open(&path).map_err(|error| abort(&error))?;
         let verified = verify::file(&path, chunks, Level::Structure, self.progress()).await;
-        let verified = verified.map_err(|error| halt(&error))?;
+        let verified = verified.map_err(|error| abort(&error))?;
         let damage = verified.findings.iter().find(|found| found.severity >= Severity::Damage);
         let found = damage.map_or("a good one".to_owned(), |damage| damage.message.clone());
         self.checks.holds(names::SNAPSHOT, verified.ok, WANT, found);
@@ -170,7 +170,7 @@ impl Rehearsal<'_> {
     }
 
     /// As many values decode as before, in the snapshot of the new cluster.
-    async fn decode(&mut self, live: &Live<'_>, path: PathBuf) -> Result<(), Halt> {
+    async fn decode(&mut self, live: &Live<'_>, path: PathBuf) -> Result<(), Abort> {
         let Some(before) = live.restored.undecoded else {
             let why = "Kubernetes does not keep its objects here";
             self.checks.unchecked(names::KUBERNETES, "values that decode", why);

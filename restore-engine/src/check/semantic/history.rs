@@ -192,9 +192,10 @@ fn generation(
         }
         Some(before) => {
             let (earlier, from) = (before.facts.version, before.facts.create);
-            let follows = match whole {
-                true => Some(version) == earlier.checked_add(1) && create == from,
-                false => (create == from && version > earlier) || (from < create && create <= main),
+            let follows = if whole {
+                Some(version) == earlier.checked_add(1) && create == from
+            } else {
+                (create == from && version > earlier) || (from < create && create <= main)
             };
             if follows {
                 return None;

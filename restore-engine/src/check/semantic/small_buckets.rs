@@ -454,10 +454,8 @@ impl MetaBucket<'_> {
 pub(super) fn row_error(error: &crate::Error) -> Option<Finding> {
     let crate::Error::Row { bucket, key, .. } = error else { return None };
     let place = format!("bucket {bucket}, row {key}");
-    let kind = match *bucket == buckets::display(buckets::KEY) {
-        true => kinds::ROW_TWICE,
-        false => findings::ROW,
-    };
+    let kind =
+        if *bucket == buckets::display(buckets::KEY) { kinds::ROW_TWICE } else { findings::ROW };
     Some(kind.at(place, error.to_string()))
 }
 

@@ -264,8 +264,8 @@ impl<R: ReadAt> Db<R> {
                 path.pop();
                 continue;
             };
-            let ahead = level.ahead(id) * u64::from(self.page_size());
-            let node = self.load(&mut window, id, ahead)?;
+            let read_ahead = level.read_ahead(id) * u64::from(self.page_size());
+            let node = self.load(&mut window, id, read_ahead)?;
             let pages = node.size() / u64::from(self.page_size());
             budget = budget.checked_sub(pages).ok_or_else(|| self.damaged(id, Problem::Shared))?;
             if node.is_leaf() {
@@ -339,7 +339,7 @@ impl Siblings {
         id
     }
 
-    fn ahead(&self, id: u64) -> u64 {
+    fn read_ahead(&self, id: u64) -> u64 {
         run(id, self.ids.get(self.next..).unwrap_or_default().iter().copied())
     }
 }
@@ -347,10 +347,15 @@ impl Siblings {
 // Logical pages of a database, one at a time, checked before they are parsed.
 
 impl<R: ReadAt> Db<R> {
-    /// Brings one logical page into `window`; `ahead` is how many bytes from its start are worth
-    /// reading.
-    pub(crate) fn load<'w>(&self, window: &'w mut Window, id: u64, ahead: u64) -> Result<Node<'w>> {
-        match self.try_load(window, id, ahead)? {
+    /// Brings one logical page into `window`; `read_ahead` is how many bytes from its start are
+    /// worth reading.
+    pub(crate) fn load<'w>(
+        &self,
+        window: &'w mut Window,
+        id: u64,
+        read_ahead: u64,
+    ) -> Result<Node<'w>> {
+        match self.try_load(window, id, read_ahead)? {
             Ok(node) => Ok(node),
             Err(problem) => Err(self.damaged(id, problem)),
         }
@@ -361,9 +366,9 @@ impl<R: ReadAt> Db<R> {
         &self,
         window: &'w mut Window,
         id: u64,
-        ahead: u64,
+        read_ahead: u64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        self.load_within(window, id, ahead, &AtomicU64::new(u64::MAX))
+        self.load_within(window, id, read_ahead, &AtomicU64::new(u64::MAX))
     }
 
     /// Like [`Self::try_load`], with a budget of pages. It is charged before the overflow is read,
@@ -372,10 +377,10 @@ impl<R: ReadAt> Db<R> {
         &self,
         window: &'w mut Window,
         id: u64,
-        ahead: u64,
+        read_ahead: u64,
         budget: &AtomicU64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        let len = match self.logical_within(window, id, ahead, budget)? {
+        let len = match self.logical_within(window, id, read_ahead, budget)? {
             Ok((_, len)) => len,
             Err(problem) => return Ok(Err(problem)),
         };
@@ -388,16 +393,16 @@ impl<R: ReadAt> Db<R> {
         &self,
         window: &mut Window,
         id: u64,
-        ahead: u64,
+        read_ahead: u64,
     ) -> Result<Result<(Header, u64), Problem>> {
-        self.logical_within(window, id, ahead, &AtomicU64::new(u64::MAX))
+        self.logical_within(window, id, read_ahead, &AtomicU64::new(u64::MAX))
     }
 
     fn logical_within(
         &self,
         window: &mut Window,
         id: u64,
-        ahead: u64,
+        read_ahead: u64,
         budget: &AtomicU64,
     ) -> Result<Result<(Header, u64), Problem>> {
         let high_water_mark = self.meta().high_water_mark;
@@ -406,9 +411,9 @@ impl<R: ReadAt> Db<R> {
         }
         let page_size = u64::from(self.page_size());
         let offset = id * page_size;
-        let ahead = ahead.min(WINDOW).min(self.size() - offset).max(page_size);
+        let read_ahead = read_ahead.min(WINDOW).min(self.size() - offset).max(page_size);
         if window.slice(offset, page_size).is_none() {
-            window.fill(self.source(), offset, ahead)?;
+            window.fill(self.source(), offset, read_ahead)?;
         }
         let header = window.slice(offset, HEADER as u64).and_then(Header::parse);
         let len = match header.ok_or(Problem::Range(high_water_mark)).and_then(|header| {
@@ -422,7 +427,7 @@ impl<R: ReadAt> Db<R> {
             return Ok(Err(Problem::Shared));
         }
         if window.slice(offset, len.1).is_none() {
-            window.fill(self.source(), offset, len.1.max(ahead))?;
+            window.fill(self.source(), offset, len.1.max(read_ahead))?;
         }
         Ok(Ok(len))
     }

@@ -201,9 +201,10 @@ impl<'a> Node<'a> {
         let Some(last) = self.header.count.checked_sub(1) else { return HEADER };
         let last = HEADER + usize::from(last) * ELEMENT;
         let field = |offset| u32_at(self.bytes, last + offset).map_or(0, |field| field as usize);
-        match self.is_leaf() {
-            true => last + field(4) + field(8) + field(12),
-            false => last + field(0) + field(4),
+        if self.is_leaf() {
+            last + field(4) + field(8) + field(12)
+        } else {
+            last + field(0) + field(4)
         }
     }
 

@@ -93,7 +93,7 @@ pub(crate) struct Answers<T> {
 }
 
 /// The answer for one page.
-struct Answer<T> {
+struct PageAnswer<T> {
     index: usize,
     pages: u64,
     weight: usize,
@@ -101,7 +101,7 @@ struct Answer<T> {
 }
 
 /// What the threads share.
-struct Shared {
+struct SharedRequest {
     next: AtomicUsize,
     // Answers from this index on are discarded.
     limit: AtomicUsize,
@@ -141,7 +141,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
         let stretch = |page: u64| page.saturating_mul(u64::from(self.db.page_size())) / STRETCH;
         let groups: Vec<&[(u64, usize)]> =
             order.chunk_by(|a, b| stretch(a.0) == stretch(b.0)).collect();
-        let shared = Shared {
+        let shared = SharedRequest {
             next: AtomicUsize::new(0),
             limit: AtomicUsize::new(pages.len()),
             weight: AtomicUsize::new(0),
@@ -167,9 +167,9 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
     fn work<S: Default, T>(
         &self,
         groups: &[&[(u64, usize)]],
-        shared: &Shared,
+        shared: &SharedRequest,
         parse: &(dyn Fn(&mut S, usize, &Node<'_>) -> (T, usize) + Sync),
-    ) -> Result<Vec<Answer<T>>> {
+    ) -> Result<Vec<PageAnswer<T>>> {
         let (mut window, mut cache, mut answers) = (Window::default(), S::default(), Vec::new());
         while let Some(group) = groups.get(shared.next.fetch_add(1, Relaxed)) {
             // A damaged frame is not fetched again for each of its pages.
@@ -182,10 +182,11 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
                     continue;
                 }
                 let after = group.get(at + 1..).unwrap_or_default().iter().map(|(page, _)| *page);
-                let ahead = run(page, after) * u64::from(self.db.page_size());
-                let loaded = match is_damaged {
-                    true => Err(Problem::Unreadable),
-                    false => self.load(&mut window, page, ahead)?,
+                let read_ahead = run(page, after) * u64::from(self.db.page_size());
+                let loaded = if is_damaged {
+                    Err(Problem::Unreadable)
+                } else {
+                    self.load(&mut window, page, read_ahead)?
                 };
                 is_damaged = matches!(loaded, Err(Problem::Unreadable));
                 let answer = match loaded {
@@ -197,10 +198,10 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
                         })?;
                         let pages = node.size() / u64::from(self.db.page_size());
                         let (value, heap) = parse(&mut cache, index, &node);
-                        let weight = heap + size_of::<Answer<T>>();
-                        Answer { index, pages, weight, value: Ok(value) }
+                        let weight = heap + size_of::<PageAnswer<T>>();
+                        PageAnswer { index, pages, weight, value: Ok(value) }
                     }
-                    Err(problem) => Answer { index, pages: 0, weight: 0, value: Err(problem) },
+                    Err(problem) => PageAnswer { index, pages: 0, weight: 0, value: Err(problem) },
                 };
                 let weight = shared.weight.fetch_add(answer.weight, Relaxed) + answer.weight;
                 answers.push(answer);
@@ -216,9 +217,9 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
         &self,
         window: &'w mut Window,
         page: u64,
-        ahead: u64,
+        read_ahead: u64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        match self.db.load_within(window, page, ahead, &self.pages_left) {
+        match self.db.load_within(window, page, read_ahead, &self.pages_left) {
             Err(error) if self.passes_damage && error.exit_code() == ExitCode::Damaged => {
                 Ok(Err(Problem::Unreadable))
             }
@@ -228,7 +229,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
 
     /// Discards the later half of the answers, until the rest fits the budget. The first ones stay,
     /// because the caller takes them in order and requests the rest again.
-    fn lighten<T>(&self, answers: &mut Vec<Answer<T>>, shared: &Shared) {
+    fn lighten<T>(&self, answers: &mut Vec<PageAnswer<T>>, shared: &SharedRequest) {
         // Another thread may have done it already.
         self.give_up(answers, shared, shared.limit.load(Relaxed));
         while shared.weight.load(Relaxed) > self.budget.answers {
@@ -241,7 +242,7 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
         }
     }
 
-    fn give_up<T>(&self, answers: &mut Vec<Answer<T>>, shared: &Shared, limit: usize) {
+    fn give_up<T>(&self, answers: &mut Vec<PageAnswer<T>>, shared: &SharedRequest, limit: usize) {
         answers.retain(|answer| {
             let keep = answer.index < limit;
             if !keep {

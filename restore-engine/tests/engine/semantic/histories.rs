@@ -118,7 +118,7 @@ fn check(store: &Store, page_size: u32, workers: usize) {
     assert_eq!(counted.revision.0, store.rows.last().map_or(0, |row| row.main));
     assert_eq!(counted, status(&db).unwrap());
 
-    let examined = examine_both(bytes, None, workers);
+    let examined = examine_both(&bytes, None, workers);
     assert_eq!(examined.structure.findings, []);
     let semantic = examined.semantic.unwrap();
     // Half of a compaction leaves rows that the earlier one should not have kept.
@@ -189,7 +189,7 @@ fn a_large_history_reads_like_a_small_one() {
         }
         let view = View::open(&db, 2).unwrap();
         assert_eq!(seen(&view, last), wanted(store, last));
-        let examined = examine_both(bytes, None, 2);
+        let examined = examine_both(&bytes, None, 2);
         assert_eq!(examined.structure.findings, []);
         assert_eq!(examined.semantic.unwrap().findings, []);
     };

@@ -26,7 +26,7 @@ use super::measure::{Samples, measure, timed};
 use super::{Keys, Settings, pods};
 
 /// Makes a file of about `megabytes` without etcd, and checks it.
-pub(super) fn standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<serde_json::Value> {
+pub(super) fn standalone(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("made.db");
     println!("\n== {megabytes} MB of Kubernetes-like data, written by the engine ==");
@@ -77,7 +77,7 @@ fn pieces(path: &Path, mut take: impl FnMut(&[u8])) -> anyhow::Result<()> {
 }
 
 /// All contestants in turn, several rounds.
-pub(super) fn run(settings: &Settings, file: &Path) -> anyhow::Result<serde_json::Value> {
+pub(super) fn run(settings: &Settings, file: &Path) -> anyhow::Result<Value> {
     let mut all = Contest::default();
     for _ in 0..settings.rounds {
         all.round(settings, file)?;
@@ -143,7 +143,7 @@ impl Contest {
         Ok(())
     }
 
-    fn report(&self, size: u64) -> serde_json::Value {
+    fn report(&self, size: u64) -> Value {
         let ratios = [
             ("semantic / sha256", self.semantic.median() / self.sha256.median(), "<= 1.5"),
             ("status / etcdutl", self.status.median() / self.official_status.median(), "<= 1"),

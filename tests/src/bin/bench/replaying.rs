@@ -14,8 +14,8 @@ use std::time::Instant;
 use anyhow::Context as _;
 use chrono::Utc;
 use etcdr_node::{Client, ConnectOptions, EtcdBinary};
-use etcdr_operations::stream::PointName;
-use etcdr_operations::stream::point::Finder;
+use etcdr_operations::archive::MomentName;
+use etcdr_operations::archive::finder::Finder;
 use etcdr_repository::{Identities, Repository, StoreOptions};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ClusterName;
@@ -106,9 +106,9 @@ pub(crate) async fn replay(dir: &Path, name: &str, history: &str) -> anyhow::Res
     let identities = Identities::read(&[dir.join("keys/identity.txt")])?;
     let (cluster, now) = (ClusterName::default(), Utc::now());
     let finder = Finder::new(&repository, &cluster, &identities, now);
-    let mut found = finder.find(PointName::Now, None).await?.context("nothing is archived")?;
+    let mut found = finder.find(MomentName::Now, None).await?.context("nothing is archived")?;
     if name == "base" {
-        let base = PointName::Revision(found.base.revision());
+        let base = MomentName::Revision(found.base.revision());
         found = finder.find(base, None).await?.context("nothing is archived")?;
     }
     let history = if history == "all" { History::All } else { History::Current };

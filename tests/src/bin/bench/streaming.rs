@@ -105,10 +105,8 @@ pub(crate) async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<V
     fill(&client, megabytes << 20).await?;
     // A store that syncs etcd's own disk would be timed, and not the agent.
     let elsewhere = Path::new("/dev/shm");
-    let store = match elsewhere.is_dir() {
-        true => tempfile::tempdir_in(elsewhere)?,
-        false => tempfile::tempdir()?,
-    };
+    let store =
+        if elsewhere.is_dir() { tempfile::tempdir_in(elsewhere)? } else { tempfile::tempdir()? };
     let keys = Keys::make(settings, store.path())?;
     let config = write_config(store.path(), &endpoint)?;
     let etcd = cluster.pids().first().map(|pid| PathBuf::from(format!("/proc/{pid}")));

@@ -51,9 +51,10 @@ pub(super) fn refuse_ignored(typed: &ArgMatches) -> Result<(), CliError> {
 pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
     let to_stdout = file == Path::new("-");
     // A nightly job that names one file wants the newest there.
-    let destination = match to_stdout {
-        true => Destination::stream(output::stdout()),
-        false => Destination::in_place_of(file.clone()),
+    let destination = if to_stdout {
+        Destination::stream(output::stdout())
+    } else {
+        Destination::in_place_of(file.clone())
     };
     let config = &global.settings.config;
     let request = LiveRequest {

@@ -1,0 +1,140 @@
+//! Where a snapshot is to be had when the repository that was asked cannot give it: the other
+//! repositories of the configuration are asked, and the command for them is printed.
+
+use std::ffi::OsString;
+
+use etcdr_operations::replicas;
+use etcdr_repository::SnapshotName;
+use etcdr_restore_engine::quote;
+use etcdr_schemas::{ExitCode, SnapshotId};
+
+use crate::exit::{self, CliError};
+use crate::failure::{Failure, Result};
+use crate::options::Global;
+use crate::{context, output};
+
+/// Most snapshots that one command names.
+const MAX_NAMED: usize = 20;
+
+/// The repository that a name is read from: for `now`, the one with the newest state of all that
+/// answer, unless one was typed.
+pub(crate) async fn newest(global: &Global, name: &SnapshotName) -> Result<Global> {
+    let first = &global.settings.config.repository;
+    if !name.is_now() || global.has_typed_repository() || first.has_files() {
+        return Ok(global.clone());
+    }
+    let found = Box::pin(replicas::newest(&global.settings, name, context::now())).await;
+    let Some(found) = found else { return Ok(global.clone()) };
+    let taken = format!("{name} is taken from the repository {}", found.repository);
+    output::say(if found.first_answers {
+        format!("note: {taken}, which has the newest state")
+    } else {
+        format!("warning: {taken}: {} cannot be read, and may have more", first.called())
+    });
+    Ok(global.of_repository(found.repository)?)
+}
+
+/// Adds to an error which copies hold the snapshot, and how to ask for them. Errors that another
+/// repository would not mend stay as they are.
+pub(crate) async fn advised(global: &Global, name: &SnapshotName, error: Failure) -> Failure {
+    let report = exit::explain(&error);
+    let mendable =
+        [ExitCode::Failed, ExitCode::RepositoryMissing, ExitCode::Damaged, ExitCode::NotCovered];
+    let code = mendable.into_iter().find(|code| *code as u8 == report.exit_code);
+    let Some(code) = code.filter(|_| exit::is_of_repository(&error)) else { return error };
+    let mut advice = advice(global, name).await;
+    if code == ExitCode::Damaged && *name == SnapshotName::latest() {
+        let now = "Where changes are archived, `now` in the place of `latest` loses nothing.";
+        advice = Some(advice.map_or(now.to_owned(), |advice| format!("{advice} {now}")));
+    }
+    let Some(advice) = advice else { return error };
+    let next = format!("{advice} {}", report.next).into();
+    CliError { what: report.error, safe: report.safe.into(), next, code }.into()
+}
+
+/// Which copies hold snapshots that are damaged here, with the command that brings them back.
+pub(crate) async fn mending(global: &Global, damaged: &[SnapshotId]) -> Vec<String> {
+    if damaged.is_empty() {
+        return Vec::new();
+    }
+    let here = quote(global.settings.config.repository.called());
+    let config = global.config.as_ref().map(|file| quote(&file.display().to_string()));
+    let config = config.map(|file| format!(" --config {file}")).unwrap_or_default();
+    let found = replicas::holding(&global.settings, damaged).await;
+    let sentences = found.iter().map(|(repository, ids)| {
+        let list: Vec<_> = ids.iter().take(MAX_NAMED).map(ToString::to_string).collect();
+        let cluster = quote(global.cluster.as_str());
+        let command = format!(
+            "etcdr copy {} --cluster {cluster} --repository {} --to {here}{config}",
+            list.join(" "),
+            quote(repository)
+        );
+        let count = match (ids.len(), damaged.len()) {
+            (1, 1) => "it".to_owned(),
+            (some, all) => format!("{some} of these {all}"),
+        };
+        format!(
+            "The repository {repository} has {count}. To bring back what is damaged: `{command}`"
+        )
+    });
+    sentences.collect()
+}
+
+/// Which copies hold a snapshot, with the command that was typed for each; `None` when none does.
+async fn advice(global: &Global, name: &SnapshotName) -> Option<String> {
+    let found = replicas::look(&global.settings, name, context::now()).await;
+    let sentences = found.iter().map(|one| {
+        let command = again(std::env::args_os().skip(1), &one.repository, name, &one.wanted);
+        let (repository, count) = (&one.repository, one.snapshots);
+        let noun = if count == 1 { "snapshot" } else { "snapshots" };
+        format!(
+            "The repository {repository} has `{}` ({count} {noun} in all): `{command}`.",
+            one.wanted
+        )
+    });
+    let sentences: Vec<_> = sentences.collect();
+    (!sentences.is_empty()).then(|| sentences.join(" "))
+}
+
+/// The command line that was typed, with another repository and what it has.
+fn again(
+    words: impl Iterator<Item = OsString>,
+    repository: &str,
+    name: &SnapshotName,
+    wanted: &str,
+) -> String {
+    let mut typed = vec!["etcdr".to_owned()];
+    let (mut words, mut named) = (words.map(|word| word.to_string_lossy().into_owned()), false);
+    while let Some(word) = words.next() {
+        if word == "--repository" {
+            words.next();
+        } else if !word.starts_with("--repository=") {
+            let is_name = !named && word.parse::<SnapshotName>().is_ok_and(|word| word == *name);
+            named |= is_name;
+            typed.push(if is_name { quote(wanted) } else { quote(&word) });
+        }
+    }
+    typed.push(format!("--repository {}", quote(repository)));
+    typed.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_is_the_one_that_was_typed_with_another_repository() {
+        let id: SnapshotId = "20261122T070000Z-r00000000000000012345-1a2b3c4d".parse().unwrap();
+        let latest = SnapshotName::latest();
+        let cases = [
+            ("restore latest --data-dir /x", "etcdr restore ID --data-dir /x --repository fra"),
+            ("restore --repository s3://a latest", "etcdr restore ID --repository fra"),
+            ("--repository=s3://a restore latest", "etcdr restore ID --repository fra"),
+        ];
+        for (typed, expected) in cases {
+            let words = typed.split(' ').map(OsString::from);
+            let expected = expected.replace("ID", &id.to_string());
+            assert_eq!(again(words, "fra", &latest, &id.to_string()), expected);
+        }
+    }
+}

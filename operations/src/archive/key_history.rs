@@ -1,0 +1,232 @@
+//! What has happened to a key, or to all keys that begin alike: who is asked at 3 am when a
+//! namespace is gone wants the second and the revision.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::OpenSegment;
+use etcdr_restore_engine::kubernetes::{Metadata, Selector};
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_restore_engine::segment::{Decoder, blocks_of};
+use etcdr_schemas::escape::key_text;
+use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
+use etcdr_schemas::stream::{HistoryId, HistoryRecord};
+use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
+use futures_util::{StreamExt as _, stream};
+use tokio::task::spawn_blocking;
+
+use super::Error;
+use super::finder::Finder;
+use super::survey::{SurveyedHistory, SurveyedSegment, survey};
+use crate::trust::known::Times;
+
+/// Most changes that are reported: the newest ones.
+const MOST: usize = 10_000;
+
+/// Segments that are read at once.
+const AT_ONCE: usize = 8;
+
+/// Most damaged segments that are named.
+const MOST_DAMAGED: usize = 20;
+
+/// Bytes of a key that are reported.
+const MAX_KEY: usize = 2048;
+
+/// A write that only removes fields leaves no time in `managedFields`. A manager whose time is so
+/// much older than the change has made an earlier one.
+const SAME_WRITE: TimeDelta = TimeDelta::seconds(30);
+
+/// Which keys or objects, and in which period.
+#[derive(Debug, Clone)]
+pub struct HistoryQuestion {
+    /// The keys.
+    pub selector: Selector,
+    /// Changes that were received before are left out.
+    pub since: DateTime<Utc>,
+    /// Changes that were received later are left out.
+    pub to: Option<DateTime<Utc>>,
+}
+
+impl HistoryQuestion {
+    fn overlaps(&self, from: DateTime<Utc>, to: DateTime<Utc>) -> bool {
+        to >= self.since && self.to.is_none_or(|end| from <= end)
+    }
+
+    /// The segments of the period, each with the revision after which its changes are new.
+    fn segments<'h>(
+        &self,
+        histories: &'h [SurveyedHistory],
+    ) -> Vec<(&'h SurveyedSegment, Revision)> {
+        let mut wanted = Vec::new();
+        for history in histories {
+            // Of segments that overlap, the later ones begin where those before end.
+            let mut last = history.record.base.revision();
+            for one in &history.segments {
+                let Ok(head) = &one.head else {
+                    // It is read for what is wrong with it.
+                    wanted.push((one, last));
+                    continue;
+                };
+                if head.last > last && self.overlaps(head.from, head.to) {
+                    wanted.push((one, last));
+                    last = head.last;
+                }
+            }
+        }
+        wanted
+    }
+
+    /// The changes of a segment after a revision. Of its blocks, those are unpacked that have such
+    /// keys.
+    fn changes(
+        &self,
+        cluster_id: ClusterId,
+        segment: &OpenSegment,
+        after: Revision,
+    ) -> Result<Vec<KeyChange>, Error> {
+        let (mut block, mut times, mut wanted) = (Vec::new(), Times::default(), None);
+        // What tells of the rows comes after them.
+        let mut rows = segment.blocks();
+        while let Some(number) = rows.checked_sub(1) {
+            segment.unpack(number, &mut block)?;
+            if block.first() == Some(&b'R') {
+                break;
+            }
+            rows = number;
+            wanted = wanted.or(blocks_of(&block, &|key| self.selector.fits(key))?);
+            times.read(&block)?;
+        }
+        let all = (0..rows as u64)
+            .filter(|number| wanted.as_ref().is_none_or(|wanted| wanted.contains(number)));
+        let mut found = Vec::new();
+        for number in all {
+            segment.unpack(usize::try_from(number).unwrap_or(usize::MAX), &mut block)?;
+            let mut take = |at: RowKey, message: &[u8]| {
+                let row = KeyValue::parse(message)
+                    .filter(|row| at.main > after && self.selector.fits(row.key));
+                let change = row.map(|row| change(cluster_id, at, &row, &times));
+                found.extend(change.filter(|change| self.overlaps(change.at, change.at)));
+                Ok(())
+            };
+            Decoder::of_one_block().block(&block, &mut take)?;
+            // One more than is reported shows that there were more.
+            found.drain(..found.len().saturating_sub(MOST + 1));
+        }
+        Ok(found)
+    }
+}
+
+/// Reads the changes of keys from the archive, a few segments in memory at a time.
+///
+/// # Errors
+/// When the store does not answer, or no key opens a segment. Damage is in the report.
+pub async fn key_history(
+    finder: &Finder<'_>,
+    question: HistoryQuestion,
+) -> Result<KeyHistoryReport, Error> {
+    let Finder { repository, cluster, identities, .. } = *finder;
+    let question = Arc::new(question);
+    let histories = survey(repository, cluster).await?;
+    let (missing, restored) = between(&histories, question.since);
+    // What was never archived was not searched.
+    let begun = histories.first().and_then(|first| Some(first.parts().first()?.from));
+    let since = begun.map_or(question.since, |begun| begun.max(question.since));
+    let newest = histories.last().and_then(|last| last.parts().pop());
+    let until = newest.map(|part| part.until.unwrap_or(part.to).max(part.to));
+    let mut read = stream::iter(question.segments(&histories))
+        .map(|(one, after)| {
+            let question = Arc::clone(&question);
+            let found = async move {
+                let (head, segment) = repository.open_segment(&one.listed, identities).await?;
+                let cluster_id = head.history.cluster_id;
+                spawn_blocking(move || question.changes(cluster_id, &segment, after)).await?
+            };
+            async move { (one, found.await) }
+        })
+        .buffered(AT_ONCE);
+    let (mut changes, mut damaged, mut cut) = (Vec::new(), Vec::new(), false);
+    while let Some((segment, found)) = read.next().await {
+        match found {
+            Err(error) if error.exit_code() == ExitCode::Damaged => {
+                let which =
+                    segment.head.as_ref().map(|it| format!(" @r{} to @r{}", it.first, it.last));
+                damaged.push(format!(
+                    "changes{} are out of reach: {error}",
+                    which.unwrap_or_default()
+                ));
+                damaged.truncate(MOST_DAMAGED);
+            }
+            found => changes.extend(found?),
+        }
+        if changes.len() > MOST {
+            changes.drain(..changes.len() - MOST);
+            cut = true;
+        }
+    }
+    Ok(KeyHistoryReport {
+        cluster: cluster.clone(),
+        key: question.selector.to_string(),
+        to: question.to,
+        damaged,
+        since,
+        until,
+        changes,
+        cut,
+        missing,
+        restored,
+        newest: histories.last().map(|history| history.record.history.cluster_id),
+    })
+}
+
+/// The revisions between parts that have no gap, since a time; and the first ones after restores of
+/// the cluster, before which nothing is missing.
+fn between(
+    histories: &[SurveyedHistory],
+    since: DateTime<Utc>,
+) -> (Vec<(Revision, Revision)>, Vec<Revision>) {
+    let (mut missing, mut restored) = (Vec::new(), Vec::new());
+    let mut last: Option<(HistoryId, Revision)> = None;
+    for history in histories {
+        let HistoryRecord { history: id, base, after, .. } = &history.record;
+        let apart = after.as_ref().is_some_and(|after| after.apart);
+        for part in history.parts() {
+            // The last change before a history is in its snapshot only.
+            let first = part.first.max(Revision(base.revision().0 + 1));
+            let before = last.replace((*id, part.last)).filter(|_| part.to >= since);
+            let Some((before, end)) = before else { continue };
+            if before != *id && (apart || before.cluster_id != id.cluster_id) {
+                restored.push(first);
+            } else if end.0 + 1 < first.0 {
+                missing.push((Revision(end.0 + 1), Revision(first.0 - 1)));
+            }
+        }
+    }
+    restored.dedup();
+    (missing, restored)
+}
+
+fn change(cluster_id: ClusterId, at: RowKey, row: &KeyValue<'_>, times: &Times) -> KeyChange {
+    let received = times.change(at.main);
+    let (time, late) = received.map(|received| (received.at, received.late)).unwrap_or_default();
+    let metadata = Metadata::of(row.value);
+    // Kubernetes does not note who deletes.
+    let manager = metadata.last_manager().filter(|_| !metadata.is_being_deleted());
+    KeyChange {
+        cluster_id,
+        revision: at.main,
+        at: time,
+        late,
+        key: match row.key.split_at_checked(MAX_KEY) {
+            Some((head, [_, ..])) => key_text(head) + "…",
+            _ => key_text(row.key),
+        },
+        deleted: at.tombstone,
+        deleting: metadata.is_being_deleted(),
+        manager: manager
+            .filter(|(_, wrote)| late || time - *wrote < SAME_WRITE)
+            .map(|(name, _)| name),
+        version: row.version,
+        size: row.value.len() as u64,
+        lease: (row.lease != 0).then(|| format!("{:x}", row.lease)),
+    }
+}
