@@ -147,12 +147,9 @@ fn line(event: &Event) {
         Event::MemberBack { member } => {
             info!(member = %member.id, name = member.name, "an etcd member answers again");
         }
+        Event::QuorumChanged(quorum) if quorum.held => info!("{quorum}: it is there again"),
         Event::QuorumChanged(quorum) => {
-            if quorum.held {
-                info!("{quorum}: it is there again");
-            } else {
-                error!("{quorum}; snapshots are taken all the same, and marked suspect");
-            }
+            error!("{quorum}; snapshots are taken all the same, and marked suspect");
         }
         Event::Verified { id, level, verdict } => verified(id, *level, verdict),
         Event::Heartbeat { failure: Some(failure) } => {

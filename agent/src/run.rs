@@ -35,7 +35,6 @@ mod capturing;
 mod copying;
 pub(crate) mod drilling;
 mod duties;
-mod failover;
 mod monitor;
 mod pauses;
 mod requests;
@@ -117,7 +116,7 @@ struct Shared {
     /// The same, of those that write the archive.
     archive_silence: monitor::PeerSilence,
     /// Whether it answers.
-    first_store: Arc<failover::FirstStore>,
+    first_store: Arc<store_monitor::FirstStore>,
     /// How far the end is.
     shutdown: channel::Sender<Shutdown>,
 }
@@ -209,7 +208,7 @@ pub async fn run(
 ) -> Result<(), Error> {
     let resting = start.settings.config.schedules.iter().filter(|schedule| schedule.paused);
     let resting = resting.map(|schedule| schedule.name.clone()).collect();
-    let (first_store, observer) = failover::FirstStore::before(start.observer);
+    let (first_store, observer) = store_monitor::FirstStore::before(start.observer);
     let heard = Arc::clone(&observer);
     let watch = StoreWatch::new(move |wait| heard(&Event::StoreWait(wait.clone())));
     let settings = Settings { watch, ..start.settings };

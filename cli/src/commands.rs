@@ -7,7 +7,7 @@ mod complete;
 mod completions;
 mod config;
 mod copy;
-mod demo;
+pub(crate) mod demo;
 mod drill;
 mod help;
 mod init;

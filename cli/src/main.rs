@@ -103,6 +103,7 @@ fn main() -> process::ExitCode {
     // Blocking threads that a signal cut off notice it at their next chunk and clean up after
     // themselves.
     runtime.shutdown_timeout(GRACE);
+    commands::demo::clean_up();
     end.over();
     match result {
         Ok(ExitCode::Warnings) if warnings_ok => process::ExitCode::SUCCESS,

@@ -8,7 +8,7 @@ use etcdr_operations::archive::finder::Finder;
 use etcdr_operations::archive::{BuiltMoment, Error, FoundMoment, MakeFile, MomentName};
 use etcdr_operations::restore::{self, BuildOptions, Opened, Restorable};
 use etcdr_operations::trust::memory::Memory;
-use etcdr_repository::{Identities, Repository, SnapshotName};
+use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
 use etcdr_schemas::{ExitCode, Sha256Digest};
@@ -65,14 +65,17 @@ impl MomentFlags {
         } else {
             Restorable::Name(name, build)
         };
-        let (opened, built) =
-            restore::open(&finder(global, &repository, &identities), source).await?;
-        match &built {
-            Some(built) => say(global, name, built),
-            None if self.means(name).is_some() => not_archived(global, name),
-            None => {}
+        let opened = restore::open(&finder(global, &repository, &identities), source).await;
+        match &opened {
+            Ok((_, Some(built))) => say(global, name, built),
+            Ok((_, None)) | Err(Error::Repository(RepositoryError::UnknownSnapshot { .. }))
+                if self.means(name).is_some() =>
+            {
+                not_archived(global, name)
+            }
+            _ => {}
         }
-        Ok((opened, built))
+        Ok(opened?)
     }
 
     /// Builds the moment that a name means, where it means one of the stream.

@@ -92,7 +92,8 @@ impl Repository {
 
     /// Changes the hold of a snapshot: `change` gets its state, and gives the hold that takes its
     /// place, or `None` where it stays as it is. What somebody else writes meanwhile is not lost:
-    /// `change` is asked again.
+    /// `change` is asked again. It must be idempotent: a write that another one follows before it
+    /// is read back cannot be told from one that was lost.
     ///
     /// # Errors
     /// As [`Repository::hold`]; [`Error::AlreadyExists`] when others write it again and again.

@@ -6,6 +6,7 @@ mod stage_log;
 mod steps;
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use etcdr_node::EtcdBinary;
 use etcdr_restore_engine::quote;
@@ -42,6 +43,7 @@ impl Args {
         let path = std::env::var_os("PATH");
         let binary = EtcdBinary::locate(self.etcd_bin_dir.as_deref(), path.as_deref()).await?;
         let folder = tempfile::Builder::new().prefix("etcdr-demo-").tempdir()?;
+        FOLDER.get_or_init(|| folder.path().to_owned());
         let setup = Setup { keys: self.keys, binary, root: folder.path().to_owned() };
         let report = steps::run(&setup, global.quiet).await?;
         folder.close().context("cannot remove the demo's temporary folder")?;
@@ -49,6 +51,16 @@ impl Args {
         let here = context::absolute(Path::new("."))?;
         output::print(global.output, report, |report| closing(report, &here))?;
         Ok(if identical { ExitCode::Done } else { ExitCode::Failed })
+    }
+}
+
+static FOLDER: OnceLock<PathBuf> = OnceLock::new();
+
+/// Removes the demo's folder once all threads have ended: a write that a signal cut off may have
+/// made it anew.
+pub(crate) fn clean_up() {
+    if let Some(folder) = FOLDER.get() {
+        let _ = std::fs::remove_dir_all(folder);
     }
 }
 

@@ -294,6 +294,7 @@ mod tests {
             reason: reason.to_owned(),
             expires_at: until.map(at),
             stream: moments.map(|one| StreamHold { moments: Some(one), needed_until: None }),
+            of_archive: Some(reason == REASON),
             ..of_archive(SnapshotId::new(at(0), Revision(5), 1), None, at(1), at(2))
         }
     }

@@ -163,6 +163,7 @@ mod tests {
                 pieces: None,
                 previous: None,
                 replaces: None,
+                repository_id: None,
                 captured: true,
                 taken_at: None,
                 suspect: false,
@@ -190,6 +191,7 @@ mod tests {
                 sha256: Sha256Digest::of(&n.to_le_bytes()),
                 previous: None,
                 replaces: None,
+                repository_id: None,
                 trusted: true,
             };
             (id(*n), entry)

@@ -49,6 +49,8 @@ pub(super) struct Details {
     pub(super) previous: Option<Sha256Digest>,
     /// The snapshot that it takes the place of.
     pub(super) replaces: Option<SnapshotId>,
+    /// The repository that it was saved into.
+    pub(super) repository_id: Option<Box<str>>,
     pub(super) captured: bool,
     /// When an imported file was taken, where known.
     pub(super) taken_at: Option<DateTime<Utc>>,
@@ -147,6 +149,7 @@ fn details(manifest: &Manifest) -> Details {
         pieces: manifest.image.pieces.as_ref().map(|list| list.size),
         previous: manifest.previous_manifest_sha256,
         replaces: manifest.replaces,
+        repository_id: manifest.repository_id.as_deref().map(Into::into),
         captured: manifest.kind == ImageKind::Full,
         taken_at: manifest.taken_at,
         suspect: !manifest.suspect.is_empty(),

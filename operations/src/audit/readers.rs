@@ -157,6 +157,7 @@ mod tests {
                     pieces: None,
                     previous: None,
                     replaces: None,
+                    repository_id: None,
                     captured: true,
                     taken_at: None,
                     suspect: false,

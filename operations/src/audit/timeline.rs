@@ -88,7 +88,8 @@ fn chain(
     // One that was written anew for other recipients follows what the old one followed.
     let replaced: BTreeSet<SnapshotId> =
         facts.iter().filter_map(|fact| fact.details()?.replaces).collect();
-    let mut followers: BTreeMap<Sha256Digest, SnapshotId> = BTreeMap::new();
+    // After a failover each repository has gone on from the last snapshot that both had.
+    let mut followers: BTreeMap<(Sha256Digest, Option<&str>), SnapshotId> = BTreeMap::new();
     let mut lines: BTreeMap<Option<ClusterId>, Line> = BTreeMap::new();
     let mut found = Vec::new();
     // Oldest first, so that of two followers the later one is named.
@@ -124,7 +125,8 @@ fn chain(
         if ahead || replaced.contains(&fact.id) {
             continue;
         }
-        let Some(other) = followers.insert(previous, fact.id) else { continue };
+        let link = (previous, details.repository_id.as_deref());
+        let Some(other) = followers.insert(link, fact.id) else { continue };
         // Among saves of one second the id does not show which is later, and a third one may follow
         // either.
         let pruned = || ledger.and_then(|ledger| ledger.snapshot(&previous));
@@ -266,6 +268,7 @@ mod tests {
             pieces: None,
             previous: previous.map(digest),
             replaces: None,
+            repository_id: None,
             captured: true,
             taken_at: None,
             suspect: false,
@@ -580,5 +583,15 @@ mod tests {
             prop_assert_eq!(found.len(), gaps);
             prop_assert!(found.iter().all(|code| code == "manifest.chain.broken"));
         }
+    }
+
+    #[test]
+    fn what_was_saved_into_another_repository_is_no_fork() {
+        let mut facts = line(5);
+        change(&mut facts[0], |one| one.previous = Some(digest(2)));
+        change(&mut facts[1], |one| one.repository_id = Some("second".into()));
+        assert_eq!(codes(&facts), [""; 0]);
+        change(&mut facts[0], |one| one.repository_id = Some("second".into()));
+        assert_eq!(codes(&facts), ["manifest.chain.fork"]);
     }
 }

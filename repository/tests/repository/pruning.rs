@@ -565,7 +565,8 @@ async fn nobody_overwrites_the_hold_of_somebody_else() {
                     Some(HoldState::Holds(hold)) => hold.reason,
                     _ => String::new(),
                 };
-                Some(Hold { reason: format!("{before} {name}"), ..crate::support::hold(1) })
+                let others = before.replace(&format!(" {name}"), "");
+                Some(Hold { reason: format!("{others} {name}"), ..crate::support::hold(1) })
             };
             repository.change_hold(&cluster(), &id(1), time(3), beside).await
         })

@@ -107,11 +107,11 @@ fn a_read_transaction_that_is_open_too_long_is_given_up_with_nothing_recorded() 
     assert!(pace.held() > Duration::ZERO && pace.held() < Duration::from_secs(30));
 }
 
-/// Each part takes the store 0.35 s.
+/// Each part takes the store 0.7 s.
 fn slow_store() -> S3 {
     let slow = |method: &Method, path: &str| -> Option<StatusCode> {
         if *method == Method::PUT && path.contains("/images/") {
-            std::thread::sleep(Duration::from_millis(350));
+            std::thread::sleep(Duration::from_millis(700));
         }
         None
     };

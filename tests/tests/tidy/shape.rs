@@ -32,7 +32,6 @@ const SMALL_FILES: &[(&str, &[&str])] = &[
         &[
             "schemas/src/backoff.rs",
             "schemas/src/claim.rs",
-            "schemas/src/hold.rs",
             "schemas/src/io.rs",
             "schemas/src/pause.rs",
             "schemas/src/pb.rs",
