@@ -1,7 +1,7 @@
 //! What Kubernetes keeps in etcd: which object a key names, and how a value is encoded.
 //!
 //! The API server stores an object under `<prefix>/<resource>/[<namespace>/]<name>`, with the group
-//! before the resource for custom and aggregated types, and a few old names (docs/etcd-formats.md
+//! before the resource for custom and aggregated types, and a few old names (FORMATS.md
 //! 7). Values are the object in a protobuf envelope, as JSON or as CBOR, or encrypted with a prefix
 //! that names provider and key.
 

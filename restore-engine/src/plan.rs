@@ -548,7 +548,7 @@ impl Bump {
 // again: 3.6 added the row `storageVersion`, and 3.7 nothing. What etcd itself refuses is a
 // downgrade whose log has entries of the newer minor; a restored member begins with a new log, so
 // that does not arise. Rows of keys, leases, users and roles are the same from 3.4 on
-// (docs/etcd-formats.md 8). A minor that is not known here may have added anything, and is
+// (FORMATS.md 8). A minor that is not known here may have added anything, and is
 // refused.
 
 /// The newest minor whose changes to the database are known.

@@ -120,7 +120,7 @@ fn open(file: &Path) -> Db<LocalFile> {
 }
 
 /// Some revisions above the compact one: at it, servers may answer from memory
-/// (docs/etcd-formats.md 5.2).
+/// (restore-engine/FORMATS.md 5.2).
 fn revisions(from: i64, to: i64, rng: &mut Rng) -> Vec<i64> {
     let span = usize::try_from(to - from).unwrap_or(0);
     let mut some: Vec<i64> =

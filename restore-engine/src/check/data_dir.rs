@@ -43,7 +43,7 @@ pub struct DataDir {
 }
 
 /// Checks a member's data directory: database, log, raft snapshot, and that they belong together
-/// (docs/etcd-formats.md 4.5: what keeps a server from starting). The database is checked on all
+/// (FORMATS.md 4.5: what keeps a server from starting). The database is checked on all
 /// processors.
 ///
 /// # Errors
@@ -244,7 +244,7 @@ pub(crate) fn between(
 // etcd writes them down twice. Up to 3.5 it looks at the v2 store, which is in the raft snapshot,
 // and at the changes that the log has after it; from 3.6 on it looks at the database. Some
 // versions of 3.5 forgot to write a change into the database, and nobody notices before 3.6: then
-// a voter is a learner again, or a member that was removed is back (docs/etcd-formats.md 4.5).
+// a voter is a learner again, or a member that was removed is back (FORMATS.md 4.5).
 
 /// Most changes that are remembered, and most members of one database. etcd is run with seven
 /// members, and its log reaches some hundred thousand entries back.

@@ -1,7 +1,7 @@
 //! What a database says in short: the figures of `snapshot status` (hash, revision, number of keys,
 //! size), and its leases, users and roles.
 //!
-//! The hash covers every bucket, name and rows, with nothing left out (docs/etcd-formats.md 3). All
+//! The hash covers every bucket, name and rows, with nothing left out (FORMATS.md 3). All
 //! tools agree on it, on revision and size; the number of keys is that of all rows up to 3.5 and
 //! that of live keys from 3.6 on.
 

@@ -1,7 +1,7 @@
 //! The structural check: every page of every tree is used once, holds what its place needs, and
 //! keys are in order.
 //!
-//! It finds what `bbolt check` finds (docs/etcd-formats.md 1.9), checks inline buckets too, and
+//! It finds what `bbolt check` finds (FORMATS.md 1.9), checks inline buckets too, and
 //! knows that keys of bucket `key` are revisions. Several threads read the trees in batches in file
 //! order, so that a sealed image is decompressed about once. The results are judged in key order,
 //! and the check continues after a finding wherever the rest can still be read. Memory is one bit

@@ -347,7 +347,7 @@ pub(crate) fn alarms<R: ReadAt>(db: &Db<R>) -> Result<Vec<String>> {
     Ok(kinds.into_iter().collect())
 }
 
-/// An alarm's row has the member and the kind in its key, and no value (docs/etcd-formats.md 2.4).
+/// An alarm's row has the member and the kind in its key, and no value (FORMATS.md 2.4).
 fn kind(key: &[u8]) -> String {
     use etcdr_schemas::pb::etcd::AlarmMember;
     match <AlarmMember as prost::Message>::decode(key).map(|alarm| alarm.alarm) {

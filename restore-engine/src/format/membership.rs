@@ -209,7 +209,7 @@ pub struct Member {
     pub peer_urls: Vec<PeerUrl>,
 }
 
-/// JSON of one member in bucket `members` and in the log (docs/etcd-formats.md 2.5).
+/// JSON of one member in bucket `members` and in the log (FORMATS.md 2.5).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRow {
     /// Id as a bare integer of up to 64 bits.
@@ -380,7 +380,7 @@ impl NewCluster {
     }
 }
 
-/// The id of a cluster that began with these members, ids ascending (docs/etcd-formats.md 4.2).
+/// The id of a cluster that began with these members, ids ascending (FORMATS.md 4.2).
 pub(crate) fn cluster_id(first_members: &[MemberId]) -> ClusterId {
     let mut sha = Sha1::new();
     // Ids as big-endian numbers in ascending order, whatever order the flags had.

@@ -13,7 +13,7 @@ pub type TakeRow<'a> = dyn FnMut(RowKey, &[u8]) -> crate::Result<()> + 'a;
 
 /// Key of a row: a revision, and whether the row deletes its key.
 ///
-/// Stored as `u64be main`, `_`, `u64be sub`, and `t` for a deletion (docs/etcd-formats.md 2.1), so
+/// Stored as `u64be main`, `_`, `u64be sub`, and `t` for a deletion (FORMATS.md 2.1), so
 /// that bytes order like revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowKey {

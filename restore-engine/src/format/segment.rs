@@ -361,7 +361,7 @@ fn take(from: &mut &[u8]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// The rows of docs/etcd-formats.md 2.1, revisions 9 to 12.
+    /// The rows of FORMATS.md 2.1, revisions 9 to 12.
     fn vector() -> Encoded {
         let mut encoder = Encoder::default();
         let put = |key: &[u8], main: u8| {

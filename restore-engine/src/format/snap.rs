@@ -2,7 +2,7 @@
 //!
 //! It wraps a JSON dump of the old v2 store in which nothing but the members is left. etcd's own
 //! dumps also carry an event history and statistics; every version boots without them
-//! (docs/etcd-formats.md 4.4).
+//! (FORMATS.md 4.4).
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -18,7 +18,7 @@ use prost::Message;
 use super::membership::NewCluster;
 use crate::error::{Error, Result};
 
-// Layout of a WAL segment (docs/etcd-formats.md 4.4).
+// Layout of a WAL segment (FORMATS.md 4.4).
 //
 // A segment is a sequence of frames. A frame is a little-endian 64-bit length field, a protobuf
 // record and 0 to 7 zero bytes. The low 56 bits of the field are the record's length; when bit 63
@@ -566,7 +566,7 @@ mod tests {
         assert!(read(&bytes).unwrap().0.torn.is_some());
     }
 
-    /// What etcdutl 3.5.30 wrote for one member with the default token (docs/etcd-formats.md 4.4).
+    /// What etcdutl 3.5.30 wrote for one member with the default token (FORMATS.md 4.4).
     const REAL: &str = "\
         0400000000000084 08041000 00000000 \
         1f00000000000081 0801 10d5eddad004 1a15 08c0d3e5ebce8dc9ecc801 10a7c8f4a3988abefa29 00 \

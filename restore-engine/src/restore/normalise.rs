@@ -1,4 +1,4 @@
-//! What a new cluster must not inherit from the database of the old one (docs/etcd-formats.md 4.8).
+//! What a new cluster must not inherit from the database of the old one (FORMATS.md 4.8).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -182,7 +182,7 @@ impl Changes {
     /// refuse a compaction revision above the current one, so the marker alone is not enough. The
     /// marker in `meta` makes the first boot compact all before it, so that a watch from an old
     /// revision gets an error instead of waiting for revisions that never come
-    /// (docs/etcd-formats.md 4.6).
+    /// (FORMATS.md 4.6).
     fn bump(&mut self, bump: &PlannedBump) {
         self.patch.append.push((buckets::KEY.to_vec(), row_key(bump.to), Vec::new()));
         self.sentences.push(format!(

@@ -338,7 +338,7 @@ fn id(key: &[u8]) -> Result<MemberId, &'static str> {
 
 /// Bytes of a bucket's name that are shown.
 const NAME: usize = 64;
-/// How full a defragmentation makes a page, in percent (docs/etcd-formats.md 1.8).
+/// How full a defragmentation makes a page, in percent (FORMATS.md 1.8).
 const DEFRAG_FILL: u64 = 90;
 
 /// The space that one bucket takes.

@@ -161,7 +161,7 @@ fn is_due(lease: &Lease, expiry: &PlannedExpiry) -> bool {
 // Leases that keys name and the database does not have.
 //
 // They come from tools that cut or merge stores. A server boots on them, and then a put that keeps
-// the key's lease panics it, again at every restart, on all members (docs/etcd-formats.md 6.3). So
+// the key's lease panics it, again at every restart, on all members (FORMATS.md 6.3). So
 // no restored database may have them: each such lease gets a row.
 
 /// Time to live of a lease that was missing, in seconds: ten years. Its keys did not expire at the

@@ -144,7 +144,7 @@ impl Store {
         self.scheduled.unwrap_or(-1)
     }
 
-    /// docs/etcd-formats.md 5.1.
+    /// FORMATS.md 5.1.
     pub(crate) fn hash_kv(&self, at: i64) -> u32 {
         let keep: BTreeSet<_> =
             self.state(at).into_values().map(|change| (change.main, change.sub)).collect();
