@@ -11,7 +11,8 @@ help:
 	@echo "make audit   known weaknesses of the dependencies"
 	@echo "make setup   only fetch what demo and test need"
 
-demo: binary
+demo:
+	CARGO_INCREMENTAL=0 cargo build --package etcdr
 	ETCD_BIN_DIR="$$(scripts/etcd-install)" "$$(scripts/built-binary)" demo
 
 # Four tests at once also on two cores: most of them wait for etcd.
@@ -23,10 +24,10 @@ test: setup binary
 test-kube: setup binary
 	ETCDR="$${ETCDR_BIN:-$$(scripts/built-binary)}" tests/kube/run
 
-# `--workspace` and the feature select the same crate features as the tests do, so that demo and
-# test share one build of the dependencies.
+# `--workspace` and the feature select the same crate features as the tests do, so that both
+# share one build of the dependencies.
 binary:
-	cargo build --workspace --bin etcdr --features etcdr-tests/shared-build
+	cargo build --profile test --workspace --bin etcdr --features etcdr-tests/shared-build
 
 bench:
 	scripts/etcd-install >/dev/null

@@ -41,9 +41,7 @@ fn build() -> PathBuf {
     // `--workspace` chooses features as `cargo test --workspace` did, so that little is built
     // again.
     build.args(["build", "--quiet", "--workspace", "--bin", "etcdr", "--target-dir"]).arg(target);
-    if profile.ends_with("release") {
-        build.arg("--release");
-    }
+    build.args(["--profile", if profile.ends_with("release") { "release" } else { "test" }]);
     let status = build.status().expect("cargo can be run");
     assert!(status.success(), "cargo could not build the etcdr binary");
     profile.join("etcdr")
