@@ -38,6 +38,7 @@ lint:
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	cargo clippy --workspace --no-default-features --features etcdr-tests/shared-build --locked \
 		-- -D warnings
+	scripts/check-arm64
 	scripts/check-advisories
 
 audit:

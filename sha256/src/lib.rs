@@ -237,12 +237,14 @@ impl Sha256State {
     }
 
     /// The state after more blocks.
-    fn after(mut self, mut blocks: &[Block]) -> Self {
+    fn after(mut self, blocks: &[Block]) -> Self {
         #[cfg(target_arch = "x86_64")]
         if let (eights @ [_, ..], rest) = blocks.as_chunks()
             && let Some(after) = avx2::one(self.0, eights)
         {
-            (self.0, blocks) = (after, rest);
+            self.0 = after;
+            compress256(&mut self.0, rest);
+            return self;
         }
         compress256(&mut self.0, blocks);
         self
