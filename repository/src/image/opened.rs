@@ -302,8 +302,35 @@ impl StoredBytes {
         };
         let read = pieces.division().read_at(offset);
         let (start, slot) = (read.start, self.slot(read.start));
+        self.prefetch(pieces, &read);
         let bytes = slot.get_or_try_init(|| self.checked(pieces, read)).await?;
         Ok((start, bytes.clone()))
+    }
+
+    /// Begins to fetch the piece after `read`, for a reader that comes from the two before it.
+    fn prefetch(&self, pieces: &Pieces, read: &Range<u64>) {
+        let division = pieces.division();
+        let is_kept = |start: &u64| {
+            self.kept
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .iter()
+                .any(|(at, _)| at == start)
+        };
+        let before =
+            |start: u64| Some(division.read_at(start.checked_sub(1)?).start).filter(is_kept);
+        if read.end >= self.size()
+            || is_kept(&read.end)
+            || before(read.start).and_then(before).is_none()
+        {
+            return;
+        }
+        let (own, pieces, slot) = (self.clone(), pieces.clone(), self.slot(read.end));
+        let next = division.read_at(read.end);
+        // Whoever needs the piece tries again, and gets the error.
+        let _detached = tokio::spawn(async move {
+            let _ = slot.get_or_try_init(|| own.checked(&pieces, next)).await;
+        });
     }
 
     /// All bytes in order. Pieces are read and hashed in tasks of their own, ahead of the reader.

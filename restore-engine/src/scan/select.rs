@@ -19,10 +19,13 @@ use crate::{Error, Result};
 
 /// Bytes of chosen rows that wait for those before them.
 const WAITING: usize = 12 << 20;
+/// Bytes of rows that are chosen before the tree is known: some 3 GB of pods.
+const PRELOADED: usize = 24 << 20;
 /// Most ranges of damage that are named; the last one takes in all that follow.
 const MOST_RANGES: usize = 16;
 
-/// Gives what is kept of a row, and the bytes of heap that this takes. Called on any thread.
+/// Gives what is kept of a row, and the bytes of heap that this takes. Called on any thread, also
+/// for rows of free pages.
 pub type Choose<'a, T> = dyn Fn(RowKey, &KeyValue<'_>) -> Option<(T, usize)> + Sync + 'a;
 
 /// Gives all rows up to a revision, and maybe some after it. Called several times.
@@ -171,5 +174,9 @@ impl<T: Send> LeafVisitor for Chooser<'_, T> {
 
     fn damaged(&self) -> Option<Self::Out> {
         Some(None)
+    }
+
+    fn preload(&self) -> usize {
+        PRELOADED
     }
 }

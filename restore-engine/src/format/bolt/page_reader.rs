@@ -5,6 +5,7 @@
 //! are requested by the ten thousand, and little is kept of each. When the answers still exceed
 //! their budget, fewer come back than were requested.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -298,6 +299,13 @@ pub(crate) trait LeafVisitor: Sync {
         None
     }
 
+    /// Bytes of results that may be made before the tree is known, also of pages that are none of it.
+    /// Branches lie all over a file: without these, an image is read once for them and once for the
+    /// leaves.
+    fn preload(&self) -> usize {
+        0
+    }
+
     /// Reads a leaf of another bucket than `key`; only the structural check shows these. Most
     /// visitors ignore them.
     fn other(&self, _: &Node<'_>) -> Option<(Self::Out, usize)> {
@@ -339,7 +347,9 @@ pub(crate) fn walk<R: ReadAt, L: LeafVisitor>(
         Root::Page(root) => {
             let passes_damage = visitor.damaged().is_some();
             let reader = PageReader { passes_damage, ..PageReader::new(db, budget, &Hidden) };
-            let mut walk = Walk { reader, sizes: RequestSizes::default(), visitor, take };
+            let preloaded = Preloaded::read(&reader, visitor)?;
+            let mut walk =
+                Walk { reader, preloaded, sizes: RequestSizes::default(), visitor, take };
             walk.below(&[*root], 0).map(|_| ())
         }
     }
@@ -350,6 +360,7 @@ const MAX_BELOW: usize = 256 * 1024;
 
 struct Walk<'a, 'b, R, L: LeafVisitor> {
     reader: PageReader<'a, R>,
+    preloaded: Preloaded<L::Out>,
     sizes: RequestSizes,
     visitor: &'a L,
     take: &'a mut Take<'b, L::Out>,
@@ -371,23 +382,17 @@ impl<R: ReadAt, L: LeafVisitor> Walk<'_, '_, R, L> {
                 return Err(db.damaged(*first, Problem::Depth(MAX_DEPTH)));
             }
             let (asked, _) = rest.split_at(self.sizes.pages(depth).min(rest.len()));
-            let visitor = self.visitor;
-            let visit = |cache: &mut L::ThreadCache, index: usize, node: &Node<'_>| {
-                let page = asked.get(index).copied().unwrap_or_default();
-                visit_page(visitor, cache, page, node, depth)
-            };
-            let read = self.reader.read(asked, &visit)?;
-            self.sizes.learn(self.reader.budget, depth, &read);
-            let (done, left) = rest.split_at(read.values.len());
+            let (visitor, answers) = (self.visitor, self.visit(asked, depth)?);
+            let (done, left) = rest.split_at(answers.len());
             rest = left;
             let mut leaves = Vec::new();
-            for (page, answer) in done.iter().zip(read.values) {
+            for (page, answer) in done.iter().zip(answers) {
                 let damaged = |problem| {
                     // A cycle must end the walk.
                     let out = visitor.damaged().filter(|_| problem != Problem::Shared);
                     out.map(Visited::Leaf).ok_or_else(|| db.damaged(*page, problem))
                 };
-                match answer.and_then(|seen| seen).or_else(damaged)? {
+                match answer.or_else(damaged)? {
                     // Trees have their leaves on one level; one that has not is still taken in
                     // order.
                     Visited::Leaf(out) => {
@@ -414,6 +419,31 @@ impl<R: ReadAt, L: LeafVisitor> Walk<'_, '_, R, L> {
         self.flush(&mut Vec::new(), &mut children, depth)
     }
 
+    /// Answers for the first of these pages: at least one.
+    fn visit(
+        &mut self,
+        pages: &[u64],
+        depth: u32,
+    ) -> Result<Vec<Result<Visited<L::Out>, Problem>>> {
+        let mut missing = pages.to_vec();
+        missing.retain(|page| self.preloaded.slot(*page).is_none());
+        let visitor = self.visitor;
+        let visit = |cache: &mut L::ThreadCache, index: usize, node: &Node<'_>| {
+            let page = missing.get(index).copied().unwrap_or_default();
+            visit_page(visitor, cache, page, node, depth)
+        };
+        let read = self.reader.read(&missing, &visit)?;
+        if !missing.is_empty() {
+            self.sizes.learn(self.reader.budget, depth, &read);
+        }
+        let mut read = read.values.into_iter();
+        let answer = |page: &u64| match self.preloaded.slot(*page) {
+            Some(slot) => Some(slot.take().ok_or(Problem::Shared)),
+            None => read.next().map(Result::flatten),
+        };
+        Ok(pages.iter().map_while(answer).collect())
+    }
+
     /// Gives on the leaves so far, then what is below the branches that came after them.
     fn flush(
         &mut self,
@@ -428,6 +458,62 @@ impl<R: ReadAt, L: LeafVisitor> Walk<'_, '_, R, L> {
             return Ok(ControlFlow::Continue(()));
         }
         self.below(&std::mem::take(children), depth + 1)
+    }
+}
+
+/// Results of the pages of a stretch, ascending. Each is taken once.
+type Stretch<O> = Vec<(u64, Option<Visited<O>>)>;
+
+/// The whole pages from the start of a file on, by the first page of their stretch.
+struct Preloaded<O>(BTreeMap<u64, Stretch<O>>);
+
+impl<O: Send> Preloaded<O> {
+    /// Visits every page in file order, as long as the visitor has room.
+    fn read<R: ReadAt, L: LeafVisitor<Out = O>>(
+        reader: &PageReader<'_, R>,
+        visitor: &L,
+    ) -> Result<Self> {
+        let (db, room) = (reader.db, AtomicUsize::new(visitor.preload()));
+        let (page_size, end) = (u64::from(db.page_size()), db.meta().high_water_mark);
+        let (step, next) = ((STRETCH / page_size).max(1), AtomicU64::new(0));
+        // Free pages may overlap those that are used.
+        let reader = PageReader { pages_left: AtomicU64::new(end.saturating_mul(2)), ..*reader };
+        let work = || {
+            let (mut window, mut cache) = (Window::default(), L::ThreadCache::default());
+            let mut stretches = Vec::new();
+            while room.load(Relaxed) > 0
+                && let first = next.fetch_add(step, Relaxed)
+                && first < end
+            {
+                let mut pages = Vec::new();
+                for page in (first..end.min(first + step)).take_while(|_| room.load(Relaxed) > 0) {
+                    let loaded = reader.load(&mut window, page, (first + step - page) * page_size);
+                    let node = match loaded.inspect_err(|_| room.store(0, Relaxed))? {
+                        Ok(node) => node,
+                        Err(Problem::Unreadable) => break,
+                        Err(_) => continue,
+                    };
+                    if let (Ok(visited), heap) = visit_page(visitor, &mut cache, page, &node, 1) {
+                        let weight = heap + size_of::<(u64, Visited<O>)>();
+                        let _ = room.fetch_update(Relaxed, Relaxed, |room| {
+                            Some(room.saturating_sub(weight))
+                        });
+                        pages.push((page, Some(visited)));
+                    }
+                }
+                pages.shrink_to_fit();
+                stretches.push((first, pages));
+            }
+            Ok(stretches)
+        };
+        let threads = if visitor.preload() > 0 { reader.budget.workers } else { 1 };
+        Ok(Self(on_threads(threads, &work)?.into_iter().collect()))
+    }
+
+    fn slot(&mut self, page: u64) -> Option<&mut Option<Visited<O>>> {
+        let (_, pages) = self.0.range_mut(..=page).next_back()?;
+        let at = pages.binary_search_by_key(&page, |(page, _)| *page).ok()?;
+        pages.get_mut(at).map(|(_, slot)| slot)
     }
 }
 
@@ -521,5 +607,41 @@ mod tests {
         let good = read.iter().filter(|answer| answer.is_ok()).count() as u64;
         assert!(good <= db.meta().high_water_mark, "{good}");
         assert!(read.contains(&Err(Problem::Shared)));
+    }
+
+    /// Counts the rows of each leaf, with so much room.
+    struct Counter(usize);
+
+    impl LeafVisitor for Counter {
+        type ThreadCache = ();
+        type Out = u16;
+
+        fn leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (u16, usize) {
+            (node.count(), 0)
+        }
+
+        fn preload(&self) -> usize {
+            self.0
+        }
+    }
+
+    #[test]
+    fn a_walk_gives_the_same_leaves_however_many_were_preloaded() {
+        let file = crate::local::LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap();
+        let db = Db::open(file).unwrap();
+        let bucket = db.bucket(b"key").unwrap().unwrap();
+        let leaves = |room| {
+            let mut all = Vec::new();
+            let mut take = |leaves| {
+                all.push(leaves);
+                Ok(ControlFlow::Continue(()))
+            };
+            walk(&db, &bucket, 2, &Counter(room), &mut take).unwrap();
+            all.concat()
+        };
+        assert!(leaves(0).len() > 1);
+        for room in [1, 100, 200, 400, 1 << 20] {
+            assert_eq!(leaves(room), leaves(0), "{room}");
+        }
     }
 }

@@ -185,11 +185,12 @@ fn tool_with_hash_kv(settings: &Settings) -> Option<PathBuf> {
 pub(crate) fn getting(settings: &Settings, keys: &Keys, size: u64) -> anyhow::Result<Value> {
     let s3 = S3::start();
     let proxy = Proxy::start(&s3.address, Fault::None);
-    let in_s3 = |words: &[&str]| {
+    let through = |address: &str, words: &[&str]| {
         let mut command = keys.etcdr(settings);
-        command.envs(s3.env(&proxy.address)).env("ETCDR_REPOSITORY", s3.url());
+        command.envs(s3.env(address)).env("ETCDR_REPOSITORY", s3.url());
         measure(command.current_dir(&keys.dir).args(words))
     };
+    let in_s3 = |words: &[&str]| through(&s3.address, words);
     in_s3(&["init", "--recipient", "keys/recipient.txt"])?;
     let mut copy = keys.etcdr(settings);
     measure(copy.envs(s3.env(&s3.address)).args(["copy", "--all", "--to", &s3.url()]))?;
@@ -203,7 +204,10 @@ pub(crate) fn getting(settings: &Settings, keys: &Keys, size: u64) -> anyhow::Re
         // From all parts of the file: no pod takes 5,000 bytes.
         let (key, _) = pods::pod(size / 5000 * (round + 1) / rounds);
         let before = proxy.moved();
-        one.push(in_s3(&["snapshot", "get", "latest", std::str::from_utf8(&key)?])?);
+        one.push(through(
+            &proxy.address,
+            &["snapshot", "get", "latest", std::str::from_utf8(&key)?],
+        )?);
         read = read.max(proxy.moved() - before);
         namespace.push(in_s3(&["snapshot", "get", "latest", "-n", "team-1"])?);
         semantic.push(in_s3(&["verify", "latest", "--level", "semantic"])?);
