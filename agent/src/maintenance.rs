@@ -183,17 +183,17 @@ async fn caught_up(client: &Client) -> Result<Option<u64>, NodeError> {
 
 /// Compacts all but the last revisions. `None` when there is nothing to compact.
 pub async fn compact(client: &Client, config: &CompactConfig) -> Option<Event> {
-    let said = |error: NodeError| Event::Compacted { result: Err(error.to_string()) };
+    let failed = |error: NodeError| Event::Compacted { result: Err(error.to_string()) };
     let now = match client.current_revision().await {
         Ok(now) => now,
-        Err(error) => return Some(said(error)),
+        Err(error) => return Some(failed(error)),
     };
     let at = plan::compact_at(now, config.keep_revisions)?;
     match client.maintenance().compact(at, false).await {
         Ok(()) => Some(Event::Compacted { result: Ok(at) }),
         // It was compacted that far or further, by somebody else or the last time.
         Err(NodeError::Revision { .. }) => None,
-        Err(error) => Some(said(error)),
+        Err(error) => Some(failed(error)),
     }
 }
 

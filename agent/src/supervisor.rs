@@ -116,7 +116,7 @@ struct Loop {
     /// Whether this thread is the parent of the etcd that runs.
     is_parent: bool,
     /// What was said last, so that it is said once.
-    said: String,
+    summary: String,
     /// What a person must know of data on which etcd can be started all the same.
     remark: Option<Finding>,
 }
@@ -147,9 +147,9 @@ impl Supervisor {
     /// the parent of a member that it handed over.
     pub async fn run(self, mut wanted: watch::Receiver<Wanted>) -> bool {
         let folder = NodeFolder::new(&self.settings.config.node.state_dir);
-        let (phase, said) = (NodePhase::Checking, String::new());
+        let (phase, summary) = (NodePhase::Checking, String::new());
         let (failing, remark, is_parent) = (None, None, false);
-        let mut turning = Loop { with: self, folder, phase, failing, is_parent, said, remark };
+        let mut turning = Loop { with: self, folder, phase, failing, is_parent, summary, remark };
         let mut next = Next::Check;
         let mut beat = tokio::time::interval(BEAT);
         let alive = std::mem::replace(&mut turning.with.alive, Box::new(|| ()));
@@ -247,22 +247,22 @@ impl Loop {
 
     /// Whether that is what was said last.
     fn has_said(&self, phase: NodePhase, why: &str) -> bool {
-        self.said == said(phase, why)
+        self.summary == summary(phase, why)
     }
 
     /// Says what the node does: in its log, and in its state folder for `etcdr node status`.
     fn say(&mut self, phase: NodePhase, why: &str, next: &str, etcd_pid: Option<i32>) {
         debug_assert!(self.phase.may_become(phase), "{:?} to {phase:?}", self.phase);
         self.phase = phase;
-        let said = said(phase, why);
-        if self.said != said {
+        let summary = summary(phase, why);
+        if self.summary != summary {
             match phase {
                 NodePhase::Resting => tracing::error!(why, next, "the node needs a person"),
                 NodePhase::Waiting => tracing::warn!(why, next, "the node tries again soon"),
                 _ => tracing::info!(phase = phase.name(), why, "the node"),
             }
         }
-        self.said = said;
+        self.summary = summary;
         let status = NodeStatus {
             phase,
             why: why.to_owned(),
@@ -278,7 +278,7 @@ impl Loop {
     }
 }
 
-fn said(phase: NodePhase, why: &str) -> String {
+fn summary(phase: NodePhase, why: &str) -> String {
     format!("{} {why}", phase.name())
 }
 

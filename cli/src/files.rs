@@ -60,7 +60,7 @@ impl<'a> Files<'a> {
 /// Fetches the file that a name means, and says which it is.
 pub(crate) async fn fetch(global: &Global, name: &SnapshotName) -> Result<FetchedFile> {
     let files = Files::list(global).await?;
-    let fetched = files.fetcher().named(&files.cluster().await?, name).await?;
+    let fetched = files.fetcher().fetch_by_name(&files.cluster().await?, name).await?;
     fetched.passed_over.iter().for_each(|text| output::say(format!("warning: {text}")));
     note(global, &format!("{name} is {}", fetched.file.describe()));
     Ok(fetched)

@@ -71,7 +71,7 @@ impl MomentFlags {
             Ok((_, None)) | Err(Error::Repository(RepositoryError::UnknownSnapshot { .. }))
                 if self.means(name).is_some() =>
             {
-                not_archived(global, name)
+                not_archived(global, name);
             }
             _ => {}
         }

@@ -36,9 +36,9 @@ impl ShortIds {
         let short = format!("{:08x}", id.nonce());
         // A random part without letters may be a date, or a part of a revision.
         let digits = short.bytes().all(|byte| byte.is_ascii_digit());
-        let elsewhere = || digits && self.times.iter().any(|time| time.contains(&short));
+        let is_in_a_time = || digits && self.times.iter().any(|time| time.contains(&short));
         match self.nonces.get(&id.nonce()) {
-            Some(1) if !elsewhere() => short,
+            Some(1) if !is_in_a_time() => short,
             _ => id.to_string(),
         }
     }

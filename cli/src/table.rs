@@ -26,9 +26,9 @@ pub(crate) fn width() -> Option<usize> {
     if WIDE.load(Ordering::Relaxed) {
         return None;
     }
-    let said = std::env::var("COLUMNS").ok().and_then(|text| text.parse().ok());
+    let configured = std::env::var("COLUMNS").ok().and_then(|text| text.parse().ok());
     let asked = || tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col));
-    said.or_else(asked).filter(|columns| *columns > 0)
+    configured.or_else(asked).filter(|columns| *columns > 0)
 }
 
 /// Space between two columns.

@@ -110,8 +110,8 @@ impl Clock {
 
 fn resolve(text: &str, now: DateTime<Utc>, local: &Clock) -> Result<DateTime<Utc>, String> {
     let (rest, offset) = split_offset(text);
-    let said = offset.map(Clock::Offset);
-    let clock = said.as_ref().unwrap_or(local);
+    let typed_clock = offset.map(Clock::Offset);
+    let clock = typed_clock.as_ref().unwrap_or(local);
     let mut moments = if let Some(time) = time_of_day(rest) {
         // A time that the clock has skipped yesterday was there the day before.
         let days = clock.shows(now).date_naive().iter_days().rev().take(3);
@@ -122,7 +122,7 @@ fn resolve(text: &str, now: DateTime<Utc>, local: &Clock) -> Result<DateTime<Utc
     } else if let Ok(day) = rest.parse::<NaiveDate>() {
         clock.moments(day.into())
     } else if let Some(at) = names::time_of(rest) {
-        said.as_ref().map_or(vec![at], |clock| clock.moments(at.naive_utc()))
+        typed_clock.as_ref().map_or(vec![at], |clock| clock.moments(at.naive_utc()))
     } else {
         ago(text).and_then(|ago| now.checked_sub_signed(ago)).into_iter().collect()
     };

@@ -144,8 +144,8 @@ pub(crate) fn canceled(context: &CallContext, call: &'static str, reason: &str) 
     match context.status_error(call, &Status::unknown(reason)) {
         error if error.is_about_identity() => error,
         _ => {
-            let said = if reason.is_empty() { "" } else { ": " };
-            let reason = format!("the member canceled it{said}{}", printable(reason));
+            let separator = if reason.is_empty() { "" } else { ": " };
+            let reason = format!("the member canceled it{separator}{}", printable(reason));
             Error::Lost { endpoint: context.endpoint.clone(), call, reason }
         }
     }
@@ -161,7 +161,7 @@ mod tests {
         let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
         let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
         let stale = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
-        for (reason, fresh_token_may_help, said) in [
+        for (reason, fresh_token_may_help, text) in [
             (denied, true, "refused Watch to an unnamed user"),
             (stale, true, "did not accept the user for Watch"),
             ("etcdserver: revision of auth store is old", true, "did not accept the user"),
@@ -170,7 +170,7 @@ mod tests {
         ] {
             let error = canceled(&context, "Watch", reason);
             assert_eq!(error.may_need_fresh_token(), fresh_token_may_help, "{reason}");
-            assert!(error.to_string().contains(said), "{error}");
+            assert!(error.to_string().contains(text), "{error}");
         }
     }
 }

@@ -181,13 +181,13 @@ pub async fn plant(
     let drilled = run(settings, &request, caller).await?;
     let verdict = drilled.report.verdict;
     let made = drilled.report.scenarios.into_iter().next().map(|run| judge(run, facts));
-    let (outcome, said) = made.unwrap_or((DefectOutcome::Missed, String::new()));
+    let (outcome, last_check) = made.unwrap_or((DefectOutcome::Missed, String::new()));
     Ok(PlantedDefect {
         name: facts.name.to_owned(),
         what: facts.what.to_owned(),
         check: facts.check.to_owned(),
         outcome,
-        said,
+        said: last_check,
         verdict,
     })
 }
@@ -203,10 +203,11 @@ fn judge(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, String) {
         run.checks.into_iter().filter(|check| check.name == facts.check).collect();
     of_name.sort_by_key(|check| check.outcome == DrillOutcome::Passed);
     let Some(check) = of_name.into_iter().next() else {
-        let said = last.map_or_else(String::new, |last| format!("{}: {}", last.name, last.found));
+        let last_check =
+            last.map_or_else(String::new, |last| format!("{}: {}", last.name, last.found));
         // It came to an end before, and not by this defect.
         let outcome = if halted { DefectOutcome::NotApplicable } else { DefectOutcome::Missed };
-        return (outcome, said);
+        return (outcome, last_check);
     };
     match check.outcome {
         DrillOutcome::Failed if as_meant => (DefectOutcome::Found, check.found),

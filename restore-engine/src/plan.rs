@@ -213,7 +213,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
             skip_hash_check: options.skip_hash_check,
             keep_alarms: options.keep_alarms,
         };
-        report.member_commands = commands::elsewhere(&report, &cluster, &asked);
+        report.member_commands = commands::for_other_members(&report, &cluster, &asked);
     }
     Ok(Plan {
         report,

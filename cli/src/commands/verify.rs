@@ -151,14 +151,14 @@ impl Args {
                 return Err(CliError::usage("nothing to verify", next).into());
             }
         };
-        let doubts = [
+        let caveats = [
             verify::SUSPECT,
             verify::REVISION_BACK,
             verify::CHAIN_BROKEN,
             verify::PIECES_UNUSABLE,
             verify::FILES_UNUSABLE,
         ];
-        let doubted = |finding: &Finding| doubts.iter().any(|kind| kind.code == finding.code);
+        let doubted = |finding: &Finding| caveats.iter().any(|kind| kind.code == finding.code);
         let code = match report.ok {
             true if warned || report.findings.iter().any(doubted) => ExitCode::Warnings,
             true => ExitCode::Done,
@@ -278,9 +278,9 @@ fn say_findings(findings: &[Finding]) {
     while let Some(finding) = findings.next() {
         let Finding { code, place, message, .. } = finding;
         if message.contains(place) {
-            output::say(format!("{code}: {message}"))
+            output::say(format!("{code}: {message}"));
         } else {
-            output::say(format!("{code}: {place}: {message}"))
+            output::say(format!("{code}: {place}: {message}"));
         }
         // What the whole report ends with is not said twice.
         let is_last = findings.peek().is_none_or(|next| next.code != finding.code);

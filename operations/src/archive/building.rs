@@ -162,8 +162,8 @@ impl Parts {
         let compacted = match history {
             History::Current => Some(at),
             History::All => {
-                let said = proof.as_ref().map(|proof| Revision(proof.compact_revision));
-                said.max(self.segments.compacted_at(at)?)
+                let recorded = proof.as_ref().map(|proof| Revision(proof.compact_revision));
+                recorded.max(self.segments.compacted_at(at)?)
             }
         };
         let target = Moment {
@@ -226,12 +226,12 @@ impl WrittenMoment {
 
 /// What the members had said when a snapshot was taken, where they agreed.
 fn of_snapshot(manifest: &Manifest) -> Option<StreamHash> {
-    let said = manifest.hash_kv.as_ref().filter(|said| said.dissented.is_empty())?;
+    let recorded = manifest.hash_kv.as_ref().filter(|recorded| recorded.dissented.is_empty())?;
     Some(StreamHash {
-        revision: said.revision,
-        compact_revision: said.compact_revision,
-        hash: said.hash,
-        agreed: said.agreed.clone(),
+        revision: recorded.revision,
+        compact_revision: recorded.compact_revision,
+        hash: recorded.hash,
+        agreed: recorded.agreed.clone(),
         dissented: Vec::new(),
     })
 }

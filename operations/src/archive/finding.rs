@@ -212,7 +212,7 @@ fn newest_of_all(
     found: Result<FoundMoment, Error>,
 ) -> Decided<Option<FoundMoment>> {
     let latest = cluster_id.map_or_else(SnapshotName::latest, SnapshotName::latest_of);
-    let latest = match known.named(&latest)? {
+    let latest = match known.resolve(&latest)? {
         Ok(latest) => Some(*latest),
         Err(error) if is_unusable(error) => None,
         Err(error) => return Err(error.clone().into()),

@@ -99,8 +99,8 @@ impl Window {
 /// The last revision of a history that counts, as those say that came after it.
 fn agreed_until(history: HistoryId, later: &[&HistoryRecord]) -> Revision {
     let mut after = later.iter().filter_map(|one| one.after.as_ref());
-    let said = after.find_map(|after| after.agreed_until.filter(|_| after.history == history));
-    said.unwrap_or(Revision(i64::MAX))
+    let agreed = after.find_map(|after| after.agreed_until.filter(|_| after.history == history));
+    agreed.unwrap_or(Revision(i64::MAX))
 }
 
 /// Rounds in which histories of several etcd clusters find their place.

@@ -238,11 +238,11 @@ fn holders(hold: &Hold) -> Vec<Holder> {
 /// The hold of all of them, in the place of another one. `None` where there is nobody.
 fn of_all(all: Vec<Holder>, hold: &Hold) -> Option<Hold> {
     let several = all.len() > 1;
-    let said = |one: &Holder| match &one.by {
+    let describe = |one: &Holder| match &one.by {
         Some(by) if several => format!("{by}: {}", one.reason),
         _ => one.reason.clone(),
     };
-    let mut reasons: Vec<_> = all.iter().map(said).collect();
+    let mut reasons: Vec<_> = all.iter().map(describe).collect();
     reasons.dedup();
     let mut reason = reasons.join("; ");
     if several && reason.len() > LONGEST {
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn a_later_hold_takes_nothing_from_an_earlier_one() {
-        let said = |before: Hold, wanted: Hold| {
+        let describe = |before: Hold, wanted: Hold| {
             let hold = together(before, wanted);
             let stream = hold.stream.unwrap_or_default();
             let last = stream.moments.map(|moments| moments.last.0);
@@ -323,7 +323,7 @@ mod tests {
         ];
         for (before, wanted, (reason, last, until, needed)) in cases {
             let expected = (reason.to_owned(), last, until.map(at), needed.map(at));
-            assert_eq!(said(before, wanted), expected);
+            assert_eq!(describe(before, wanted), expected);
         }
     }
 

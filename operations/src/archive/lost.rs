@@ -114,7 +114,7 @@ fn snapshot_before(
 ) -> Decided<Option<ClusterPosition>> {
     let of = cluster_id.map(|id| format!("@{id}")).unwrap_or_default();
     let name: SnapshotName = format!("{name}{of}").parse().map_err(Error::from)?;
-    let id = match known.named(&name)? {
+    let id = match known.resolve(&name)? {
         Ok(id) => id,
         Err(error) if is_unusable(error) => return Ok(None),
         Err(error) if matches!(**error, RepositoryError::UnknownSnapshot { .. }) => {

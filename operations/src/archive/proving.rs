@@ -74,16 +74,16 @@ impl Prover {
         } else {
             None
         };
-        let Some((own, said)) = asked else { return Ok(None) };
+        let Some((own, reported)) = asked else { return Ok(None) };
         if is_due {
             let now = Instant::now();
             (self.asked, self.next) = (Some(now), now + with.settings.config.stream.prove.0);
         }
-        (with.compared)(&said);
-        if said.dissented.iter().any(|one| one.member_id == own) {
-            Err(Error::Outvoted { member: own, revision: said.revision })
+        (with.compared)(&reported);
+        if reported.dissented.iter().any(|one| one.member_id == own) {
+            Err(Error::Outvoted { member: own, revision: reported.revision })
         } else {
-            Ok(Some(said))
+            Ok(Some(reported))
         }
     }
 }
@@ -116,12 +116,12 @@ async fn ask_all(
     // The majority says what is right, and without one, the member that is watched.
     let verdict = weigh(revision, own, &answers);
     let right = *verdict.sources(own).first()?.first()?;
-    let said = verdict.seen_from(right).hash_kv?;
-    for other in &said.dissented {
+    let reported = verdict.seen_from(right).hash_kv?;
+    for other in &reported.dissented {
         let other = other.member_id;
         tracing::error!(%right, %other, %revision, "a member holds other data than the others");
     }
-    let HashKv { compact_revision, hash, agreed, dissented, .. } = said;
+    let HashKv { compact_revision, hash, agreed, dissented, .. } = reported;
     Some((own, StreamHash { revision, compact_revision, hash, agreed, dissented }))
 }
 

@@ -307,7 +307,7 @@ impl Baseline {
         let (facts, cluster) = (&self.facts, &self.base.cluster);
         let all = self.candidates(&verified, &steps.results, now);
         findings.extend(timeline::staleness(cluster, &all, &self.limits, now));
-        let never = facts.sound().filter(|fact| !verified.contains_key(&fact.id)).count() as u64;
+        let never = facts.usable().filter(|fact| !verified.contains_key(&fact.id)).count() as u64;
         if never > 0 {
             let message =
                 format!("{never} snapshots were never found good at level object or deeper");

@@ -191,7 +191,6 @@ mod tests {
                 sha256: Sha256Digest::of(&n.to_le_bytes()),
                 previous: None,
                 replaces: None,
-                repository_id: None,
                 trusted: true,
             };
             (id(*n), entry)

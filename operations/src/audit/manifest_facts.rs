@@ -231,11 +231,11 @@ impl ClusterFacts {
 
     /// Usable, with its image there, as decisions about the newest need them.
     pub(super) fn candidates(&self, now: DateTime<Utc>) -> Vec<Candidate> {
-        self.sound().filter_map(|fact| fact.candidate(now)).collect()
+        self.usable().filter_map(|fact| fact.candidate(now)).collect()
     }
 
     /// Those that are usable as far as is known without reading images.
-    pub(super) fn sound(&self) -> impl Iterator<Item = &ManifestFacts> {
+    pub(super) fn usable(&self) -> impl Iterator<Item = &ManifestFacts> {
         let usable = |fact: &&ManifestFacts| fact.details().is_some();
         self.list.iter().filter(usable).filter(|fact| !self.broken.contains(&fact.id))
     }

@@ -44,12 +44,12 @@ pub(crate) struct Verdict {
     /// Members that should have answered and did not.
     pub(crate) unasked: Vec<NoAnswer>,
     /// The sides: members that gave the same comparable answer, the largest first.
-    sides: Vec<Side>,
+    sides: Vec<HashGroup>,
 }
 
 /// Members that gave the same answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Side {
+struct HashGroup {
     hash: MemberHash,
     members: Vec<MemberId>,
 }
@@ -86,7 +86,7 @@ impl Verdict {
             let others = self.sides.iter().filter(|other| *other != side);
             hash_kv.hash = side.hash.hash;
             hash_kv.agreed = side.members.clone();
-            hash_kv.dissented = others.flat_map(Side::dissents).collect();
+            hash_kv.dissented = others.flat_map(HashGroup::dissents).collect();
         }
         other.suspect = self.suspicion(hash_kv.revision, source);
         other
@@ -101,7 +101,7 @@ impl Verdict {
             return Vec::new();
         };
         if majority && first.members.contains(&source) {
-            let dissents = others.iter().flat_map(Side::dissents);
+            let dissents = others.iter().flat_map(HashGroup::dissents);
             return dissents.map(|dissent| dissent_sentence(revision, &dissent)).collect();
         }
         let why = if majority { "unlike the majority" } else { "and there is no majority" };
@@ -117,7 +117,7 @@ impl Verdict {
     }
 }
 
-impl Side {
+impl HashGroup {
     fn dissents(&self) -> impl Iterator<Item = Dissent> {
         let hash = self.hash.hash;
         self.members.iter().map(move |member| Dissent { member_id: *member, hash })
@@ -144,10 +144,11 @@ pub(crate) fn weigh(revision: Revision, source: MemberId, answers: &[Answer]) ->
     let Some(winner) = winner(&votes, source) else {
         return Verdict { unasked, ..Verdict::default() };
     };
-    let mut sides = vec![Side { hash: winner, members: votes.remove(&winner).unwrap_or_default() }];
+    let mut sides =
+        vec![HashGroup { hash: winner, members: votes.remove(&winner).unwrap_or_default() }];
     for (hash, members) in votes {
         if hash.compact_revision == winner.compact_revision {
-            sides.push(Side { hash, members });
+            sides.push(HashGroup { hash, members });
         } else {
             let reason = format!("compacted at {}, not comparable", hash.compact_revision);
             let unasked = |member_id| Unasked { member_id, reason: reason.clone() };
@@ -155,7 +156,7 @@ pub(crate) fn weigh(revision: Revision, source: MemberId, answers: &[Answer]) ->
         }
     }
     let agreed = sides.first().map(|side| side.members.clone()).unwrap_or_default();
-    let dissented: Vec<_> = sides.iter().skip(1).flat_map(Side::dissents).collect();
+    let dissented: Vec<_> = sides.iter().skip(1).flat_map(HashGroup::dissents).collect();
     let MemberHash { compact_revision, hash } = winner;
     let hash_kv = HashKv { revision, compact_revision, hash, agreed, dissented, unknown };
     let verdict = Verdict { hash_kv: Some(hash_kv), suspect: Vec::new(), unasked, sides };

@@ -128,11 +128,11 @@ impl Proofs {
         }
         let Some(drill) = &self.drill else { return };
         (status.drilled_at, status.drill) = (Some(drill.started_at), Some(drill.verdict));
-        let said = drill.summary.split_once(": ").map_or("", |(_cluster, rest)| rest);
+        let outcome = drill.summary.split_once(": ").map_or("", |(_cluster, rest)| rest);
         match drill.verdict {
-            DrillVerdict::BackupBad => status.add(ProblemKind::Damaged, said),
+            DrillVerdict::BackupBad => status.add(ProblemKind::Damaged, outcome),
             DrillVerdict::NotCarriedOut => {
-                status.add(ProblemKind::Unproven, format!("the last drill {said}"));
+                status.add(ProblemKind::Unproven, format!("the last drill {outcome}"));
             }
             DrillVerdict::Proven | DrillVerdict::ProvenWithWarnings => {}
         }

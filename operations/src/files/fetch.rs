@@ -79,7 +79,7 @@ impl Fetcher<'_> {
     ///
     /// # Errors
     /// As [`ClusterFiles::find`] and [`Fetcher::fetch`].
-    pub async fn named(
+    pub async fn fetch_by_name(
         &self,
         cluster: &ClusterName,
         name: &SnapshotName,

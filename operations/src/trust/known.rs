@@ -212,7 +212,7 @@ impl KnownCluster {
     }
 
     /// The snapshot that a name means.
-    pub(crate) fn named(&self, name: &SnapshotName) -> Result<&Read<SnapshotId>, Unread> {
+    pub(crate) fn resolve(&self, name: &SnapshotName) -> Result<&Read<SnapshotId>, Unread> {
         self.snapshots()?;
         let found = self.named.get(&name.to_string());
         found.ok_or_else(|| Unread(vec![Object::Named(name.clone())]))

@@ -102,8 +102,8 @@ impl Repository {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
             bytes => {
                 let bytes = bytes?;
-                let said = Manifest::from_json(&bytes).ok();
-                let previous = said.and_then(|said| said.previous_manifest_sha256);
+                let parsed = Manifest::from_json(&bytes).ok();
+                let previous = parsed.and_then(|parsed| parsed.previous_manifest_sha256);
                 Ok(Some((Sha256Digest::of(&bytes), previous)))
             }
         }

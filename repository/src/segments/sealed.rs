@@ -54,7 +54,7 @@ impl SealedSegment {
         key: Option<&SigningKey>,
     ) -> Result<Self> {
         let encrypted = recipients.is_some();
-        head.body.recipients = recipients.as_ref().map(named).unwrap_or_default();
+        head.body.recipients = recipients.as_ref().map(listed_recipients).unwrap_or_default();
         head.body.frames = u32::try_from(blocks.len()).unwrap_or(u32::MAX);
         let packed = bridge::blocking(&Handle::current(), move || pack(&blocks, recipients));
         let bytes = assembled(&mut head, &packed.join().await?, key)?;
@@ -158,7 +158,7 @@ fn check_of(lines: &[u8]) -> String {
 }
 
 /// The recipients as the head of a segment names them: none where they would fill it.
-fn named(recipients: &Recipients) -> Vec<String> {
+fn listed_recipients(recipients: &Recipients) -> Vec<String> {
     let texts = recipients.texts();
     let fits = texts.iter().map(String::len).sum::<usize>() <= MAX_HEAD_BYTES / 2;
     if fits { texts.to_vec() } else { Vec::new() }
@@ -396,7 +396,7 @@ impl Repository {
         let wanted = recipients.clone();
         let wrapping = bridge::blocking(&Handle::current(), move || header_for(&wanted, &key));
         let header = wrapping.join().await?;
-        head.body.recipients = named(recipients);
+        head.body.recipients = listed_recipients(recipients);
         let payload = body.get(end..).unwrap_or_default();
         let new = assembled(&mut head, &[&header, payload].concat(), signer)?;
         if self.head(&segment.key).await?.is_none() {

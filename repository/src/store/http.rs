@@ -230,8 +230,8 @@ async fn short(answer: HttpResponse) -> HttpResponse {
     let (mut parts, body) = answer.into_parts();
     let status = parts.status.as_u16();
     let read = tokio::time::timeout(REFUSAL_TIME, read(body)).await.unwrap_or_default();
-    let said = Answer::read(status, &parts.headers, &String::from_utf8_lossy(&read));
-    let fault = StoreFault::of_answer(&said);
+    let parsed = Answer::read(status, &parts.headers, &String::from_utf8_lossy(&read));
+    let fault = StoreFault::of_answer(&parsed);
     parts.status = match (status, fault) {
         (300..=399, _) => http::StatusCode::BAD_REQUEST,
         (400..=499, Some(fault)) if fault.passes() => http::StatusCode::SERVICE_UNAVAILABLE,
@@ -239,7 +239,7 @@ async fn short(answer: HttpResponse) -> HttpResponse {
     };
     parts.headers.remove(http::header::CONTENT_LENGTH);
     parts.headers.remove(http::header::TRANSFER_ENCODING);
-    let text = if said.code.is_empty() { String::new() } else { said.to_body() };
+    let text = if parsed.code.is_empty() { String::new() } else { parsed.to_body() };
     HttpResponse::from_parts(parts, HttpResponseBody::from(text))
 }
 

@@ -433,9 +433,9 @@ impl<R: ReadAt> Tolerant<R> {
     /// One finding for each bad spot that was met.
     fn findings(&self) -> Vec<Finding> {
         let spots = self.spots.lock().unwrap_or_else(PoisonError::into_inner);
-        let finding = |(start, end, said): &(u64, u64, String)| {
+        let finding = |(start, end, message): &(u64, u64, String)| {
             let place = format!("bytes {start} to {end}");
-            findings::UNREADABLE.at(place, format!("they cannot be read: {said}"))
+            findings::UNREADABLE.at(place, format!("they cannot be read: {message}"))
         };
         let mut found: Vec<_> = spots.list.iter().map(finding).collect();
         if spots.more > 0 {
@@ -453,8 +453,8 @@ impl<R: ReadAt> Tolerant<R> {
         if let Some(spot) = spots.list.iter_mut().find(neighbour) {
             (spot.0, spot.1) = (spot.0.min(offset), spot.1.max(end));
         } else if spots.list.len() < MAX_SPOTS {
-            let said = error.to_string().chars().take(200).collect();
-            spots.list.push((offset, end, said));
+            let message = error.to_string().chars().take(200).collect();
+            spots.list.push((offset, end, message));
         } else {
             spots.more = spots.more.saturating_add(len as u64);
         }

@@ -67,7 +67,7 @@ fn compare_within<R: ReadAt>(
         }
         next = table.last.checked_add(1);
     }
-    Ok(groups.named(counts))
+    Ok(groups.with_names(counts))
 }
 
 /// The checksum of a key that is not there.
@@ -131,13 +131,13 @@ impl Groups {
         number
     }
 
-    fn named(self, mut counts: BTreeMap<u16, KindChanges>) -> Vec<KindChanges> {
+    fn with_names(self, mut counts: BTreeMap<u16, KindChanges>) -> Vec<KindChanges> {
         let plain = Group { number: 0, kind: PLAIN_KEYS.to_owned(), namespace: None };
         let groups = self.0.into_inner().unwrap_or_else(PoisonError::into_inner).into_values();
-        let named = groups.chain([plain]).filter_map(|Group { number, kind, namespace }| {
+        let with_names = groups.chain([plain]).filter_map(|Group { number, kind, namespace }| {
             Some(KindChanges { kind, namespace, ..counts.remove(&number)? })
         });
-        let mut all: Vec<_> = named.collect();
+        let mut all: Vec<_> = with_names.collect();
         all.sort_by(|a, b| (&a.namespace, &a.kind).cmp(&(&b.namespace, &b.kind)));
         all
     }

@@ -204,7 +204,7 @@ pub(crate) struct Asked<'a> {
 }
 
 /// The commands that write the members that a run does not write, each on its own machine.
-pub(crate) fn elsewhere(
+pub(crate) fn for_other_members(
     report: &RestorePlan,
     cluster: &NewCluster,
     asked: &Asked<'_>,

@@ -126,11 +126,11 @@ fn render(receipt: &RestoreReceipt) -> String {
     section(&mut text, "Changed", receipt.changes.iter().cloned());
     section(&mut text, "Warnings", plan.warnings.iter().cloned());
     section(&mut text, "Take note", plan.notes.iter().cloned());
-    section(&mut text, WRITE_OTHERS, named(&plan.member_commands));
-    section(&mut text, COPY, named(&receipt.copy_commands));
+    section(&mut text, WRITE_OTHERS, by_member(&plan.member_commands));
+    section(&mut text, COPY, by_member(&receipt.copy_commands));
     section(&mut text, "Start", receipt.start_commands.iter().cloned());
     let words = receipt.placeholders.iter().map(|p| format!("{}: {}", p.word, p.meaning));
-    section(&mut text, JOIN, named(&plan.join_commands));
+    section(&mut text, JOIN, by_member(&plan.join_commands));
     section(&mut text, "Replace these words in the commands", words);
     let steps = (1..).zip(&plan.checklist).flat_map(|(number, step)| {
         let head = format!("{number}. {}: {}", step.title, step.why);
@@ -147,7 +147,7 @@ const JOIN: &str = "Once it runs, add the other members, one after the other. St
                     promote`";
 const COPY: &str = "Copy each directory to its machine, to the path that it has here";
 
-fn named(commands: &[MemberCommand]) -> impl Iterator<Item = String> {
+fn by_member(commands: &[MemberCommand]) -> impl Iterator<Item = String> {
     commands.iter().map(|command| format!("{}: {}", command.member, command.command))
 }
 

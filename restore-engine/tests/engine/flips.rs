@@ -17,7 +17,6 @@ use etcdr_restore_engine::check;
 use etcdr_restore_engine::check::structure;
 use etcdr_restore_engine::inspect::{self, Options};
 use etcdr_restore_engine::mvcc::RowKey;
-use etcdr_restore_engine::semantic::examine;
 use etcdr_restore_engine::stream::{Checked, Expected};
 use etcdr_schemas::report::Severity;
 use etcdr_schemas::report::inspect::Form;

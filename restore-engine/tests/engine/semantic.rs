@@ -70,7 +70,7 @@ fn every_pass_asks_whether_it_may_go_on() {
     let (one_pass, few) = run(48 << 20, usize::MAX);
     let (passes, many) = run(0, usize::MAX);
     let keys = |examined: Result<_, Error>| -> u64 {
-        let examined: etcdr_restore_engine::semantic::Examined = examined.unwrap();
+        let examined: Examined = examined.unwrap();
         examined.semantic.unwrap().contents.unwrap().live.keys
     };
     assert_eq!(keys(one_pass), keys(passes));

@@ -100,9 +100,9 @@ fn what_is_published_is_complete_and_runs() {
     ];
     for (ending, maker, unpacker) in packages {
         if has(maker) {
-            check_installed(&place, &package(&out, ending), unpacker)
+            check_installed(&place, &package(&out, ending), unpacker);
         } else {
-            eprintln!("SKIPPED: without {maker}, no {ending} was made")
+            eprintln!("SKIPPED: without {maker}, no {ending} was made");
         }
     }
     if has("dpkg-deb") {

@@ -36,7 +36,7 @@ impl Args {
     /// Goes on after a failure: a folder that is read-only now may be writable later, and a
     /// container that ends would only be started again.
     pub(super) async fn run(self, stop: &StopFlag) -> Result<ExitCode> {
-        let mut said = None;
+        let mut last_logged = None;
         loop {
             let (from, folder) = (self.from.clone(), self.folder.clone());
             let written = context::blocking(move || install(from.as_deref(), &folder)).await?;
@@ -45,10 +45,10 @@ impl Args {
                 return Ok(ExitCode::Done);
             }
             let now = written.err().map(|error| format!("warning: {error:#}"));
-            if let Some(warning) = now.as_ref().filter(|_| now != said) {
+            if let Some(warning) = now.as_ref().filter(|_| now != last_logged) {
                 output::say(warning);
             }
-            said = now;
+            last_logged = now;
             tokio::select! {
                 () = tokio::time::sleep(EVERY) => {}
                 () = stop.raised() => return Ok(ExitCode::Done),

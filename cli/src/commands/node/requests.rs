@@ -281,13 +281,13 @@ async fn follow(
     wanted: NodePhase,
     stop: &StopFlag,
 ) -> Result<ExitCode> {
-    let mut said = None;
+    let mut last_printed = None;
     while !stop.is_raised() {
         let Some(status) = folder.status()?.filter(runs) else {
             output::say("no node runs here: it will do this when it is started");
             return Ok(ExitCode::Done);
         };
-        if status.since > asked && said.as_ref() != Some(&status) {
+        if status.since > asked && last_printed.as_ref() != Some(&status) {
             output::say(format!("{}: {}", status.phase.name(), status.why));
             if !status.next.is_empty() {
                 output::say(format!("next: {}", status.next));
@@ -299,7 +299,7 @@ async fn follow(
                     output::say("the node tries again by itself");
                     return Ok(ExitCode::Warnings);
                 }
-                _ => said = Some(status),
+                _ => last_printed = Some(status),
             }
         }
         tokio::time::sleep(LOOK).await;

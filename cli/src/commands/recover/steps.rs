@@ -173,17 +173,17 @@ impl<'a> Steps<'a> {
         // It outlives a SIGKILL of this process, and so it holds the lock, too.
         command.args(["--output", "json"]).stdin(self.lock.try_clone()?).kill_on_drop(true);
         let ended = command.output().await?;
-        let said = String::from_utf8_lossy(&ended.stderr);
+        let stderr = String::from_utf8_lossy(&ended.stderr);
         if matches!(ended.status.code(), Some(0 | 3)) {
-            said.lines().filter(|line| line.starts_with("warning:")).for_each(output::say);
+            stderr.lines().filter(|line| line.starts_with("warning:")).for_each(output::say);
             return Ok(serde_json::from_slice::<Report<T>>(&ended.stdout)?.body);
         }
-        let last = said.lines().last().unwrap_or_default();
+        let last = stderr.lines().last().unwrap_or_default();
         let ErrorReport { error, safe, next, exit_code } = match serde_json::from_str(last) {
             Ok(Report { body, .. }) => body,
             // Damage that `verify` finds is its result, and no error of its own.
             Err(_) => ErrorReport {
-                error: format!("{} failed: {}", words[0].as_ref(), said.trim()),
+                error: format!("{} failed: {}", words[0].as_ref(), stderr.trim()),
                 safe: "Nothing is deleted.".to_owned(),
                 next: "`etcdr timeline` shows other moments, for --to.".to_owned(),
                 exit_code: ended.status.code().and_then(|code| code.try_into().ok()).unwrap_or(1),

@@ -125,8 +125,8 @@ fn remarks(snapshot: &SnapshotSummary) -> String {
         (snapshot.proven_at.is_some(), "proven"),
         (!snapshot.verified && snapshot.damaged.is_none(), "unverified"),
     ];
-    let said: Vec<&str> = all.iter().filter(|(so, _)| *so).map(|(_, word)| *word).collect();
-    said.join(", ")
+    let marks: Vec<&str> = all.iter().filter(|(so, _)| *so).map(|(_, word)| *word).collect();
+    marks.join(", ")
 }
 
 // Files that other programs have written.

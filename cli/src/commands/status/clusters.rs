@@ -103,8 +103,8 @@ pub(super) fn human(report: &ClustersReport) -> String {
         lines.push(format!("… and {more} more; --output json has them"));
     }
     for one in &report.repositories {
-        let said = one.error.iter().chain(&one.notes);
-        lines.extend(said.map(|text| format!("{}: {text}", one.name)));
+        let remarks = one.error.iter().chain(&one.notes);
+        lines.extend(remarks.map(|text| format!("{}: {text}", one.name)));
     }
     lines.push(clusters_summary(report));
     let table = (!rows.is_empty()).then(|| output::table(columns, &rows) + "\n");

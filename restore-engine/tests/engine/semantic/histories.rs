@@ -5,11 +5,10 @@ use std::ops::ControlFlow;
 
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::scan::{View, hash_kv_with, key_space_with};
-use etcdr_restore_engine::semantic::examine;
 use etcdr_restore_engine::status::status_with;
 use etcdr_restore_engine::{Error, status};
+use etcdr_schemas::Revision;
 use etcdr_schemas::report::Severity;
-use etcdr_schemas::{Hidden, Revision};
 use proptest::prelude::*;
 
 use super::model::{Op, Store};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::bolt::page::FREELIST;
-use etcdr_restore_engine::semantic::{self, examine};
+use etcdr_restore_engine::semantic::{self};
 use etcdr_restore_engine::stream::{Checked, Expected, SnapshotScanner};
 use etcdr_restore_engine::{Error, buckets, check, findings};
 use etcdr_schemas::Hidden;
