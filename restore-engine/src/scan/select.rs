@@ -180,3 +180,34 @@ impl<T: Send> LeafVisitor for Chooser<'_, T> {
         PRELOADED
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A file that notes where it is read.
+    struct Recorder(crate::local::LocalFile, std::sync::mpsc::Sender<u64>);
+
+    impl ReadAt for Recorder {
+        fn size(&self) -> u64 {
+            self.0.size()
+        }
+
+        fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> std::io::Result<()> {
+            self.1.send(offset).unwrap();
+            self.0.read_exact_at(buf, offset)
+        }
+    }
+
+    #[test]
+    fn a_search_never_goes_back_in_the_file() {
+        let (sender, offsets) = std::sync::mpsc::channel();
+        let file = crate::local::LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap();
+        let rows = Rows::open(Recorder(file, sender), None, 1).unwrap();
+        offsets.try_iter().for_each(drop);
+        let mut found = Vec::new();
+        rows.select(&|at, _| Some((at, 0)), &mut |at| found.push(at)).unwrap();
+        assert!(found.len() > 2 && found.is_sorted());
+        assert!(offsets.try_iter().is_sorted());
+    }
+}

@@ -299,9 +299,8 @@ pub(crate) trait LeafVisitor: Sync {
         None
     }
 
-    /// Bytes of results that may be made before the tree is known, also of pages that are none of it.
-    /// Branches lie all over a file: without these, an image is read once for them and once for the
-    /// leaves.
+    /// Bytes of results that may be made before the tree is known, also of free pages. Branches lie
+    /// all over a file: with 0, an image is read once for them and once for the leaves.
     fn preload(&self) -> usize {
         0
     }
