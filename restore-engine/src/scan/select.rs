@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     /// A file that notes where it is read.
-    struct Recorder(crate::local::LocalFile, std::sync::mpsc::Sender<u64>);
+    struct Recorder(crate::local::LocalFile, std::sync::mpsc::SyncSender<u64>);
 
     impl ReadAt for Recorder {
         fn size(&self) -> u64 {
@@ -194,14 +194,14 @@ mod tests {
         }
 
         fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> std::io::Result<()> {
-            self.1.send(offset).unwrap();
+            self.1.try_send(offset).unwrap();
             self.0.read_exact_at(buf, offset)
         }
     }
 
     #[test]
     fn a_search_never_goes_back_in_the_file() {
-        let (sender, offsets) = std::sync::mpsc::channel();
+        let (sender, offsets) = std::sync::mpsc::sync_channel(1000);
         let file = crate::local::LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap();
         let rows = Rows::open(Recorder(file, sender), None, 1).unwrap();
         offsets.try_iter().for_each(drop);

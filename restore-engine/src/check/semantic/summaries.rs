@@ -1,4 +1,4 @@
-//! The rows of a database, checked while its bytes pass once, and kept in some 26 bytes each until
+//! The rows of a database, checked while its bytes pass once, and kept in some 22 bytes each until
 //! the tree says which of them count, and in which order.
 
 use etcdr_schemas::{ReadAt, Revision};
@@ -17,8 +17,9 @@ use crate::scan::rows::LeafRows;
 use crate::scan::table::{Numbers, RowFacts as _};
 use crate::stream::intake::{Shape, Sink};
 
-/// Memory after which they are given up: three million rows.
-const MAX_BYTES: usize = 96 << 20;
+/// Memory of them and the outline after which both are given up: 8 GB of pods. The table of keys
+/// and the buffers come on top.
+const MAX_BYTES: usize = 140 << 20;
 
 /// What is kept of the leaves that have no finding.
 #[derive(Default)]
@@ -139,7 +140,8 @@ impl Sink for Summarizer<'_> {
             let (leaf, _) = self.rows.leaf(&mut self.cache, header.id, node);
             self.summaries.insert(header.id, &leaf);
         });
-        if self.summaries.bytes.len() > MAX_BYTES {
+        let own = self.summaries.bytes.len() + size_of_val(self.summaries.starts.as_slice());
+        if self.outline.memory().is_none_or(|outline| outline + own > MAX_BYTES) {
             (self.outline, self.summaries) = Default::default();
         }
         Ok(())

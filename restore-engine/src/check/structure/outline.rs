@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
 
-use etcdr_schemas::{Hidden, ReadAt};
+use etcdr_schemas::{Hidden, ReadAt, Revision};
 
 use super::page::{TreeId, leaf};
 use super::{Structure, check_with};
@@ -26,15 +26,16 @@ use crate::stream::leaves::{LeafScanner, VisitLeaf, has_revisions};
 /// Memory after which an outline is given up. That of 8 GB of pods has half of it.
 const MAX_BYTES: usize = 128 << 20;
 
-/// A key of bucket `key`: the last byte is 0 where it is no tombstone.
-type Key = [u8; RowKey::LEN + 1];
+/// Bits of a packed key for the sub revision; one more is for the tombstone. A leaf whose numbers
+/// need more is left to the real pages.
+const SUB_BITS: u32 = 20;
 
 /// A leaf of revisions without a defect of its own.
 #[derive(Debug)]
 struct Leaf {
-    page: u64,
+    page: u32,
     overflow: u32,
-    ends: [Key; 2],
+    ends: [u64; 2],
 }
 
 /// The outline of a database.
@@ -45,7 +46,8 @@ pub struct Outline {
     next_page: u64,
     /// By their pages, once all have passed.
     leaves: Vec<Leaf>,
-    whole: BTreeMap<u64, Box<[u8]>>,
+    whole: BTreeMap<u64, PackedPage>,
+    whole_bytes: usize,
     /// Pages before this one belong to a logical page that is kept whole.
     whole_until: u64,
     scanner: LeafScanner,
@@ -94,18 +96,24 @@ impl Outline {
                 self.whole_until = self.whole_until.max(id + u64::from(header.overflow) + 1);
             }
             if id < self.whole_until {
-                self.whole.insert(id, page.into());
+                let page = PackedPage::of(page);
+                self.whole_bytes += page.bytes.len() + 2 * size_of::<(u64, PackedPage)>();
+                self.whole.insert(id, page);
             }
         }
-        let kept = self.whole.len() * self.page_size + size_of_val(self.leaves.as_slice());
-        (kept <= MAX_BYTES).then_some(())
+        (self.memory()? <= MAX_BYTES).then_some(())
+    }
+
+    /// Bytes that it takes; `None` once it is given up.
+    pub(crate) fn memory(&self) -> Option<usize> {
+        (self.page_size > 0).then(|| self.whole_bytes + size_of_val(self.leaves.as_slice()))
     }
 
     /// Fills a page that is all zeroes.
     fn fill(&self, id: u64, page: &mut [u8]) {
         if let Some(whole) = self.whole.get(&id) {
-            page.copy_from_slice(whole);
-        } else if let Ok(at) = self.leaves.binary_search_by_key(&id, |leaf| leaf.page) {
+            whole.unpack(page);
+        } else if let Ok(at) = self.leaves.binary_search_by_key(&id, |leaf| leaf.page.into()) {
             let bytes = self.leaves.get(at).map(Leaf::encode).unwrap_or_default();
             page.iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
         }
@@ -119,20 +127,26 @@ impl Leaf {
             return None;
         }
         let key = |index| {
-            let key = node.row(index).ok()?.key;
-            Some(std::array::from_fn(|at| key.get(at).copied().unwrap_or(0)))
+            let key = RowKey::parse(node.row(index).ok()?.key)?;
+            let main = u64::try_from(key.main.0).ok()?.checked_mul(2 << SUB_BITS)?;
+            let sub = u64::try_from(key.sub).ok().filter(|sub| sub >> SUB_BITS == 0)?;
+            Some(main | sub << 1 | u64::from(key.tombstone))
         };
         let ends = [key(0)?, key(header.count.checked_sub(1)?)?];
-        Some(Self { page: header.id, overflow: header.overflow, ends })
+        Some(Self { page: header.id.try_into().ok()?, overflow: header.overflow, ends })
     }
 
     /// The beginning of a leaf that has only the first and the last key, without values.
     fn encode(&self) -> Vec<u8> {
         let count = if self.ends[0] == self.ends[1] { 1 } else { 2 };
-        let keys = self.ends.iter().take(count.into());
-        let keys = keys.map(|key| key.strip_suffix(&[0]).unwrap_or(key));
-        let header = Header { id: self.page, flags: LEAF, count, overflow: self.overflow };
-        let mut bytes = Vec::with_capacity(HEADER + 2 * (ELEMENT + size_of::<Key>()));
+        let keys = self.ends.map(|key| {
+            let main = Revision((key >> (SUB_BITS + 1)).cast_signed());
+            let sub = ((key >> 1) % (1 << SUB_BITS)).cast_signed();
+            RowKey { main, sub, tombstone: key & 1 == 1 }.encode()
+        });
+        let keys = keys.iter().take(count.into());
+        let header = Header { id: self.page.into(), flags: LEAF, count, overflow: self.overflow };
+        let mut bytes = Vec::with_capacity(HEADER + 2 * (ELEMENT + RowKey::LEN + 1));
         bytes.extend(header.encode());
         let mut position = usize::from(count) * ELEMENT;
         for key in keys.clone() {
@@ -143,6 +157,48 @@ impl Leaf {
         }
         bytes.extend(keys.flatten());
         bytes
+    }
+}
+
+/// Any page, without loss; a branch of revisions takes a quarter. Its elements are much alike, and
+/// so are its keys: for each eight bytes a mask says which differ from the element or key before,
+/// and only these follow.
+#[derive(Debug)]
+struct PackedPage {
+    keys_at: usize,
+    bytes: Box<[u8]>,
+}
+
+impl PackedPage {
+    fn of(page: &[u8]) -> Self {
+        let count = Header::parse(page).map_or(0, |header| usize::from(header.count));
+        let (keys_at, mut bytes) = (HEADER + count * ELEMENT, Vec::with_capacity(page.len()));
+        for (start, group) in (0..).step_by(8).zip(page.chunks(8)) {
+            let differing = group
+                .iter()
+                .enumerate()
+                .filter(|(bit, byte)| **byte != Self::predicted(page, keys_at, start + bit));
+            bytes.push(differing.clone().fold(0, |mask, (bit, _)| mask | 1 << bit));
+            bytes.extend(differing.map(|(_, byte)| byte));
+        }
+        Self { keys_at, bytes: bytes.as_slice().into() }
+    }
+
+    fn unpack(&self, page: &mut [u8]) {
+        let (mut bytes, mut mask) = (self.bytes.iter().copied(), 0);
+        for at in 0..page.len() {
+            mask = if at % 8 == 0 { bytes.next().unwrap_or(0) } else { mask >> 1 };
+            let stored = if mask & 1 == 1 { bytes.next() } else { None };
+            let value = stored.unwrap_or_else(|| Self::predicted(page, self.keys_at, at));
+            if let Some(byte) = page.get_mut(at) {
+                *byte = value;
+            }
+        }
+    }
+
+    fn predicted(page: &[u8], keys_at: usize, at: usize) -> u8 {
+        let before = at.checked_sub(if at < keys_at { ELEMENT } else { RowKey::LEN });
+        before.and_then(|before| page.get(before)).copied().unwrap_or(0)
     }
 }
 
@@ -181,5 +237,21 @@ impl ReadAt for Outline {
             self.fill(id, page);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_packed_page_unpacks_to_its_bytes() {
+        let file = std::fs::read("tests/data/busy-3.5.30.db").unwrap();
+        // Also out of step with the pages, where headers are anything.
+        for page in file.chunks(4096).chain(file.chunks(1001)) {
+            let mut unpacked = vec![0; page.len()];
+            PackedPage::of(page).unpack(&mut unpacked);
+            assert_eq!(unpacked, page);
+        }
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> 
     ensure!(output.status.success(), "the nodes did not come back: {said}");
     let line = output.stdout.split(|byte| *byte == b'\n').rfind(|line| line.starts_with(b"{"));
     let figures: Value = serde_json::from_slice(line.context("no figures")?)?;
-    println!("{figures:#}");
+    println!("{figures:#}\nwanted: a voter again after at most 7 s for each GB");
     Ok(figures)
 }
 
