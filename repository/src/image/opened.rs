@@ -377,6 +377,11 @@ impl StoredBytes {
         slot
     }
 
+    /// Gives up the pieces that are kept.
+    pub(crate) fn clear(&self) {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
     /// A piece that is there already, and is needed once more only.
     fn forget(&self, start: u64) -> Option<Bytes> {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);

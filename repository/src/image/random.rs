@@ -44,6 +44,8 @@ struct FrameCache {
     frames: VecDeque<(usize, Bytes)>,
     /// Frames that threads are unpacking.
     in_progress: Vec<usize>,
+    /// How many were unpacked.
+    unpacked: usize,
 }
 
 struct FrameReader {
@@ -112,6 +114,7 @@ impl RandomImage {
         let (source, frame) = self.unpack(idle, index)?;
         let mut state = self.lock();
         state.sources.push(source);
+        state.unpacked += 1;
         if state.frames.len() >= CACHED_FRAMES {
             state.frames.pop_front();
         }
@@ -171,6 +174,15 @@ impl RandomImage {
             offset = offset.saturating_add(count as u64);
         }
         Ok(())
+    }
+}
+
+impl Drop for RandomImage {
+    fn drop(&mut self) {
+        // The pieces of a few reads serve the pass that follows them. None follows a whole one.
+        if self.lock().unpacked >= self.starts.len().max(CACHED_FRAMES) {
+            self.opened.stored.clear();
+        }
     }
 }
 
