@@ -16,7 +16,8 @@
 //! for more than those few percent: a sidecar has a limit.
 //!
 //! A release is linked with musl, whose own allocator gives memory back and has no settings. On
-//! 331 MB, it took 10 MB less than here; a restore and a check took as long, an import 10 % longer.
+//! 1.38 GB it takes 10 MiB less than here, and a save 1.7 times as long: each buffer of the HTTP/2
+//! stream is mapped anew. dlmalloc and mimalloc mend that for 20 to 60 MiB more.
 //!
 //! A node that is reloaded starts the program anew in the same way, and its etcd stays.
 

@@ -1,6 +1,7 @@
 //! The rounds of SHA-256 (FIPS 180-4, 6.2.2) on vectors of eight numbers, for processors that have
-//! no instructions for SHA-256. Eight streams side by side take a third of the time of one after
-//! the other; in one stream, only the message schedules of eight blocks are made side by side.
+//! no instructions for SHA-256. In one stream, only the message schedules of eight blocks are made
+//! side by side. On a Zen 3 with these instructions switched off, `sha2` hashes 146 MiB/s, one
+//! stream here 231 and eight 857; with them, `sha2` does it all, at 1,390.
 
 #![expect(clippy::inline_always, reason = "a function that is called cannot use wider vectors")]
 
