@@ -18,13 +18,13 @@ pub(super) fn recipient(text: &str) -> Result<Option<AnyRecipient>> {
 
 #[cfg(not(feature = "ssh"))]
 pub(super) fn recipient(text: &str) -> Result<Option<AnyRecipient>> {
-    match text.starts_with("ssh-") {
-        false => Ok(None),
-        true => Err(Error::BadRecipient {
-            text: text.chars().take(120).collect(),
-            reason: format!("{WITHOUT}; give an age recipient (age1…)"),
-        }),
+    if !text.starts_with("ssh-") {
+        return Ok(None);
     }
+    Err(Error::BadRecipient {
+        text: text.chars().take(120).collect(),
+        reason: format!("{WITHOUT}; give an age recipient (age1…)"),
+    })
 }
 
 /// The identity that an unencrypted OpenSSH private key is; `origin` names it in errors.
