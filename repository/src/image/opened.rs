@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, BufRead, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use age::stream::StreamReader;
 use bytes::Bytes;
@@ -310,13 +310,7 @@ impl StoredBytes {
     /// Begins to fetch the piece after `read`, for a reader that comes from the two before it.
     fn prefetch(&self, pieces: &Pieces, read: &Range<u64>) {
         let division = pieces.division();
-        let is_kept = |start: &u64| {
-            self.kept
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .iter()
-                .any(|(at, _)| at == start)
-        };
+        let is_kept = |start: &u64| self.kept().iter().any(|(at, _)| at == start);
         let before =
             |start: u64| Some(division.read_at(start.checked_sub(1)?).start).filter(is_kept);
         if read.end >= self.size()
@@ -365,8 +359,12 @@ impl StoredBytes {
         hashing.join().await
     }
 
+    fn kept(&self) -> MutexGuard<'_, VecDeque<(u64, Slot)>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn slot(&self, start: u64) -> Slot {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept();
         let at = kept.iter().position(|(there, _)| *there == start);
         let entry = at.and_then(|at| kept.remove(at)).unwrap_or_else(|| (start, Slot::default()));
         let slot = Arc::clone(&entry.1);
@@ -379,12 +377,12 @@ impl StoredBytes {
 
     /// Gives up the pieces that are kept.
     pub(crate) fn clear(&self) {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.kept().clear();
     }
 
     /// A piece that is there already, and is needed once more only.
     fn forget(&self, start: u64) -> Option<Bytes> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept();
         let at = kept.iter().position(|(there, slot)| *there == start && slot.initialized())?;
         kept.remove(at)?.1.get().cloned()
     }
