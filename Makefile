@@ -2,7 +2,7 @@
 export ETCD_BIN_DIR
 
 help:
-	@echo "make demo    save, destroy, restore and prove, on a real etcd, in a minute"
+	@echo "make demo    save, destroy, restore and prove, on a real etcd"
 	@echo "make test    every test, on every etcd version that can be had here"
 	@echo "make test-kube  the Helm chart, bad input, upgrades and losses on a real Kubernetes node"
 	@echo "make bench   speed and memory, side by side with the official tools"
