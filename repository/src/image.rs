@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::bridge::{self, Blocking, joined};
+use crate::buffers::Buffers;
 use crate::error::{Error, Result};
 use crate::keys::{Identities, Recipients};
 use crate::store::Store;
@@ -38,9 +39,6 @@ pub(crate) mod spool;
 
 /// Compression level when none is asked for: on two cores it keeps up with etcd's stream.
 pub const DEFAULT_LEVEL: i32 = 3;
-
-/// Bytes that are queued together; longer chunks are cut without copying.
-const BATCH: usize = 1 << 20;
 
 /// How an image is packed.
 #[derive(Debug, Clone)]
@@ -80,8 +78,8 @@ impl SealOptions {
 pub struct ImageUpload<T> {
     stages: Option<Stages<T>>,
     /// What was taken and not yet given to the pipeline.
-    batch: Vec<Bytes>,
-    batched: usize,
+    frame: Vec<u8>,
+    buffers: Buffers,
     cluster: ClusterName,
     key: Path,
     codec: Codec,
@@ -116,7 +114,7 @@ impl<T: Tap> ImageUpload<T> {
         let setup = PipelineSetup {
             workers,
             compress: seal::zstd(options.level.clamp(1, 19), buffers.clone()),
-            buffers,
+            buffers: buffers.clone(),
             encryptor: encryptor.join().await?,
         };
         let (writer, parts) = upload::parts(part_size);
@@ -132,8 +130,8 @@ impl<T: Tap> ImageUpload<T> {
         let pipeline = seal::start(&handle, setup, tap, route);
         let upload = handle.spawn(upload::run(store, key.clone(), parts, patience));
         let stages = Stages { pipeline, spooling, upload };
-        let (batch, batched) = (Vec::new(), 0);
-        Ok(Self { stages: Some(stages), batch, batched, cluster, key, codec })
+        let (frame, buffers) = (Vec::new(), buffers.plain);
+        Ok(Self { stages: Some(stages), frame, buffers, cluster, key, codec })
     }
 
     /// Takes the next bytes; waits while the pipeline is full.
@@ -141,11 +139,15 @@ impl<T: Tap> ImageUpload<T> {
     /// # Errors
     /// What made the pipeline fail, whichever stage it was: the store, a stage, or the tap.
     pub async fn write(&mut self, mut chunk: Bytes) -> Result<()> {
+        // Copied at once: a connection whose chunk is dropped reads the next into the same memory.
+        let full = FRAME_SIZE as usize;
         while !chunk.is_empty() {
-            let piece = chunk.split_to(chunk.len().min(BATCH));
-            self.batched += piece.len();
-            self.batch.push(piece);
-            if self.batched >= BATCH {
+            if self.frame.is_empty() {
+                self.frame = self.buffers.take(full);
+            }
+            let piece = chunk.split_to(chunk.len().min(full - self.frame.len()));
+            self.frame.extend_from_slice(&piece);
+            if self.frame.len() == full {
                 self.hand_over().await?;
             }
         }
@@ -153,10 +155,9 @@ impl<T: Tap> ImageUpload<T> {
     }
 
     async fn hand_over(&mut self) -> Result<()> {
-        self.batched = 0;
-        let batch = std::mem::take(&mut self.batch);
+        let frame = std::mem::take(&mut self.frame);
         let Some(stages) = &self.stages else { return Err(Error::Stopped) };
-        if stages.pipeline.input.send(Input::Chunks(batch)).await.is_ok() {
+        if frame.is_empty() || stages.pipeline.input.send(Input::Frame(frame)).await.is_ok() {
             return Ok(());
         }
         let stages = self.stages.take();
@@ -201,19 +202,19 @@ async fn stop<T>(stages: Option<Stages<T>>) -> Result<()> {
 /// Waits for all stages. One failure ends the others with [`Error::Stopped`]; the cause is
 /// reported.
 async fn join<T>(stages: Stages<T>) -> Result<(T, u64, Sealed)> {
-    let Stages { pipeline: Pipeline { input, framing, sealing }, spooling, upload } = stages;
+    let Stages { pipeline: Pipeline { input, tapping, sealing }, spooling, upload } = stages;
     drop(input);
-    let framed = framing.join().await;
+    let tapped = tapping.join().await;
     let sealed = sealing.join().await;
     let spooled = match spooling {
         Some(spooling) => spooling.join().await,
         None => Ok(()),
     };
     let uploaded = joined(upload.await);
-    match (uploaded, spooled, sealed, framed) {
+    match (uploaded, spooled, sealed, tapped) {
         (Ok(()), Ok(()), Ok(sealed), Ok((tap, size))) => Ok((tap, size, sealed)),
-        (uploaded, spooled, sealed, framed) => {
-            let errors = [uploaded.err(), spooled.err(), sealed.err(), framed.err()];
+        (uploaded, spooled, sealed, tapped) => {
+            let errors = [uploaded.err(), spooled.err(), sealed.err(), tapped.err()];
             let cause = errors.into_iter().flatten().find(|error| !matches!(error, Error::Stopped));
             Err(cause.unwrap_or(Error::Stopped))
         }

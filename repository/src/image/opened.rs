@@ -74,6 +74,13 @@ impl OpenedImage {
         PackedReader::open(&self.image, &self.identities, self.header.clone(), stored)
     }
 
+    /// All stored bytes in order. Where each piece unpacks to many frames, the store has as long
+    /// for the next one, and one less is read ahead.
+    pub(crate) fn stream(&self) -> BoxStream<'static, Result<Bytes>> {
+        let packs_well = self.image.plain_size / WELL_PACKED >= self.image.stored_size;
+        self.stored.stream_with(&self.handle, AHEAD - usize::from(packs_well))
+    }
+
     fn read_table(&self) -> Result<SeekTable> {
         let image = &self.image;
         let failed = |error| Error::from_io(&image.key, error);
@@ -266,6 +273,9 @@ impl Unpacker {
 /// of the memory of a sequential read.
 const AHEAD: usize = 3;
 
+/// Plain bytes for each stored one, from which on an image packs well.
+const WELL_PACKED: u64 = 8;
+
 /// Pieces that are kept for readers at random: neighbouring frames share them.
 const KEPT: usize = 4;
 
@@ -329,6 +339,10 @@ impl StoredBytes {
 
     /// All bytes in order. Pieces are read and hashed in tasks of their own, ahead of the reader.
     pub(crate) fn stream(&self, handle: &Handle) -> BoxStream<'static, Result<Bytes>> {
+        self.stream_with(handle, AHEAD)
+    }
+
+    fn stream_with(&self, handle: &Handle, ahead: usize) -> BoxStream<'static, Result<Bytes>> {
         let Some(pieces) = self.pieces.clone() else {
             return self.object.stream(handle).boxed();
         };
@@ -344,7 +358,7 @@ impl StoredBytes {
                 });
                 async { joined(task.await) }
             })
-            .buffered(AHEAD)
+            .buffered(ahead)
             .boxed()
     }
 

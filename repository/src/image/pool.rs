@@ -1,8 +1,8 @@
 //! A small pool of threads that keeps order: results come out as the work went in.
 //!
 //! Compression and decompression of an image run through it. What is in flight is bounded: an item
-//! waits with its giver until a worker is free, and as many results wait as there are workers, so
-//! that memory does not depend on the length of the stream.
+//! waits with its giver until a worker is free, and only so many results wait, so that memory does
+//! not depend on the length of the stream.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,16 +34,18 @@ pub(crate) struct Submit<I, O> {
 /// The side that takes results, in order.
 pub(crate) struct Collect<O>(Receiver<Slot<O>>);
 
-/// Starts `workers` threads. They end when the giving side is dropped.
+/// Starts `workers` threads. They end when the giving side is dropped. Up to `ahead` items are
+/// given after the one that the collector waits for: below `workers - 1`, some threads stay idle.
 pub(crate) fn start<I: Send + 'static, O: Send + 'static>(
     handle: &Handle,
     workers: usize,
+    ahead: usize,
     make: &MakeWork<I, O>,
 ) -> (Submit<I, O>, Collect<O>) {
     // Handed over, not queued: a frame that waits is four megabytes, and saves were no slower
     // without it.
     let (jobs, queue) = sync_channel::<Job<I, O>>(0);
-    let (order, results) = sync_channel(workers);
+    let (order, results) = sync_channel(ahead);
     let queue = Arc::new(Mutex::new(queue));
     for _ in 0..workers {
         let (queue, make) = (Arc::clone(&queue), Arc::clone(make));
@@ -124,7 +126,7 @@ mod tests {
     #[tokio::test]
     async fn results_keep_their_order() {
         let handle = Handle::current();
-        let (submit, collect) = start(&handle, 3, &doubling());
+        let (submit, collect) = start(&handle, 3, 3, &doubling());
         let giver = bridge::blocking(&handle, move || {
             (100..300).try_for_each(|item| submit.give(item))?;
             submit.done()
@@ -144,7 +146,7 @@ mod tests {
     #[tokio::test]
     async fn a_failure_arrives_in_its_place_and_a_cut_is_no_end() {
         let handle = Handle::current();
-        let (submit, collect) = start(&handle, 2, &doubling());
+        let (submit, collect) = start(&handle, 2, 2, &doubling());
         let giver = bridge::blocking(&handle, move || {
             submit.give(1)?;
             submit.give(77)?;

@@ -1,7 +1,7 @@
 //! The write side of an image: frames, zstd, age, digest, parts.
 //!
 //! ```text
-//! chunks -> [tap, frames] -> [zstd xN] -> [seek table, age, sha256, parts] -> upload
+//! frames -> [tap] -> [zstd xN] -> [seek table, age, sha256, parts] -> upload
 //! ```
 //! Each bracket is a thread, so that the caller's digest, compression and encryption overlap. The
 //! end of the stream is a message, never a closed channel: a source that dies cannot look like one
@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use age::Encryptor;
 use age::stream::StreamWriter;
-use bytes::Bytes;
 use etcdr_schemas::{RunningSha256, Sha256Digest, Sha256State};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -28,10 +27,10 @@ use crate::image::pool::{self, Collect, MakeWork, Submit};
 use crate::image::seek_table::{FRAME_SIZE, Frame, SECTION, SectionStates, SeekTable};
 use crate::store::upload::Sink;
 
-/// Batches between the caller and the framing thread.
+/// Frames between the caller and the tap's thread.
 const INPUT_QUEUE: usize = 1;
 
-/// Sees the plain bytes as they pass, on the framing thread: the caller makes its own digest and
+/// Sees the plain bytes as they pass, on a thread of its own: the caller makes its own digest and
 /// checks here.
 pub trait Tap: Send + 'static {
     /// Sees the next bytes.
@@ -88,13 +87,12 @@ impl Tap for () {
 
 /// What goes into the pipeline.
 pub(crate) enum Input {
-    /// Some chunks together: each message may wake a thread.
-    Chunks(Vec<Bytes>),
+    /// The bytes of a frame: [`FRAME_SIZE`] of them in all but the last.
+    Frame(Vec<u8>),
     End,
 }
 
 /// One frame as it came.
-#[derive(Default)]
 pub(crate) struct PlainFrame {
     bytes: Vec<u8>,
     /// Those that are known before its sections.
@@ -121,14 +119,14 @@ pub(crate) struct PipelineSetup {
 /// Buffers of the frames, before and after compression.
 #[derive(Clone)]
 pub(crate) struct FrameBuffers {
-    plain: Buffers,
+    pub(crate) plain: Buffers,
     packed: Buffers,
 }
 
 impl FrameBuffers {
-    /// As many as can be in flight: one per worker, one queued, one being filled or read.
+    /// As many as can be in flight: one per worker, one queued, one being filled, one being read.
     pub(crate) fn new(workers: usize) -> Self {
-        Self { plain: Buffers::new(workers + 2), packed: Buffers::new(workers + 3) }
+        Self { plain: Buffers::new(workers + 3), packed: Buffers::new(workers + 3) }
     }
 }
 
@@ -143,7 +141,7 @@ pub(crate) struct Sealed {
 /// The running stages.
 pub(crate) struct Pipeline<T> {
     pub(crate) input: mpsc::Sender<Input>,
-    pub(crate) framing: Blocking<(T, u64)>,
+    pub(crate) tapping: Blocking<(T, u64)>,
     pub(crate) sealing: Blocking<Sealed>,
 }
 
@@ -154,13 +152,13 @@ pub(crate) fn start<T: Tap, S: Sink + Send + 'static>(
     tap: T,
     sink: S,
 ) -> Pipeline<T> {
-    let (input, chunks) = mpsc::channel(INPUT_QUEUE);
-    let (submit, collect) = pool::start(handle, setup.workers, &setup.compress);
-    let FrameBuffers { plain, packed } = setup.buffers;
-    let framing = bridge::blocking(handle, move || frame_stage(chunks, tap, submit, &plain));
+    let (input, frames) = mpsc::channel(INPUT_QUEUE);
+    let (submit, collect) = pool::start(handle, setup.workers, setup.workers, &setup.compress);
+    let packed = setup.buffers.packed;
+    let tapping = bridge::blocking(handle, move || tap_stage(frames, tap, submit));
     let sealing =
         bridge::blocking(handle, move || seal_stage(&collect, setup.encryptor, sink, &packed));
-    Pipeline { input, framing, sealing }
+    Pipeline { input, tapping, sealing }
 }
 
 /// Compression with frame checksums and sizes, one context per worker.
@@ -201,47 +199,28 @@ fn parameters(level: i32) -> Vec<CParameter> {
     parameters
 }
 
-fn frame_stage<T: Tap>(
-    mut chunks: mpsc::Receiver<Input>,
+fn tap_stage<T: Tap>(
+    mut frames: mpsc::Receiver<Input>,
     mut tap: T,
     submit: Submit<PlainFrame, PackedFrame>,
-    buffers: &Buffers,
 ) -> Result<(T, u64)> {
-    let full = FRAME_SIZE as usize;
-    let empty = || PlainFrame { bytes: buffers.take(full), ..PlainFrame::default() };
-    let (mut size, mut frame) = (0u64, empty());
+    let mut size = 0u64;
     loop {
-        let batch = match chunks.blocking_recv() {
-            Some(Input::Chunks(batch)) => batch,
+        let bytes = match frames.blocking_recv() {
+            Some(Input::Frame(bytes)) => bytes,
             Some(Input::End) => break,
             None => return Err(Error::Stopped),
         };
-        for chunk in batch {
-            size = size.saturating_add(chunk.len() as u64);
-            let mut rest = chunk.as_ref();
-            while !rest.is_empty() {
-                let filled = frame.bytes.len() % SECTION;
-                if filled == 0 {
-                    frame.states.extend(tap.sha256_state());
-                }
-                let (now, later) = rest.split_at(rest.len().min(SECTION - filled));
-                tap.feed(now).map_err(Error::Tap)?;
-                frame.bytes.extend_from_slice(now);
-                rest = later;
-                if frame.bytes.len() == full {
-                    frame.index = tap.index(&frame.bytes);
-                    // Taken after the other was given, so that one less is in memory.
-                    submit.give(std::mem::take(&mut frame))?;
-                    frame = empty();
-                }
-            }
+        size = size.saturating_add(bytes.len() as u64);
+        let mut states = Vec::new();
+        for section in bytes.chunks(SECTION) {
+            states.extend(tap.sha256_state());
+            tap.feed(section).map_err(Error::Tap)?;
         }
+        let index = tap.index(&bytes);
+        submit.give(PlainFrame { bytes, states, index })?;
     }
     tap.finish().map_err(Error::Tap)?;
-    if !frame.bytes.is_empty() {
-        frame.index = tap.index(&frame.bytes);
-        submit.give(frame)?;
-    }
     submit.done()?;
     Ok((tap, size))
 }
@@ -360,6 +339,8 @@ impl<S: Write> Write for HashingWriter<S> {
 mod tests {
     use std::sync::Mutex;
 
+    use bytes::Bytes;
+
     use super::*;
 
     /// Keeps what was written; fails at a byte, and remembers whether it was closed.
@@ -442,16 +423,15 @@ mod tests {
             }))
         });
         let setup = PipelineSetup { workers: 2, compress, encryptor, buffers };
-        let Pipeline { input, framing, sealing } = start(&Handle::current(), setup, (), disk);
-        for piece in data.chunks(100_000) {
-            let chunk = Bytes::copy_from_slice(piece);
-            if input.send(Input::Chunks(vec![chunk])).await.is_err() {
+        let Pipeline { input, tapping, sealing } = start(&Handle::current(), setup, (), disk);
+        for frame in data.chunks(FRAME_SIZE as usize) {
+            if input.send(Input::Frame(frame.to_vec())).await.is_err() {
                 break;
             }
         }
         let _ = input.send(Input::End).await;
         let sealed = sealing.join().await;
-        assert!(sealed.is_err() || framing.join().await.is_ok());
+        assert!(sealed.is_err() || tapping.join().await.is_ok());
         sealed
     }
 

@@ -16,7 +16,8 @@ use bytes::Bytes;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::{RunningSha256, Sha256Digest};
 use futures_util::StreamExt as _;
-use tokio::sync::mpsc;
+use futures_util::stream::BoxStream;
+use tokio::runtime::Handle;
 
 use crate::bridge;
 use crate::buffers::Buffers;
@@ -37,21 +38,10 @@ pub(crate) fn read(opened: &Arc<OpenedImage>) -> PlainChunks {
     let buffers =
         FrameBuffers { packed: Buffers::new(WORKERS + 3), plain: Buffers::new(WORKERS + 3) };
     let unpack = unpack(&opened.image.key, &buffers);
-    let (submit, collect) = pool::start(&opened.handle, WORKERS, &unpack);
-    let (feed, stored) = mpsc::channel(1);
-    let mut stream = opened.stored.stream(&opened.handle);
-    let pump = async move {
-        // Room first: a piece that waits for it is four megabytes.
-        while let Ok(room) = feed.reserve().await
-            && let Some(chunk) = stream.next().await
-        {
-            room.send(chunk);
-        }
-    };
-    let _detached = opened.handle.spawn(pump);
+    let (submit, collect) = pool::start(&opened.handle, WORKERS, WORKERS - 1, &unpack);
     let (splitting, plain) = (Arc::clone(opened), buffers.plain.clone());
     let _detached = bridge::blocking(&opened.handle, move || {
-        split_stage(&splitting, stored, submit, &buffers.packed);
+        split_stage(&splitting, submit, &buffers.packed);
         Ok(())
     });
     let ordering = Arc::clone(opened);
@@ -99,14 +89,9 @@ fn unpack(key: &str, buffers: &FrameBuffers) -> MakeWork<PackedFrame, PlainFrame
 }
 
 /// Reads the stored bytes once, in order, and cuts the frames out of them.
-fn split_stage(
-    opened: &OpenedImage,
-    stored: mpsc::Receiver<Result<Bytes>>,
-    submit: Submit<PackedFrame, PlainFrame>,
-    buffers: &Buffers,
-) {
+fn split_stage(opened: &OpenedImage, submit: Submit<PackedFrame, PlainFrame>, buffers: &Buffers) {
     let digest = Arc::new(OnceLock::new());
-    let reader = StoredReader::new(stored, Arc::clone(&digest));
+    let reader = StoredReader::new(opened, Arc::clone(&digest));
     match split(opened, reader, &submit, buffers)
         .and_then(|()| check_stored(&opened.image, &digest))
     {
@@ -206,26 +191,38 @@ fn order_stage(
 
 /// The stored bytes as a blocking reader that hashes what passes.
 struct StoredReader {
-    chunks: mpsc::Receiver<Result<Bytes>>,
+    /// `None` after their end, and after an error of the runtime.
+    chunks: Option<BoxStream<'static, Result<Bytes>>>,
+    handle: Handle,
     current: Bytes,
     hasher: RunningSha256,
     digest: Arc<OnceLock<Sha256Digest>>,
 }
 
 impl StoredReader {
-    fn new(chunks: mpsc::Receiver<Result<Bytes>>, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
-        Self { chunks, current: Bytes::new(), hasher: RunningSha256::new(), digest }
+    fn new(opened: &OpenedImage, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
+        let (chunks, handle) = (Some(opened.stream()), opened.handle.clone());
+        Self { chunks, handle, current: Bytes::new(), hasher: RunningSha256::new(), digest }
+    }
+
+    /// The stream reads ahead by itself, so nothing waits in between: a piece is four megabytes.
+    fn next_chunk(&mut self) -> Result<Option<Bytes>> {
+        self.current = Bytes::new();
+        let Some(chunks) = self.chunks.take() else { return Ok(None) };
+        let (chunk, rest) = bridge::wait(&self.handle, async { Ok(chunks.into_future().await) })?;
+        self.chunks = chunk.is_some().then_some(rest);
+        chunk.transpose()
     }
 }
 
 impl BufRead for StoredReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         while self.current.is_empty() {
-            let Some(chunk) = self.chunks.blocking_recv() else {
+            let Some(chunk) = self.next_chunk().map_err(Error::into_io)? else {
                 self.digest.get_or_init(|| self.hasher.clone().finish());
                 break;
             };
-            self.current = chunk.map_err(Error::into_io)?;
+            self.current = chunk;
             self.hasher.update(&self.current);
         }
         Ok(&self.current)
