@@ -7,6 +7,7 @@
 
 use std::ffi::OsString;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -284,6 +285,11 @@ fn summary(phase: NodePhase, why: &str) -> String {
 
 // Starts the member, and ends it.
 
+/// Makes a data directory that only its owner can enter, unless it is there.
+fn create_data_dir(dir: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
+
 impl Loop {
     async fn start(&mut self, formation: &Formation) -> Next {
         if let Err(error) = self.prepare(formation) {
@@ -317,7 +323,7 @@ impl Loop {
     fn prepare(&self, formation: &Formation) -> io::Result<()> {
         let data_dir = self.with.etcd.data_dir();
         if *formation != Formation::Continued {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
+            create_data_dir(data_dir)?;
         }
         match self.folder.record()? {
             Some(record) if record.clean => {

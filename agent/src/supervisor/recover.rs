@@ -20,7 +20,7 @@ use etcdr_schemas::{ClusterId, Hidden, MemberId, NodePhase, RaftIndex};
 use tokio::time::sleep;
 
 use super::keep::others;
-use super::{Loop, Next};
+use super::{Loop, Next, create_data_dir};
 use crate::Error;
 
 /// Pause after archived changes could not be used: each try reads all of them.
@@ -203,7 +203,7 @@ impl Loop {
         let prepared = self.examine_plan(&repository, plan).await?;
         let io = |error: io::Error| (error.to_string(), "Mend what is named.".to_owned());
         let (dir, wal) = (etcd.data_dir(), etcd.wal_dir());
-        std::fs::create_dir_all(dir).map_err(io)?;
+        create_data_dir(dir).map_err(io)?;
         let now = (self.with.clock)();
         aside::move_aside(dir, wal.as_deref(), why, Some(record), now).map_err(io)?;
         let restored = prepared.carry_out(etcd, self.with.clock.clone()).await;
@@ -430,7 +430,7 @@ impl Loop {
         if !moved.is_empty() {
             tracing::warn!(?moved, "the old data were moved aside; delete them when you like");
         }
-        std::fs::create_dir_all(dir)?;
+        create_data_dir(dir)?;
         let disk = mark(dir, &self.with.disk_id)?;
         let new = MemberRecord {
             member_id,

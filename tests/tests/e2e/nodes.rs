@@ -167,6 +167,8 @@ fn a_member_that_lost_its_data_comes_back_as_a_new_one() {
         };
         until("there are three voters again", healed, || nodes[2].said());
         serves(version, &nodes[2]);
+        let permissions = nodes[2].data_dir().metadata().unwrap().permissions();
+        assert_eq!(std::os::unix::fs::PermissionsExt::mode(&permissions) & 0o777, 0o700);
         let read = ctl(version, &nodes[2], &["get", "k", "--consistency=s"]).ok();
         assert_eq!(read.stdout_text(), "k\nv\n");
         nodes.iter_mut().for_each(Node::stop);
