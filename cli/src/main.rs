@@ -50,6 +50,13 @@ use crate::failure::Result;
 use crate::help::Detail;
 use crate::options::LogFormat;
 
+/// musl's allocator maps and unmaps memory for every few frames of a stream, which doubles the
+/// processor time of a save. `scripts/dist-build` has the settings. On ARM64, jemalloc would have
+/// to be built for one size of pages.
+#[cfg(all(target_env = "musl", target_arch = "x86_64"))]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Stack of a thread, in bytes: a capture needs more than tokio's 2 MiB where nothing is optimised.
 const STACK: usize = 8 << 20;
 
