@@ -14,6 +14,7 @@
 //! needs no disk of the auditor's.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use chrono::{DateTime, Duration, Utc};
@@ -68,6 +69,8 @@ pub struct AuditRequest {
     pub memory: Memory,
     /// Opens images, from level `content` on.
     pub identities: Identities,
+    /// See [`crate::verify::VerifyOptions::scratch_dir`].
+    pub scratch_dir: Option<PathBuf>,
     /// Where reports go.
     pub destination: Destination,
     /// Least time between two reports on the way.
@@ -135,6 +138,7 @@ pub async fn run(
         cluster: &request.cluster,
         level: baseline.settings.level,
         identities: &request.identities,
+        scratch_dir: request.scratch_dir.as_deref(),
         facts: &baseline.facts,
         clock,
         progress,

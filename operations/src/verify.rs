@@ -1,6 +1,6 @@
 //! Checks one snapshot or one file level by level, until a level fails.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{io, thread};
 
@@ -111,8 +111,23 @@ pub const KINDS: [FindingKind; 10] = [
     LEDGER_UNREADABLE,
 ];
 
-/// Verifies one snapshot of a repository up to `level`. Nothing is written to disk. `identities`
-/// are used from level `content` on.
+/// How a snapshot is verified. A [`Level`] alone writes nothing to disk.
+#[derive(Debug, Clone)]
+pub struct VerifyOptions {
+    /// The last level.
+    pub level: Level,
+    /// Where level `semantic` may keep an unnamed file when there are a million rows or more. It
+    /// holds hashes of keys and numbers, no key and no value.
+    pub scratch_dir: Option<PathBuf>,
+}
+
+impl From<Level> for VerifyOptions {
+    fn from(level: Level) -> Self {
+        Self { level, scratch_dir: None }
+    }
+}
+
+/// Verifies one snapshot of a repository. `identities` are used from level `content` on.
 ///
 /// # Errors
 /// When the check could not be made: no key, store unreachable. Damage is a finding.
@@ -120,12 +135,12 @@ pub async fn snapshot(
     repository: &Repository,
     cluster: &ClusterName,
     id: &SnapshotId,
-    level: Level,
+    options: impl Into<VerifyOptions>,
     identities: &Identities,
     progress: &Arc<dyn Progress>,
     now: DateTime<Utc>,
 ) -> Result<VerifyReport, Error> {
-    let mut run = Verification::new(id.to_string(), level);
+    let mut run = Verification::new(id.to_string(), options.into());
     let loaded = match repository.manifest(cluster, id).await {
         Ok(loaded) => loaded,
         Err(error) => {
@@ -162,11 +177,11 @@ pub async fn snapshot(
 pub async fn image(
     repository: &Repository,
     manifest: &Manifest,
-    level: Level,
+    options: impl Into<VerifyOptions>,
     identities: &Identities,
     progress: &Arc<dyn Progress>,
 ) -> (VerifyReport, Result<(), Error>) {
-    let mut run = Verification::new(manifest.id.to_string(), level);
+    let mut run = Verification::new(manifest.id.to_string(), options.into());
     run.note(Level::Manifest, Vec::new());
     let outcome = image_levels(repository, manifest, identities, &mut run, progress).await;
     (run.report, outcome)
@@ -186,7 +201,7 @@ async fn image_levels(
     }
     let mut read = None;
     if run.wants(Level::Content) {
-        match read_content(repository, manifest, identities, run.report.level, progress).await {
+        match read_content(repository, manifest, identities, run.options(), progress).await {
             Err(error) if !matches!(error.exit_code(), ExitCode::Damaged | ExitCode::Key) => {
                 return Err(error);
             }
@@ -207,8 +222,8 @@ async fn image_levels(
     run.note(Level::Content, content.findings);
     if run.wants(Level::Structure) {
         let (random, shown) = (sealed.random(), Arc::clone(progress));
-        let (level, manifest) = (run.report.level, manifest.clone());
-        let again = move || examine(random, level, Some(&manifest), shown.as_ref());
+        let (options, manifest) = (run.options(), manifest.clone());
+        let again = move || examine(random, &options, Some(&manifest), shown.as_ref());
         let examined = spawn_blocking(move || examined.map_or_else(again, Ok));
         run.note_examined(examined.await?, &image.key)?;
     }
@@ -281,7 +296,7 @@ async fn read_content(
     repository: &Repository,
     manifest: &Manifest,
     identities: &Identities,
-    level: Level,
+    VerifyOptions { level, scratch_dir }: VerifyOptions,
     progress: &Arc<dyn Progress>,
 ) -> Result<ReadImage, Error> {
     let (image, manifest) = (&manifest.image, manifest.clone());
@@ -290,14 +305,15 @@ async fn read_content(
     let (size, sha256) = (image.plain_size, image.plain_sha256);
     let expected = move |checked| Some(Expected { size, sha256, checked });
     let read = move || {
-        let (chunks, by_reader) = (sealed.chunks(), expected(Checked::ByReader));
+        let (mut chunks, by_reader) = (sealed.chunks(), expected(Checked::ByReader));
         let (mut content, examined) = match level {
             Level::Semantic => semantic::content_and_rows(
-                chunks,
+                &mut chunks,
                 by_reader,
-                sealed.random(),
+                &sealed.random(),
                 Some(&manifest),
-                workers(),
+                workers().into(),
+                scratch_dir.as_deref(),
                 &*progress,
             )?,
             Level::Structure => {
@@ -324,17 +340,18 @@ fn workers() -> usize {
     thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS)
 }
 
-/// The levels that read a database, up to `level`.
+/// The levels that read a database.
 fn examine(
     image: impl ReadAt,
-    level: Level,
+    options: &VerifyOptions,
     manifest: Option<&Manifest>,
     progress: &dyn Progress,
 ) -> etcdr_restore_engine::Result<Examined> {
     let workers = workers();
-    if level >= Level::Semantic {
+    if options.level >= Level::Semantic {
         let budget = ScanBudget { table: semantic::KEY_TABLE, ..workers.into() };
-        return semantic::examine(image, manifest, budget, progress);
+        let scratch_dir = options.scratch_dir.as_deref();
+        return semantic::examine_with(&image, manifest, budget, scratch_dir, progress);
     }
     let structure = engine::structure_with(image, workers, progress)?;
     Ok(Examined { structure, semantic: None })
@@ -348,16 +365,18 @@ fn examine(
 pub async fn file(
     path: &Path,
     chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
-    level: Level,
+    options: impl Into<VerifyOptions>,
     progress: &Arc<dyn Progress>,
 ) -> Result<VerifyReport, Error> {
-    let subject = path.display().to_string();
-    let mut run = Verification::new(subject.clone(), level.max(Level::Content));
+    let (subject, mut options) = (path.display().to_string(), options.into());
+    options.level = options.level.max(Level::Content);
+    let mut run = Verification::new(subject.clone(), options.clone());
     // The database in a plain file is checked while its bytes are hashed: both mostly wait for the
     // same pages of the file.
-    let plain = level >= Level::Structure && unpack::is_plain(path)?;
+    let plain = options.level >= Level::Structure && unpack::is_plain(path)?;
     let examined = if plain { Some(LocalFile::open(path)?) } else { None };
-    let examined = examined.map(|file| spawn_blocking(move || examine(file, level, None, &Hidden)));
+    let examined =
+        examined.map(|file| spawn_blocking(move || examine(file, &options, None, &Hidden)));
     let shown = Arc::clone(progress);
     let content = spawn_blocking(move || engine::content(chunks, None, shown.as_ref()));
     match content.await? {
@@ -399,11 +418,13 @@ pub fn verdict<E: Diagnose + ?Sized>(found: &[Finding], end: Result<(), &E>) -> 
 /// Runs levels one after the other until one fails.
 struct Verification {
     report: VerifyReport,
+    scratch_dir: Option<PathBuf>,
 }
 
 impl Verification {
-    fn new(subject: String, level: Level) -> Self {
+    fn new(subject: String, VerifyOptions { level, scratch_dir }: VerifyOptions) -> Self {
         Self {
+            scratch_dir,
             report: VerifyReport {
                 subject,
                 level,
@@ -415,6 +436,10 @@ impl Verification {
                 contents: None,
             },
         }
+    }
+
+    fn options(&self) -> VerifyOptions {
+        VerifyOptions { level: self.report.level, scratch_dir: self.scratch_dir.clone() }
     }
 
     /// Whether the next level is wanted and everything before it passed.

@@ -46,6 +46,7 @@ fn request(selection: Selection) -> AuditRequest {
         resume: false,
         limits: Limits::default(),
         identities: Identities::none(),
+        scratch_dir: None,
         destination: Destination::Repository(None),
         checkpoint: Duration::zero(),
         nonce: NONCE.fetch_add(1, Ordering::SeqCst),

@@ -11,8 +11,8 @@ mod support;
 use std::sync::Arc;
 
 use etcdr_repository::{
-    Error, Location, PublicKey, Recipients, Repository, SealedSegment, SigningKey, TransferError,
-    sign,
+    Error, Location, PackedBlocks, PublicKey, Recipients, Repository, SealedSegment, SigningKey,
+    TransferError, sign,
 };
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Decoder, Encoded, Encoder, deletion};
@@ -138,7 +138,10 @@ async fn what_etcd_can_hold_is_archived_and_read_again() {
         let last = if one_revision { 9 } else { 8 + i64::try_from(rows.len()).unwrap() };
         let head = head(Some(to.id()), last, &encoded);
         let recipients = Some(keys.recipients.clone());
-        let sealed = SealedSegment::seal(head, encoded.blocks, recipients, None).await.unwrap();
+        let sealed =
+            SealedSegment::seal(head, PackedBlocks::of(&encoded.blocks).unwrap(), recipients, None)
+                .await
+                .unwrap();
         assert!(to.write_segment(&sealed).await.unwrap());
         let listed = to.segments(&ClusterName::default(), HISTORY).await.unwrap();
         let (found, blocks) = to.read_segment(&listed[0], &keys.identities).await.unwrap();
@@ -192,7 +195,14 @@ impl Two {
         let encoded = encode(&[put(9, b"a", b"staging")], false, "").unwrap();
         let none: Option<Recipients> = None;
         let head = head(repository_id, 9, &encoded);
-        SealedSegment::seal(head, encoded.blocks, none, Some(&self.signer)).await.unwrap()
+        SealedSegment::seal(
+            head,
+            PackedBlocks::of(&encoded.blocks).unwrap(),
+            none,
+            Some(&self.signer),
+        )
+        .await
+        .unwrap()
     }
 
     /// Puts all objects into the other repository whose keys have this in them.

@@ -152,7 +152,7 @@ pub use overview::Overview;
 pub use publish::{Committed, Discard};
 pub use reports::StoredReport;
 pub use repository::{InfoSignature, MAX_SNAPSHOTS, Repository};
-pub use segments::{ListedSegment, OpenSegment, SealedSegment};
+pub use segments::{ListedSegment, OpenSegment, PackedBlocks, SealedSegment};
 pub use sign::{PublicKey, SigningKey};
 pub use store::location::{Location, StoreOptions};
 pub use store::objects::WriteCondition;

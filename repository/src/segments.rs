@@ -32,7 +32,7 @@ use sealed::Preamble;
 
 mod sealed;
 
-pub use sealed::{OpenSegment, SealedSegment};
+pub use sealed::{OpenSegment, PackedBlocks, SealedSegment};
 
 /// Most segments of a history that are listed: a day of one a second, and a year of packs.
 const MAX_SEGMENTS: usize = 250_000;

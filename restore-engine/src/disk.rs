@@ -4,3 +4,4 @@
 pub mod durable;
 pub mod local;
 pub mod outfile;
+pub(crate) mod scratch;

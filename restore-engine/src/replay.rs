@@ -206,7 +206,7 @@ fn write_rows<R: ReadAt, W: Write + Seek>(
         if row.main <= last.main || row.main > at || !passing.row(row, added) {
             return Ok(());
         }
-        out.row(&row.encode(), added)
+        row.with_bytes(|key| out.row(key, added))
     })
 }
 

@@ -278,6 +278,7 @@ async fn a_live_member_is_saved_and_an_audit_finds_the_snapshot_good() {
         resume: false,
         limits: Limits::default(),
         identities: identities.clone(),
+        scratch_dir: None,
         destination: audit::Destination::Repository(None),
         checkpoint: Duration::zero(),
         nonce: 9,

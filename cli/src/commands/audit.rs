@@ -285,6 +285,7 @@ impl Args {
             recipients,
             memory: Memory::of(&global.settings),
             identities,
+            scratch_dir: Some(std::env::temp_dir()),
             destination,
             checkpoint: span(self.checkpoint),
             nonce: u32::from_le_bytes(context::random()?),

@@ -281,10 +281,10 @@ fn file_for(data_dir: Option<&Path>) -> Result<OutFile, archive::Error> {
     let there = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     // The directory itself may be a disk of its own, and must stay empty for all who look.
     if let Some(file) = OutFile::unseen(&there.join("moment"))? {
-        return Ok(file);
+        return Ok(file.with_write_behind()?);
     }
     let beside = if there == data_dir { there.parent() } else { Some(there) };
-    moments::file_in(beside.unwrap_or(there))
+    Ok(moments::file_in(beside.unwrap_or(there))?.with_write_behind()?)
 }
 
 fn say(quiet: bool, warnings: &[String], notes: &[String]) {

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use etcdr_operations::files::Error as FileError;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::verify;
+use etcdr_operations::verify::{self, VerifyOptions};
 use etcdr_repository::{Identities, Repository, SnapshotName, unpack};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{FileState, Finding, Level, VerifyReport};
@@ -203,6 +203,10 @@ impl Args {
     }
 }
 
+fn options(level: Level) -> VerifyOptions {
+    VerifyOptions { level, scratch_dir: Some(std::env::temp_dir()) }
+}
+
 async fn verify_file(
     global: &Global,
     file: &Path,
@@ -213,7 +217,7 @@ async fn verify_file(
     let identities = unpack::identities_for(file, || global.identities())?;
     let chunks = stop.guard(unpack::open_with(file, &identities)?);
     if level <= Level::Content || unpack::is_plain(file)? {
-        return Ok(verify::file(file, chunks, level, &progress).await?);
+        return Ok(verify::file(file, chunks, options(level), &progress).await?);
     }
     let content = verify::file(file, chunks, Level::Content, &progress).await?;
     if !content.ok {
@@ -222,7 +226,7 @@ async fn verify_file(
     // Deeper levels read at random.
     let plain = PlainFile::open_with(file, &identities).await?;
     let chunks = stop.guard(unpack::open(&plain.path())?);
-    let report = verify::file(&plain.path(), chunks, level, &progress).await?;
+    let report = verify::file(&plain.path(), chunks, options(level), &progress).await?;
     Ok(VerifyReport { subject: file.display().to_string(), ..report })
 }
 
@@ -230,7 +234,9 @@ async fn verify_file(
 async fn verify_listed(global: &Global, name: &SnapshotName, level: Level) -> Result<VerifyReport> {
     files::check_level(global, level)?;
     let error = match files::fetch(global, name).await {
-        Ok(file) => return Ok(file.verify(level, &progress::for_stderr(global.quiet)).await?),
+        Ok(file) => {
+            return Ok(file.verify(options(level), &progress::for_stderr(global.quiet)).await?);
+        }
         Err(error) => error,
     };
     let Some(FileError::UnusableFile { name, state: FileState::Damaged, reason }) =
@@ -265,8 +271,15 @@ async fn snapshot(
     };
     let (cluster, now, progress) =
         (&global.cluster, context::now(), progress::for_stderr(global.quiet));
-    let verified =
-        verify::snapshot(repository, cluster, &named.id, level, &identities, &progress, now);
+    let verified = verify::snapshot(
+        repository,
+        cluster,
+        &named.id,
+        options(level),
+        &identities,
+        &progress,
+        now,
+    );
     let report = verified.await?;
     verify::remember(&global.settings, &named.id, &report);
     Ok((report, !named.warnings.is_empty()))

@@ -80,11 +80,14 @@ impl Finder<'_> {
         let mut parts = self.parts_of(moment).await?;
         parts.segments.failed = Arc::clone(failed);
         let work = move || {
+            let dir = file.dir().to_owned();
             let out = BufWriter::with_capacity(1 << 20, file);
             let source = parts.source.clone();
-            let (done, target, proven) = parts.replay(history, out, progress.as_ref())?;
+            let (done, target, proven) =
+                parts.replay(history, out, Some(&dir), progress.as_ref())?;
             let content = format!("{source} {} {:?}", target.at, target.compacted);
-            let file = done.out.into_inner().map_err(io::IntoInnerError::into_error)?;
+            let mut file = done.out.into_inner().map_err(io::IntoInnerError::into_error)?;
+            file.end_write_behind()?;
             let size = file.now_at().metadata()?.len();
             Ok(WrittenMoment {
                 file,
@@ -111,7 +114,7 @@ impl Finder<'_> {
         progress: Arc<dyn Progress>,
     ) -> Result<Option<StreamHash>, Error> {
         let parts = self.parts_of(moment).await?;
-        let work = move || parts.replay(History::All, io::empty(), progress.as_ref());
+        let work = move || parts.replay(History::All, io::empty(), None, progress.as_ref());
         spawn_blocking(work).await?.map(|(_, _, proven)| proven)
     }
 
@@ -148,9 +151,10 @@ impl Parts {
         mut self,
         history: History,
         out: W,
+        scratch_dir: Option<&Path>,
         progress: &dyn Progress,
     ) -> Result<(Replayed<W>, Moment, Option<StreamHash>), Error> {
-        let (db, at) = (Db::open(self.base)?, self.at);
+        let (db, at) = (Db::open(self.base)?.with_scratch_dir(scratch_dir), self.at);
         // What the snapshot had lost to a compaction by then is in no later hash.
         let facts = facts(&db)?;
         let dropped = facts.compact_revision.map_or(-1, |compacted| compacted.0);

@@ -118,7 +118,7 @@ impl<'a> Archiver<'a> {
         }
         for SegmentHead { first, last, sum, writer, .. } in heads.into_iter().rev() {
             let ours = reader.rows().after(Revision(first.0 - 1)).until(last);
-            if ours.encode(String::new()).await?.sum != sum {
+            if ours.sum().await? != sum {
                 let (ours, theirs) = (session.status.member_id, writer.member);
                 let what = format!("member {ours} has other rows than {theirs} had archived");
                 return Err(Error::Parted { what, first });

@@ -90,8 +90,7 @@ impl<'a> Archiver<'a> {
             // Others are told when the store answers, and begin a new history.
             let newest = &offline.newest;
             let theirs = offline.reader.rows().until(newest.last);
-            offline.same = theirs.last() == Some(newest.last)
-                && theirs.encode(String::new()).await?.sum == newest.sum;
+            offline.same = theirs.last() == Some(newest.last) && theirs.sum().await? == newest.sum;
             if !offline.same {
                 return Ok(());
             }

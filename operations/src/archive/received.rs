@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_node::{Change, Watch, Watched};
-use etcdr_repository::{Recipients, SealedSegment, SigningKey};
+use etcdr_repository::{PackedBlocks, Recipients, SealedSegment, SigningKey};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Encoded, Encoder, Received, deletion};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::SegmentHead;
+use etcdr_schemas::stream::{RowSum, SegmentHead};
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, interval};
 
@@ -146,13 +146,13 @@ impl Rows {
         part
     }
 
-    /// Packs them, with lines of JSON beside them. The watch is read meanwhile: a member makes
-    /// those wait long that fall behind.
+    /// The sum that a segment of them has. The watch is read meanwhile: a member makes those wait
+    /// long that fall behind.
     ///
     /// # Errors
     /// When a row is missing.
-    pub(super) async fn encode(self, metadata: String) -> Result<Encoded, Error> {
-        Ok(spawn_blocking(move || self.encoded(&metadata)).await??)
+    pub(super) async fn sum(self) -> Result<RowSum, Error> {
+        Ok(spawn_blocking(move || self.encode("", &mut |_| Ok(()))).await??.sum)
     }
 
     /// Makes a segment of them. The head is completed with what they are.
@@ -170,7 +170,12 @@ impl Rows {
         let (from, to) = (time(self.rows.first()), time(self.rows.last()));
         let (first, last) = (self.first(), self.last());
         let late = self.rows.iter().all(Row::is_late);
-        let encoded = self.encode(metadata).await?;
+        let pack = move || {
+            let mut packed = PackedBlocks::new()?;
+            let encoded = self.encode(&metadata, &mut |block| Ok(packed.push(block)?))?;
+            Ok::<_, Error>((encoded, packed))
+        };
+        let (encoded, packed) = spawn_blocking(pack).await??;
         let head = SegmentHead {
             first: first.unwrap_or(head.first),
             last: last.unwrap_or(head.last),
@@ -181,13 +186,19 @@ impl Rows {
             late,
             ..head
         };
-        Ok(SealedSegment::seal(head, encoded.blocks, recipients, key).await?)
+        Ok(SealedSegment::seal(head, packed, recipients, key).await?)
     }
 
-    fn encoded(&self, metadata: &str) -> Result<Encoded, EngineError> {
+    /// Gives each block to `take` as soon as it is full, so that they are not all in memory.
+    fn encode(
+        &self,
+        metadata: &str,
+        take: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
+    ) -> Result<Encoded, Error> {
         let (mut encoder, mut times) = (Encoder::default(), Vec::<Received>::new());
         for row in &self.rows {
             encoder.row(row.at, &row.message)?;
+            encoder.full_blocks().try_for_each(|block| take(&block))?;
             let (revision, millis, late) = (row.at.main, row.millis, row.late);
             let due = |one: &Received| {
                 one.revision < revision && millis >= one.millis.saturating_add(TIMES_EVERY)
@@ -196,7 +207,9 @@ impl Rows {
                 times.push(Received { revision, millis, late });
             }
         }
-        Ok(encoder.finish(&times, metadata.as_bytes()))
+        let mut encoded = encoder.finish(&times, metadata.as_bytes());
+        encoded.blocks.drain(..).try_for_each(|block| take(&block))?;
+        Ok(encoded)
     }
 }
 
@@ -380,7 +393,7 @@ mod tests {
         let places: Vec<_> = rows.all().iter().map(|row| (row.at.main.0, row.at.sub)).collect();
         assert_eq!(places, [(7, 0), (8, 0), (8, 1), (9, 0)]);
         assert!(rows.all()[0].is_late() && !rows.all()[1].is_late());
-        let sum = |rows: &Rows| rows.encoded("").unwrap().sum;
+        let sum = |rows: &Rows| rows.encode("", &mut |_| Ok(())).unwrap().sum;
         let (all, whole) = (rows.bytes(), sum(&rows));
         let begun = rows.until(Revision(8));
         let mut first = rows.take_until(Revision(8));
@@ -393,6 +406,6 @@ mod tests {
         let mut holed = first.clone();
         holed.rows.remove(1);
         holed.rows.remove(1);
-        assert!(holed.encoded("").is_err());
+        assert!(holed.encode("", &mut |_| Ok(())).is_err());
     }
 }

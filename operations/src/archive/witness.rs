@@ -101,7 +101,7 @@ impl Archiver<'_> {
             reader.until(last).await?;
             let theirs = reader.rows().after(Revision(first.0 - 1)).until(last);
             reader.forget(last);
-            let same = reader.during(theirs.encode(String::new())).await??.sum == sum;
+            let same = reader.during(theirs.sum()).await?? == sum;
             if !same {
                 let (one, other) = (session.status.member_id, status.member_id);
                 tracing::error!(%one, %other, %first, %last, "two members have other changes");

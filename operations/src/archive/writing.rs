@@ -310,8 +310,7 @@ impl<'a> Writer<'a> {
                 self.newest = Some(head);
                 return Ok(Theirs::NotYetHere);
             }
-            let ours = self.waiting.until(head.last).encode(String::new()).await?;
-            if ours.sum != head.sum {
+            if self.waiting.until(head.last).sum().await? != head.sum {
                 let (ours, theirs) = (self.status.member_id, head.writer.member);
                 let what = format!("member {ours} has other rows than {theirs} had archived");
                 return Err(Error::Parted { what, first });

@@ -2,6 +2,7 @@
 //! next one follows.
 
 use std::collections::VecDeque;
+use std::path::Path;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
@@ -28,6 +29,7 @@ pub(super) struct Walk<'a> {
     pub(super) cluster: &'a ClusterName,
     pub(super) level: Level,
     pub(super) identities: &'a Identities,
+    pub(super) scratch_dir: Option<&'a Path>,
     pub(super) facts: &'a ClusterFacts,
     pub(super) clock: &'a Clock,
     pub(super) progress: &'a Arc<dyn Progress>,
@@ -131,8 +133,10 @@ impl Walk<'_> {
         };
         let hidden: Arc<dyn Progress> = Arc::new(Hidden);
         let manifest = &loaded.manifest;
+        let scratch_dir = self.scratch_dir.map(Path::to_owned);
+        let options = verify::VerifyOptions { level: self.level, scratch_dir };
         let (report, outcome) =
-            verify::image(self.repository, manifest, self.level, self.identities, &hidden).await;
+            verify::image(self.repository, manifest, options, self.identities, &hidden).await;
         let passed = report.passed.last().copied();
         let mut examined = match outcome {
             Ok(()) => {

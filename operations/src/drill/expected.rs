@@ -38,7 +38,7 @@ pub(super) fn of_image(image: impl ReadAt) -> Result<Records> {
 
 /// The hash that the live members gave of these data, computed again.
 pub(super) fn hash(db: &Path, saved: &HashKv) -> Result<OfflineHash> {
-    let db = Db::open(LocalFile::open(db)?)?;
+    let db = Db::open(LocalFile::open(db)?)?.with_scratch_dir(db.parent());
     scan::former_hash_kv(&db, saved.revision, saved.compact_revision, WORKERS)
 }
 
@@ -72,7 +72,8 @@ fn by_prefix(all: &Prefixes) -> Vec<(String, u64)> {
 
 /// How many values of Kubernetes' objects do not decode; `None` where there are no such objects.
 pub(super) fn undecoded(db: &Path) -> Result<Option<u64>> {
-    let examined = semantic::examine(LocalFile::open(db)?, None, WORKERS, &Hidden)?;
+    let file = LocalFile::open(db)?;
+    let examined = semantic::examine_with(&file, None, WORKERS.into(), db.parent(), &Hidden)?;
     let held = examined.semantic.and_then(|semantic| semantic.contents);
     let unknown = |held: &Contents| {
         let unknown = held.encodings.iter().find(|encoding| encoding.name == "unknown");

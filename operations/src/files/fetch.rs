@@ -9,7 +9,7 @@ use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::diagnose::uncarry;
-use etcdr_schemas::report::{FileState, Level, VerifyReport};
+use etcdr_schemas::report::{FileState, VerifyReport};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Progress};
 use futures_util::StreamExt as _;
 
@@ -57,12 +57,12 @@ impl FetchedFile {
     /// When the check could not be made. Damage is a finding.
     pub async fn verify(
         &self,
-        level: Level,
+        options: impl Into<verify::VerifyOptions>,
         progress: &Arc<dyn Progress>,
     ) -> Result<VerifyReport, Error> {
         let (path, name, stop) = (self.path(), &self.file.facts.name, StopOnDrop::default());
         let chunks = stop.0.guard(unpack::open(&path)?);
-        let mut report = verify::file(&path, chunks, level, progress).await?;
+        let mut report = verify::file(&path, chunks, options, progress).await?;
         for finding in &mut report.findings {
             finding.place = if finding.place == report.subject {
                 name.clone()

@@ -10,7 +10,9 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::{Error, Finder, FoundMoment, MomentName};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::trust::memory::Memory;
-use etcdr_repository::{Identities, Location, Repository, SealOptions, SealedSegment};
+use etcdr_repository::{
+    Identities, Location, PackedBlocks, Repository, SealOptions, SealedSegment,
+};
 use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_restore_engine::segment::{Encoder, Received};
@@ -412,7 +414,10 @@ impl World {
             begun: None,
             extra: serde_json::Map::new(),
         };
-        let sealed = SealedSegment::seal(head, encoded.blocks, None, None).await.unwrap();
+        let sealed =
+            SealedSegment::seal(head, PackedBlocks::of(&encoded.blocks).unwrap(), None, None)
+                .await
+                .unwrap();
         assert!(self.repository.write_segment(&sealed).await.unwrap());
         let part = if kind == SegmentKind::Live { "/live/" } else { "/packs/" };
         let stored = at(second + last - first + 1);

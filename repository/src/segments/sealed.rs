@@ -43,20 +43,21 @@ pub struct SealedSegment {
 }
 
 impl SealedSegment {
-    /// Packs, encrypts and signs a segment. The body of `head` is filled in.
+    /// Encrypts and signs a segment. The body of `head` is filled in.
     ///
     /// # Errors
-    /// [`Error::Compress`], [`Error::Encrypt`], [`Error::BadKey`].
+    /// [`Error::Encrypt`], [`Error::BadKey`]; [`Error::Worker`] for one that no reader would take.
     pub async fn seal(
         mut head: SegmentHead,
-        blocks: Vec<Vec<u8>>,
+        blocks: PackedBlocks,
         recipients: Option<Recipients>,
         key: Option<&SigningKey>,
     ) -> Result<Self> {
+        blocks.check()?;
         let encrypted = recipients.is_some();
         head.body.recipients = recipients.as_ref().map(listed_recipients).unwrap_or_default();
-        head.body.frames = u32::try_from(blocks.len()).unwrap_or(u32::MAX);
-        let packed = bridge::blocking(&Handle::current(), move || pack(&blocks, recipients));
+        head.body.frames = u32::try_from(blocks.table.frames().len()).unwrap_or(u32::MAX);
+        let packed = bridge::blocking(&Handle::current(), move || blocks.into_body(recipients));
         let bytes = assembled(&mut head, &packed.join().await?, key)?;
         Ok(Self { key: key_of(&head, encrypted), bytes, head })
     }
@@ -202,37 +203,68 @@ fn unreadable(why: &str) -> Error {
     Error::Worker(format!("a segment could not be read again: {why}"))
 }
 
-/// Each block is a frame of its own, so that one can be read without the others.
-fn pack(blocks: &[Vec<u8>], recipients: Option<Recipients>) -> Result<Vec<u8>> {
-    let sizes: Vec<_> = blocks.iter().map(|block| size_of(block)).collect();
-    check_sizes(&sizes).map_err(unreadable)?;
-    packed(blocks, recipients)
-}
-
 fn size_of(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 
-/// The same, however large they are.
-fn packed(blocks: &[Vec<u8>], recipients: Option<Recipients>) -> Result<Vec<u8>> {
-    let mut context = zstd::bulk::Compressor::new(LEVEL).map_err(Error::Compress)?;
-    for parameter in [CParameter::ChecksumFlag(true), CParameter::ContentSizeFlag(true)] {
-        context.set_parameter(parameter).map_err(Error::Compress)?;
+/// The blocks of a segment, packed one by one as they are made. Each is a frame of its own, so that
+/// one can be read without the others.
+pub struct PackedBlocks {
+    context: zstd::bulk::Compressor<'static>,
+    table: SeekTable,
+    bytes: Vec<u8>,
+}
+
+impl PackedBlocks {
+    /// No blocks yet.
+    ///
+    /// # Errors
+    /// [`Error::Compress`].
+    pub fn new() -> Result<Self> {
+        let mut context = zstd::bulk::Compressor::new(LEVEL).map_err(Error::Compress)?;
+        for parameter in [CParameter::ChecksumFlag(true), CParameter::ContentSizeFlag(true)] {
+            context.set_parameter(parameter).map_err(Error::Compress)?;
+        }
+        Ok(Self { context, table: SeekTable::default(), bytes: Vec::new() })
     }
-    let (mut table, mut packed) = (SeekTable::default(), Vec::new());
-    for block in blocks {
-        let frame = context.compress(block).map_err(Error::Compress)?;
-        if !table.push(Frame { packed: size_of(&frame), plain: size_of(block) }) {
+
+    /// All of these blocks.
+    ///
+    /// # Errors
+    /// As [`PackedBlocks::push`].
+    pub fn of(blocks: &[Vec<u8>]) -> Result<Self> {
+        let mut packed = Self::new()?;
+        blocks.iter().try_for_each(|block| packed.push(block))?;
+        Ok(packed)
+    }
+
+    /// Packs the next block; that takes a while.
+    ///
+    /// # Errors
+    /// [`Error::Compress`]; [`Error::Worker`] for too many of them.
+    pub fn push(&mut self, block: &[u8]) -> Result<()> {
+        let frame = self.context.compress(block).map_err(Error::Compress)?;
+        if !self.table.push(Frame { packed: size_of(&frame), plain: size_of(block) }) {
             return Err(Error::Worker("a segment has too many frames".to_owned()));
         }
-        packed.extend_from_slice(&frame);
+        self.bytes.extend_from_slice(&frame);
+        Ok(())
     }
-    packed.extend_from_slice(&table.encode());
-    let Some(recipients) = recipients else { return Ok(packed) };
-    let failed = |error: std::io::Error| Error::Encrypt { reason: error.to_string() };
-    let mut writer = recipients.encryptor()?.wrap_output(Vec::new()).map_err(failed)?;
-    writer.write_all(&packed).map_err(failed)?;
-    writer.finish().map_err(failed)
+
+    fn check(&self) -> Result<()> {
+        let sizes: Vec<_> = self.table.frames().iter().map(|frame| frame.plain).collect();
+        check_sizes(&sizes).map_err(unreadable)
+    }
+
+    /// The body of their segment, however large they are.
+    fn into_body(mut self, recipients: Option<Recipients>) -> Result<Vec<u8>> {
+        self.bytes.extend_from_slice(&self.table.encode());
+        let Some(recipients) = recipients else { return Ok(self.bytes) };
+        let failed = |error: std::io::Error| Error::Encrypt { reason: error.to_string() };
+        let mut writer = recipients.encryptor()?.wrap_output(Vec::new()).map_err(failed)?;
+        writer.write_all(&self.bytes).map_err(failed)?;
+        writer.finish().map_err(failed)
+    }
 }
 
 // The body of a segment, decrypted, and its blocks one after the other.
@@ -423,7 +455,11 @@ impl Repository {
 mod tests {
     use etcdr_schemas::Sha256Digest;
 
-    use super::{packed, *};
+    use super::*;
+
+    fn packed(blocks: &[Vec<u8>], recipients: Option<Recipients>) -> Result<Vec<u8>> {
+        PackedBlocks::of(blocks)?.into_body(recipients)
+    }
 
     fn open(packed: Vec<u8>, frames: u32) -> Result<OpenSegment> {
         let about = SegmentBody {

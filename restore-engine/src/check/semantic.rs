@@ -3,12 +3,13 @@
 //! The rows of bucket `key` are checked while the structural check reads their pages, so that both
 //! levels read the database once. A row by itself is checked on the thread that reads it; the
 //! history of its key is checked in order of revision, from the few bytes that are kept of each
-//! row. When there are more keys than the table has room for, the rows are read in several passes,
-//! each for a part of the keys.
+//! row. What memory has no room for goes into a scratch file; without one, the rows are read in
+//! several passes, each for a part of the keys.
 
 use std::cmp::Reverse;
 use std::io;
 use std::ops::ControlFlow;
+use std::path::Path;
 
 use bytes::Bytes;
 use etcdr_schemas::manifest::Manifest;
@@ -16,6 +17,7 @@ use etcdr_schemas::report::{
     Breakdown, Contents, Counted, DanglingLease, EncryptionKey, Finding, LeaseSummary, OfflineHash,
     Tally,
 };
+use etcdr_schemas::stream::RowSum;
 use etcdr_schemas::{Hidden, Progress, ReadAt};
 
 use super::error_finding;
@@ -52,6 +54,8 @@ pub struct Semantic {
     pub contents: Option<Contents>,
     /// What is wrong.
     pub findings: Vec<Finding>,
+    /// Over the rows up to the revision of the HashKV, superseded ones too.
+    pub sum: RowSum,
 }
 
 /// The findings of both levels that read the pages of a database.
@@ -74,16 +78,31 @@ pub fn examine<R: ReadAt>(
     budget: impl Into<ScanBudget>,
     progress: &dyn Progress,
 ) -> Result<Examined> {
-    let db = match Db::open(&image) {
-        Ok(db) => db,
-        Err(_) => return Ok(only_structure(structure(&image, progress)?)),
+    examine_with(&image, manifest, budget.into(), None, progress)
+}
+
+/// [`examine`], with a directory for scratch files ([`Db::with_scratch_dir`]). It is not generic,
+/// so that it is compiled for speed with this crate, whoever calls it.
+///
+/// # Errors
+/// See [`examine`].
+pub fn examine_with(
+    image: &dyn ReadAt,
+    manifest: Option<&Manifest>,
+    budget: ScanBudget,
+    scratch_dir: Option<&Path>,
+    progress: &dyn Progress,
+) -> Result<Examined> {
+    let db = match Db::open(image) {
+        Ok(db) => db.with_scratch_dir(scratch_dir),
+        Err(_) => return Ok(only_structure(structure(image, progress)?)),
     };
     // When the facts cannot be read, the structural check reports why.
     let Ok(base) = Base::read(&db) else {
-        return Ok(only_structure(structure(&image, progress)?));
+        return Ok(only_structure(structure(image, progress)?));
     };
     let meta_bucket = MetaBucket { facts: &base.facts, manifest };
-    Reading::new(&db, &base, &meta_bucket, budget.into()).run(&db, None, progress)
+    Reading::new(&db, &base, &meta_bucket, budget).run(&db, None, progress)
 }
 
 /// Levels `content`, `structure` and `semantic` in one pass over `chunks`. Of `image`, which has
@@ -92,22 +111,24 @@ pub fn examine<R: ReadAt>(
 ///
 /// # Errors
 /// [`Error::Source`] when the chunks end in an error.
-pub fn content_and_rows<R: ReadAt>(
-    chunks: impl Iterator<Item = io::Result<Bytes>>,
+pub fn content_and_rows(
+    chunks: &mut dyn Iterator<Item = io::Result<Bytes>>,
     expected: Option<Expected>,
-    image: R,
+    image: &dyn ReadAt,
     manifest: Option<&Manifest>,
-    workers: usize,
+    budget: ScanBudget,
+    scratch_dir: Option<&Path>,
     progress: &dyn Progress,
 ) -> Result<(Content, Option<Examined>)> {
-    let opened = Db::open(image).and_then(|db| Ok((Base::read(&db)?, db)));
+    let opened =
+        Db::open(image).and_then(|db| Ok((Base::read(&db)?, db.with_scratch_dir(scratch_dir))));
     let Ok((base @ Base { key: Bucket { root: Root::Page(_), .. }, .. }, db)) = opened else {
         return Ok((file::content(chunks, expected, progress)?, None));
     };
     let meta_bucket = MetaBucket { facts: &base.facts, manifest };
-    let budget = ScanBudget { answers: Outline::ANSWERS, ..workers.into() };
+    let budget = ScanBudget { answers: Outline::ANSWERS, ..budget };
     let reading = Reading::new(&db, &base, &meta_bucket, budget);
-    let mut summarizer = Summarizer::new(reading.rows(true));
+    let mut summarizer = Summarizer::new(reading.rows(true), budget.table / 2, scratch_dir);
     let content = file::read(chunks, expected, &mut summarizer, progress)?;
     let examined = summarizer.finish().and_then(|(outline, summaries)| {
         let examined = reading.run(&outline, Some(&summaries), &Hidden).ok()?;
@@ -182,7 +203,12 @@ impl<'a, R: ReadAt> Reading<'a, R> {
     ) -> Result<Examined> {
         let (compact, finished) = (self.meta_bucket.compact(), self.meta_bucket.finished());
         let marks = Marks { at: self.extent.at.0, marked: compact };
-        let keys = Keys::new(HistoryCheck { compact, finished }, marks, self.budget.table);
+        let keys = Keys::new(
+            HistoryCheck { compact, finished },
+            marks,
+            self.budget.table,
+            self.db.scratch_dir(),
+        );
         let mut pass = Pass {
             hash: KeyHash::new(keys, self.extent, self.budget.workers),
             order: OrderCheck::new(compact),
@@ -199,7 +225,7 @@ impl<'a, R: ReadAt> Reading<'a, R> {
         }
         pass.first = false;
         let page_size = u64::from(self.db.page_size());
-        while pass.broken.is_none() && pass.hash.end_pass() {
+        while pass.broken.is_none() && pass.hash.end_pass()? {
             let rows = Visitor { rows: self.rows(false), db: self.db, summaries };
             let take = &mut |leaves: Vec<(u64, Leaf)>| {
                 let offset = leaves.first().map_or(0, |(page, _)| page * page_size);
@@ -210,6 +236,7 @@ impl<'a, R: ReadAt> Reading<'a, R> {
         }
         self.findings.extend(self.meta_bucket.findings(self.db, &self.base.buckets)?);
         self.findings.extend(self.base.small_buckets.findings.iter().cloned());
+        let sum = pass.hash.all().into();
         let contents = match pass.broken.take() {
             Some(error) => {
                 self.findings.push(
@@ -219,7 +246,7 @@ impl<'a, R: ReadAt> Reading<'a, R> {
             }
             None => Some(self.counted(pass)?),
         };
-        let semantic = Semantic { contents, findings: self.findings };
+        let semantic = Semantic { contents, findings: self.findings, sum };
         Ok(Examined { structure, semantic: Some(semantic) })
     }
 

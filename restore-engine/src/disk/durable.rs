@@ -314,17 +314,25 @@ impl NewFile {
     /// From now on a second thread syncs what was written while more is, so that the final sync
     /// finds little left to do.
     pub(crate) fn write_behind(&mut self) -> Result<()> {
+        self.write_behind_at(&self.path.clone())
+    }
+
+    /// [`NewFile::write_behind`] for a file that `path` leads to.
+    pub(crate) fn write_behind_at(&mut self, path: &Path) -> Result<()> {
         // Opened anew and not cloned: Linux reports a failed write-back once to each open file
         // description, and a clone would share ours and swallow what the final sync must see.
-        let file = File::open(&self.path).map_err(|e| Error::io("open", &self.path, e))?;
+        let file = File::open(path).map_err(|e| Error::io("open", &self.path, e))?;
         let (nudge, nudges) = sync_channel::<()>(1);
-        let worker = std::thread::spawn(move || {
-            // Its errors need no care: the final sync reports them too, and is the one that
-            // decides.
-            while nudges.recv().is_ok() && file.sync_data().is_ok() {}
-        });
+        let worker = std::thread::spawn(move || nudges.iter().try_for_each(|()| file.sync_data()));
         self.behind = Some(WriteBehind { nudge: Some(nudge), worker: Some(worker), unsynced: 0 });
         Ok(())
+    }
+
+    /// Ends that thread, and returns its error. [`NewFile::sync`] reports the error too, but the
+    /// sync of whoever opens the file later does not.
+    pub(crate) fn end_write_behind(&mut self) -> Result<()> {
+        let ended = self.behind.take().map_or(Ok(()), |mut behind| behind.end());
+        ended.map_err(|source| Error::io("sync", &self.path, source))
     }
 }
 
@@ -361,7 +369,7 @@ const WRITE_BEHIND: u64 = 64 << 20;
 #[derive(Debug)]
 struct WriteBehind {
     nudge: Option<SyncSender<()>>,
-    worker: Option<JoinHandle<()>>,
+    worker: Option<JoinHandle<io::Result<()>>>,
     unsynced: u64,
 }
 
@@ -377,14 +385,18 @@ impl WriteBehind {
             let _ = nudge.try_send(());
         }
     }
+
+    fn end(&mut self) -> io::Result<()> {
+        self.nudge = None;
+        let Some(worker) = self.worker.take() else { return Ok(()) };
+        worker.join().unwrap_or_else(|_| Err(io::Error::other("a thread stopped")))
+    }
 }
 
 impl Drop for WriteBehind {
     fn drop(&mut self) {
-        self.nudge = None;
-        if let Some(worker) = self.worker.take() {
-            let _ = worker.join();
-        }
+        // The file's own sync has reported the error, or the file is given up.
+        let _ = self.end();
     }
 }
 
@@ -447,11 +459,9 @@ impl Disk {
         }
         let at = |source| Error::io("create", path, source);
         self.announce(Step::Create(path)).map_err(at)?;
-        let (flags, mode) = (OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, 0o600.into());
-        match rustix::fs::open(parent(path), flags, mode) {
+        match open_unnamed(parent(path)) {
             Ok(file) => {
-                let (file, path, disk) = (file.into(), path.to_owned(), self.clone());
-                Ok(Some(NewFile { file, path, disk, behind: None }))
+                Ok(Some(NewFile { file, path: path.to_owned(), disk: self.clone(), behind: None }))
             }
             // EISDIR: a kernel that does not know them.
             Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::INVAL | Errno::NOSYS) => Ok(None),
@@ -481,6 +491,12 @@ impl Disk {
         }
         self.reopen(to)
     }
+}
+
+/// A new file in `dir` that has no name, readable by its owner only.
+pub(super) fn open_unnamed(dir: &Path) -> rustix::io::Result<File> {
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    rustix::fs::open(dir, flags, 0o600.into()).map(File::from)
 }
 
 impl NewFile {
@@ -514,6 +530,20 @@ mod tests {
             .collect();
         assert_eq!(names, ["m.etcdr-moved-now", "m.etcdr-moved-now-2", "m.etcdr-moved-now-3"]);
         assert_eq!(aside_name_in(dir.path(), "now"), dir.path().join(".etcdr-moved-now"));
+    }
+
+    /// Linux tells of a failed write-back once, so whoever hears of it must pass it on.
+    #[test]
+    fn a_sync_that_fails_behind_the_writer_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("db");
+        let mut file = Disk::default().create(&path).unwrap();
+        // A device cannot be synced.
+        for (synced, fails) in [(path.as_path(), false), (Path::new("/dev/null"), true)] {
+            file.write_behind_at(synced).unwrap();
+            file.behind.as_mut().unwrap().advance(WRITE_BEHIND);
+            assert_eq!(file.end_write_behind().is_err(), fails);
+        }
     }
 
     #[test]

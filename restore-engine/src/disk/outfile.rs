@@ -96,6 +96,12 @@ impl OutFile {
         self.beside.clone().unwrap_or_else(|| self.file.descriptor())
     }
 
+    /// The directory that it is in.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        parent(&self.path)
+    }
+
     /// Begins a file that takes the place of one of its name, if there is one: that stays as it is
     /// until the new one is whole.
     ///
@@ -111,6 +117,23 @@ impl OutFile {
         let file = disk.create(&beside)?;
         let (path, beside) = (path.to_owned(), Some(beside));
         Ok(Self { disk, file, beside, path, replaces: true, committed: false })
+    }
+
+    /// Has the disk take its bytes while more are written, so that a later sync finds little to do.
+    ///
+    /// # Errors
+    /// [`Error::Local`].
+    pub fn with_write_behind(mut self) -> Result<Self> {
+        self.file.write_behind_at(&self.now_at())?;
+        Ok(self)
+    }
+
+    /// Ends that. Call it before somebody else opens the file to sync it.
+    ///
+    /// # Errors
+    /// [`Error::Local`] when the disk did not take some bytes.
+    pub fn end_write_behind(&mut self) -> Result<()> {
+        self.file.end_write_behind()
     }
 
     /// Gives it another mode than its owner's alone.

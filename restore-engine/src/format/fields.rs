@@ -38,6 +38,9 @@ impl<'a> Value<'a> {
 }
 
 /// The fields of a message in stored order. A field that is `None` is damage, and the last one.
+///
+/// Its methods are always inlined: a field that is returned through memory costs as much as parsing
+/// it, and each row has six.
 #[derive(Debug, Clone)]
 pub(crate) struct Fields<'a> {
     left: &'a [u8],
@@ -53,6 +56,7 @@ impl<'a> Fields<'a> {
         self.left
     }
 
+    #[inline(always)]
     fn field(&mut self) -> Option<(u64, Value<'a>)> {
         let tag = self.varint()?;
         let number = tag >> 3;
@@ -79,6 +83,7 @@ impl<'a> Fields<'a> {
         Some(Value::Fixed)
     }
 
+    #[inline(always)]
     fn varint(&mut self) -> Option<u64> {
         // Nearly every number here has one byte.
         if let [byte @ 0..=0x7f, left @ ..] = self.left {
@@ -101,6 +106,7 @@ impl<'a> Fields<'a> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Option<(u64, Value<'a>)>;
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.left.is_empty() {
             return None;

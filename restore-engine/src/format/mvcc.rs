@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use etcdr_schemas::Revision;
+use etcdr_schemas::stream::RowSum;
 
 use super::fields::{Fields, Value};
 
@@ -56,15 +57,16 @@ impl RowKey {
     /// The bytes of the key. A negative number, which is not a revision, becomes 0.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        self.with_bytes(<[u8]>::to_vec)
+    }
+
+    /// Lends the bytes of [`Self::encode`], for loops that must not allocate.
+    pub(crate) fn with_bytes<T>(self, take: impl FnOnce(&[u8]) -> T) -> T {
         let number = |n: i64| u64::try_from(n).unwrap_or_default().to_be_bytes();
-        let mut bytes = Vec::with_capacity(Self::LEN + 1);
-        bytes.extend_from_slice(&number(self.main.0));
-        bytes.push(b'_');
-        bytes.extend_from_slice(&number(self.sub));
-        if self.tombstone {
-            bytes.push(b't');
-        }
-        bytes
+        let mut bytes = *b"........_........t";
+        bytes[..8].copy_from_slice(&number(self.main.0));
+        bytes[9..Self::LEN].copy_from_slice(&number(self.sub));
+        take(if self.tombstone { &bytes } else { &bytes[..Self::LEN] })
     }
 }
 
@@ -178,6 +180,12 @@ impl Sum {
         self.len = self.len.saturating_add(bytes.len() as u64);
     }
 
+    /// Feeds the key of a row, then its value.
+    pub(crate) fn feed_row(&mut self, key: RowKey, message: &[u8]) {
+        key.with_bytes(|key| self.feed(key));
+        self.feed(message);
+    }
+
     pub(crate) const fn new(crc: u32, len: u64) -> Self {
         Self { crc, len }
     }
@@ -189,6 +197,12 @@ impl Sum {
     /// Bytes.
     pub(crate) const fn len(self) -> u64 {
         self.len
+    }
+}
+
+impl From<Sum> for RowSum {
+    fn from(sum: Sum) -> Self {
+        Self { crc32c: sum.crc, bytes: sum.len }
     }
 }
 

@@ -96,17 +96,21 @@ impl Encoder {
             part.1 += 1;
         }
         self.rows += 1;
-        self.sum.feed(&at.encode());
-        self.sum.feed(message);
+        self.sum.feed_row(at, message);
         let key = KeyValue::parse(message).map(|row| row.key.to_vec()).unwrap_or_default();
         let entry = self.keys.entry(key).or_default();
-        let block = self.done.len() as u64;
+        let block = self.parts.len().saturating_sub(1) as u64;
         if entry.blocks.last() != Some(&block) {
             entry.blocks.push(block);
         }
         entry.last = Some(at);
         self.last = Some(at);
         Ok(())
+    }
+
+    /// Takes out the blocks that are full; [`Self::finish`] gives only the later ones then.
+    pub fn full_blocks(&mut self) -> impl Iterator<Item = Vec<u8>> {
+        self.done.drain(..)
     }
 
     /// Ends the segment with the times of its revisions, and lines of JSON beside it.
@@ -129,8 +133,7 @@ impl Encoder {
             lines = rest;
         }
         blocks.push(parts);
-        let sum = RowSum { crc32c: self.sum.crc(), bytes: self.sum.len() };
-        Encoded { blocks, rows: self.rows, sum }
+        Encoded { blocks, rows: self.rows, sum: self.sum.into() }
     }
 
     fn index(&self) -> Vec<u8> {
@@ -229,8 +232,7 @@ impl Decoder {
             let before = RowKey { sub: at.sub - 1, ..at };
             check(self.last.or(Some(before).filter(|_| self.within && sub > 0)), at, message)?;
             self.rows += 1;
-            self.sum.feed(&at.encode());
-            self.sum.feed(message);
+            self.sum.feed_row(at, message);
             self.last = Some(at);
             visit(at, message)?;
         }
@@ -240,8 +242,7 @@ impl Decoder {
     /// What was read: the last revision, the number of rows, and their sum.
     #[must_use]
     pub fn finish(self) -> (Option<Revision>, u64, RowSum) {
-        let sum = RowSum { crc32c: self.sum.crc(), bytes: self.sum.len() };
-        (self.last.map(|last| last.main), self.rows, sum)
+        (self.last.map(|last| last.main), self.rows, self.sum.into())
     }
 }
 
@@ -360,6 +361,29 @@ fn take(from: &mut &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blocks_that_are_taken_out_early_are_the_same_and_keep_their_numbers() {
+        let encoded = |early: bool| {
+            let (mut encoder, mut blocks) = (Encoder::default(), Vec::new());
+            for main in 2..12u8 {
+                // Key, revision, and a value of a megabyte.
+                let mut message = vec![0x0a, 1, b'a' + main, 0x18, main, 0x2a, 0x80, 0x80, 0x40];
+                message.resize(message.len() + (1 << 20), main);
+                encoder.row(RowKey::put(Revision(main.into()), 0), &message).unwrap();
+                if early {
+                    blocks.extend(encoder.full_blocks());
+                }
+            }
+            assert_eq!(blocks.len(), if early { 3 } else { 0 });
+            blocks.extend(encoder.finish(&[], b"").blocks);
+            blocks
+        };
+        let blocks = encoded(true);
+        assert!(blocks == encoded(false));
+        let last = blocks.iter().find_map(|block| blocks_of(block, &|key| key == b"l").unwrap());
+        assert_eq!(last, Some([3].into()));
+    }
 
     /// The rows of FORMATS.md 2.1, revisions 9 to 12.
     fn vector() -> Encoded {

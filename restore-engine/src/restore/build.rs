@@ -18,6 +18,7 @@ use etcdr_schemas::{Hidden, Progress, Sha256Digest};
 use super::normalise::{self, Changes};
 use super::prove::{self, Proof};
 use super::rebuild::{self, Outcome, Prescan};
+use crate::check::Outline;
 use crate::disk::durable::{Disk, NewFile};
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
@@ -70,7 +71,7 @@ pub(super) fn patched(
         SourceBytes::Chunks(chunks) => {
             let mut file = disk.create(db)?;
             file.write_behind()?;
-            receive(plan, file, chunks, progress)?
+            receive(plan, file, None, chunks, progress)?
         }
     };
     let mut changes = normalise(plan, db, progress)?;
@@ -96,16 +97,19 @@ pub(super) fn rewritten(
     bytes: SourceBytes<impl Iterator<Item = io::Result<Bytes>>>,
     progress: &dyn Progress,
 ) -> Result<Built> {
+    let mut outline = Outline::default();
     let (source_sha256, staged) = match bytes {
         SourceBytes::File(path) => take(disk, plan, &path, scratch, progress)?,
-        SourceBytes::Chunks(chunks) => receive(plan, disk.create(scratch)?, chunks, progress)?,
+        SourceBytes::Chunks(chunks) => {
+            receive(plan, disk.create(scratch)?, Some(&mut outline), chunks, progress)?
+        }
     };
     // It is never synced: pages of it that are still in memory when it is removed are never written
     // to disk.
     drop(staged);
     let mut file = disk.create(db)?;
     file.write_behind()?;
-    let (file, outcome, mut changes) = rewrite(plan, rebuild, scratch, file, progress)?;
+    let (file, outcome, mut changes) = rewrite(plan, rebuild, scratch, outline, file, progress)?;
     // Before the members' copies are made, which need its space.
     disk.remove_file(scratch)?;
     let proof = prove::database(&file, db, Some(outcome.tally), progress)?;
@@ -132,21 +136,26 @@ pub(super) fn rewritten(
 }
 
 /// Reads the staged source and writes the database, while a second thread checks every page of the
-/// source: rows of a damaged page graph are not to be believed, however well they read.
+/// source: rows of a damaged page graph are not to be believed, however well they read. The source
+/// is read for that only where its outline does not show it to be sound.
 fn rewrite(
     plan: &Plan,
     rebuild: &PlannedRebuild,
     scratch: &Path,
+    outline: Outline,
     file: NewFile,
     progress: &dyn Progress,
 ) -> Result<(NewFile, Outcome, Changes)> {
-    let db = Db::open(LocalFile::open(scratch)?)?;
+    let db = Db::open(LocalFile::open(scratch)?)?.with_scratch_dir(scratch.parent());
     require_planned("the revision", &plan.source.facts.revision, &facts::facts(&db)?.revision)?;
     let changes = normalise::changes(&db, plan)?;
     // Before the check and not beside it: each takes the memory that one of them may.
     let prescan = Prescan::of(&db, rebuild)?;
     let (checked, file, written) = std::thread::scope(|scope| {
-        let check = scope.spawn(|| prove::structure(&db, &Hidden));
+        let check = scope.spawn(|| match outline.structure() {
+            Some(_) => Ok(()),
+            None => prove::structure(&db, &Hidden).map(drop),
+        });
         let (out, write) = Pipe::to(file);
         let writer = scope.spawn(write);
         let written = rebuild::rewrite(&db, &changes.patch, (rebuild, &prescan), out, progress)
@@ -294,10 +303,11 @@ fn take(
 fn receive(
     plan: &Plan,
     file: NewFile,
+    outline: Option<&mut Outline>,
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     progress: &dyn Progress,
 ) -> Result<(Sha256Digest, NewFile)> {
-    let mut sink = Destination { plan, file, progress };
+    let mut sink = Destination { plan, file, outline, progress };
     let mut intake = Intake::new(plan.source.expected);
     progress.begin("write", Some(plan.source.facts.db_size));
     for chunk in chunks {
@@ -317,6 +327,7 @@ fn receive(
 struct Destination<'a> {
     plan: &'a Plan,
     file: NewFile,
+    outline: Option<&'a mut Outline>,
     progress: &'a dyn Progress,
 }
 
@@ -324,13 +335,14 @@ impl Sink for Destination<'_> {
     fn begin(&mut self, shape: &Shape) -> Result<()> {
         let facts = &self.plan.source.facts;
         require_planned("the database's size", &facts.db_size, &shape.db_size)?;
-        require_planned("the page size", &facts.page_size, &shape.meta.page_size)
+        require_planned("the page size", &facts.page_size, &shape.meta.page_size)?;
+        self.outline.as_mut().map_or(Ok(()), |outline| outline.begin(shape))
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.file.write(bytes)?;
         self.progress.advance(bytes.len() as u64);
-        Ok(())
+        self.outline.as_mut().map_or(Ok(()), |outline| outline.write(bytes))
     }
 }
 

@@ -45,11 +45,10 @@ pub(super) fn database(
     progress: &dyn Progress,
 ) -> Result<Proof> {
     let db = Db::open(LocalFile::open(path)?)?;
-    let (examined, synced, tallied) = std::thread::scope(|scope| {
+    let (examined, synced) = std::thread::scope(|scope| {
         let sync = scope.spawn(|| file.sync());
-        let tally = scope.spawn(|| reads_back(&db, path, written));
-        let examined = semantic::examine(db.source(), None, BUDGET, progress);
-        (examined, sync.join(), tally.join())
+        let examined = semantic::examine_with(db.source(), None, BUDGET, path.parent(), progress);
+        (examined, sync.join())
     });
     synced.map_err(|_| Error::SelfCheck {
         path: path.to_owned(),
@@ -57,13 +56,16 @@ pub(super) fn database(
     })??;
     let Examined { structure, semantic } = examined?;
     let mut findings = require_undamaged(structure.findings)?;
-    let Some(Semantic { contents, findings: rows }) = semantic else {
+    let Some(Semantic { contents, findings: rows, sum }) = semantic else {
         return Err(Error::Damaged { findings });
     };
     let Some((hash_kv, contents)) = contents.and_then(|all| Some((all.hash_kv?, all))) else {
         return Err(Error::Damaged { findings: rows });
     };
-    tallied.unwrap_or(Err(Error::Stopped))?;
+    if let Some(written) = written {
+        let found = Tally::of(&db, contents.rows, sum)?;
+        require(found == written, path, "its rows are not those that were written")?;
+    }
     let unsure = rows.iter().any(|finding| finding.code == kinds::LEASES_UNCHECKED.code);
     let dangling = match contents.leases.dangling_keys {
         0 if !unsure => Dangling::new(),
@@ -71,13 +73,6 @@ pub(super) fn database(
     };
     findings.extend(rows.into_iter().filter(|finding| finding.severity == Severity::Damage));
     Ok(Proof { hash_kv, live_keys: contents.live.keys, findings, dangling })
-}
-
-fn reads_back<R: ReadAt>(db: &Db<R>, path: &Path, written: Option<Tally>) -> Result<()> {
-    let Some(written) = written else { return Ok(()) };
-    let found = rebuild::tally(db)?;
-    let same = found == written;
-    require(same, path, "its rows are not those that were written")
 }
 
 /// The structural check; damage is an error.
@@ -133,39 +128,51 @@ fn require(good: bool, path: &Path, reason: &str) -> Result<()> {
 mod tests {
     use std::io::Cursor;
 
-    use etcdr_schemas::Hidden;
+    use etcdr_schemas::{Hidden, Revision};
 
     use super::*;
     use crate::disk::durable::Disk;
-    use crate::format::bolt::writer::Writer;
     use crate::format::buckets;
+    use crate::format::mvcc::RowKey;
+    use crate::restore::rebuild::Counting;
 
     /// The tally depends on the rows alone, not on how they lie in pages.
     #[test]
     fn what_does_not_read_back_as_it_was_written_is_refused() {
-        let database = |page_size, rows: &[(&[u8], &[u8])]| {
-            let mut writer = Writer::create(Cursor::new(Vec::new()), page_size).unwrap();
-            writer.bucket(buckets::KEY).unwrap();
-            writer.bucket(buckets::META).unwrap();
-            rows.iter().for_each(|(key, value)| writer.row(key, value).unwrap());
-            writer.finish().unwrap().into_inner()
+        type Rows<'a> = &'a [(&'a [u8], &'a [u8])];
+        let database = |page_size, revisions: Rows<'_>, meta: Rows<'_>| {
+            let mut writer = Counting::create(Cursor::new(Vec::new()), page_size).unwrap();
+            for (name, rows) in [(buckets::KEY, revisions), (buckets::META, meta)] {
+                writer.bucket(name).unwrap();
+                rows.iter().for_each(|(key, value)| writer.row(key, value).unwrap());
+            }
+            let (bytes, tally) = writer.finish().unwrap();
+            (bytes.into_inner(), tally)
         };
-        let tally = |bytes: &Vec<u8>| rebuild::tally(&Db::open(bytes.clone()).unwrap()).unwrap();
-        let good = database(4096, &[(b"a", b"1"), (b"b", b"2")]);
+        let [two, three, four] = [2, 3, 4].map(|main| RowKey::put(Revision(main), 0).encode());
+        let (a, b) = (b"\x0a\x01a\x10\x02\x18\x02\x20\x01", b"\x0a\x01b\x10\x03\x18\x03\x20\x01");
+        let (revisions, meta): (Rows<'_>, Rows<'_>) =
+            (&[(&two, a), (&three, b)], &[(b"a", b"1"), (b"b", b"2")]);
+        let (good, _) = database(4096, revisions, meta);
         let others = [
-            database(4096, &[(b"a", b"1"), (b"b", b"3")]),
-            database(4096, &[(b"a", b"1")]),
-            database(4096, &[(b"a", b"1b"), (b"c", b"2")]),
-            database(4096, &[(b"a1", b""), (b"b", b"2")]),
+            database(4096, revisions, &[(b"a", b"1"), (b"b", b"3")]),
+            database(4096, revisions, &[(b"a", b"1")]),
+            database(4096, revisions, &[(b"a", b"1b"), (b"c", b"2")]),
+            database(4096, revisions, &[(b"a1", b""), (b"b", b"2")]),
+            database(4096, &[(&two, a), (&three, a)], meta),
+            database(4096, &[(&two, b), (&three, a)], meta),
+            database(4096, &[(&two, a), (&four, b)], meta),
+            database(4096, &[(&two, a)], meta),
+            database(4096, &[(&two, &[a, three.as_slice(), b].concat())], meta),
         ];
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
         let mut file = Disk::default().create(&path).unwrap();
         file.write(&good).unwrap();
         let proven = |written| self::database(&file, &path, Some(written), &Hidden);
-        proven(tally(&database(1024, &[(b"a", b"1"), (b"b", b"2")]))).unwrap();
-        for other in &others {
-            let refused = proven(tally(other)).unwrap_err();
+        proven(database(1024, revisions, meta).1).unwrap();
+        for (_, other) in others {
+            let refused = proven(other).unwrap_err();
             assert!(matches!(refused, Error::SelfCheck { .. }), "{refused}");
         }
     }

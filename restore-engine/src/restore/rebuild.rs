@@ -13,6 +13,7 @@ use std::ops::ControlFlow;
 use etcdr_schemas::report::{
     DropReason, DroppedKeys, History, KubernetesFacts, PlannedRebuild, Rebuilt,
 };
+use etcdr_schemas::stream::RowSum;
 use etcdr_schemas::{Progress, ReadAt, Revision};
 
 use crate::error::{Error, Result};
@@ -20,7 +21,7 @@ use crate::format::bolt::patch::Patch;
 use crate::format::bolt::writer::Writer;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets;
-use crate::format::mvcc::{RowKey, without_lease};
+use crate::format::mvcc::{RowKey, Sum, without_lease};
 use crate::kubernetes::ChecklistFacts;
 use crate::scan::rows::{Row, bad_row, rows};
 use prescan::{Attached, Leases, TABLE, collect, follow, missing};
@@ -67,7 +68,7 @@ pub(crate) fn rewrite<R: ReadAt, W: Write + Seek>(
         plan,
         prescan,
         leases: Leases::of(db)?,
-        out: Counting { writer: Writer::create(out, db.page_size())?, tally: Tally::default() },
+        out: Counting::create(out, db.page_size())?,
         rebuilt: Rebuilt { source_bytes: db.size(), ..Rebuilt::default() },
         dangling: Dangling::new(),
         used_master_leases: BTreeSet::new(),
@@ -253,23 +254,34 @@ impl<R: ReadAt, W: Write + Seek> Job<'_, R, W> {
 }
 
 /// A writer that counts.
-struct Counting<W> {
+pub(super) struct Counting<W> {
     writer: Writer<W>,
     tally: Tally,
+    is_key_bucket: bool,
 }
 
 impl<W: Write + Seek> Counting<W> {
-    fn bucket(&mut self, name: &[u8]) -> Result<()> {
+    pub(super) fn create(out: W, page_size: u32) -> Result<Self> {
+        let writer = Writer::create(out, page_size)?;
+        Ok(Self { writer, tally: Tally::default(), is_key_bucket: false })
+    }
+
+    pub(super) fn bucket(&mut self, name: &[u8]) -> Result<()> {
         self.tally.bucket(name);
+        self.is_key_bucket = name == buckets::KEY;
         self.writer.bucket(name)
     }
 
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        self.tally.row(key, value);
+    pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        if self.is_key_bucket {
+            self.tally.revision(key, value);
+        } else {
+            self.tally.other(key, value);
+        }
         self.writer.row(key, value)
     }
 
-    fn finish(self) -> Result<(W, Tally)> {
+    pub(super) fn finish(self) -> Result<(W, Tally)> {
         Ok((self.writer.finish()?, self.tally))
     }
 }
@@ -277,38 +289,50 @@ impl<W: Write + Seek> Counting<W> {
 /// Number and checksum of all rows of a database, in order, independent of its pages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
-    pub(crate) rows: u64,
-    crc: u32,
+    /// Of bucket `key`, summed as the check of its rows does: that need not read them twice.
+    revisions: (u64, Sum),
+    /// Of all other buckets, with the names of all and the lengths of keys and values.
+    others: (u64, Sum),
 }
 
 impl Tally {
-    fn bucket(&mut self, name: &[u8]) {
-        self.crc = crc32c::crc32c_append(self.crc, name);
-    }
-
-    fn row(&mut self, key: &[u8], value: &[u8]) {
-        self.rows += 1;
-        let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes);
-        for bytes in [lengths.as_flattened(), key, value] {
-            self.crc = crc32c::crc32c_append(self.crc, bytes);
+    /// The tally of an existing database, of whose bucket `key` number and sum are known.
+    ///
+    /// # Errors
+    /// When it is damaged or cannot be read.
+    pub(crate) fn of<R: ReadAt>(db: &Db<R>, rows: u64, sum: RowSum) -> Result<Self> {
+        let mut tally =
+            Self { revisions: (rows, Sum::new(sum.crc32c, sum.bytes)), ..Self::default() };
+        for bucket in db.buckets()? {
+            tally.bucket(&bucket.name);
+            if bucket.name != buckets::KEY {
+                db.scan(&bucket, &mut |key, value| {
+                    tally.other(key, value);
+                    Ok(ControlFlow::Continue(()))
+                })?;
+            }
         }
+        Ok(tally)
     }
-}
 
-/// The tally of an existing database.
-///
-/// # Errors
-/// When it is damaged or cannot be read.
-pub(crate) fn tally<R: ReadAt>(db: &Db<R>) -> Result<Tally> {
-    let mut tally = Tally::default();
-    for bucket in db.buckets()? {
-        tally.bucket(&bucket.name);
-        db.scan(&bucket, &mut |key, value| {
-            tally.row(key, value);
-            Ok(ControlFlow::Continue(()))
-        })?;
+    fn bucket(&mut self, name: &[u8]) {
+        self.others.1.feed(name);
     }
-    Ok(tally)
+
+    /// No lengths are needed: the check refuses a key that is no revision.
+    fn revision(&mut self, key: &[u8], value: &[u8]) {
+        let (rows, sum) = &mut self.revisions;
+        *rows += 1;
+        sum.feed(key);
+        sum.feed(value);
+    }
+
+    fn other(&mut self, key: &[u8], value: &[u8]) {
+        let (rows, sum) = &mut self.others;
+        *rows += 1;
+        let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes);
+        [lengths.as_flattened(), key, value].into_iter().for_each(|bytes| sum.feed(bytes));
+    }
 }
 
 // Decides which rows are taken over, and counts the others.

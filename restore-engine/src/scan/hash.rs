@@ -123,7 +123,11 @@ impl Newest {
         // Together they have the memory that one reading may take.
         let table = ScanBudget::from(WORKERS).table / marks.len();
         let one = |marks: &Marks| {
-            Self(KeyHash::new(Keys::new(NoAnalyzer, *marks, table), extent, WORKERS))
+            Self(KeyHash::new(
+                Keys::new(NoAnalyzer, *marks, table, db.scratch_dir()),
+                extent,
+                WORKERS,
+            ))
         };
         let mut all: Vec<_> = marks.iter().map(one).collect();
         let visitor = Rows { extent, with_keys: true };
@@ -150,8 +154,8 @@ impl Newest {
             })?;
             Self::take(&mut all, &[(0, leaf)])?;
             // Each must hear that the pass is over.
-            let goes_on = all.iter_mut().map(|one| usize::from(one.0.end_pass()));
-            if goes_on.sum::<usize>() == 0 {
+            let goes_on = all.iter_mut().map(|one| one.0.end_pass().map(usize::from));
+            if goes_on.sum::<Result<usize>>()? == 0 {
                 return Ok(all);
             }
         }
@@ -198,8 +202,7 @@ impl PassingHash {
     pub(crate) fn row(&mut self, index: u32, row: RowKey, message: &[u8]) {
         let superseded = || self.newest.as_ref().is_some_and(|newest| !newest.is_newest(index));
         if counts(self.extent, row, superseded) {
-            self.sum.feed(&row.encode());
-            self.sum.feed(message);
+            self.sum.feed_row(row, message);
         }
     }
 
@@ -214,7 +217,7 @@ pub(crate) fn all_rows<R: ReadAt>(db: &Db<R>, bucket: &Bucket, workers: usize) -
     let extent = Extent { at, compact: NEVER, beyond: false };
     let marks = Marks { at: at.0, marked: NEVER };
     let KeySurvey { hash, .. } = KeySurvey::with_marks(db, bucket, extent, workers, true, marks)?;
-    Ok(AllRows { sum: hash.tail(), rows: hash.rows(), live: hash.live(), last: hash.end() })
+    Ok(AllRows { sum: hash.all(), rows: hash.rows(), live: hash.live(), last: hash.end() })
 }
 
 /// HashKV and the number of live keys at revision `at`, from one reading of the rows.
@@ -284,12 +287,12 @@ impl KeySurvey {
         marks: Marks,
     ) -> Result<Self> {
         let visitor = Rows { extent, with_keys };
-        let keys = Keys::new(NoAnalyzer, marks, ScanBudget::from(workers).table);
+        let keys = Keys::new(NoAnalyzer, marks, ScanBudget::from(workers).table, db.scratch_dir());
         let hash = KeyHash::new(keys, extent, workers);
         let mut survey = Self { empty_key_is_live: false, hash };
         loop {
             walk(db, bucket, workers, &visitor, &mut |leaves| survey.take(leaves))?;
-            if !survey.hash.end_pass() {
+            if !survey.hash.end_pass()? {
                 return Ok(survey);
             }
         }

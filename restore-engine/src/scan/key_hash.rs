@@ -83,6 +83,8 @@ pub(crate) struct KeyHash<A: RowAnalyzer> {
     compacted: u64,
     /// Over the leaves behind them.
     tail: Sum,
+    /// Over all leaves.
+    all: Sum,
 }
 
 impl<A: RowAnalyzer> KeyHash<A> {
@@ -99,6 +101,7 @@ impl<A: RowAnalyzer> KeyHash<A> {
             leaves: Some(LeafSums::default()),
             compacted: 0,
             tail: Sum::default(),
+            all: Sum::default(),
         }
     }
 
@@ -119,6 +122,7 @@ impl<A: RowAnalyzer> KeyHash<A> {
     }
 
     fn sum<F>(&mut self, page: u64, leaf: &LeafRows<F>) {
+        self.all = self.combine.join(self.all, leaf.sum);
         if leaf.compacted == 0 {
             self.tail = self.combine.join(self.tail, leaf.sum);
             return;
@@ -131,7 +135,7 @@ impl<A: RowAnalyzer> KeyHash<A> {
     }
 
     /// Ends a pass over all leaves. True when another one is needed.
-    pub(crate) fn end_pass(&mut self) -> bool {
+    pub(crate) fn end_pass(&mut self) -> Result<bool> {
         self.first_pass = false;
         self.end = self.end.or(self.last.take());
         self.last = None;
@@ -158,9 +162,9 @@ impl<A: RowAnalyzer> KeyHash<A> {
         self.end
     }
 
-    /// Over the leaves that have no compacted rows: all of them, when nothing was ever compacted.
-    pub(crate) const fn tail(&self) -> Sum {
-        self.tail
+    /// Over all rows of the extent, superseded ones too.
+    pub(crate) const fn all(&self) -> Sum {
+        self.all
     }
 
     /// Whether row number `index` is the newest of a live key; of the rows that are marked.

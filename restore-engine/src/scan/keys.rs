@@ -2,36 +2,36 @@
 //! keys.
 //!
 //! A table maps fingerprints of keys to their last row. It has 64 shards, so that threads can share
-//! the work: each row belongs to one. A shard that is full keeps half of its keys and leaves the
-//! other half to another pass over the rows: memory is bounded, and a larger database only takes
-//! longer. Beside the table there is one bit for a row.
+//! the work: each row belongs to one. A shard that is full puts its further rows into a scratch
+//! file, and takes them when all have passed, one shard at a time. Without such a file it keeps
+//! half of its keys and leaves the other half to another pass over the rows. Either way memory is
+//! bounded. Beside the table there is one bit for a row.
 
+use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::fingerprint::{Fingerprint, Part, SHARDS};
-use super::table::{ENTRY, RowFacts, Table};
+use etcdr_schemas::ReadAt as _;
+use prost::encoding::encode_varint;
+
+use super::fingerprint::{Part, SHARDS};
+use super::table::{ENTRY, RowFacts, Table, varints};
+use crate::disk::scratch::Scratch;
 use crate::format::bolt::page_reader::on_threads;
 use crate::{Error, Result};
 
-pub(crate) use super::table::LastRow;
+pub(crate) use super::table::{LastRow, RowSummary};
 
 /// Fewer rows than these are not worth a second thread.
 const FEW: usize = 4096;
 
-/// One row, as far as it matters to its key.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct RowSummary<F> {
-    /// The key.
-    pub(crate) fingerprint: Fingerprint,
-    /// Its revision.
-    pub(crate) main: i64,
-    /// Its number in the transaction.
-    pub(crate) sub: u32,
-    /// Whether it deletes the key.
-    pub(crate) tombstone: bool,
-    /// What else the analyzer needs.
-    pub(crate) facts: F,
-}
+/// Keys of a shard from which on it uses the scratch file, though it has room for more: 900,000
+/// keys and 37 MiB in all.
+const SPILL_AT: usize = (1 << 14) / 8 * 7 - 1;
+/// How many times as many a shard may have while it alone takes its rows: 29 million keys in all.
+const ALONE: usize = 32;
+/// Bytes of rows that a shard writes at once.
+const BLOCK: usize = 32 << 10;
 
 /// Checks the rows of each key, one after the other.
 pub(crate) trait RowAnalyzer: Sync {
@@ -95,6 +95,7 @@ pub(crate) struct Keys<A: RowAnalyzer> {
     capacity: usize,
     shards: Vec<Shard<A>>,
     newest_bits: Vec<AtomicU64>,
+    scratch: Scratch,
     // Number of the next row of this pass.
     next: u32,
 }
@@ -104,6 +105,10 @@ struct Shard<A: RowAnalyzer> {
     /// `None` when all its keys are done.
     part: Option<Part>,
     later: Vec<Part>,
+    /// Rows of this pass that it has not taken yet.
+    backlog: Option<Backlog>,
+    /// Whether the scratch file had no room for it.
+    is_refused: bool,
     /// Whether all rows of the keys in the table were seen in this pass.
     whole: bool,
     live: u64,
@@ -112,27 +117,37 @@ struct Shard<A: RowAnalyzer> {
     done: (u64, A::Tally),
 }
 
+/// Rows in order: blocks in the scratch file, then the rest.
+#[derive(Default)]
+struct Backlog {
+    /// Offset and length of each.
+    blocks: Vec<(u64, usize)>,
+    rest: Vec<u8>,
+}
+
 impl<A: RowAnalyzer> Keys<A> {
     /// `table` is how many bytes all shards together may take.
-    pub(crate) fn new(analyzer: A, marks: Marks, table: usize) -> Self {
+    pub(crate) fn new(analyzer: A, marks: Marks, table: usize, scratch_dir: Option<&Path>) -> Self {
         // A table grows when it is filled to seven eighths; just below that it does not.
         let slots = table / SHARDS / ENTRY;
         let capacity = (1usize << slots.max(16).ilog2()) / 8 * 7 - 1;
-        Self::with_capacity(analyzer, marks, capacity)
+        Self::with_capacity(analyzer, marks, capacity, Scratch::new(scratch_dir))
     }
 
-    fn with_capacity(analyzer: A, marks: Marks, capacity: usize) -> Self {
+    fn with_capacity(analyzer: A, marks: Marks, capacity: usize, scratch: Scratch) -> Self {
         let shard = |_| Shard {
             table: Table::default(),
             part: Some(Part::ALL),
             later: Vec::new(),
+            backlog: None,
+            is_refused: false,
             whole: true,
             live: 0,
             tally: A::Tally::default(),
             done: (0, A::Tally::default()),
         };
         let shards = (0..SHARDS).map(shard).collect();
-        Self { analyzer, marks, capacity, shards, newest_bits: Vec::new(), next: 0 }
+        Self { analyzer, marks, capacity, shards, newest_bits: Vec::new(), scratch, next: 0 }
     }
 
     /// Takes the next rows: lists that follow each other.
@@ -151,6 +166,7 @@ impl<A: RowAnalyzer> Keys<A> {
             marks: self.marks,
             capacity: self.capacity,
             newest_bits: &self.newest_bits,
+            scratch: &self.scratch,
         };
         let threads = if rows < FEW { 1 } else { workers.clamp(1, SHARDS) };
         let each = SHARDS.div_ceil(threads);
@@ -164,14 +180,23 @@ impl<A: RowAnalyzer> Keys<A> {
     }
 
     /// Ends a pass over all rows. True when another one is needed.
-    pub(crate) fn end_pass(&mut self) -> bool {
+    pub(crate) fn end_pass(&mut self) -> Result<bool> {
         self.next = 0;
+        let context = Context {
+            analyzer: &self.analyzer,
+            marks: self.marks,
+            capacity: (self.capacity.min(SPILL_AT) + 1) * ALONE - 1,
+            newest_bits: &self.newest_bits,
+            scratch: &self.scratch,
+        };
         let mut more = false;
         for shard in &mut self.shards {
+            shard.catch_up(&context)?;
             shard.end_pass(&self.analyzer, self.marks, &self.newest_bits);
             more |= shard.part.is_some();
         }
-        more
+        self.scratch.clear();
+        Ok(more)
     }
 
     /// Number of keys whose newest row is not a deletion.
@@ -205,6 +230,7 @@ struct Context<'a, A> {
     marks: Marks,
     capacity: usize,
     newest_bits: &'a [AtomicU64],
+    scratch: &'a Scratch,
 }
 
 impl<A: RowAnalyzer> Context<'_, A> {
@@ -227,7 +253,59 @@ impl<A: RowAnalyzer> Context<'_, A> {
 }
 
 impl<A: RowAnalyzer> Shard<A> {
+    /// Takes a row now, or later where the table is full.
     fn row(
+        &mut self,
+        context: &Context<'_, A>,
+        index: u32,
+        row: &RowSummary<A::Facts>,
+    ) -> Result<()> {
+        if !self.part.is_some_and(|part| part.holds(row.fingerprint.slot)) {
+            return Ok(());
+        }
+        let is_full = self.table.places() >= context.capacity.min(SPILL_AT);
+        if !is_full || self.is_refused || !context.scratch.is_available() {
+            return self.put(context, index, row);
+        }
+        let Backlog { blocks, rest } = self.backlog.get_or_insert_default();
+        encode_varint(index.into(), rest);
+        row.encode(0, rest);
+        if rest.len() < BLOCK {
+            return Ok(());
+        }
+        let Some(offset) = context.scratch.append(rest) else {
+            self.is_refused = true;
+            return self.catch_up(context);
+        };
+        blocks.push((offset, rest.len()));
+        rest.clear();
+        Ok(())
+    }
+
+    /// Takes the rows of the backlog.
+    fn catch_up(&mut self, context: &Context<'_, A>) -> Result<()> {
+        let Some(Backlog { blocks, rest }) = self.backlog.take() else { return Ok(()) };
+        let mut block = Vec::new();
+        for (offset, len) in blocks {
+            block.resize(len, 0);
+            let read = context.scratch.read_exact_at(&mut block, offset);
+            read.map_err(|source| context.scratch.unreadable(source))?;
+            self.put_encoded(context, &block)?;
+        }
+        self.put_encoded(context, &rest)
+    }
+
+    fn put_encoded(&mut self, context: &Context<'_, A>, mut bytes: &[u8]) -> Result<()> {
+        while !bytes.is_empty() {
+            let index = varints(&mut bytes).and_then(|[index]| index.try_into().ok());
+            let changed = || context.scratch.unreadable(io::ErrorKind::InvalidData.into());
+            let (index, row) = index.zip(RowSummary::decode(0, &mut bytes)).ok_or_else(changed)?;
+            self.put(context, index, &row)?;
+        }
+        Ok(())
+    }
+
+    fn put(
         &mut self,
         context: &Context<'_, A>,
         index: u32,
@@ -274,12 +352,12 @@ impl<A: RowAnalyzer> Shard<A> {
         if A::NEEDS_ALL_ROWS && !self.whole {
             // The part fits the table now: repeat the pass, so that each key is judged by all its
             // rows.
-            self.table.clear();
+            self.table = Table::default();
             (self.live, self.tally) = (0, A::Tally::default());
             self.whole = true;
             return;
         }
-        for last in self.table.drain() {
+        for last in std::mem::take(&mut self.table).drain() {
             if last.main <= marks.at {
                 self.live += mark_newest(&last, marks, newest_bits);
             }
@@ -289,9 +367,6 @@ impl<A: RowAnalyzer> Shard<A> {
         analyzer.add(&mut self.done.1, std::mem::take(&mut self.tally));
         self.part = self.later.pop();
         self.whole = true;
-        if self.part.is_none() {
-            self.table = Table::default();
-        }
     }
 }
 
@@ -312,8 +387,10 @@ fn mark_newest<F>(row: &LastRow<F>, marks: Marks, newest_bits: &[AtomicU64]) -> 
 mod tests {
     use std::collections::HashMap;
 
+    use super::super::fingerprint::Fingerprint;
     use super::super::table::Numbers;
     use super::*;
+    use crate::disk::scratch::tests::on_disk;
     use proptest::prelude::*;
 
     impl RowFacts for u8 {
@@ -362,6 +439,40 @@ mod tests {
         }
     }
 
+    /// Enough rows to fill blocks, with a scratch file that takes all of them, some, or none.
+    #[test]
+    fn many_keys_take_one_pass_as_long_as_the_scratch_file_has_room() {
+        const KEYS: u32 = 100_000;
+        let row = |number: u32| RowSummary {
+            fingerprint: Fingerprint::of(&(number % KEYS).to_be_bytes()),
+            main: number.into(),
+            sub: 0,
+            tombstone: number.is_multiple_of(7),
+            facts: (number % KEYS).to_le_bytes()[0],
+        };
+        let rows: Vec<_> = (0..3 * KEYS).map(row).collect();
+        let is_live = |number: u32| number >= 2 * KEYS && !number.is_multiple_of(7);
+        let (dir, marks) = (on_disk(), Marks { at: i64::MAX, marked: i64::MAX });
+        // Keys of a shard, bytes of the file, and whether that takes one pass.
+        let cases =
+            [(500, u64::MAX, true), (500, 3 << 20, false), (500, 0, false), (30, u64::MAX, false)];
+        for (capacity, room, once) in cases {
+            let scratch = Scratch::with_room(dir.path(), room);
+            let mut keys =
+                Keys::with_capacity(Counting { silent: false }, marks, capacity, scratch);
+            let mut passes = 0;
+            while passes == 0 || keys.end_pass().unwrap() {
+                keys.take(&[&rows], 2).unwrap();
+                passes += 1;
+            }
+            assert_eq!(passes == 1, once, "{capacity} {room}: {passes}");
+            assert!((0..3 * KEYS).all(|number| keys.is_newest(number) == is_live(number)));
+            assert_eq!(keys.live(), (0..3 * KEYS).filter(|number| is_live(*number)).count() as u64);
+            let (last, judged) = keys.into_tally();
+            assert_eq!((last.len() as u64, judged), (KEYS.into(), rows.len() as u64));
+        }
+    }
+
     proptest! {
         #[test]
         fn passes_find_what_a_plain_map_finds(
@@ -371,6 +482,7 @@ mod tests {
             at in 0i64..700,
             cut in 1usize..50,
             silent: bool,
+            spills: bool,
         ) {
             let rows: Vec<_> = (1..).zip(&rows).map(|(main, (key, tombstone))| RowSummary {
                 fingerprint: Fingerprint::of(&[*key]),
@@ -380,7 +492,9 @@ mod tests {
                     facts: *key,
             }).collect();
             let marks = Marks { at, marked: at };
-            let mut keys = Keys::with_capacity(Counting { silent }, marks, capacity);
+            let dir = on_disk();
+            let scratch = Scratch::new(spills.then(|| dir.path()));
+            let mut keys = Keys::with_capacity(Counting { silent }, marks, capacity, scratch);
             let mut passes = 0;
             loop {
                 let lists: Vec<_> = rows.chunks(cut).collect();
@@ -388,10 +502,11 @@ mod tests {
                     keys.take(lists, workers).unwrap();
                 }
                 passes += 1;
-                if !keys.end_pass() {
+                if !keys.end_pass().unwrap() {
                     break;
                 }
             }
+            prop_assert!(passes == 1 || !spills);
             let mut newest = HashMap::new();
             let mut current = HashMap::new();
             for (index, row) in (0u32..).zip(&rows) {

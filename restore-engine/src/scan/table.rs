@@ -8,7 +8,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::BuildHasherDefault;
 
-use super::fingerprint::{IdentityHasher, Part, Slot, thin};
+use prost::encoding::{decode_varint, encode_varint};
+
+use super::fingerprint::{Fingerprint, IdentityHasher, Part, Slot, thin};
 
 /// Places of a table that an unpacked row takes.
 const WIDE: usize = 3;
@@ -51,6 +53,68 @@ pub(crate) struct Numbers {
     pub(crate) size: u32,
     /// Whatever else, in 46 bits.
     pub(crate) labels: u64,
+}
+
+/// One row, as far as it matters to its key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RowSummary<F> {
+    /// The key.
+    pub(crate) fingerprint: Fingerprint,
+    /// Its revision.
+    pub(crate) main: i64,
+    /// Its number in the transaction.
+    pub(crate) sub: u32,
+    /// Whether it deletes the key.
+    pub(crate) tombstone: bool,
+    /// What else the analyzer needs.
+    pub(crate) facts: F,
+}
+
+impl<F: RowFacts> RowSummary<F> {
+    /// Appends it in some 22 bytes; its revision is counted from `base`.
+    pub(crate) fn encode(&self, base: i64, out: &mut Vec<u8>) {
+        let Numbers { create, version, size, labels } = self.facts.numbers();
+        let numbers = [
+            self.main.wrapping_sub(base).cast_unsigned(),
+            u64::from(self.sub) << 1 | u64::from(self.tombstone),
+            self.main.wrapping_sub(create).cast_unsigned(),
+            version.cast_unsigned(),
+            size.into(),
+            labels,
+        ];
+        numbers.into_iter().for_each(|number| encode_varint(number, out));
+        out.extend_from_slice(&self.fingerprint.to_bytes());
+    }
+
+    /// Takes what [`Self::encode`] wrote from the front of `bytes`.
+    pub(crate) fn decode(base: i64, bytes: &mut &[u8]) -> Option<Self> {
+        let [step, sub, age, version, size, labels] = varints(bytes)?;
+        let main = base.wrapping_add(step.cast_signed());
+        let numbers = Numbers {
+            create: main.wrapping_sub(age.cast_signed()),
+            version: version.cast_signed(),
+            size: size.try_into().ok()?,
+            labels,
+        };
+        let (fingerprint, rest) = bytes.split_first_chunk()?;
+        *bytes = rest;
+        Some(Self {
+            fingerprint: Fingerprint::from_bytes(*fingerprint),
+            main,
+            sub: (sub >> 1).try_into().ok()?,
+            tombstone: sub & 1 == 1,
+            facts: F::of(numbers),
+        })
+    }
+}
+
+/// Takes `N` numbers from the front of `bytes`.
+pub(crate) fn varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
+    let mut numbers = [0; N];
+    for number in &mut numbers {
+        *number = decode_varint(bytes).ok()?;
+    }
+    Some(numbers)
 }
 
 /// The last row of a key so far.
@@ -195,18 +259,12 @@ impl<F: RowFacts> Table<F> {
         let packed = self.packed.drain().filter_map(|(_, packed)| packed.row());
         packed.chain(self.unpacked_rows.drain().map(|(_, row)| row))
     }
-
-    pub(crate) fn clear(&mut self) {
-        self.packed.clear();
-        self.unpacked_rows.clear();
-    }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use proptest::prelude::*;
 
-    use super::super::fingerprint::Fingerprint;
     use super::*;
 
     impl RowFacts for Numbers {
@@ -238,6 +296,21 @@ pub(crate) mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_row_is_decoded_as_it_was_encoded(row in row(), base in number(), key: Vec<u8>) {
+            let LastRow { main, sub, tombstone, facts, .. } = row;
+            let fingerprint = Fingerprint::of(&key);
+            let mut bytes = Vec::new();
+            RowSummary { fingerprint, main, sub, tombstone, facts }.encode(base, &mut bytes);
+            let got = RowSummary::<Numbers>::decode(base, &mut bytes.as_slice()).unwrap();
+            let fields = (got.main, got.sub, got.tombstone, got.facts);
+            prop_assert_eq!(fields, (main, sub, tombstone, facts));
+            prop_assert_eq!(got.fingerprint.slot, fingerprint.slot);
+            prop_assert_eq!(got.fingerprint.shard(), fingerprint.shard());
+            bytes.pop();
+            prop_assert!(RowSummary::<Numbers>::decode(base, &mut bytes.as_slice()).is_none());
+        }
+
         #[test]
         fn a_table_gives_back_what_was_put(
             puts in proptest::collection::vec((0u8..6, row()), 0..60),

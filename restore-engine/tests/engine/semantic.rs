@@ -4,23 +4,42 @@ mod model;
 mod planted;
 
 use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use etcdr_restore_engine::Error;
 use etcdr_restore_engine::bolt::ScanBudget;
-use etcdr_restore_engine::semantic::{Examined, content_and_rows, examine};
+use etcdr_restore_engine::semantic::{Examined, content_and_rows, examine, examine_with};
 use etcdr_restore_engine::stream::{Checked, Expected};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::{Hidden, Progress, Sha256Digest};
+use etcdr_schemas::{Hidden, Progress, ReadAt, Sha256Digest};
 
 use crate::support::{etcd, many, meta};
 
+/// On a disk: the directory for temporary files may be in memory.
+const SCRATCH: &str = env!("CARGO_TARGET_TMPDIR");
+
+/// So little memory that nearly all goes into scratch files.
+const TIGHT: ScanBudget = ScanBudget { workers: 2, answers: 1 << 20, table: 0 };
+
 fn in_one_pass(bytes: &[u8], manifest: Option<&Manifest>) -> Option<Examined> {
-    let chunks = bytes.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
+    let once = in_one_pass_with(bytes, manifest, 2.into(), None);
+    let spilled = in_one_pass_with(bytes, manifest, TIGHT, Some(SCRATCH.as_ref()));
+    assert_eq!(format!("{spilled:?}"), format!("{once:?}"));
+    once
+}
+
+fn in_one_pass_with(
+    bytes: &[u8],
+    manifest: Option<&Manifest>,
+    budget: ScanBudget,
+    scratch_dir: Option<&Path>,
+) -> Option<Examined> {
+    let chunks = &mut bytes.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
     let (size, sha256) = (bytes.len() as u64, Sha256Digest::from_bytes([0; 32]));
     let expected = Some(Expected { size, sha256, checked: Checked::ByReader });
-    content_and_rows(chunks, expected, bytes, manifest, 2, &Hidden).unwrap().1
+    content_and_rows(chunks, expected, &bytes, manifest, budget, scratch_dir, &Hidden).unwrap().1
 }
 
 /// Level `semantic`. Where one pass has a result, it is the same.
@@ -39,6 +58,40 @@ fn a_sound_database_takes_one_pass() {
         format!("{:?}", in_one_pass(&db, None).unwrap()),
         format!("{:?}", examine_both(&db, None, 1))
     );
+}
+
+/// Counts the bytes that are read.
+struct Counted<'a>(&'a [u8], AtomicUsize);
+
+impl ReadAt for Counted<'_> {
+    fn size(&self) -> u64 {
+        self.0.size()
+    }
+
+    fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.1.fetch_add(buf.len(), Ordering::Relaxed);
+        self.0.read_exact_at(buf, offset)
+    }
+}
+
+#[test]
+fn more_keys_than_memory_holds_are_read_once_where_there_is_a_scratch_file() {
+    let db = etcd(4096, many(20_000, 200), meta(9));
+    let wanted = format!("{:?}", examine(db.as_slice(), None, 2, &Hidden).unwrap());
+    for (dir, once) in [(Some(SCRATCH), true), (Some("/no/such/directory"), false), (None, false)] {
+        let image = Counted(&db, AtomicUsize::new(0));
+        let examined = examine_with(&image, None, TIGHT, dir.map(Path::new), &Hidden).unwrap();
+        assert_eq!(format!("{examined:?}"), wanted);
+        assert_eq!(image.1.into_inner() < 2 * db.len(), once, "{dir:?}");
+    }
+    // Where the bytes pass, no leaf is read again because its summary went into the file.
+    let image = Counted(&db, AtomicUsize::new(0));
+    let chunks = &mut db.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
+    let (_, examined) =
+        content_and_rows(chunks, None, &image, None, TIGHT, Some(SCRATCH.as_ref()), &Hidden)
+            .unwrap();
+    assert_eq!(format!("{:?}", examined.unwrap()), wanted);
+    assert!(image.1.into_inner() < db.len() / 20);
 }
 
 /// Ends the work when it has asked so often.

@@ -1,43 +1,61 @@
 //! The rows of a database, checked while its bytes pass once, and kept in some 22 bytes each until
 //! the tree says which of them count, and in which order.
 
+use std::path::Path;
+
 use etcdr_schemas::{ReadAt, Revision};
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::encode_varint;
 
 use super::row::{HistoryFacts, Leaf, NameCache, RowFindings, Rows};
 use crate::Result;
 use crate::check::structure::Outline;
+use crate::disk::scratch::Scratch;
 use crate::format::bolt::Db;
 use crate::format::bolt::db::Window;
 use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::mvcc::{RowKey, Sum};
-use crate::scan::fingerprint::Fingerprint;
 use crate::scan::rows::LeafRows;
-use crate::scan::table::{Numbers, RowFacts as _};
+use crate::scan::table::{RowSummary, varints};
 use crate::stream::intake::{Shape, Sink};
 
-/// Memory of them and the outline after which both are given up: 8 GB of pods. The table of keys
-/// and the buffers come on top.
+/// Memory of them and the outline after which both are given up: 8 GB of pods without a scratch
+/// file. The table of keys and the buffers come on top.
 const MAX_BYTES: usize = 140 << 20;
 
-/// What is kept of the leaves that have no finding.
-#[derive(Default)]
+/// Bytes of the scratch file that are read at once: those of a dozen leaves.
+const READ_AHEAD: u64 = 2 << 10;
+/// Most bytes of the length before a summary.
+const LENGTH: u64 = 5;
+
+/// What is kept of the leaves that have no finding. Each summary begins with its length.
 pub(super) struct Summaries {
-    /// The page of each, ascending, and where it begins in `bytes`.
+    /// The page of each, ascending, and where it begins.
     starts: Vec<(u32, u32)>,
+    /// The first `spilled` bytes of them.
+    scratch: Scratch,
+    spilled: u64,
+    /// The others.
     bytes: Vec<u8>,
+    /// How many bytes are kept in memory as long as the scratch file has room.
+    spill_at: usize,
 }
 
 impl Summaries {
-    fn insert(&mut self, page: u64, Leaf { rows: leaf, row_findings }: &Leaf) -> Option<()> {
-        let start = (page.try_into().ok()?, self.bytes.len().try_into().ok()?);
+    fn new(spill_at: usize, scratch_dir: Option<&Path>) -> Self {
+        let scratch = Scratch::new(scratch_dir);
+        Self { starts: Vec::new(), scratch, spilled: 0, bytes: Vec::new(), spill_at }
+    }
+
+    fn insert(&mut self, page: u64, leaf: &Leaf, buffer: &mut Vec<u8>) -> Option<()> {
+        let Leaf { rows: leaf, row_findings } = leaf;
+        let start = self.spilled + self.bytes.len() as u64;
+        let start = (page.try_into().ok()?, start.try_into().ok()?);
         let is_exact = leaf.rows.iter().all(|row| row.sub < u32::MAX);
         if leaf.error.is_some() || !row_findings.is_empty() || !is_exact {
             return None;
         }
-        self.starts.push(start);
-        let (out, mut last) = (&mut self.bytes, 0);
+        buffer.clear();
         let head = [
             leaf.sum.crc().into(),
             leaf.sum.len(),
@@ -45,64 +63,73 @@ impl Summaries {
             leaf.ends_after.into(),
             leaf.rows.len() as u64,
         ];
-        head.into_iter().for_each(|number| encode_varint(number, out));
+        head.into_iter().for_each(|number| encode_varint(number, buffer));
+        let mut last = 0;
         for row in &leaf.rows {
-            let Numbers { create, version, size, labels } = row.facts.numbers();
-            let numbers = [
-                row.main.wrapping_sub(last).cast_unsigned(),
-                u64::from(row.sub) << 1 | u64::from(row.tombstone),
-                row.main.wrapping_sub(create).cast_unsigned(),
-                version.cast_unsigned(),
-                size.into(),
-                labels,
-            ];
-            numbers.into_iter().for_each(|number| encode_varint(number, out));
-            out.extend(row.fingerprint.to_bytes());
-            last = row.main;
+            row.encode(std::mem::replace(&mut last, row.main), buffer);
         }
+        self.starts.push(start);
+        encode_varint(buffer.len() as u64, &mut self.bytes);
+        self.bytes.extend_from_slice(buffer);
         Some(())
     }
 
-    fn get(&self, page: u64) -> Option<LeafRows<HistoryFacts>> {
+    /// Moves the summaries from memory to the scratch file, when they are many.
+    fn spill(&mut self) {
+        if self.bytes.len() <= self.spill_at {
+            return;
+        }
+        if self.scratch.append(&self.bytes).is_some() {
+            self.spilled += self.bytes.len() as u64;
+            self.bytes.clear();
+        } else {
+            self.spill_at = usize::MAX;
+        }
+    }
+
+    /// `None` also when the scratch file cannot be read: the leaf itself is read then.
+    fn get(&self, page: u64, window: &mut Window) -> Option<LeafRows<HistoryFacts>> {
         let at = self.starts.binary_search_by_key(&page, |(page, _)| (*page).into()).ok()?;
-        let bytes = &mut self.bytes.get(self.starts.get(at)?.1 as usize..)?;
-        let [crc, len, compacted, ends_after, count] = varints(bytes)?;
+        let bytes = &mut self.summary(self.starts.get(at)?.1.into(), window)?;
+        let [_, crc, len, compacted, ends_after, count] = varints(bytes)?;
         let mut leaf = LeafRows {
-            rows: Vec::with_capacity(count.try_into().ok()?),
+            rows: Vec::with_capacity(u16::try_from(count).ok()?.into()),
             sum: Sum::new(crc.try_into().ok()?, len),
             compacted: compacted.try_into().ok()?,
             ends_after: ends_after == 1,
             ..LeafRows::default()
         };
-        let mut main = 0i64;
+        let mut last = 0;
         for _ in 0..count {
-            let [step, sub, age, version, size, labels] = varints(bytes)?;
-            main = main.wrapping_add(step.cast_signed());
-            let key = RowKey {
-                main: Revision(main),
-                sub: (sub >> 1).cast_signed(),
-                tombstone: sub & 1 == 1,
-            };
-            let numbers = Numbers {
-                create: main.wrapping_sub(age.cast_signed()),
-                version: version.cast_signed(),
-                size: size.try_into().ok()?,
-                labels,
-            };
-            let (fingerprint, rest) = bytes.split_first_chunk()?;
-            leaf.push(key, Fingerprint::from_bytes(*fingerprint), HistoryFacts::of(numbers));
-            *bytes = rest;
+            let RowSummary { fingerprint, main, sub, tombstone, facts } =
+                RowSummary::decode(last, bytes)?;
+            leaf.push(
+                RowKey { main: Revision(main), sub: sub.into(), tombstone },
+                fingerprint,
+                facts,
+            );
+            last = main;
         }
         Some(leaf)
     }
-}
 
-fn varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
-    let mut numbers = [0; N];
-    for number in &mut numbers {
-        *number = decode_varint(bytes).ok()?;
+    /// Bytes that begin with the whole summary at `start`.
+    fn summary<'a>(&'a self, start: u64, window: &'a mut Window) -> Option<&'a [u8]> {
+        if let Some(start) = start.checked_sub(self.spilled) {
+            return self.bytes.get(start.try_into().ok()?..);
+        }
+        let [len] = varints(&mut self.read(start, LENGTH, window)?)?;
+        self.read(start, len.checked_add(LENGTH)?, window)
     }
-    Some(numbers)
+
+    /// `len` bytes of the scratch file, or those up to its end.
+    fn read<'a>(&self, start: u64, len: u64, window: &'a mut Window) -> Option<&'a [u8]> {
+        let left = self.spilled - start;
+        if window.slice(start, len.min(left)).is_none() {
+            window.fill(&self.scratch, start, len.max(READ_AHEAD).min(left)).ok()?;
+        }
+        window.slice(start, len.min(left))
+    }
 }
 
 /// Makes the outline and the summaries of the bytes that pass.
@@ -111,15 +138,18 @@ pub(super) struct Summarizer<'a> {
     cache: NameCache,
     outline: Outline,
     summaries: Summaries,
+    buffer: Vec<u8>,
 }
 
 impl<'a> Summarizer<'a> {
-    pub(super) fn new(rows: Rows<'a>) -> Self {
+    /// Summaries beyond `spill_at` bytes go into a file in `scratch_dir`.
+    pub(super) fn new(rows: Rows<'a>, spill_at: usize, scratch_dir: Option<&Path>) -> Self {
         Self {
             rows,
             cache: NameCache::default(),
             outline: Outline::default(),
-            summaries: Summaries::default(),
+            summaries: Summaries::new(spill_at, scratch_dir),
+            buffer: Vec::new(),
         }
     }
 
@@ -138,11 +168,12 @@ impl Sink for Summarizer<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.outline.push(bytes, &mut |header, node| {
             let (leaf, _) = self.rows.leaf(&mut self.cache, header.id, node);
-            self.summaries.insert(header.id, &leaf);
+            self.summaries.insert(header.id, &leaf, &mut self.buffer);
         });
+        self.summaries.spill();
         let own = self.summaries.bytes.len() + size_of_val(self.summaries.starts.as_slice());
         if self.outline.memory().is_none_or(|outline| outline + own > MAX_BYTES) {
-            (self.outline, self.summaries) = Default::default();
+            (self.outline, self.summaries) = (Outline::default(), Summaries::new(0, None));
         }
         Ok(())
     }
@@ -156,17 +187,18 @@ pub(super) struct Visitor<'a, R> {
 }
 
 impl<R: ReadAt> LeafVisitor for Visitor<'_, R> {
-    type ThreadCache = (NameCache, Window);
+    /// Names, pages of the database, and bytes of the scratch file.
+    type ThreadCache = (NameCache, Window, Window);
     type Out = Leaf;
 
     fn leaf(
         &self,
-        (cache, window): &mut Self::ThreadCache,
+        (cache, window, spilled): &mut Self::ThreadCache,
         page: u64,
         node: &Node<'_>,
     ) -> (Leaf, usize) {
         let Some(summaries) = self.summaries else { return self.rows.leaf(cache, page, node) };
-        let rows = match summaries.get(page) {
+        let rows = match summaries.get(page, spilled) {
             Some(rows) => rows,
             None => match self.db.load(window, page, 0) {
                 Ok(real) => return self.rows.leaf(cache, page, &real),

@@ -4,6 +4,7 @@
 //! pages are read together: leaves that were written together lie side by side.
 
 use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use etcdr_schemas::ReadAt;
@@ -30,6 +31,7 @@ pub struct Db<R> {
     source: R,
     metas: Metas,
     size: u64,
+    scratch_dir: Option<PathBuf>,
 }
 
 /// One bucket.
@@ -67,7 +69,7 @@ impl<R: ReadAt> Db<R> {
         let not_bolt = |problem| Error::NotBolt { problem };
         metas.chosen.check(Some(source.size())).map_err(not_bolt)?;
         let size = metas.chosen.database_size().ok_or(not_bolt(Problem::NoMeta))?;
-        Ok(Self { source, metas, size })
+        Ok(Self { source, metas, size, scratch_dir: None })
     }
 
     /// Opens what is left of a database, through the meta page `page` (0 or 1) or the newest one.
@@ -91,7 +93,18 @@ impl<R: ReadAt> Db<R> {
         meta.high_water_mark = meta.high_water_mark.min(pages);
         meta.freelist = meta.freelist.filter(|id| *id < meta.high_water_mark);
         let size = meta.database_size().unwrap_or_default();
-        Ok((Self { source, metas, size }, problem))
+        Ok((Self { source, metas, size, scratch_dir: None }, problem))
+    }
+
+    /// Lets scans keep what does not fit their memory in an unnamed file in `dir`. Without one
+    /// they read the rows again for each part of the keys.
+    #[must_use]
+    pub fn with_scratch_dir(self, dir: Option<&Path>) -> Self {
+        Self { scratch_dir: dir.map(Path::to_owned), ..self }
+    }
+
+    pub(crate) fn scratch_dir(&self) -> Option<&Path> {
+        self.scratch_dir.as_deref()
     }
 
     /// Bytes of a page.

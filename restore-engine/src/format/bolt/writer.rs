@@ -121,7 +121,7 @@ pub(crate) fn write_metas<W: Write + Seek>(out: &mut W, meta: &Meta) -> Result<(
 /// Pages over which a leaf may grow for the sake of its last one.
 const MAX_GROWN_PAGES: usize = 8;
 
-/// Writes pages one after the other and numbers them.
+/// Writes pages one after the other, each in several parts, and numbers them.
 #[derive(Debug)]
 pub(crate) struct PageOut<W> {
     out: W,
@@ -156,12 +156,15 @@ impl<W: Write> PageOut<W> {
         let overflow = u32::try_from(pages - 1)
             .map_err(|_| Error::Limit { what: "bytes in a page", limit: MAX_LOGICAL_PAGE })?;
         self.buffer.clear();
-        entries.encode(&mut self.buffer, Header { id, flags, count: entries.count(), overflow });
-        self.buffer.resize(pages * self.page_size, 0);
-        self.out.write_all(&self.buffer).map_err(|source| Error::Write { page: id, source })?;
+        entries
+            .encode_head(&mut self.buffer, Header { id, flags, count: entries.count(), overflow });
+        let head = self.buffer.len();
+        self.buffer.resize(pages * self.page_size - entries.data.len(), 0);
+        let (head, padding) = self.buffer.split_at(head);
+        for part in [head, &entries.data, padding] {
+            self.out.write_all(part).map_err(|source| Error::Write { page: id, source })?;
+        }
         self.next = id + pages as u64;
-        // One huge value must not keep its memory.
-        self.buffer.shrink_to(4 * self.page_size);
         Ok(id)
     }
 }
@@ -242,7 +245,8 @@ impl Entries {
         self.data.shrink_to(MAX_PAGE_SIZE as usize);
     }
 
-    fn encode(&self, out: &mut Vec<u8>, header: Header) {
+    /// What comes before `data`: the header and the elements.
+    fn encode_head(&self, out: &mut Vec<u8>, header: Header) {
         out.extend_from_slice(&header.encode());
         for (index, entry) in self.elements.iter().enumerate() {
             // An element gives the distance from its own start to its key, not an offset in the
@@ -261,7 +265,6 @@ impl Entries {
                 out.extend_from_slice(&entry.tag.to_le_bytes());
             }
         }
-        out.extend_from_slice(&self.data);
     }
 }
 
@@ -326,7 +329,8 @@ impl TreeBuilder {
         {
             let mut image = Vec::new();
             let header = Header { id: 0, flags: LEAF, count: leaf.count(), overflow: 0 };
-            leaf.encode(&mut image, header);
+            leaf.encode_head(&mut image, header);
+            image.extend_from_slice(&leaf.data);
             return Ok(Tree::Inline(image));
         }
         let mut level = 0;
