@@ -22,7 +22,7 @@ use etcdr_tests::s3::S3;
 use prost::Message as _;
 use serde_json::{Value, json};
 
-use super::measure::{Samples, measure, timed};
+use super::measure::{Samples, goals, measure, timed};
 use super::{Keys, Settings, pods};
 
 /// Makes a file of about `megabytes` without etcd, and checks it.
@@ -159,15 +159,10 @@ impl Contest {
             &self.official_hash_kv,
         ];
         all.iter().for_each(|samples| samples.print(size));
-        for (name, ratio, wanted) in ratios.iter().filter(|(_, ratio, _)| !ratio.is_nan()) {
-            println!("{name:<28} {ratio:>8.2}     wanted {wanted}");
-        }
-        let ratio =
-            |(name, ratio, wanted)| json!({ "name": name, "ratio": ratio, "wanted": wanted });
         json!({
             "snapshot_bytes": size,
             "samples": all.map(Samples::json),
-            "ratios": ratios.map(ratio),
+            "ratios": goals(&ratios),
         })
     }
 }
@@ -218,7 +213,7 @@ pub(crate) fn getting(settings: &Settings, keys: &Keys, size: u64) -> anyhow::Re
     let all = [&one, &namespace, &semantic, &compared];
     let peak =
         [&one, &namespace, &compared].into_iter().filter_map(Samples::peak_mib).fold(0.0, f64::max);
-    let goals = [
+    let figures = [
         ("one key, seconds", one.median(), "<= 1"),
         ("one key, MiB read", read as f64 / f64::from(1 << 20), "<= 32"),
         ("a namespace, seconds", namespace.median(), "<= 3"),
@@ -226,9 +221,5 @@ pub(crate) fn getting(settings: &Settings, keys: &Keys, size: u64) -> anyhow::Re
         ("MiB of these", peak, "<= 128"),
     ];
     all.iter().for_each(|samples| samples.print(size));
-    for (name, figure, wanted) in goals {
-        println!("{name:<28} {figure:>8.2}     wanted {wanted}");
-    }
-    let goal = |(name, ratio, wanted)| json!({ "name": name, "ratio": ratio, "wanted": wanted });
-    Ok(json!({ "samples": all.map(Samples::json), "ratios": goals.map(goal) }))
+    Ok(json!({ "samples": all.map(Samples::json), "ratios": goals(&figures) }))
 }

@@ -27,7 +27,8 @@ use etcdr_node::{Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluste
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 
-use measure::{Samples, measure};
+use measure::{Samples, goals, measure};
+use rebuilding::Rows;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -64,19 +65,21 @@ async fn main() -> anyhow::Result<()> {
             Some("snapshots") => sizes.push(run(&settings, *megabytes).await?),
             Some("checking") => sizes.push(checking::standalone(&settings, *megabytes)?),
             Some("harm" | "streaming" | "scaling") => {}
-            Some("rejoining") => rejoining.push(rejoining::run(&settings, *megabytes)?),
+            Some("rejoining") => rejoining.extend(rejoining::run(&settings, *megabytes)?),
             Some("rebuilding") => rebuilding.push(rebuilding::run(&settings, *megabytes)?),
             _ => {
                 sizes.push(run(&settings, *megabytes).await?);
                 rebuilding.push(rebuilding::run(&settings, *megabytes)?);
-                rejoining.push(rejoining::run(&settings, *megabytes)?);
+                rejoining.extend(rejoining::run(&settings, *megabytes)?);
             }
         }
     }
     let mut scaling = Vec::new();
     if matches!(only.as_deref(), None | Some("scaling")) {
         let megabytes = std::env::var("ETCDR_BENCH_LARGE_MB").unwrap_or("7500".to_owned());
-        scaling.push(rebuilding::scaling(&settings, megabytes.parse()?)?);
+        for rows in [Rows::Pods, Rows::Small] {
+            scaling.push(rebuilding::scaling(&settings, megabytes.parse()?, rows)?);
+        }
     }
     let figures = json!({
         "sizes": sizes,
@@ -102,8 +105,11 @@ async fn alone(verb: &str, args: &[String]) -> anyhow::Result<()> {
             let client = Client::connect(&ConnectOptions::new(endpoint)).await?;
             streaming::put_all(&client, changes.parse()?).await
         }
+        ("small-rows", [file, megabytes]) => {
+            rebuilding::write_snapshot(Path::new(file), megabytes.parse()?, Rows::Small)
+        }
         ("replay", [dir, name, history]) => replaying::replay(Path::new(dir), name, history).await,
-        ("rejoin", [megabytes]) => rejoining::rejoin(megabytes.parse()?).await,
+        ("rejoin", [megabytes, sent]) => rejoining::rejoin(megabytes.parse()?, sent).await,
         _ => anyhow::bail!("no such measurement: {verb}"),
     }
 }
@@ -245,21 +251,19 @@ fn report(
         ("restore / etcdutl", restore.median() / etcdutl.median(), "<= 0.45"),
         ("verify / restore", verify.median() / restore.median(), "<= 0.6"),
         ("restore / copy and sync", restore.median() / disk.median(), "-"),
+        ("copy and sync / etcdutl", disk.median() / etcdutl.median(), "-"),
+        ("verify s/GB", verify.median() / (size as f64 / 1e9), "<= 1.45"),
         ("save cpu s/GB", save.cpu_seconds().unwrap_or(f64::NAN) / (size as f64 / 1e9), "<= 3.3"),
         ("restore MiB", restore.peak_mib().unwrap_or(f64::NAN), "<= 64"),
         ("verify MiB", verify.peak_mib().unwrap_or(f64::NAN), "<= 64"),
     ];
     let samples = [drain, etcdctl, save, etcdutl, restore, verify, disk];
     samples.iter().for_each(|sample| sample.print(size));
-    for (name, ratio, wanted) in ratios {
-        println!("{name:<28} {ratio:>8.2}     wanted {wanted}");
-    }
-    let ratio = |(name, ratio, wanted)| json!({ "name": name, "ratio": ratio, "wanted": wanted });
     json!({
         "megabytes": megabytes,
         "snapshot_bytes": size,
         "samples": samples.iter().map(Samples::json).collect::<Vec<_>>(),
-        "ratios": ratios.map(ratio),
+        "ratios": goals(&ratios),
     })
 }
 

@@ -119,6 +119,22 @@ impl Samples {
     }
 }
 
+/// Prints figures beside what is wanted of them (`<= 1.5`, `< 1`, or `-`), and marks those that miss.
+pub(crate) fn goals(goals: &[(&str, f64, &str)]) -> Vec<serde_json::Value> {
+    let one = |&(name, figure, wanted): &(&str, f64, &str)| {
+        let met = wanted.split_once(' ').and_then(|(relation, limit)| {
+            let limit: f64 = limit.parse().ok().filter(|_| !figure.is_nan())?;
+            Some(if relation == "<" { figure < limit } else { figure <= limit })
+        });
+        if !figure.is_nan() {
+            let short = if met == Some(false) { "   FALLS SHORT" } else { "" };
+            println!("{name:<32} {figure:>8.2}     wanted {wanted}{short}");
+        }
+        json!({ "name": name, "ratio": figure, "wanted": wanted, "met": met })
+    };
+    goals.iter().map(one).collect()
+}
+
 /// The middle one; not a number when there is none.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);

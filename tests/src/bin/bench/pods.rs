@@ -45,6 +45,11 @@ pub(crate) fn pod(n: u64) -> (Bytes, Bytes) {
     (format!("/registry/pods/{namespace}/{name}").into(), value.into())
 }
 
+/// The last `len` bytes of a pod, where its ids are, in an envelope of their own.
+pub(crate) fn shortened(pod: &[u8], len: usize) -> Bytes {
+    envelope(&pod[pod.len() - len..]).into()
+}
+
 /// Kubernetes' envelope around an object: what it is, the object, how that is encoded.
 fn envelope(object: &[u8]) -> Vec<u8> {
     let mut bytes = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\x12".to_vec();

@@ -9,8 +9,8 @@ use anyhow::{Context as _, ensure};
 use etcdr_node::{ClusterOptions, EtcdBinary, LocalCluster, MemberSpec, free_urls};
 use serde_json::{Value, json};
 
-use crate::measure::{measure, median};
-use crate::rebuilding::{BYTES_PER_ROW, write_snapshot};
+use crate::measure::{goals, measure, median};
+use crate::rebuilding::{Rows, write_snapshot};
 use crate::{Keys, Settings};
 
 /// Steps of a drill that write the data directories; the members are started after them.
@@ -21,7 +21,7 @@ pub(crate) async fn standalone(settings: &Settings, megabytes: u64) -> anyhow::R
     let folder = tempfile::tempdir()?;
     let plain = folder.path().join("plain.db");
     println!("\n== {megabytes} MB, restored and started ==");
-    write_snapshot(&plain, (megabytes << 20) / BYTES_PER_ROW)?;
+    write_snapshot(&plain, megabytes, Rows::Pods)?;
     let keys = Keys::make(settings, folder.path())?;
     measure(keys.etcdr(settings).args(["snapshot", "import"]).arg(&plain))?;
     run(settings, &keys, &plain).await
@@ -48,19 +48,16 @@ pub(crate) async fn run(settings: &Settings, keys: &Keys, plain: &Path) -> anyho
     let ratios = [
         ("drill's restore / etcdutl", restore / restore_official, "<= 0.5"),
         ("drill / etcdutl and etcd", whole / whole_official, "<= 0.7"),
+        ("etcd's start / etcdutl and etcd", (whole - restore) / whole_official, "-"),
         ("seconds for each GB", whole / gigabytes, "<= 10"),
     ];
-    for (name, ratio, wanted) in ratios {
-        println!("{name:<28} {ratio:>8.2}     wanted {wanted}");
-    }
-    let ratio = |(name, ratio, wanted)| json!({ "name": name, "ratio": ratio, "wanted": wanted });
     Ok(json!({
         "etcdutl_restore_seconds": restore_official,
         "etcdutl_healthy_seconds": whole_official,
         "drill_restore_seconds": restore,
         "drill_healthy_seconds": whole,
         "drill_steps": drills.iter().map(|drill| &drill.steps).collect::<Vec<_>>(),
-        "ratios": ratios.map(ratio),
+        "ratios": goals(&ratios),
     }))
 }
 

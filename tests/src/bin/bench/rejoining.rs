@@ -12,28 +12,46 @@ use etcdr_tests::node::Node;
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
+use crate::measure::goals;
+use crate::streaming::put_all;
 use crate::{Settings, fill};
 
 /// Longest wait for each step.
 const PATIENCE: Duration = Duration::from_secs(900);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
+/// Entries of its log that etcd keeps after a raft snapshot, and those between two of them here.
+const KEPT_ENTRIES: u64 = 5000;
+const SNAPSHOT_COUNT: u64 = 1000;
+
+/// A leader sends its `log` as long as it has all of it, as in a cluster that was just filled. One
+/// that has run for a while sends its `database`.
+pub(crate) fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<Vec<Value>> {
+    ["log", "database"].into_iter().map(|sent| run_one(settings, megabytes, sent)).collect()
+}
+
 /// In a process of its own: the nodes are told by its environment which etcdr they are.
-pub(crate) fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<Value> {
-    println!("\n== a member of {megabytes} MB comes back ==");
+fn run_one(settings: &Settings, megabytes: u64, sent: &str) -> anyhow::Result<Value> {
+    println!("\n== a member of {megabytes} MB comes back, and the leader sends its {sent} ==");
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["rejoin", &megabytes.to_string()]).env("ETCDR_BIN", &settings.etcdr);
+    command.args(["rejoin", &megabytes.to_string(), sent]).env("ETCDR_BIN", &settings.etcdr);
     let output = command.output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "the nodes did not come back: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "the nodes did not come back: {stderr}");
     let line = output.stdout.split(|byte| *byte == b'\n').rfind(|line| line.starts_with(b"{"));
-    let figures: Value = serde_json::from_slice(line.context("no figures")?)?;
-    println!("{figures:#}\nwanted: a voter again after at most 7 s for each GB");
+    let mut figures: Value = serde_json::from_slice(line.context("no figures")?)?;
+    let [bytes, started, voter] = ["database_bytes", "started_seconds", "voter_again_seconds"]
+        .map(|name| figures[name].as_f64().unwrap_or(f64::NAN));
+    figures["ratios"] = json!(goals(&[
+        ("seconds until etcd is started", started, "-"),
+        ("seconds until it votes", voter, "-"),
+        ("seconds for each GB", voter / (bytes / 1e9), "<= 7"),
+    ]));
     Ok(figures)
 }
 
 /// Measures, and prints one line of JSON.
-pub(crate) async fn rejoin(megabytes: u64) -> anyhow::Result<()> {
+pub(crate) async fn rejoin(megabytes: u64, sent: &str) -> anyhow::Result<()> {
     let (place, version) = (Backup::new(), versions::newest());
     let mut nodes = Node::fleet(&place, version, &["a", "b", "c"]);
     for node in &mut nodes {
@@ -42,6 +60,9 @@ pub(crate) async fn rejoin(megabytes: u64) -> anyhow::Result<()> {
         // As in production: on the disk, and with room.
         flags["unsafe-no-fsync"] = json!(false);
         flags["quota-backend-bytes"] = json!(8_i64 << 30);
+        if sent == "database" {
+            flags["snapshot-count"] = json!(SNAPSHOT_COUNT);
+        }
         node.write();
         node.start(&place);
     }
@@ -51,6 +72,9 @@ pub(crate) async fn rejoin(megabytes: u64) -> anyhow::Result<()> {
     });
     let client = client.await?;
     fill(&client, megabytes << 20).await?;
+    if sent == "database" {
+        put_all(&client, KEPT_ENTRIES + 2 * SNAPSHOT_COUNT).await?;
+    }
     wait("the member is known", async || nodes[2].state("member.json").exists().then_some(()))
         .await?;
     let votes = async |wanted: &str| -> Option<MemberId> {
@@ -72,6 +96,7 @@ pub(crate) async fn rejoin(megabytes: u64) -> anyhow::Result<()> {
     let running = running.await?;
     wait("it votes", async || votes("c").await.filter(|id| *id != before)).await?;
     let figures = json!({
+        "sent": sent,
         "database_bytes": size,
         "started_seconds": running.as_secs_f64(),
         "voter_again_seconds": began.elapsed().as_secs_f64(),

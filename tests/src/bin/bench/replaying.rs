@@ -23,7 +23,7 @@ use etcdr_schemas::io::Hidden;
 use etcdr_schemas::report::History;
 use serde_json::{Value, json};
 
-use crate::measure::{Samples, measure};
+use crate::measure::{Samples, goals, measure};
 use crate::streaming::{put_all, value_size};
 use crate::{Keys, Settings, start};
 
@@ -71,8 +71,7 @@ pub(crate) async fn run(
             let cost = cost.map(|(before, after)| (after - before) / millions);
             let cost = cost.context("no processor time")?;
             let name = format!("{work} cpu s/million, {history}");
-            println!("{name:<32} {cost:>4.2}     wanted {wanted}");
-            ratios.push(json!({ "name": name, "ratio": cost, "wanted": wanted }));
+            ratios.extend(goals(&[(&name, cost, &wanted)]));
         }
     }
     let again = by_etcd(settings, keys, &target, changes / PART).await? * PART as f64;

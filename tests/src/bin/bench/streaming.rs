@@ -16,7 +16,7 @@ use futures_util::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
 use crate::harm::{Beside, Round, contest, json as figures};
-use crate::measure::{high_water, median, processor};
+use crate::measure::{goals, high_water, median, processor};
 use crate::{Keys, Settings, fill, replaying, start};
 
 /// Keys that are written again and again.
@@ -41,13 +41,13 @@ struct Config {
 struct Agent(Child);
 
 impl Agent {
-    /// Waits until all that the cluster has is archived.
+    /// Waits until all that the cluster has is archived, and counts the gaps.
     async fn archived(
         &mut self,
         settings: &Settings,
         keys: &Keys,
         client: &Client,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<usize> {
         let (revision, began) = (client.current_revision().await?, Instant::now());
         loop {
             let mut status = keys.etcdr(settings);
@@ -55,7 +55,7 @@ impl Agent {
             let report: Value = serde_json::from_slice(&said.stdout).unwrap_or_default();
             let last = report["parts"].as_array().and_then(|parts| parts.last()?["last"].as_i64());
             if last.is_some_and(|last| last >= revision.0) {
-                return Ok(());
+                return Ok(report["parts"].as_array().map_or(0, |parts| parts.len() - 1));
             }
             ensure!(self.0.try_wait()?.is_none(), "the agent has ended");
             ensure!(began.elapsed() < PATIENCE, "revision {revision} is not archived");
@@ -113,15 +113,21 @@ pub(crate) async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<V
     let etcd = etcd.context("no etcd")?;
     let (puts, ratios) = beside_puts(settings, &keys, &config, &client, (rate, &etcd)).await?;
     let mut agent = archive(settings, &keys, &config, &client).await?;
+    let gaps_before = agent.archived(settings, &keys, &client).await?;
     let began = Instant::now();
     put_all(&client, revisions).await?;
     let written = began.elapsed().as_secs_f64();
-    agent.archived(settings, &keys, &client).await?;
+    let gaps = agent.archived(settings, &keys, &client).await?.saturating_sub(gaps_before);
     let late = began.elapsed().as_secs_f64() - written;
     let proc = format!("/proc/{}", agent.0.id());
     let (cpu, peak) = (processor(Path::new(&proc)), high_water(Path::new(&proc)));
-    println!("{revisions} changes in {written:.1} s, archived {late:.1} s later, wanted <= 5");
-    println!("agent: cpu {cpu:?} s, peak {peak:?} KiB, wanted <= 125000");
+    println!("{revisions} changes in {written:.1} s, agent's cpu {cpu:?} s");
+    let peak_mb = peak.map_or(f64::NAN, |kib| kib as f64 * 1024.0 / 1e6);
+    let archive = goals(&[
+        ("seconds behind at the end", late, "<= 5"),
+        ("agent's MB", peak_mb, "<= 128"),
+        ("gaps", gaps as f64, "< 1"),
+    ]);
     let late_at_half = lateness(&config, &client, revisions as f64 / written / 2.0).await?;
     println!("{:<28} {late_at_half:>8.2} s   wanted <= 1", "written late at most");
     drop(agent);
@@ -133,6 +139,7 @@ pub(crate) async fn run(settings: &Settings, megabytes: u64) -> anyhow::Result<V
         "puts_a_second": rate,
         "puts": puts,
         "ratios": ratios,
+        "archive": archive,
         "written_seconds": written,
         "archived_later_seconds": late,
         "late_at_half_of_the_rate_seconds": late_at_half,
