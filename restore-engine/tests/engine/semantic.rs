@@ -15,7 +15,7 @@ use etcdr_restore_engine::stream::{Checked, Expected};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{Hidden, Progress, ReadAt, Sha256Digest};
 
-use crate::support::{etcd, many, meta};
+use crate::support::{etcd, many, meta, put};
 
 /// On a disk: the directory for temporary files may be in memory.
 const SCRATCH: &str = env!("CARGO_TARGET_TMPDIR");
@@ -76,7 +76,14 @@ impl ReadAt for Counted<'_> {
 
 #[test]
 fn more_keys_than_memory_holds_are_read_once_where_there_is_a_scratch_file() {
-    let db = etcd(4096, many(20_000, 200), meta(9));
+    let first_version = |main: i64| {
+        let (row, mut message) = put(main, 0, &format!("/keys/{main}"), &[b'v'; 200]);
+        for (field, number) in [(2, main), (3, main), (4, 1)] {
+            prost::encoding::int64::encode(field, &number, &mut message);
+        }
+        (row, message)
+    };
+    let db = etcd(4096, (2..20_000).map(first_version).collect(), meta(9));
     let wanted = format!("{:?}", examine(db.as_slice(), None, 2, &Hidden).unwrap());
     for (dir, once) in [(Some(SCRATCH), true), (Some("/no/such/directory"), false), (None, false)] {
         let image = Counted(&db, AtomicUsize::new(0));
