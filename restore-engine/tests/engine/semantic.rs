@@ -92,13 +92,17 @@ fn more_keys_than_memory_holds_are_read_once_where_there_is_a_scratch_file() {
         assert_eq!(image.1.into_inner() < 2 * db.len(), once, "{dir:?}");
     }
     // Where the bytes pass, no leaf is read again because its summary went into the file.
-    let image = Counted(&db, AtomicUsize::new(0));
-    let chunks = &mut db.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
-    let (_, examined) =
-        content_and_rows(chunks, None, &image, None, TIGHT, Some(SCRATCH.as_ref()), &Hidden)
-            .unwrap();
-    assert_eq!(format!("{:?}", examined.unwrap()), wanted);
-    assert!(image.1.into_inner() < db.len() / 20);
+    let read = |budget, dir: Option<&Path>| {
+        let image = Counted(&db, AtomicUsize::new(0));
+        let chunks = &mut db.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
+        let (_, examined) =
+            content_and_rows(chunks, None, &image, None, budget, dir, &Hidden).unwrap();
+        assert_eq!(format!("{:?}", examined.unwrap()), wanted);
+        image.1.into_inner()
+    };
+    let in_memory = read(2.into(), None);
+    assert!(in_memory < db.len() / 10, "{in_memory}");
+    assert_eq!(read(TIGHT, Some(SCRATCH.as_ref())), in_memory);
 }
 
 /// Ends the work when it has asked so often.

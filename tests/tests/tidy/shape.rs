@@ -97,7 +97,6 @@ const SMALL_FILES: &[(&str, &[&str])] = &[
             "operations/src/audit/findings.rs",
             "operations/src/capture/quorum.rs",
             "operations/src/drill/checklist.rs",
-            "operations/src/drill/expected.rs",
             "operations/src/inspect.rs",
             "operations/src/keys/changes.rs",
             "operations/src/keys/survey.rs",

@@ -119,7 +119,7 @@ impl Samples {
     }
 }
 
-/// Prints figures beside what is wanted of them (`<= 1.5`, `< 1`, or `-`), and marks those that miss.
+/// Prints figures beside what is wanted of them (`<= 1.5`, `< 1`, or `-`), and marks a miss.
 pub(crate) fn goals(goals: &[(&str, f64, &str)]) -> Vec<serde_json::Value> {
     let one = |&(name, figure, wanted): &(&str, f64, &str)| {
         let met = wanted.split_once(' ').and_then(|(relation, limit)| {
