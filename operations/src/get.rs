@@ -127,7 +127,10 @@ pub async fn read(source: KeySource, selector: Selector, values: Values) -> Resu
         let search = Search { values, most, leaves_out: &|_| false, passes_over: &|_| false };
         let rows = source.rows()?;
         let image = source.image.filter(|_| source.changes.is_none());
-        let found = image.and_then(|image| search.by_index(&image, &rows, &selector));
+        let by_index = |image: SealedImage| {
+            image.without_prefetch(|| search.by_index(&image, &rows, &selector))
+        };
+        let found = image.and_then(by_index);
         found.map_or_else(|| search.run(&rows, selector), Ok)
     })
     .await?

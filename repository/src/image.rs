@@ -343,6 +343,15 @@ impl SealedImage {
         index::read(&self.opened, visit)
     }
 
+    /// Runs `work`, which reads a few places only. Meanwhile no reader of this image fetches ahead:
+    /// a large value lies in several pieces, and would be taken for the start of a scan.
+    pub fn without_prefetch<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.opened.stored.set_prefetch(false);
+        let done = work();
+        self.opened.stored.set_prefetch(true);
+        done
+    }
+
     /// The snapshot file at any offset. The stored pieces are checked against their digests, where
     /// the manifest names them; the digest of the whole is not checked.
     #[must_use]

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io::{self, BufRead, Read, Seek, SeekFrom};
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use age::stream::StreamReader;
@@ -290,12 +290,23 @@ pub(crate) struct StoredBytes {
     pieces: Option<Pieces>,
     /// By the offset of the piece; most recently used last.
     kept: Arc<Mutex<VecDeque<(u64, Slot)>>>,
+    prefetches: Arc<AtomicBool>,
 }
 
 impl StoredBytes {
     /// `key` is that of the image, for errors.
     pub(crate) fn new(object: Object, key: &str, pieces: Option<Pieces>) -> Self {
-        Self { object, key: key.into(), pieces, kept: Arc::default() }
+        Self {
+            object,
+            key: key.into(),
+            pieces,
+            kept: Arc::default(),
+            prefetches: Arc::new(true.into()),
+        }
+    }
+
+    pub(crate) fn set_prefetch(&self, on: bool) {
+        self.prefetches.store(on, Ordering::Relaxed);
     }
 
     /// Bytes of the object.
@@ -323,7 +334,8 @@ impl StoredBytes {
         let is_kept = |start: &u64| self.kept().iter().any(|(at, _)| at == start);
         let before =
             |start: u64| Some(division.read_at(start.checked_sub(1)?).start).filter(is_kept);
-        if read.end >= self.size()
+        if !self.prefetches.load(Ordering::Relaxed)
+            || read.end >= self.size()
             || is_kept(&read.end)
             || before(read.start).and_then(before).is_none()
         {
