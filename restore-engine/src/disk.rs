@@ -1,5 +1,5 @@
-//! The local file system: reading a file at any offset, what it says about a file, and durable
-//! writes.
+//! The local file system: reading a file at any offset, what it says about a file, durable
+//! writes, and scratch files.
 
 pub mod durable;
 pub mod local;

@@ -36,7 +36,7 @@
 //! - Input is hostile. Lengths, counts and page numbers are checked before use, and no allocation,
 //!   loop or recursion is as large as a file claims it should be. A panic on any input is a bug.
 //! - Memory does not grow with the database, apart from a few bits a page and a bit a row. When a
-//!   table is full, the rows are read in another pass.
+//!   table is full, further rows wait in a scratch file, or are read in another pass.
 //! - Time, randomness and paths are arguments. Equal plans and equal sources give equal bytes.
 //! - Damage is a [`Finding`](etcdr_schemas::report::Finding), an [`Error`] means that a check could
 //!   not be made. A restore turns findings of damage into errors.

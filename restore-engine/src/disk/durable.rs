@@ -1,4 +1,4 @@
-//! Durable local writes: the only module here that changes the file system.
+//! Durable local writes: the only module here that creates, renames or removes files.
 //!
 //! A file is on disk when its bytes are synced and the directory that names it is synced too; a
 //! rename is on disk when both directories are. Nothing below relies on the order in which a kernel
