@@ -216,10 +216,7 @@ fn without_tests(text: &str) -> &str {
 }
 
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let lines = without_tests(text).lines().enumerate();
-    lines
-        .map(|(number, line)| (number + 1, line))
-        .filter(|(_, line)| !line.trim_start().starts_with("//"))
+    tokens::lines_with_code(without_tests(text)).into_iter()
 }
 
 fn only_cli_findings(path: &str, text: &str) -> Vec<String> {

@@ -1,6 +1,8 @@
 //! Rust source as a row of tokens, enough to find paths in it: comments, strings, characters and
 //! lifetimes are left out, `::` is one token.
 
+use std::collections::BTreeSet;
+
 /// One word or sign of a source file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Token<'a> {
@@ -29,6 +31,27 @@ pub(crate) fn tokens(text: &str) -> Vec<Token<'_>> {
         at += length;
     }
     found
+}
+
+/// The lines of a file that are neither blank nor only comments, each with its number from 1.
+pub(crate) fn lines_with_code(text: &str) -> Vec<(usize, &str)> {
+    let mut numbers = BTreeSet::new();
+    let mut rest = text;
+    let mut line = 1;
+
+    while !rest.is_empty() {
+        let (current, after) = rest.split_at(piece(rest).0);
+        let last_line = line + current.matches('\n').count();
+        let is_comment = current.starts_with("//") || current.starts_with("/*");
+        if !is_comment && !current.trim().is_empty() {
+            numbers.extend(line..=last_line);
+        }
+        line = last_line;
+        rest = after;
+    }
+
+    let numbered = (1..).zip(text.lines());
+    numbered.filter(|(number, line)| numbers.contains(number) && !line.trim().is_empty()).collect()
 }
 
 /// The length of what the text begins with, and whether that is a token.
