@@ -2,6 +2,8 @@
 //! those that must not claim to. The repository is made by real saves; each row works on a copy of
 //! it.
 
+mod runs;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

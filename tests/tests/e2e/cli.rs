@@ -1,0 +1,7 @@
+//! Behaviour that all commands share: output, exit codes and signals.
+
+mod escaping;
+mod exit_codes;
+mod output;
+mod signals;
+mod suggested_commands;

@@ -1,0 +1,137 @@
+//! Repositories that earlier versions wrote open whole: each snapshot, each archived change, and
+//! what stands beside them. `tests/repositories` has them as they were written, each with the keys
+//! that were made for it.
+
+use std::path::Path;
+
+use etcdr_tests::backup::Backup;
+use etcdr_tests::process::command;
+use etcdr_tests::source::Source;
+use etcdr_tests::versions;
+
+use crate::{boot, hash_of, one_member, restore};
+
+/// A repository as an earlier version left it. The hashes are what that version computed, and for
+/// the newest one also what the live member had answered.
+struct Written {
+    folder: &'static str,
+    /// Each moment that can be restored, and its HashKV.
+    moments: &'static [(&'static str, u32)],
+    snapshots: u64,
+    /// Snapshots that a prune had deleted.
+    deleted: u64,
+    /// The snapshot that somebody holds.
+    held: &'static str,
+}
+
+const WRITTEN: [Written; 2] = [
+    // Signed, with the claims of an agent, a hold, a prune and an audit.
+    Written {
+        folder: "snapshots",
+        moments: &[
+            ("20261223T052042Z-r00000000000000000004-52f43d2e", 644_638_487),
+            ("20261223T052044Z-r00000000000000000006-c4cda624", 1_269_675_255),
+            ("latest", 3_006_836_465),
+        ],
+        snapshots: 3,
+        deleted: 1,
+        held: "20261223T052042Z-r00000000000000000004-52f43d2e",
+    },
+    // Signed, with archived changes, a hold, a prune, and reports of an audit and a drill.
+    Written {
+        folder: "with-changes",
+        moments: &[
+            ("@r3", 2_643_294_859),
+            ("@r4", 2_935_460_588),
+            ("@r5", 183_820_458),
+            ("@r6", 2_102_714_527),
+            ("@r7", 4_019_790_061),
+            ("@r8", 2_818_725_954),
+            ("@r9", 158_101_945),
+            ("@r10", 2_015_075_178),
+            ("@r11", 749_495_790),
+            ("@r12", 1_542_688_472),
+            ("now", 183_292_374),
+        ],
+        snapshots: 3,
+        deleted: 1,
+        held: "20261223T041527Z-r00000000000000000011-1af5786a",
+    },
+];
+
+/// A place whose repository and keys are copies of what was written.
+fn opened(written: &Written) -> Backup {
+    let mut place = Backup::without_repository();
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("repositories").join(written.folder);
+    let copied = command("cp").arg("-r").arg(folder).arg(place.path("written")).status();
+    assert!(copied.unwrap().success());
+    place.set("ETCDR_REPOSITORY", &format!("file://{}", place.path("written/repository")));
+    place.set("ETCDR_IDENTITY", &place.path("written/keys/identity.txt"));
+    place.set("ETCDR_CLUSTER", "prod");
+    place
+}
+
+/// Reads every row of every moment.
+#[track_caller]
+fn assert_whole(place: &Backup, written: &Written) {
+    let key = place.path("written/keys/signing.pub");
+    for (moment, hash) in written.moments {
+        let args = ["verify", moment, "--level", "semantic", "--public-key", &key];
+        let report = place.json(&args);
+        assert_eq!(report["ok"], true, "{} {moment}: {report:#}", written.folder);
+        let found = &report["contents"]["hash_kv"]["hash"];
+        assert_eq!(found, hash, "{} {moment}", written.folder);
+    }
+}
+
+#[test]
+fn every_moment_that_an_earlier_version_wrote_is_there() {
+    for written in &WRITTEN {
+        let place = opened(written);
+        let key = place.path("written/keys/signing.pub");
+        assert_whole(&place, written);
+        let (newest, hash) = written.moments.last().unwrap();
+        let more = ["--bump-revision", "0", "--public-key", &key];
+        let receipt = restore(&place, &[newest], &one_member(&place), &more);
+        assert_eq!(hash_of(&receipt).0, u64::from(*hash), "{}", written.folder);
+        let cluster = boot(versions::newest(), one_member(&place));
+        let found = cluster.hash_kv(cluster.revision())[0].0;
+        assert_eq!(found, u64::from(*hash), "{}", written.folder);
+    }
+}
+
+#[test]
+fn a_repository_of_an_earlier_version_is_audited_pruned_and_written_on() {
+    for written in &WRITTEN {
+        let place = opened(written);
+        let audit = place.json(&["audit", "--level", "semantic", "--no-report"]);
+        assert_eq!(audit["verdict"], "good", "{}: {audit:#}", written.folder);
+        assert_eq!(audit["inventory"]["snapshots"], written.snapshots, "{}", written.folder);
+        assert_eq!(audit["inventory"]["pruned"], written.deleted, "{}", written.folder);
+
+        // What is saved now stands beside what was there, and a prune keeps the held one.
+        let source = Source::of(versions::newest()).file.display().to_string();
+        place.run(&["snapshot", "import", &source]).ok();
+        place.run(&["prune", "--keep-last", "1"]).ok();
+        let kept = place.ids();
+        assert!(kept.iter().any(|id| id == written.held), "{}: {kept:?}", written.folder);
+    }
+}
+
+/// Post-quantum recipients cannot share a file with others, so all are replaced at once.
+#[test]
+fn what_an_earlier_version_wrote_goes_over_to_post_quantum_recipients() {
+    let written = &WRITTEN[1];
+    let mut place = opened(written);
+    place.set("ETCDR_SIGNING_KEY", &place.path("written/keys/signing.key"));
+    let [old, new, recipient] =
+        ["written/keys/identity.txt", "new/identity.txt", "new/recipient.txt"]
+            .map(|name| place.path(name));
+    place.run(&["keygen", "--post-quantum", "--dir", &place.path("new")]).ok();
+    let refused = place.run(&["key", "add", &recipient]).ends_with(12);
+    refused.saying("cannot share a file").saying("etcdr key replace");
+    place.run(&["key", "replace", &recipient]).ok();
+    place.run(&["key", "rotate", "--identity", &old, "--identity", &new]).ok();
+    place.set("ETCDR_IDENTITY", &new);
+    assert_whole(&place, written);
+}

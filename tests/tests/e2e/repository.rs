@@ -1,0 +1,6 @@
+//! Repository integrity across crashes, concurrent commands and tampering.
+
+mod concurrent_commands;
+mod crash_safety;
+mod lineages;
+mod tampering;

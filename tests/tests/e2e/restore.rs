@@ -1,0 +1,9 @@
+//! `etcdr restore`: sources, targets, and the clusters that start from them.
+
+mod data_dir_layouts;
+mod from_files;
+mod malformed_snapshots;
+mod preflight;
+mod rebuild;
+mod round_trip;
+mod suspect_snapshots;

@@ -1,0 +1,7 @@
+//! Storage backends that fail, hang, fill up or lack features.
+
+mod capabilities;
+mod error_responses;
+mod failures;
+mod full_disk;
+mod timeouts;

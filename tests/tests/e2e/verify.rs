@@ -1,0 +1,4 @@
+//! `etcdr verify` on intact and corrupt snapshots.
+
+mod corruption;
+mod semantic;
