@@ -12,6 +12,7 @@ use std::{fs, io, thread};
 
 use crate::fleet::until;
 use crate::process::{Running, command, finish, wrapped};
+use crate::{namespaces, skip};
 
 /// The network; its proxies run until the test ends.
 #[derive(Debug, Clone, Default)]
@@ -172,13 +173,13 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// `None` where `ETCDR_TEST_NO_NAMESPACES=1` says that the kernel refuses them.
+    /// Returns `None`, and records a skip, where namespaces are unavailable.
     ///
     /// # Panics
-    /// When it refuses them otherwise.
+    /// When the network cannot be set up.
     #[must_use]
     pub fn new(count: usize, log: &Path) -> Option<Self> {
-        if std::env::var("ETCDR_TEST_NO_NAMESPACES").as_deref() == Ok("1") {
+        if !namespaces::available() || !skip::has_tools(&["ip"]) {
             return None;
         }
         let mut bridge = Self { hosts: Vec::new(), holders: Vec::new() };

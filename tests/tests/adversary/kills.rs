@@ -11,7 +11,7 @@ use etcdr_tests::backup::{Backup, files_under};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{Said, command, finish};
 use etcdr_tests::workload::{Rng, write_bulk};
-use etcdr_tests::{rounds, versions};
+use etcdr_tests::{namespaces, rounds, versions};
 
 /// A command that writes. `{old}` is the oldest snapshot, `{place}` where it may write a file.
 struct Verb {
@@ -187,9 +187,17 @@ fn a_kill_at_any_moment_of_any_command_loses_nothing() {
     kill_all(None, rounds(VERBS.len()), 42);
 }
 
-/// This test again, in a namespace where a small disk can be mounted.
+/// Runs itself again in a namespace, with a small file system mounted at `SMALL_DISK`.
 #[test]
 fn a_kill_on_a_full_disk_loses_nothing() {
+    if let Some(disk) = std::env::var_os("SMALL_DISK") {
+        let seed = std::env::var("ETCDR_TEST_SEED").ok().and_then(|text| text.parse().ok());
+        return kill_all(Some(Path::new(&disk)), rounds(VERBS.len()), seed.unwrap_or(42));
+    }
+    if !namespaces::available() {
+        return;
+    }
+
     let dir = tempfile::tempdir().unwrap();
     // One process may not take for ever: many rounds go to several.
     let (mut left, mut seed) = (rounds(VERBS.len()), 42);
@@ -202,25 +210,15 @@ fn a_kill_on_a_full_disk_loses_nothing() {
 
 fn on_a_full_disk(dir: &Path, count: usize, seed: u64) {
     let script = "mount -t tmpfs -o size=300m none \"$2\" || exit 99
-         exec \"$1\" --exact kills::on_a_small_disk --include-ignored --nocapture";
+         exec \"$1\" --exact \"$3\" --include-ignored --nocapture";
     let mut unshare = command("unshare");
     unshare.args(["-Urm", "/bin/sh", "-uc", script, "sh"]);
     unshare.arg(std::env::current_exe().unwrap()).arg(dir);
+    unshare.arg(std::thread::current().name().unwrap());
     unshare.env("SMALL_DISK", dir).env("ETCDR_BIN", etcdr_tests::backup::etcdr());
     unshare.env("ETCDR_TEST_ROUNDS", count.to_string());
     unshare.env("ETCDR_TEST_SEED", seed.to_string());
-    let said = finish(&mut unshare, &[]);
-    let refused = said.code == 99 || said.stderr.contains("unshare");
-    if refused && std::env::var("ETCDR_TEST_NO_NAMESPACES").as_deref() == Ok("1") {
-        return eprintln!("not tested, namespaces are refused here: {}", said.stderr);
-    }
-    eprintln!("{}", said.clone().ok().stderr);
-}
-
-#[test]
-#[ignore = "a part of the test before, which mounts the disk"]
-fn on_a_small_disk() {
-    let disk = std::env::var_os("SMALL_DISK").expect("the disk");
-    let seed = std::env::var("ETCDR_TEST_SEED").ok().and_then(|text| text.parse().ok());
-    kill_all(Some(Path::new(&disk)), rounds(VERBS.len()), seed.unwrap_or(42));
+    let output = finish(&mut unshare, &[]).ok();
+    assert!(output.stdout_text().contains(" 1 passed;"), "the test did not run: {output:?}");
+    eprintln!("{}", output.stderr);
 }

@@ -19,6 +19,7 @@ use etcdr_tests::fleet::until;
 use etcdr_tests::oracle::State;
 use etcdr_tests::process::{command, finish, run};
 use etcdr_tests::s3::S3;
+use etcdr_tests::skip;
 use etcdr_tests::source::Source;
 use etcdr_tests::versions;
 use hyper::{Method, StatusCode};
@@ -175,6 +176,9 @@ fn a_bucket_of_k3s_and_kops_that_may_only_be_read_is_proven() {
 
 #[test]
 fn files_are_known_by_their_content_and_copied_once() {
+    if !skip::has_tools(&["age", "zstd"]) {
+        return;
+    }
     let ((place, folder), bytes) = (place(), snapshot());
     let directory = "mkdir -p member/snap; mv db member/snap; tar -cz member";
     let files = [
@@ -250,6 +254,9 @@ fn a_file_is_restored_and_read_and_nothing_is_written_beside_it() {
 
 #[test]
 fn damage_of_each_kind_is_found_and_named() {
+    if !skip::has_tools(&["zstd"]) {
+        return;
+    }
     let ((place, folder), bytes) = (place(), snapshot());
     let endless = "{ cat db; head -c 200000000 /dev/zero; } | zstd -1qc";
     let mut torn = bytes[..bytes.len() - 32].to_vec();
@@ -289,6 +296,9 @@ fn damage_of_each_kind_is_found_and_named() {
 
 #[test]
 fn a_file_that_is_being_written_is_not_complete_yet_and_not_damaged() {
+    if !skip::has_tools(&["age", "zstd"]) {
+        return;
+    }
     let ((place, folder), bytes) = (place(), snapshot());
     let whole = format!("a-{THEN}");
     put(&folder, &whole, &bytes);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use etcdr_tests::backup::{Backup, etcdr};
 use etcdr_tests::process::{Said, command, finish, run};
-use etcdr_tests::versions;
+use etcdr_tests::{skip, versions};
 use serde_json::Value;
 
 use crate::in_namespace;
@@ -32,10 +32,6 @@ fn pack(place: &Backup, signed: bool) -> PathBuf {
     }
     finish(&mut dist, &[]).ok();
     out
-}
-
-fn has(program: &str) -> bool {
-    run(Path::new("sh"), &["-c", &format!("command -v {program}")]).code == 0
 }
 
 /// The one package whose name ends so.
@@ -69,7 +65,7 @@ fn assert_same_program(program: &Path) {
 #[test]
 fn what_is_published_is_complete_and_runs() {
     let place = Backup::new();
-    let signed = has("minisign");
+    let signed = skip::has_optional_tool("minisign");
     let out = pack(&place, signed);
     if signed {
         let (sums, key) = (out.join("SHA256SUMS"), place.path("keys/signing.pub"));
@@ -99,13 +95,11 @@ fn what_is_published_is_complete_and_runs() {
         (".rpm", "rpmbuild", "rpm2archive - <\"$1\" | tar -xz"),
     ];
     for (ending, maker, unpacker) in packages {
-        if has(maker) {
+        if skip::has_optional_tool(maker) {
             check_installed(&place, &package(&out, ending), unpacker);
-        } else {
-            eprintln!("SKIPPED: without {maker}, no {ending} was made");
         }
     }
-    if has("dpkg-deb") {
+    if skip::has_optional_tool("dpkg-deb") {
         for debian in ["bullseye", "trixie"] {
             check_in_debian(&place, debian, &package(&out, ".deb"));
         }
@@ -118,7 +112,7 @@ fn check_in_debian(place: &Backup, debian: &str, package: &str) {
     let system = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.cache/debian");
     let system = system.join(debian).with_extension("tar");
     if !system.is_file() {
-        return eprintln!("SKIPPED: `make setup` could not get the Debian {debian}");
+        return skip::record(&format!("`make setup` could not build a Debian {debian} system"));
     }
     // dpkg gives files to the package's user, so a root of one's own has to have other users too.
     let root = tool("id", &["-u"]).stdout_text().trim() == "0";

@@ -11,8 +11,8 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, until};
 use etcdr_tests::s3::S3;
-use etcdr_tests::versions;
 use etcdr_tests::workload::write_bulk;
+use etcdr_tests::{namespaces, versions};
 use hyper::{Method, StatusCode};
 use serde_json::json;
 
@@ -27,30 +27,20 @@ fn slow_store() -> S3 {
     S3::start_with(Arc::new(slow), None)
 }
 
-/// Starts the agent with 64 MiB mounted at `small/`, of which a mebibyte is free. `false`:
-/// namespaces are refused here.
-fn start(agent: &mut Agent, place: &Backup) -> bool {
+/// Starts the agent with 64 MiB mounted at `small/`, of which 1 MiB is free.
+fn start_with_full_disk(agent: &mut Agent, place: &Backup) {
     std::fs::create_dir(place.path("small")).unwrap();
     let script = "mount -t tmpfs -o size=64m none small || exit 99
         head -c 63m /dev/zero > small/filler || exit 99
         exec \"$@\"";
     agent.start_by(place, &["unshare", "-Urm", "/bin/sh", "-uc", script, "sh"]);
-    let mut refused = false;
-    until(
-        "it starts",
-        || {
-            refused = agent.said().contains("unshare") || agent.said().contains("mount");
-            refused || agent.said().contains("starting")
-        },
-        || agent.said(),
-    );
-    let known = std::env::var("ETCDR_TEST_NO_NAMESPACES").as_deref() == Ok("1");
-    assert!(!refused || known, "a full disk cannot be tested here: {}", agent.said());
-    !refused
 }
 
 #[test]
 fn a_spool_on_a_full_disk_costs_no_snapshot_that_could_be_had_and_records_no_broken_one() {
+    if !namespaces::available() {
+        return;
+    }
     let s3 = slow_store();
     let place = Backup::at(&s3.url(), &s3.env(&s3.address));
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
@@ -64,9 +54,7 @@ fn a_spool_on_a_full_disk_costs_no_snapshot_that_could_be_had_and_records_no_bro
     // The store is slow for claims too.
     agent.config["agent"]["takeover"] = "20s".into();
     agent.write();
-    if !start(&mut agent, &place) {
-        return;
-    }
+    start_with_full_disk(&mut agent, &place);
     let times = |agent: &Agent, what: &str| agent.said().matches(what).count();
 
     // Full, and etcd may wait: the snapshot is taken all the same, and is whole.

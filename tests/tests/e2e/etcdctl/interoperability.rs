@@ -67,11 +67,7 @@ fn what_is_exported_is_byte_for_byte_what_was_imported() {
 /// libraries.
 #[test]
 fn an_image_opens_with_stock_age_and_zstd() {
-    let mut which = command("/bin/sh");
-    which.args(["-c", "command -v age && command -v zstd"]);
-    if finish(&mut which, &[]).code != 0 {
-        assert_ne!(std::env::var("CI").as_deref(), Ok("true"), "the gate needs age and zstd");
-        eprintln!("age and zstd are not installed: the stock tools were not tried");
+    if !etcdr_tests::skip::has_tools(&["age", "zstd"]) {
         return;
     }
     let source = Source::of(versions::newest());

@@ -21,6 +21,9 @@ const SCRIPT: &str = "mount -t tmpfs -o size=160m none small || exit 99
 
 #[test]
 fn a_full_disk_is_no_reason_to_give_data_up() {
+    if !etcdr_tests::namespaces::available() {
+        return;
+    }
     let (place, version) = (Backup::new(), versions::newest());
     fs::create_dir(place.path("small")).unwrap();
     let mut node = Node::fleet(&place, version, &["a"]).remove(0);
@@ -31,11 +34,7 @@ fn a_full_disk_is_no_reason_to_give_data_up() {
     node.start_by(&place, &["unshare", "-Urm", "/bin/sh", "-uc", SCRIPT, "sh"]);
     let refused = || node.said().contains("unshare") || node.said().contains("mount:");
     until("it starts", || refused() || node.status()["phase"] == "running", || node.said());
-    if refused() {
-        let known = std::env::var("ETCDR_TEST_NO_NAMESPACES").as_deref() == Ok("1");
-        assert!(known, "a full disk cannot be tested here: {}", node.said());
-        return;
-    }
+    assert!(!refused(), "cannot mount a small file system: {}", node.said());
     serves(version, &node);
     let member = remembered(&node);
     let root = PathBuf::from(format!("/proc/{}/root{}", node.process().id(), place.path("small")));

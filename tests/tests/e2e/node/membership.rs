@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use etcdr_tests::backup::Backup;
 use etcdr_tests::fleet::until;
 use etcdr_tests::node::Node;
+use etcdr_tests::skip;
 use etcdr_tests::versions;
 use serde_json::json;
 
@@ -18,7 +19,7 @@ fn a_lost_promotion_is_said_and_keeps_the_node_from_going_on_to_3_6() {
     let forgets = |number| ((3, 5, 1)..=(3, 5, 19)).contains(&number);
     let Some(old) = versions::versions().iter().find(|one| forgets(one.number)) else {
         // restore-engine/src/check/members.rs and restore.rs have the same without etcd.
-        return eprintln!("there is no etcd 3.5.1 to 3.5.19 here");
+        return skip::record("needs an etcd from 3.5.1 to 3.5.19");
     };
     let place = Backup::new();
     let mut nodes = three(&place, old, "join");
@@ -55,7 +56,9 @@ fn a_lost_promotion_is_said_and_keeps_the_node_from_going_on_to_3_6() {
     nodes[0].stop();
     // A later 3.5 corrects it, when all members run it and the one that is named starts.
     let corrects = |number| ((3, 5, 26)..(3, 6, 0)).contains(&number);
-    let Some(new) = versions::versions().iter().find(|one| corrects(one.number)) else { return };
+    let Some(new) = versions::versions().iter().find(|one| corrects(one.number)) else {
+        return skip::record("the upgrade needs an etcd that repairs the membership");
+    };
     for (n, node) in nodes.iter_mut().enumerate() {
         if n > 0 {
             node.stop();

@@ -513,7 +513,7 @@ fn is_moment(entry: &std::fs::DirEntry) -> bool {
 fn changed_users_are_in_a_snapshot_at_once() {
     // Older ones do not say that they have changed.
     if versions::newest().number < (3, 5, 0) {
-        return eprintln!("SKIPPED: no etcd 3.5 or newer");
+        return etcdr_tests::skip::record("needs etcd 3.5 or later");
     }
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
