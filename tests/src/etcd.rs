@@ -1,6 +1,7 @@
 //! Real etcd clusters on free ports, asked through their own `etcdctl`.
 
-use std::net::TcpListener;
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 
 use crate::certs::Certs;
 use crate::process::{Running, Said, command, finish};
@@ -25,11 +27,22 @@ pub fn free_port() -> u16 {
     for _ in 0..20_000 {
         let step = u64::from(NEXT.fetch_add(1, Ordering::Relaxed));
         let port = u16::try_from(10_000 + (start + step) % 20_000).expect("below 30000");
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        if can_bind(port) {
             return port;
         }
     }
     panic!("no free port");
+}
+
+/// Binds the port without listening on it.
+///
+/// A child process that another thread starts at this instant holds a copy of the socket until it
+/// calls `exec`. A listening copy would keep the real server from binding the port, and would
+/// accept a test's first connection only to reset it.
+fn can_bind(port: u16) -> bool {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("SO_REUSEADDR");
+    socket.bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
 }
 
 /// Extra settings of a cluster.
@@ -303,6 +316,36 @@ impl Cluster {
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.ask(&["get", "no-such-key"])["header"]["revision"].as_i64().expect("a revision")
+    }
+
+    /// Sums the samples of a member's metric whose labels contain all of `labels`.
+    ///
+    /// # Panics
+    /// When the member does not serve its metrics over plain HTTP.
+    #[must_use]
+    #[track_caller]
+    pub fn metric(&self, member: usize, name: &str, labels: &[&str]) -> f64 {
+        let address = self.endpoints[member].trim_start_matches("http://");
+        let mut stream = TcpStream::connect(address).expect("a running member");
+        // HTTP/1.0, so that the response is not chunked.
+        stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: x\r\n\r\n").expect("a request");
+        let mut text = String::new();
+        stream.read_to_string(&mut text).expect("a response");
+
+        let mut sum = 0.0;
+        for (series, value) in text.lines().filter_map(|line| line.rsplit_once(' ')) {
+            let has_name = series.split('{').next() == Some(name);
+            if has_name && labels.iter().all(|label| series.contains(label)) {
+                sum += value.parse::<f64>().expect("a sample");
+            }
+        }
+        sum
+    }
+
+    /// Counts the snapshots that the first member has sent to their end.
+    #[must_use]
+    pub fn snapshots_sent(&self) -> f64 {
+        self.metric(0, "grpc_server_handled_total", &["\"Snapshot\"", "\"OK\""])
     }
 
     /// SIGKILL for all members.

@@ -5,6 +5,7 @@
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
 use hyper::header::HeaderValue;
@@ -39,6 +40,10 @@ pub struct Quirks {
     pub lists_late: AtomicBool,
     /// Requests are taken and never answered, as by a process that was stopped.
     pub is_frozen: AtomicBool,
+    /// Uploads of snapshot data wait until this is cleared. All other requests are served.
+    pub blocks_images: AtomicBool,
+    /// The number of uploads that have had to wait for `blocks_images`.
+    pub blocked_images: AtomicU64,
     /// Milliseconds that pass before each request is looked at.
     pub delay: AtomicU64,
     /// Seconds that the store's clock is behind, as its lists show it.
@@ -68,6 +73,18 @@ impl Quirks {
     /// When another thread panicked while it did this.
     pub fn refuse(&self, refusal: Option<Refusal>) {
         *self.refusal.lock().expect("no panic before") = refusal;
+    }
+
+    /// Delays an upload of snapshot data for as long as `blocks_images` is set.
+    pub(crate) async fn wait_while_blocked(&self, method: &Method, path: &str) {
+        let is_blocked = || self.blocks_images.load(Ordering::Relaxed);
+        if method != Method::PUT || !path.contains("/images/") || !is_blocked() {
+            return;
+        }
+        self.blocked_images.fetch_add(1, Ordering::Relaxed);
+        while is_blocked() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// A list with the times of a clock that is behind, or without what is new.

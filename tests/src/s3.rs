@@ -252,6 +252,7 @@ where
             if faults.quirks.is_frozen.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
+            faults.quirks.wait_while_blocked(request.method(), request.uri().path()).await;
             let delay = faults.quirks.delay.load(Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(delay)).await;
             let conditions = ["if-none-match", "if-match"];

@@ -3,9 +3,14 @@
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
 use etcdr_tests::certs::Certs;
-use etcdr_tests::etcd::{Cluster, Extra};
+use etcdr_tests::etcd::{Cluster, Extra, free_port};
 use etcdr_tests::oracle::{State, keys_at};
+use etcdr_tests::process::command;
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::source::Source;
 use etcdr_tests::{versions, workload};
@@ -82,4 +87,24 @@ fn a_proxy_cuts_after_exactly_so_many_bytes() {
     let mut got = Vec::new();
     TcpStream::connect(&whole.address).unwrap().read_to_end(&mut got).unwrap();
     assert_eq!(got.len(), 100_000);
+}
+
+#[test]
+fn a_free_port_accepts_no_connection_while_other_threads_start_processes() {
+    let done = AtomicBool::new(false);
+    let accepted = thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                while !done.load(Ordering::Relaxed) {
+                    command("true").status().unwrap();
+                }
+            });
+        }
+        let ports = (0..10_000).map(|_| free_port());
+        let accepted =
+            ports.filter(|port| TcpStream::connect(("127.0.0.1", *port)).is_ok()).count();
+        done.store(true, Ordering::Relaxed);
+        accepted
+    });
+    assert_eq!(accepted, 0);
 }

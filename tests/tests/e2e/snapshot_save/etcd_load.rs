@@ -18,10 +18,10 @@ use etcdr_schemas::units::{Size, Span};
 use etcdr_schemas::{ClusterName, Diagnose as _, Hidden, Progress};
 use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::fleet::until;
 use etcdr_tests::s3::S3;
 use etcdr_tests::versions;
 use etcdr_tests::workload::write_bulk;
-use hyper::{Method, StatusCode};
 use tokio::runtime::Runtime;
 
 /// A member with so many mebibytes that do not compress.
@@ -107,20 +107,11 @@ fn a_read_transaction_that_is_open_too_long_is_given_up_with_nothing_recorded() 
     assert!(pace.held() > Duration::ZERO && pace.held() < Duration::from_secs(30));
 }
 
-/// Each part takes the store 0.7 s.
-fn slow_store() -> S3 {
-    let slow = |method: &Method, path: &str| -> Option<StatusCode> {
-        if *method == Method::PUT && path.contains("/images/") {
-            std::thread::sleep(Duration::from_millis(700));
-        }
-        None
-    };
-    S3::start_with(Arc::new(slow), None)
-}
-
+/// The bucket accepts no data until the test lets it, so the outcome does not depend on how fast
+/// the host is.
 #[test]
 fn a_spool_ends_etcds_read_transaction_before_a_slow_store_is_done() {
-    let s3 = slow_store();
+    let s3 = S3::start();
     let env = s3.env(&s3.address);
     let mut place = Backup::at(&s3.url(), &env);
     let cluster = bulky(&mut place, 56);
@@ -131,20 +122,46 @@ fn a_spool_ends_etcds_read_transaction_before_a_slow_store_is_done() {
     let runtime = Runtime::new().unwrap();
     let directory = PathBuf::from(place.path("spool"));
     std::fs::create_dir(&directory).unwrap();
-    let held = |spool: Option<u64>| {
-        let spool = spool.map(|max_size| Spool { directory: directory.clone(), max_size });
+
+    // The size of the spool, and whether the snapshot fits into it.
+    for (max_size, fits) in [(None, false), (Some(256 << 20), true), (Some(1 << 20), false)] {
+        let spool = max_size.map(|max_size| Spool { directory: directory.clone(), max_size });
         let pace = Pace::new(&config(), None);
-        runtime.block_on(save(&place, store(), &cluster, &pace, spool)).unwrap();
-        pace.held()
-    };
-    let straight = held(None);
-    let spooled = held(Some(256 << 20));
-    place.run(&["verify", "latest", "--level", "content"]).ok();
-    assert!(spooled * 2 < straight, "{spooled:?} with a spool, {straight:?} without");
-    // Far too small: it waits for the store, and what is stored is whole.
-    let tiny = held(Some(1 << 20));
-    assert!(tiny * 2 > straight, "{tiny:?} with a tiny spool, {straight:?} without");
-    assert_eq!(place.ids().len(), 3);
+        let sent_before = cluster.snapshots_sent();
+        let etcd_is_done = || cluster.snapshots_sent() > sent_before;
+        s3.quirks.blocked_images.store(0, Ordering::Relaxed);
+        s3.quirks.blocks_images.store(true, Ordering::Relaxed);
+
+        std::thread::scope(|scope| {
+            let saving =
+                scope.spawn(|| runtime.block_on(save(&place, store(), &cluster, &pace, spool)));
+            let is_blocked = || s3.quirks.blocked_images.load(Ordering::Relaxed) > 0;
+            until("the upload is blocked", is_blocked, String::new);
+            // The hold time stops growing when the last byte has arrived from etcd.
+            let hold_has_ended = || {
+                let before = pace.held();
+                std::thread::sleep(Duration::from_millis(1));
+                pace.held() == before
+            };
+
+            if fits {
+                until("the transaction ends", || etcd_is_done() && hold_has_ended(), String::new);
+            } else {
+                // Ample time to send the rest, if anything were reading it.
+                std::thread::sleep(Duration::from_secs(2));
+            }
+            let ended = (etcd_is_done(), hold_has_ended());
+            s3.quirks.blocks_images.store(false, Ordering::Relaxed);
+            saving.join().unwrap().unwrap();
+            assert_eq!(ended, (fits, fits), "with a spool of {max_size:?} bytes");
+        });
+    }
+
+    let ids = place.ids();
+    assert_eq!(ids.len(), 3);
+    for id in ids {
+        place.run(&["verify", &id, "--level", "content"]).ok();
+    }
     assert_eq!(directory.read_dir().unwrap().count(), 0);
 }
 
@@ -153,7 +170,8 @@ fn compaction_and_defragmentation_during_the_stream_leave_a_sound_snapshot() {
     let mut place = Backup::new();
     let cluster = bulky(&mut place, 12);
     let mut saving = place.spawn(&["snapshot", "save", "--rate-limit", "4MiB"]);
-    std::thread::sleep(Duration::from_millis(800));
+    let has_started = || cluster.metric(0, "grpc_server_started_total", &["\"Snapshot\""]) > 0.0;
+    until("the snapshot starts", has_started, || saving.log());
     let revision = cluster.revision().to_string();
     assert!(saving.alive(), "{}", saving.log());
     cluster.ctl(&["compact", &revision]);

@@ -3,8 +3,6 @@
 //! Goal: the full HashKV, which stops writes, is made once a day or when it is asked for; all other
 //! snapshots compare what etcd keeps. Method: etcd itself counts how often it is asked for a hash.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::PathBuf;
 
 use etcdr_tests::backup::Backup;
@@ -36,19 +34,9 @@ fn compact_twice(cluster: &Cluster) -> Vec<i64> {
 }
 
 /// How often each member was asked for a hash.
-fn asked(cluster: &Cluster) -> Vec<u64> {
-    let count = |endpoint: &String| {
-        let mut stream = TcpStream::connect(endpoint.trim_start_matches("http://")).unwrap();
-        write!(stream, "GET /metrics HTTP/1.0\r\nHost: x\r\n\r\n").unwrap();
-        let mut text = String::new();
-        stream.read_to_string(&mut text).unwrap();
-        let of = |line: &&str| {
-            line.starts_with("grpc_server_started_total") && line.contains("\"HashKV\"")
-        };
-        let line = text.lines().find(of).unwrap_or("0 0");
-        line.rsplit(' ').next().unwrap().parse().unwrap()
-    };
-    cluster.endpoints.iter().map(count).collect()
+fn asked(cluster: &Cluster) -> Vec<f64> {
+    let count = |member| cluster.metric(member, "grpc_server_started_total", &["\"HashKV\""]);
+    (0..cluster.members.len()).map(count).collect()
 }
 
 fn save(place: &Backup, more: &[&str]) -> Value {
