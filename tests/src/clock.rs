@@ -1,8 +1,10 @@
-//! A clock that is wrong, for one process and what it starts: a library that the dynamic linker
-//! loads first stands between the program and the system's clock. Go's programs, such as etcd, ask
-//! the kernel themselves and keep the right time.
+//! The wall clock: waiting for it, and shifting it for one process and its children.
+//!
+//! A preloaded library does the shifting. Go programs such as etcd call the kernel directly, and so
+//! keep the correct time.
 
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::process::{command, finish};
 
@@ -34,4 +36,14 @@ pub fn ahead(dir: &Path, seconds: i64) -> (String, String) {
     compiler.arg(format!("-DSECONDS=({seconds})"));
     finish(&mut compiler, SOURCE.as_bytes()).ok();
     ("LD_PRELOAD".to_owned(), library)
+}
+
+/// Waits for the next whole second of the wall clock. Snapshot IDs, signatures and reports are
+/// ordered by the second, so whatever is created afterwards is newer than everything before.
+pub fn next_second() {
+    /// File modification times come from a coarse clock, which lags by up to one timer tick.
+    const MARGIN: Duration = Duration::from_millis(20);
+
+    let elapsed = UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();
+    std::thread::sleep(Duration::from_secs(1) - Duration::from_nanos(elapsed.into()) + MARGIN);
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::{Backup, files_under};
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{Said, command, finish};
 use etcdr_tests::workload::{Rng, write_bulk};
@@ -70,7 +71,7 @@ impl Yard {
     /// Enough snapshots that some can go.
     fn refill(&self) {
         while self.place.ids().len() < 4 {
-            std::thread::sleep(Duration::from_millis(1_050));
+            next_second();
             self.place.save();
         }
     }

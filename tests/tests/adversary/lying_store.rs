@@ -9,6 +9,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use etcdr_tests::backup::Backup;
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::lies::{Kind, Lie, Work};
 use etcdr_tests::process::Said;
@@ -60,7 +61,7 @@ impl Bench {
         place.set("ETCDR_PUBLIC_KEY", &place.path("keys/signing.pub"));
         place.run(&["repository", "sign"]).ok();
         let save = || {
-            std::thread::sleep(std::time::Duration::from_millis(1_050));
+            next_second();
             place.save()
         };
         let (held, free, _) = (save(), save(), save());

@@ -7,11 +7,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use etcdr_operations::state::StateFolder;
 use etcdr_schemas::SnapshotId;
 use etcdr_tests::backup::{Backup, etcdr, files_under};
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{Said, command, finish};
 use etcdr_tests::versions;
@@ -82,7 +82,7 @@ impl World {
     /// The list before has a good signature, too.
     fn take_out_the_former_recipient(&self, own: &str) {
         edit(&self.root(Copy::Now).join("etcdr.json"), |info| info["recipients"] = json!([own]));
-        pass_a_second();
+        next_second();
         self.place.run(&["repository", "accept", "--recipient", own]).ends_with(3);
         self.place.run(&["repository", "sign"]).ok();
     }
@@ -105,7 +105,7 @@ impl World {
         // Images of all snapshots differ in size.
         let value = Rng(7).bytes(400 * (1 + self.ids.len()));
         self.cluster.ctl_with(&["put", &format!("/registry/pods/{count}")], &value);
-        pass_a_second();
+        next_second();
         self.ids.push(self.place.save().parse().unwrap());
     }
 
@@ -205,7 +205,7 @@ fn leave_traces(cluster: &str, run: &dyn Fn(&[&str]) -> Said) {
         said.stdout_text().trim().to_owned()
     };
     let save = || {
-        pass_a_second();
+        next_second();
         run(&["snapshot", "save"])
     };
     let (first, second) = (save(), save());
@@ -260,11 +260,6 @@ impl Drop for Machine<'_> {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.home);
     }
-}
-
-/// Ids are ordered by the second.
-fn pass_a_second() {
-    std::thread::sleep(Duration::from_millis(1_050));
 }
 
 fn url(root: &Path) -> String {

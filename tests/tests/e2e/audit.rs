@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use etcdr_operations::audit::kinds;
 use etcdr_tests::backup::{Backup, assert_valid, files_under};
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::{Cluster, Extra, MemberAt};
 use etcdr_tests::s3::{Rule, S3};
 use etcdr_tests::versions;
@@ -41,7 +42,7 @@ impl Base {
             cluster.ctl(&["put", "/registry/x", &n.to_string()]);
             ids.push(place.save());
             // Ids carry whole seconds.
-            std::thread::sleep(std::time::Duration::from_millis(1100));
+            next_second();
         }
         place.unset("ETCDR_SIGNING_KEY");
         Self { place, ids, members: cluster.members.clone() }

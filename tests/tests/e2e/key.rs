@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::Backup;
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::rounds;
 use etcdr_tests::versions;
@@ -53,7 +54,7 @@ fn after_a_rotation_the_new_key_restores_and_the_old_one_opens_nothing() {
     for n in 0..3 {
         cluster.ctl(&["put", "/n", &n.to_string()]);
         place.save();
-        std::thread::sleep(Duration::from_millis(1_050));
+        next_second();
     }
     let live = cluster.hash_kv(cluster.revision())[0];
     let (before, held) = (moments(&place), place.ids()[1].clone());
@@ -123,7 +124,7 @@ fn a_rotation_that_is_killed_loses_nothing_and_goes_on() {
     place.watch(&cluster);
     for _ in 0..3 {
         place.save();
-        std::thread::sleep(Duration::from_millis(1_050));
+        next_second();
     }
     drop(cluster);
     let before = moments(&place);

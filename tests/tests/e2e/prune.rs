@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use etcdr_tests::backup::Backup;
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::until;
 use etcdr_tests::s3::{Rule, S3};
@@ -23,7 +24,7 @@ fn saves(place: &Backup, count: usize) -> Vec<String> {
     let mut ids = Vec::new();
     for n in 0..count {
         if n > 0 {
-            std::thread::sleep(Duration::from_millis(1050));
+            next_second();
         }
         ids.insert(0, place.run(&args).ok().stdout_text().trim().to_owned());
     }
@@ -336,7 +337,7 @@ fn a_snapshot_that_is_held_while_a_prune_runs_stays_or_the_hold_fails() {
     place.save();
     for round in 0..rounds(12) {
         let old = place.ids()[0].clone();
-        std::thread::sleep(Duration::from_millis(1_050));
+        next_second();
         place.save();
         let hold = || {
             std::thread::sleep(Duration::from_millis(round as u64 * 13 % 80));

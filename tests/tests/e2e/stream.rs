@@ -14,6 +14,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use etcdr_tests::backup::Backup;
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::{Cluster, Extra, MemberAt};
 use etcdr_tests::fleet::{Agent, until};
 use etcdr_tests::process;
@@ -72,9 +73,11 @@ pub(crate) fn archived(cluster: &Cluster, agents: &[Agent]) -> i64 {
 /// The name of a second that begins after all that was done, and ends before what comes next.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 pub(crate) fn in_a_second() -> String {
-    sleep(Duration::from_millis(1100));
+    // The agent dates a change when it receives it, slightly after etcd has acknowledged it.
+    sleep(Duration::from_millis(100));
+    next_second();
     let name = chrono::Utc::now().format("@%Y-%m-%dT%H:%M:%SZ").to_string();
-    sleep(Duration::from_millis(1100));
+    next_second();
     name
 }
 

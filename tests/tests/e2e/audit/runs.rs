@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use etcdr_tests::backup::{Backup, assert_valid};
+use etcdr_tests::clock::next_second;
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::s3::{Rule, S3};
 use etcdr_tests::source::Source;
@@ -123,14 +124,13 @@ fn a_sample_is_repeated_by_its_seed_and_a_budget_is_kept() {
     let bytes = whole["totals"]["bytes_read"].as_u64().unwrap();
     let limit = (bytes / 3).to_string();
     // The names of audits carry whole seconds, and the newest ones are read first.
-    let a_second = || std::thread::sleep(Duration::from_millis(1100));
-    a_second();
+    next_second();
     let part = place.json(&["audit", "--max-bytes", &limit, "--order", "oldest-verified"]);
     assert_eq!(part["state"], "out_of_budget");
     assert!(part["totals"]["bytes_read"].as_u64().unwrap() <= bytes / 3);
     // What the budget did not reach has been verified longest ago now, and comes first.
     let left = ids_of(&part, "pending");
-    a_second();
+    next_second();
     let next = place.json(&["audit", "--max-bytes", &limit, "--order", "oldest-verified"]);
     let reached: Vec<_> = ids_of(&next, "results");
     assert!(reached.iter().all(|id| left.contains(id)), "{reached:?} of {left:?}");

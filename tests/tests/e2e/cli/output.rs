@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use etcdr_tests::backup::{Backup, assert_valid, etcdr};
+use etcdr_tests::clock::next_second;
 use etcdr_tests::process::{command, finish};
 use etcdr_tests::source::Source;
 use etcdr_tests::versions;
@@ -14,7 +15,7 @@ use crate::place_with_snapshot;
 fn snapshots_are_listed_newest_first_and_found_by_every_kind_of_name() {
     let (place, first) = place_with_snapshot(versions::oldest());
     // Ids carry whole seconds.
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     // The same cluster, a second later: a copy has a time of its own.
     let file = place.path("later.db");
     let source = Source::of(versions::oldest());

@@ -1,10 +1,8 @@
 //! Keys that do not belong together are named before a restore needs them, and everybody sees whom
 //! snapshots are encrypted to.
 
-use std::thread::sleep;
-use std::time::Duration;
-
 use etcdr_tests::backup::Backup;
+use etcdr_tests::clock::next_second;
 use etcdr_tests::fleet::{Agent, until};
 use etcdr_tests::process::finish;
 use serde_json::{Value, json};
@@ -146,7 +144,7 @@ fn only_the_operator_says_for_all_machines_whom_snapshots_are_encrypted_to() {
     let show = |home: &str| machine(home, &["repository", "show", "-o", "json"]);
     // Signatures count by the second.
     let later = |change: &[&str]| {
-        sleep(Duration::from_millis(1_100));
+        next_second();
         place.run(change)
     };
     // Nobody has signed the list yet: a new machine does not guess.

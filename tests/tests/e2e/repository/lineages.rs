@@ -10,6 +10,7 @@ use etcdr_repository::{Location, Repository, SealOptions, StoreOptions};
 use etcdr_schemas::config::AgreementConfig;
 use etcdr_schemas::{Hidden, Progress};
 use etcdr_tests::backup::Backup;
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, until};
 use etcdr_tests::source::Source;
@@ -31,7 +32,7 @@ fn etcd(place: &Backup, name: &str) -> Cluster {
 /// Saves from this cluster; stderr, and how it ended.
 fn save(place: &mut Backup, cluster: &Cluster) -> (String, i32) {
     // Ids have seconds.
-    std::thread::sleep(std::time::Duration::from_millis(1_100));
+    next_second();
     place.watch(cluster);
     let said = place.run(&["snapshot", "save"]);
     (said.stderr.clone(), said.code)
@@ -291,7 +292,7 @@ fn an_imported_file_counts_by_its_own_time_and_cluster() {
     place.run(&["snapshot", "import", &copied, "--taken-at", "2199-01-01 00:00"]).ends_with(2);
 
     // A file of this very cluster is known by its members. Ids carry whole seconds.
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     cluster.ctl(&["snapshot", "save", &place.path("own.db")]);
     let (own, _) = import(&[&place.path("own.db")]);
     assert_eq!(cluster_of(&place, &own), cluster_of(&place, &captured));

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use etcdr_tests::backup::{Backup, assert_valid, files_under};
+use etcdr_tests::clock::next_second;
 use etcdr_tests::fleet::{Agent, until};
 use etcdr_tests::process::{Said, finish};
 use etcdr_tests::source::Source;
@@ -141,7 +142,7 @@ fn configured_recipients_count_and_a_machine_without_a_folder_says_so() {
     assert!(said(broken).stderr.contains("note: "), "it is said");
     // The newest snapshot is encrypted as etcdr.json says. A file counts by its own time, and of
     // two of one second nobody knows which is newer.
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     fs::write(&file, fs::read(&file).unwrap()).unwrap();
     let mut sound = place.command(&import);
     sound.env("ETCDR_RECIPIENT", &other);
@@ -176,7 +177,7 @@ fn a_signed_list_moves_every_machine_and_an_old_one_none() {
     // Whoever holds the key does not sign what a stranger wrote either, without having accepted it.
     place.run(&["repository", "sign"]).ends_with(1).saying("nothing was signed");
     place.run(&["repository", "accept", "--recipient", &own, "--recipient", &other]).ends_with(3);
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     place.run(&["repository", "sign"]).ok();
     assert_eq!(show(0), ("signature".to_owned(), json!([own, other])));
     said(elsewhere(&place, "new", &["repository", "show"])).ok();
@@ -196,7 +197,7 @@ fn manifests_of_another_repository_or_cluster_are_refused_unless_they_were_copie
     let other_url = format!("file://{}", place.path("other"));
     let recipient = place.recipient();
     place.run(&["--repository", &other_url, "init", "--recipient", &recipient]).ok();
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     let replayed = place.run(&["--repository", &other_url, "snapshot", "save"]).ok();
     let replayed = replayed.stdout_text().trim().to_owned();
     let from = PathBuf::from(place.path("other/default"));
@@ -292,10 +293,10 @@ fn forged_manifests_of_the_future_and_of_huge_revisions_change_nothing() {
     fs::remove_dir_all(place.path("restored")).unwrap();
 
     // The chain goes on from what is signed, and a link that is taken out is missed.
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     cluster.ctl(&["put", "/registry/y", "1"]);
     let second = place.save();
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     let third = place.save();
     place.run(&["verify", &second, "--level", "manifest"]).ok();
     let list = place.json(&["snapshot", "list"]);
@@ -328,7 +329,7 @@ fn the_newest_snapshot_does_not_vanish_unnoticed() {
     let mut place = Backup::new();
     let _cluster = one_member_cluster(&mut place);
     let first = place.save();
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     let second = place.save();
     let kept = place.path("kept");
     let files: Vec<_> = place.objects().into_iter().filter(|file| file.contains(&second)).collect();
@@ -355,7 +356,7 @@ fn the_newest_snapshot_does_not_vanish_unnoticed() {
     place.run(&["repository", "accept", "--missing", &second]).ok();
     place.run(&["verify", "latest", "--level", "manifest"]).ok();
     // Deleted by name, from here.
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     let third = place.save();
     place.run(&["snapshot", "delete", &third, "--yes", "--force"]).ok();
     place.run(&["verify", "latest", "--level", "manifest"]).ok();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::Revision;
 use etcdr_tests::backup::{Backup, files_under};
+use etcdr_tests::clock::next_second;
 use etcdr_tests::etcd::{Cluster, Extra};
 use etcdr_tests::fleet::until;
 use etcdr_tests::quirks::Refusal;
@@ -346,7 +347,7 @@ fn a_gap_is_shown_before_anything_has_changed_after_it() {
     agents[0].kill();
     put();
     // Snapshots are dated by the second.
-    std::thread::sleep(Duration::from_millis(1100));
+    next_second();
     cluster.ctl(&["compaction", &cluster.revision().to_string()]);
     agents[0].start(&place);
     archived(&cluster, &agents);

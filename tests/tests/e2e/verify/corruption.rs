@@ -2,6 +2,7 @@
 //! nothing of it reaches a data directory.
 
 use etcdr_tests::backup::Backup;
+use etcdr_tests::clock::next_second;
 use etcdr_tests::process::Said;
 use etcdr_tests::source::Source;
 use etcdr_tests::versions;
@@ -124,7 +125,7 @@ fn a_manifest_without_its_image_is_damage_and_an_image_without_manifest_is_nothi
 fn a_damaged_manifest_is_reported_and_does_not_hide_the_others() {
     let (place, first) = place_with_snapshot(versions::newest());
     let damaged = manifest(&place);
-    std::thread::sleep(std::time::Duration::from_millis(1100));
+    next_second();
     let file = Source::of(versions::newest()).file.display().to_string();
     let second = place.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
     change(&place, &damaged, |bytes| bytes[0] = b'x');
