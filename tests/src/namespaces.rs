@@ -33,8 +33,8 @@ pub fn available() -> bool {
     available
 }
 
-/// Runs the body of the current test in its own user, PID, mount and network namespaces, where it
-/// can neither signal nor connect to any other process on the host.
+/// Runs the body of the current test in its own user, PID, mount and network namespaces. There it
+/// can neither signal nor connect to other processes on the host, and has an `/etc` of its own.
 ///
 /// It does so by running the test binary again, for this test only.
 ///
@@ -50,12 +50,17 @@ pub fn isolated(body: impl FnOnce()) {
 
     let thread = std::thread::current();
     let test = thread.name().expect("libtest names the thread after the test");
+    let etc = tempfile::tempdir().expect("a temporary directory");
     // The shell stays as PID 1 to reap orphans. When it exits, the kernel kills all that is left.
-    let script = r#"ip link set lo up && "$0" --exact "$1" --include-ignored --nocapture; exit"#;
+    let script = r#"cp /etc/passwd /etc/group /etc/hosts "$2"
+        mount --bind "$2" /etc
+        ip link set lo up
+        "$0" --exact "$1" --include-ignored --nocapture
+        exit"#;
 
     let mut unshare = command("unshare");
-    unshare.args(["-Urmnpf", "--mount-proc", "--kill-child", "/bin/sh", "-c", script]);
-    unshare.arg(env::current_exe().expect("the path of this test")).arg(test);
+    unshare.args(["-Urmnpf", "--mount-proc", "--kill-child", "/bin/sh", "-ec", script]);
+    unshare.arg(env::current_exe().expect("the path of this test")).arg(test).arg(etc.path());
     unshare.envs(env::vars_os()).env("ETCDR_BIN", etcdr()).env(ISOLATED, "1");
 
     let output = finish(&mut unshare, &[]).ok();

@@ -2,8 +2,16 @@
 //! what stands beside them. `tests/repositories` has them as they were written, each with the keys
 //! that were made for it.
 
+mod local_state;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use etcdr_repository::{Identities, Repository, StoreOptions};
+use etcdr_restore_engine::index::IndexSearch;
+use etcdr_restore_engine::kubernetes::Selector;
+use etcdr_schemas::Revision;
 use etcdr_tests::backup::Backup;
 use etcdr_tests::process::command;
 use etcdr_tests::source::Source;
@@ -13,7 +21,7 @@ use crate::{boot, hash_of, one_member, restore};
 
 /// A repository as an earlier version left it. The hashes are what that version computed, and for
 /// the newest one also what the live member had answered.
-struct Written {
+pub(crate) struct Written {
     folder: &'static str,
     /// Each moment that can be restored, and its HashKV.
     moments: &'static [(&'static str, u32)],
@@ -24,7 +32,7 @@ struct Written {
     held: &'static str,
 }
 
-const WRITTEN: [Written; 2] = [
+const WRITTEN: [Written; 3] = [
     // Signed, with the claims of an agent, a hold, a prune and an audit.
     Written {
         folder: "snapshots",
@@ -57,15 +65,33 @@ const WRITTEN: [Written; 2] = [
         deleted: 1,
         held: "20261223T041527Z-r00000000000000000011-1af5786a",
     },
+    WITH_HOST_FILES,
 ];
 
+/// Signed, with archived changes, host files and key indexes. The hashes are the live member's.
+pub(crate) const WITH_HOST_FILES: Written = Written {
+    folder: "with-host-files",
+    moments: &[
+        ("20261226T012716Z-r00000000000000000021-2b048f86", 2_341_850_823),
+        ("20261226T012720Z-r00000000000000000021-7f47dc59", 2_341_850_823),
+        ("@r22", 3_390_494_965),
+        ("@r23", 3_116_720_844),
+        ("@r24", 960_637_241),
+        ("now", 4_007_475_742),
+    ],
+    snapshots: 3,
+    deleted: 1,
+    held: "20261226T012716Z-r00000000000000000021-2b048f86",
+};
+
 /// A place whose repository and keys are copies of what was written.
-fn opened(written: &Written) -> Backup {
+pub(crate) fn opened(written: &Written) -> Backup {
     let mut place = Backup::without_repository();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("repositories").join(written.folder);
     let copied = command("cp").arg("-r").arg(folder).arg(place.path("written")).status();
     assert!(copied.unwrap().success());
-    place.set("ETCDR_REPOSITORY", &format!("file://{}", place.path("written/repository")));
+    place.repository = format!("file://{}", place.path("written/repository"));
+    place.set("ETCDR_REPOSITORY", &place.repository.clone());
     place.set("ETCDR_IDENTITY", &place.path("written/keys/identity.txt"));
     place.set("ETCDR_CLUSTER", "prod");
     place
@@ -134,4 +160,41 @@ fn what_an_earlier_version_wrote_goes_over_to_post_quantum_recipients() {
     place.run(&["key", "rotate", "--identity", &old, "--identity", &new]).ok();
     place.set("ETCDR_IDENTITY", &new);
     assert_whole(&place, written);
+}
+
+#[test]
+fn host_files_of_an_earlier_version_are_exported() {
+    let place = opened(&WITH_HOST_FILES);
+    place.run(&["snapshot", "export", "latest", "--files", &place.path("host")]).ok();
+
+    let key = place.dir().join("host/etc/kubernetes/pki/ca.key");
+    assert_eq!(fs::read_to_string(&key).unwrap(), "not a real CA key\n");
+    assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let manifest = fs::read_to_string(place.path("host/etc/kubernetes/manifests/etcd.yaml"));
+    assert!(manifest.unwrap().contains("--name=cp1"));
+}
+
+/// `snapshot get` falls back to a full scan when it cannot read an index, so the index is also
+/// searched directly.
+#[test]
+fn the_key_index_of_an_earlier_version_is_searched() {
+    const KEY: &str = "/registry/secrets/shop/db";
+    let place = opened(&WITH_HOST_FILES);
+    assert_eq!(place.run(&["snapshot", "get", "latest", KEY]).ok().stdout, b"indexed");
+
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let image = runtime.block_on(async {
+        let location = place.repository.parse().unwrap();
+        let repository = Repository::open(&location, &StoreOptions::default()).await.unwrap();
+        let id = WITH_HOST_FILES.held.parse().unwrap();
+        let loaded = repository.manifest(&"prod".parse().unwrap(), &id).await.unwrap();
+        let identities = Identities::read(&[place.path("written/keys/identity.txt")]).unwrap();
+        repository.open_image(&loaded.manifest.image, &identities).await.unwrap()
+    });
+
+    let selector = Selector { keys: vec![KEY.into()], ..Selector::default() };
+    let mut search = IndexSearch::new(&selector);
+    image.read_index(&mut |entries| search.push(entries)).expect("an index");
+    let candidates = &search.candidates[KEY.as_bytes()];
+    assert_eq!(candidates.last().unwrap().main, Revision(21));
 }

@@ -19,6 +19,8 @@ use etcdr_tests::network::{Bridge, Namespace};
 use etcdr_tests::process::{Running, Said, command, finish, run, wrapped};
 use etcdr_tests::versions::newest;
 
+use crate::compatibility::{self, WITH_HOST_FILES};
+
 /// Runs the etcd of a manifest as long as it is there, and starts it again when it ends.
 struct Kubelet {
     stop: Arc<AtomicBool>,
@@ -187,6 +189,7 @@ impl Host {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_host_that_lost_its_data_comes_back_wherever_the_command_was_killed() {
     isolated(|| {
         let host = Host::new();
@@ -262,6 +265,7 @@ fn what_cannot_be_recovered_is_said_and_left_alone() {
 
 /// One host is dead. The others are stopped, one of them is restored, and the rest join it.
 #[test]
+#[ignore = "extended: slow"]
 fn several_hosts_come_back_one_after_the_other() {
     isolated(|| {
         let log = tempfile::NamedTempFile::new().unwrap();
@@ -325,6 +329,7 @@ fn several_hosts_come_back_one_after_the_other() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_recovery_that_was_killed_after_any_step_goes_on_or_is_undone() {
     isolated(|| {
         let host = Host::new();
@@ -452,6 +457,7 @@ fn a_host_without_kubeadm_gets_commands_that_stop_at_the_first_failure() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_old_word_does_not_count_and_a_host_that_was_only_cut_off_stops_the_recovery() {
     isolated(|| {
         let log = tempfile::NamedTempFile::new().unwrap();
@@ -496,5 +502,35 @@ fn offered_commands_name_this_host_and_a_missing_file_refuses_them() {
         fs::write(&api_server, "    - --client-ca-file=/no/such/ca.crt\n").unwrap();
         host.run(&["--restore", "--yes"]).ends_with(21).saying("ca.crt is missing");
         assert!(Path::new(&api_server).exists());
+    });
+}
+
+#[test]
+fn an_unfinished_journal_of_an_earlier_version_is_resumed() {
+    isolated(|| {
+        let mut place = compatibility::opened(&WITH_HOST_FILES);
+        place.set("ETCDR_SIGNING_KEY", &place.path("written/keys/signing.key"));
+        let endpoint = "http://127.0.0.1:2379".to_owned();
+        let mut host = Host { place, namespace: None, endpoint, kubelet: None };
+
+        let recovery = host.place.dir().join("kubernetes/etcdr-recovery");
+        let manifest = host.place.dir().join("kubernetes/manifests/etcd.yaml");
+        fs::create_dir_all(manifest.parent().unwrap()).unwrap();
+        fs::rename(host.place.path("written/etcdr-recovery"), &recovery).unwrap();
+
+        // The fixture has no data directory, so its manifest is run once to create one.
+        let parked = recovery.join("etcd.yaml");
+        let pod = fs::read_to_string(&parked).unwrap();
+        fs::write(&manifest, pod.replace("/var/lib/etcd", &host.place.path("etcd"))).unwrap();
+        host.start_kubelet();
+        host.wait_for_etcd();
+        host.ctl(&["put", "a", "to be replaced"]).ok();
+        fs::rename(manifest, parked).unwrap();
+
+        let shown = host.run(&[]);
+        assert!(shown.stdout_text().contains("2026-12-26 01:27:56"), "{shown:?}");
+        host.run(&["--yes"]).ok();
+        // Only the journal names revision 22. The newest backup has the value "spooled".
+        assert_eq!(host.value(), "two");
     });
 }
