@@ -1,9 +1,11 @@
 //! A user's working place: the `etcdr` binary, a repository, keys, and room for files.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use jsonschema::Validator;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -256,12 +258,23 @@ pub fn files_under(root: &Path) -> Vec<String> {
 #[track_caller]
 pub fn assert_valid(report: &Value) {
     let name = report["schema"].as_str().unwrap_or_else(|| panic!("no schema in {report}"));
-    let parts: Vec<_> = name.split('/').collect();
-    let [_, thing, version] = parts.as_slice() else { panic!("not a schema's name: {name}") };
-    let file = format!("{}/../schemas/json/{thing}.{version}.json", env!("CARGO_MANIFEST_DIR"));
-    let text = std::fs::read(&file).unwrap_or_else(|error| panic!("{file}: {error}"));
-    let schema: Value = serde_json::from_slice(&text).expect("a schema is JSON");
-    let validator = jsonschema::validator_for(&schema).expect("a schema is valid");
+    let validator = validator(name);
     let errors: Vec<_> = validator.iter_errors(report).map(|error| error.to_string()).collect();
     assert!(errors.is_empty(), "{name}: {errors:?}\n{report}");
+}
+
+/// Returns the compiled schema of this name. Tests poll reports, and compiling is slow.
+fn validator(name: &str) -> Arc<Validator> {
+    static COMPILED: Mutex<BTreeMap<String, Arc<Validator>>> = Mutex::new(BTreeMap::new());
+
+    let compile = || {
+        let parts: Vec<_> = name.split('/').collect();
+        let [_, thing, version] = parts.as_slice() else { panic!("not a schema's name: {name}") };
+        let file = format!("{}/../schemas/json/{thing}.{version}.json", env!("CARGO_MANIFEST_DIR"));
+        let text = std::fs::read(&file).unwrap_or_else(|error| panic!("{file}: {error}"));
+        let schema: Value = serde_json::from_slice(&text).expect("a schema is JSON");
+        Arc::new(jsonschema::validator_for(&schema).expect("a schema is valid"))
+    };
+    let mut compiled = COMPILED.lock().unwrap_or_else(PoisonError::into_inner);
+    Arc::clone(compiled.entry(name.to_owned()).or_insert_with(compile))
 }

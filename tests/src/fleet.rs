@@ -14,6 +14,8 @@ use crate::process::{Running, wrapped};
 
 /// Longest wait for something that must happen.
 const PATIENCE: Duration = Duration::from_secs(90);
+const MIN_POLL_PAUSE: Duration = Duration::from_millis(30);
+const MAX_POLL_PAUSE: Duration = Duration::from_millis(300);
 /// Longest wait for one of its pages.
 const ANSWER: Duration = Duration::from_secs(10);
 
@@ -189,9 +191,15 @@ impl Agent {
 #[track_caller]
 pub fn until(what: &str, mut so: impl FnMut() -> bool, state: impl Fn() -> String) {
     let began = Instant::now();
-    while !so() {
+    loop {
+        let probed = Instant::now();
+        if so() {
+            return;
+        }
         assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}\n{}", state());
-        std::thread::sleep(Duration::from_millis(100));
+        // Cheap conditions are polled often. One that starts a process gets a pause in proportion,
+        // so that polling does not take the CPU from whatever it waits for.
+        std::thread::sleep((probed.elapsed() * 4).clamp(MIN_POLL_PAUSE, MAX_POLL_PAUSE));
     }
 }
 
