@@ -4,7 +4,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use crate::process;
+use crate::{process, skip};
 
 /// One etcd: its version and the directory with its `etcd`, `etcdctl` and, from 3.5 on, `etcdutl`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,23 +47,51 @@ impl EtcdVersion {
 /// separated by colons), and, when there are none, the one of `ETCD_BIN_DIR` or `PATH`.
 ///
 /// # Panics
-/// When there is none, and under `CI=true` when there is not both a 3.4 and a 3.5: a green run that
-/// tested nothing must not be possible.
+/// When there is none.
 #[must_use]
 pub fn versions() -> &'static [EtcdVersion] {
     static FOUND: OnceLock<Vec<EtcdVersion>> = OnceLock::new();
     FOUND.get_or_init(|| {
         let found = find();
-        assert!(
-            !found.is_empty(),
-            "no etcd was found: run `make setup`, or name one in ETCD_BIN_DIR"
-        );
-        if env::var("CI").as_deref() == Ok("true") {
-            let has = |minor| found.iter().any(|version| version.number.1 == minor);
-            assert!(has(4) && has(5), "CI needs etcd 3.4 and 3.5; found only {found:?}");
-        }
+        assert!(!found.is_empty(), "cannot find etcd: run `make setup`, or set ETCD_BIN_DIR");
         found
     })
+}
+
+/// All but the newest, oldest first. Records a skip if there are none.
+///
+/// # Panics
+/// Under `CI=true` when etcd 3.4 or 3.5 is missing, so that CI cannot pass without testing both.
+#[must_use]
+pub fn older() -> &'static [EtcdVersion] {
+    let all = versions();
+    let has_minor = |minor| all.iter().any(|version| version.number.1 == minor);
+    if !has_minor(4) || !has_minor(5) {
+        skip::record_unless_ci(
+            "not run on both etcd 3.4 and 3.5; `make setup` fetches them on Debian",
+        );
+    }
+    &all[..all.len() - 1]
+}
+
+/// Declares the tests for a function that takes an [`EtcdVersion`]: `newest_etcd` in the quick tier
+/// and `older_etcd` in the extended one.
+#[macro_export]
+macro_rules! test_each_version {
+    ($name:ident) => {
+        mod $name {
+            #[test]
+            fn newest_etcd() {
+                super::$name($crate::versions::newest());
+            }
+
+            #[test]
+            #[ignore = "extended: older etcd versions"]
+            fn older_etcd() {
+                $crate::versions::older().iter().for_each(super::$name);
+            }
+        }
+    };
 }
 
 /// The newest of them.

@@ -2,8 +2,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-
-use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
@@ -13,40 +11,33 @@ use etcdr_tests::oracle::{State, keys_at};
 use etcdr_tests::process::command;
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::source::Source;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::{versions, workload};
 
-#[test]
-fn a_workload_leaves_every_kind_of_trace_and_the_oracle_sees_each() {
-    for version in versions::versions() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut cluster = Cluster::new(version, 1, dir.path());
-        let load = workload::write(&cluster, 7, 6);
-        workload::enable_auth(&mut cluster);
-        let before = State::of(&cluster);
-        assert!(before.keys.len() > 40, "{} keys", before.keys.len());
-        assert_eq!(before.leases.len(), 3, "{:?}", before.leases);
-        assert!(before.keys.values().any(|row| row["lease"].as_i64().is_some()));
-        assert_eq!(before.auth.len(), 4, "{:?}", before.auth);
-        assert!(load.compacted > 1 && load.compacted < load.revision);
-        assert_eq!(cluster.hash_kv(load.revision).len(), 1);
-        let past = keys_at(&cluster, Some(load.compacted + 1));
-        assert_ne!(past, before.keys);
-        before.assert_same(&State::of(&cluster));
+fn a_workload_leaves_every_kind_of_trace_and_the_oracle_sees_each(version: &EtcdVersion) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new(version, 1, dir.path());
+    let load = workload::write(&cluster, 7, 6);
+    workload::enable_auth(&mut cluster);
+    let before = State::of(&cluster);
+    assert!(before.keys.len() > 40, "{} keys", before.keys.len());
+    assert_eq!(before.leases.len(), 3, "{:?}", before.leases);
+    assert!(before.keys.values().any(|row| row["lease"].as_i64().is_some()));
+    assert_eq!(before.auth.len(), 4, "{:?}", before.auth);
+    assert!(load.compacted > 1 && load.compacted < load.revision);
+    assert_eq!(cluster.hash_kv(load.revision).len(), 1);
+    let past = keys_at(&cluster, Some(load.compacted + 1));
+    assert_ne!(past, before.keys);
+    before.assert_same(&State::of(&cluster));
 
-        cluster.ctl(&["put", "/registry/empty", ""]);
-        assert_eq!(
-            before.difference(&State::of(&cluster)).len(),
-            1,
-            "a new version is a difference"
-        );
-        let lease = before.leases.keys().next().unwrap();
-        cluster.ctl(&["lease", "revoke", lease]);
-        assert!(
-            before.difference(&State::of(&cluster)).len() > 1,
-            "a revoked lease is a difference"
-        );
-    }
+    cluster.ctl(&["put", "/registry/empty", ""]);
+    assert_eq!(before.difference(&State::of(&cluster)).len(), 1, "a new version is a difference");
+    let lease = before.leases.keys().next().unwrap();
+    cluster.ctl(&["lease", "revoke", lease]);
+    assert!(before.difference(&State::of(&cluster)).len() > 1, "a revoked lease is a difference");
 }
+test_each_version!(a_workload_leaves_every_kind_of_trace_and_the_oracle_sees_each);
 
 #[test]
 fn a_source_is_a_snapshot_with_its_digest_and_a_raw_copy_without() {
@@ -59,7 +50,7 @@ fn a_source_is_a_snapshot_with_its_digest_and_a_raw_copy_without() {
 #[test]
 fn three_members_elect_and_a_tls_member_answers() {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::new(versions::oldest(), 3, dir.path());
+    let cluster = Cluster::new(versions::newest(), 3, dir.path());
     assert_eq!(cluster.ask(&["member", "list"])["members"].as_array().unwrap().len(), 3);
 
     let certs = Certs::new();
@@ -72,7 +63,7 @@ fn three_members_elect_and_a_tls_member_answers() {
 fn a_proxy_cuts_after_exactly_so_many_bytes() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let upstream = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || {
+    thread::spawn(move || {
         for mut socket in listener.incoming().flatten() {
             drop(socket.write_all(&[7; 100_000]));
         }

@@ -22,6 +22,7 @@ use etcdr_tests::etcd::Cluster;
 use etcdr_tests::oracle::keys_at;
 use etcdr_tests::process::{command, finish};
 use etcdr_tests::rounds;
+use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, versions};
 use etcdr_tests::workload::Rng;
 use serde_json::Value;
@@ -33,24 +34,22 @@ const STEPS: usize = 30;
 /// Revisions that are compared.
 const REVISIONS: usize = 8;
 
-#[test]
-fn offline_answers_are_those_of_live_servers() {
-    for version in versions() {
-        for round in 0..rounds(USUAL) {
-            let dir = tempfile::tempdir().unwrap();
-            let mut rng = Rng(0xe7cd ^ u64::try_from(round).unwrap() << 8);
-            let cluster = Cluster::new(version, 1, dir.path());
-            write(&cluster, &mut rng);
-            let file = dir.path().join("snapshot.db");
-            cluster.ctl(&["snapshot", "save", file.to_str().unwrap()]);
-            let what = format!("etcd {} round {round}", version.text());
-            compare_hashes(&cluster, &file, &mut rng, &what);
-            compare_states(&cluster, &file, &mut rng, &what);
-            compare_status(&file, &what);
-            judge(&file, &what);
-        }
+fn offline_answers_are_those_of_live_servers(version: &EtcdVersion) {
+    for round in 0..rounds(USUAL) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut rng = Rng(0xe7cd ^ u64::try_from(round).unwrap() << 8);
+        let cluster = Cluster::new(version, 1, dir.path());
+        write(&cluster, &mut rng);
+        let file = dir.path().join("snapshot.db");
+        cluster.ctl(&["snapshot", "save", file.to_str().unwrap()]);
+        let what = format!("etcd {} round {round}", version.text());
+        compare_hashes(&cluster, &file, &mut rng, &what);
+        compare_states(&cluster, &file, &mut rng, &what);
+        compare_status(&file, &what);
+        judge(&file, &what);
     }
 }
+test_each_version!(offline_answers_are_those_of_live_servers);
 
 fn write(cluster: &Cluster, rng: &mut Rng) {
     let mut leases = vec![grant(cluster)];

@@ -11,7 +11,8 @@ use etcdr_node::{
 };
 use etcdr_schemas::{Diagnose, Revision, Sha256Digest};
 use etcdr_tests::certs::Certs;
-use etcdr_tests::versions::{newest, oldest, versions};
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{EtcdVersion, newest};
 use futures_util::StreamExt;
 use tempfile::TempDir;
 
@@ -24,23 +25,6 @@ async fn binary(dir: &Path) -> EtcdBinary {
 async fn start(binary: &EtcdBinary, dir: &TempDir, options: &ClusterOptions) -> LocalCluster {
     let member = MemberSpec::new("one", dir.path().join("one"));
     LocalCluster::start(binary, &[member], options).await.expect("a member that serves")
-}
-
-/// The oldest and the newest: what is between speaks TLS and gRPC as they do.
-async fn ends() -> Vec<EtcdBinary> {
-    let mut found = vec![binary(&oldest().dir).await];
-    if oldest() != newest() {
-        found.push(binary(&newest().dir).await);
-    }
-    found
-}
-
-async fn all() -> Vec<EtcdBinary> {
-    let mut found = Vec::new();
-    for version in versions() {
-        found.push(binary(&version.dir).await);
-    }
-    found
 }
 
 async fn ctl(binary: &EtcdBinary, endpoint: &str, args: &[&str]) -> String {
@@ -76,43 +60,43 @@ fn assert_own_digest(file: &[u8]) {
     assert_eq!(data.len() % 512, 0);
 }
 
-#[tokio::test]
-async fn every_question_has_etcds_answer() {
-    for etcd in all().await {
-        let dir = TempDir::new().unwrap();
-        let cluster = start(&etcd, &dir, &ClusterOptions::default()).await;
-        let client = cluster.client(0).await.unwrap();
+#[tokio::main(flavor = "current_thread")]
+async fn every_question_has_etcds_answer(version: &EtcdVersion) {
+    let etcd = binary(&version.dir).await;
+    let dir = TempDir::new().unwrap();
+    let cluster = start(&etcd, &dir, &ClusterOptions::default()).await;
+    let client = cluster.client(0).await.unwrap();
 
-        let status = client.status().await.unwrap();
-        assert_eq!(status.version, etcd.version().to_string());
-        assert!(status.is_leader() && !status.learner && status.db_size > 0, "{status:?}");
-        let members = client.member_list(true).await.unwrap();
-        assert_eq!(members.len(), 1);
-        assert_eq!((members[0].id, members[0].name.as_str()), (status.member_id, "one"));
-        assert_eq!(members[0].client_urls, cluster.endpoints());
-        assert!(client.alarms().await.unwrap().is_empty());
+    let status = client.status().await.unwrap();
+    assert_eq!(status.version, etcd.version().to_string());
+    assert!(status.is_leader() && !status.learner && status.db_size > 0, "{status:?}");
+    let members = client.member_list(true).await.unwrap();
+    assert_eq!(members.len(), 1);
+    assert_eq!((members[0].id, members[0].name.as_str()), (status.member_id, "one"));
+    assert_eq!(members[0].client_urls, cluster.endpoints());
+    assert!(client.alarms().await.unwrap().is_empty());
 
-        let lease = client.writer().lease_grant(600).await.unwrap();
-        assert_eq!(client.lease_ids().await.unwrap(), [lease]);
-        let put = client.writer().put("a", "1", lease).await.unwrap();
-        let filled = fill(&client, 300, 100).await;
-        assert_eq!(filled.0, put.0 + 3);
-        assert_eq!(client.writer().delete_range("/key/", "/key/00000100").await.unwrap(), 100);
-        let now = client.current_revision().await.unwrap();
-        assert_eq!(now.0, filled.0 + 1);
-        assert_eq!(client.status().await.unwrap().revision, now);
+    let lease = client.writer().lease_grant(600).await.unwrap();
+    assert_eq!(client.lease_ids().await.unwrap(), [lease]);
+    let put = client.writer().put("a", "1", lease).await.unwrap();
+    let filled = fill(&client, 300, 100).await;
+    assert_eq!(filled.0, put.0 + 3);
+    assert_eq!(client.writer().delete_range("/key/", "/key/00000100").await.unwrap(), 100);
+    let now = client.current_revision().await.unwrap();
+    assert_eq!(now.0, filled.0 + 1);
+    assert_eq!(client.status().await.unwrap().revision, now);
 
-        hashes_agree(&etcd, &client, now).await;
-        client.writer().compact(filled).await.unwrap();
-        hashes_agree(&etcd, &client, now).await;
-        let early = client.hash_kv(Some(put)).await.unwrap_err();
-        assert!(matches!(early, Error::Revision { .. }), "{early}");
-        let late = client.hash_kv(Some(Revision(now.0 + 9))).await.unwrap_err();
-        assert!(matches!(late, Error::Revision { .. }), "{late}");
-        looked_after(&client, &cluster).await;
-        cluster.stop().await.unwrap();
-    }
+    hashes_agree(&etcd, &client, now).await;
+    client.writer().compact(filled).await.unwrap();
+    hashes_agree(&etcd, &client, now).await;
+    let early = client.hash_kv(Some(put)).await.unwrap_err();
+    assert!(matches!(early, Error::Revision { .. }), "{early}");
+    let late = client.hash_kv(Some(Revision(now.0 + 9))).await.unwrap_err();
+    assert!(matches!(late, Error::Revision { .. }), "{late}");
+    looked_after(&client, &cluster).await;
+    cluster.stop().await.unwrap();
 }
+test_each_version!(every_question_has_etcds_answer);
 
 #[expect(clippy::unwrap_used, reason = "a part of a test")]
 /// Defragmentation, a compaction that only is agreed on, and what the metrics say of both.
@@ -151,32 +135,32 @@ async fn hashes_agree(etcd: &EtcdBinary, client: &Client, at: Revision) {
     assert_eq!(client.hash_kv(None).await.expect("a hash").hash, ours.hash);
 }
 
-#[tokio::test]
-async fn a_snapshot_is_the_file_that_etcdctl_saves() {
-    for etcd in all().await {
-        let dir = TempDir::new().unwrap();
-        let cluster = start(&etcd, &dir, &ClusterOptions::default()).await;
-        let client = cluster.client(0).await.unwrap();
-        fill(&client, 2000, 5000).await;
-        // The database rests only when etcd has written out its consistent index.
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        let ours = capture(&client).await.unwrap();
-        let (our_path, their_path) = (dir.path().join("ours.db"), dir.path().join("theirs.db"));
-        std::fs::write(&our_path, &ours).unwrap();
-        let save = ["snapshot", "save", &their_path.display().to_string()];
-        ctl(&etcd, client.endpoint(), &save).await;
-        let theirs = std::fs::read(&their_path).unwrap();
-        assert_own_digest(&ours);
-        assert!(ours.len() > 10_000_000);
-        assert_eq!(ours.len(), theirs.len());
-        // From 3.5 on, each snapshot commits and thereby changes the counter in the meta page; what
-        // the official tool sees in the files is the same.
-        assert_eq!(inspect(&etcd, &our_path).await, inspect(&etcd, &their_path).await);
-        if etcd.version().minor == 4 {
-            assert!(ours == theirs, "etcd {}: the bytes differ", etcd.version());
-        }
+#[tokio::main(flavor = "current_thread")]
+async fn a_snapshot_is_the_file_that_etcdctl_saves(version: &EtcdVersion) {
+    let etcd = binary(&version.dir).await;
+    let dir = TempDir::new().unwrap();
+    let cluster = start(&etcd, &dir, &ClusterOptions::default()).await;
+    let client = cluster.client(0).await.unwrap();
+    fill(&client, 2000, 5000).await;
+    // The database rests only when etcd has written out its consistent index.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let ours = capture(&client).await.unwrap();
+    let (our_path, their_path) = (dir.path().join("ours.db"), dir.path().join("theirs.db"));
+    std::fs::write(&our_path, &ours).unwrap();
+    let save = ["snapshot", "save", &their_path.display().to_string()];
+    ctl(&etcd, client.endpoint(), &save).await;
+    let theirs = std::fs::read(&their_path).unwrap();
+    assert_own_digest(&ours);
+    assert!(ours.len() > 10_000_000);
+    assert_eq!(ours.len(), theirs.len());
+    // From 3.5 on, each snapshot commits and thereby changes the counter in the meta page; what
+    // the official tool sees in the files is the same.
+    assert_eq!(inspect(&etcd, &our_path).await, inspect(&etcd, &their_path).await);
+    if etcd.version().minor == 4 {
+        assert!(ours == theirs, "etcd {}: the bytes differ", etcd.version());
     }
 }
+test_each_version!(a_snapshot_is_the_file_that_etcdctl_saves);
 
 async fn inspect(etcd: &EtcdBinary, file: &Path) -> String {
     let tool = if etcd.tool(Tool::Etcdutl).is_some() { Tool::Etcdutl } else { Tool::Etcdctl };
@@ -294,36 +278,36 @@ async fn tls_fault(options: &ConnectOptions) -> TlsFault {
     }
 }
 
-#[tokio::test]
-async fn tls_lets_in_who_trusts_the_right_authority() {
-    for etcd in ends().await {
-        let (dir, certs) = (TempDir::new().unwrap(), Certs::new());
-        let cluster = start(&etcd, &dir, &tls_options(&certs, false)).await;
-        let good = cluster.connect_options(0).unwrap();
-        assert!(good.endpoint.starts_with("https://127.0.0.1"));
-        assert_own_digest(&capture(&cluster.client(0).await.unwrap()).await.unwrap());
-        // A name, and no scheme: TLS since there is an authority.
-        let port = good.endpoint.rsplit(':').next().unwrap().to_owned();
-        let named = good.at(format!("localhost:{port}"));
-        assert!(Client::connect(&named).await.unwrap().status().await.is_ok());
+#[tokio::main(flavor = "current_thread")]
+async fn tls_lets_in_who_trusts_the_right_authority(version: &EtcdVersion) {
+    let etcd = binary(&version.dir).await;
+    let (dir, certs) = (TempDir::new().unwrap(), Certs::new());
+    let cluster = start(&etcd, &dir, &tls_options(&certs, false)).await;
+    let good = cluster.connect_options(0).unwrap();
+    assert!(good.endpoint.starts_with("https://127.0.0.1"));
+    assert_own_digest(&capture(&cluster.client(0).await.unwrap()).await.unwrap());
+    // A name, and no scheme: TLS since there is an authority.
+    let port = good.endpoint.rsplit(':').next().unwrap().to_owned();
+    let named = good.at(format!("localhost:{port}"));
+    assert!(Client::connect(&named).await.unwrap().status().await.is_ok());
 
-        let wrong = ConnectOptions { cacert: Some(certs.wrong_ca.clone()), ..good.clone() };
-        assert_eq!(tls_fault(&wrong).await, TlsFault::UnknownIssuer);
-        let system = ConnectOptions { cacert: None, ..good.clone() };
-        assert_eq!(tls_fault(&system).await, TlsFault::UnknownIssuer);
-        let other_name = good.at(format!("https://127.0.0.2:{port}"));
-        // The listener is on 127.0.0.1 only; a proxy of the right port can distinguish the names.
-        let proxied = forward("127.0.0.2", &port).await.map(|at| good.at(format!("https://{at}")));
-        assert_eq!(tls_fault(&proxied.unwrap_or(other_name)).await, TlsFault::NameMismatch);
+    let wrong = ConnectOptions { cacert: Some(certs.wrong_ca.clone()), ..good.clone() };
+    assert_eq!(tls_fault(&wrong).await, TlsFault::UnknownIssuer);
+    let system = ConnectOptions { cacert: None, ..good.clone() };
+    assert_eq!(tls_fault(&system).await, TlsFault::UnknownIssuer);
+    let other_name = good.at(format!("https://127.0.0.2:{port}"));
+    // The listener is on 127.0.0.1 only; a proxy of the right port can distinguish the names.
+    let proxied = forward("127.0.0.2", &port).await.map(|at| good.at(format!("https://{at}")));
+    assert_eq!(tls_fault(&proxied.unwrap_or(other_name)).await, TlsFault::NameMismatch);
 
-        let plain = good.at(format!("http://127.0.0.1:{port}"));
-        let error = refusal(&plain).await;
-        assert!(
-            matches!(error, Error::Lost { .. }) && error.diagnosis().next.contains("https://"),
-            "{error}"
-        );
-    }
+    let plain = good.at(format!("http://127.0.0.1:{port}"));
+    let error = refusal(&plain).await;
+    assert!(
+        matches!(error, Error::Lost { .. }) && error.diagnosis().next.contains("https://"),
+        "{error}"
+    );
 }
+test_each_version!(tls_lets_in_who_trusts_the_right_authority);
 
 /// Forwards connections to a loopback port from another loopback address.
 async fn forward(from: &str, port: &str) -> Option<String> {
@@ -339,66 +323,66 @@ async fn forward(from: &str, port: &str) -> Option<String> {
     Some(at)
 }
 
-#[tokio::test]
-async fn https_to_an_etcd_without_tls_says_so() {
-    for etcd in ends().await {
-        let (dir, certs) = (TempDir::new().unwrap(), Certs::new());
-        let cluster = start(&etcd, &dir, &ClusterOptions::default()).await;
-        let endpoint = cluster.endpoints()[0].replace("http://", "https://");
-        let mut options = ConnectOptions::new(endpoint);
-        options.cacert = Some(certs.ca.clone());
-        let error = refusal(&options).await;
-        assert!(matches!(error, Error::Tls { fault: TlsFault::NotTls, .. }), "{error}");
-    }
+#[tokio::main(flavor = "current_thread")]
+async fn https_to_an_etcd_without_tls_says_so(version: &EtcdVersion) {
+    let etcd = binary(&version.dir).await;
+    let (dir, certs) = (TempDir::new().unwrap(), Certs::new());
+    let cluster = start(&etcd, &dir, &ClusterOptions::default()).await;
+    let endpoint = cluster.endpoints()[0].replace("http://", "https://");
+    let mut options = ConnectOptions::new(endpoint);
+    options.cacert = Some(certs.ca.clone());
+    let error = refusal(&options).await;
+    assert!(matches!(error, Error::Tls { fault: TlsFault::NotTls, .. }), "{error}");
 }
+test_each_version!(https_to_an_etcd_without_tls_says_so);
 
-#[tokio::test]
-async fn mutual_tls_wants_a_good_client_certificate() {
-    for etcd in ends().await {
-        let (dir, certs) = (TempDir::new().unwrap(), Certs::new());
-        let cluster = start(&etcd, &dir, &tls_options(&certs, true)).await;
-        let good = cluster.connect_options(0).unwrap();
-        assert_own_digest(&capture(&cluster.client(0).await.unwrap()).await.unwrap());
+#[tokio::main(flavor = "current_thread")]
+async fn mutual_tls_wants_a_good_client_certificate(version: &EtcdVersion) {
+    let etcd = binary(&version.dir).await;
+    let (dir, certs) = (TempDir::new().unwrap(), Certs::new());
+    let cluster = start(&etcd, &dir, &tls_options(&certs, true)).await;
+    let good = cluster.connect_options(0).unwrap();
+    assert_own_digest(&capture(&cluster.client(0).await.unwrap()).await.unwrap());
 
-        assert!(Metrics::read(&good, None).await.unwrap().wal_fsync.count() > 0);
-        let none = ConnectOptions { cert: None, key: None, ..good.clone() };
-        assert!(Metrics::read(&none, None).await.is_err());
-        assert_eq!(tls_fault(&none).await, TlsFault::ClientCertificateMissing);
-        let expired = ConnectOptions {
-            cert: Some(certs.expired.cert.clone()),
-            key: Some(certs.expired.key.clone()),
-            ..good.clone()
-        };
-        assert_eq!(tls_fault(&expired).await, TlsFault::ClientCertificateRefused);
-        let half = ConnectOptions { key: None, ..good.clone() };
-        assert!(matches!(refusal(&half).await, Error::Config { .. }));
-        let missing = ConnectOptions { cert: Some(PathBuf::from("/nowhere.pem")), ..good.clone() };
-        assert!(matches!(refusal(&missing).await, Error::File { .. }));
-        let swapped = ConnectOptions { key: good.cert.clone(), ..good };
-        assert_eq!(tls_fault(&swapped).await, TlsFault::OwnFiles);
-    }
+    assert!(Metrics::read(&good, None).await.unwrap().wal_fsync.count() > 0);
+    let none = ConnectOptions { cert: None, key: None, ..good.clone() };
+    assert!(Metrics::read(&none, None).await.is_err());
+    assert_eq!(tls_fault(&none).await, TlsFault::ClientCertificateMissing);
+    let expired = ConnectOptions {
+        cert: Some(certs.expired.cert.clone()),
+        key: Some(certs.expired.key.clone()),
+        ..good.clone()
+    };
+    assert_eq!(tls_fault(&expired).await, TlsFault::ClientCertificateRefused);
+    let half = ConnectOptions { key: None, ..good.clone() };
+    assert!(matches!(refusal(&half).await, Error::Config { .. }));
+    let missing = ConnectOptions { cert: Some(PathBuf::from("/nowhere.pem")), ..good.clone() };
+    assert!(matches!(refusal(&missing).await, Error::File { .. }));
+    let swapped = ConnectOptions { key: good.cert.clone(), ..good };
+    assert_eq!(tls_fault(&swapped).await, TlsFault::OwnFiles);
 }
+test_each_version!(mutual_tls_wants_a_good_client_certificate);
 
-#[tokio::test]
-async fn a_unix_socket_is_an_endpoint() {
-    for etcd in ends().await {
-        let dir = TempDir::new().unwrap();
-        let mut member = MemberSpec::new("one", dir.path().join("one"));
-        // etcd wants host and port, and makes a file of that name in the working directory.
-        let socket = free_urls(1).unwrap().remove(0).replace("http://127.0.0.1", "localhost");
-        member.client_url = Some(format!("unix://{socket}"));
-        let cluster = LocalCluster::start(&etcd, &[member], &ClusterOptions::default()).await;
-        let cluster = cluster.expect("a member on a socket");
-        assert_own_digest(&capture(&cluster.client(0).await.unwrap()).await.unwrap());
-        let absolute = std::env::current_dir().unwrap().join(&socket);
-        let by_path = ConnectOptions::new(format!("unix://{}", absolute.display()));
-        assert!(Client::connect(&by_path).await.unwrap().status().await.is_ok());
-        cluster.stop().await.unwrap();
-        let _ = std::fs::remove_file(absolute);
-        let elsewhere = ConnectOptions::new("unix:///nowhere/etcd.sock");
-        assert!(matches!(refusal(&elsewhere).await, Error::Connect { .. }));
-    }
+#[tokio::main(flavor = "current_thread")]
+async fn a_unix_socket_is_an_endpoint(version: &EtcdVersion) {
+    let etcd = binary(&version.dir).await;
+    let dir = TempDir::new().unwrap();
+    let mut member = MemberSpec::new("one", dir.path().join("one"));
+    // etcd wants host and port, and makes a file of that name in the working directory.
+    let socket = free_urls(1).unwrap().remove(0).replace("http://127.0.0.1", "localhost");
+    member.client_url = Some(format!("unix://{socket}"));
+    let cluster = LocalCluster::start(&etcd, &[member], &ClusterOptions::default()).await;
+    let cluster = cluster.expect("a member on a socket");
+    assert_own_digest(&capture(&cluster.client(0).await.unwrap()).await.unwrap());
+    let absolute = std::env::current_dir().unwrap().join(&socket);
+    let by_path = ConnectOptions::new(format!("unix://{}", absolute.display()));
+    assert!(Client::connect(&by_path).await.unwrap().status().await.is_ok());
+    cluster.stop().await.unwrap();
+    let _ = std::fs::remove_file(absolute);
+    let elsewhere = ConnectOptions::new("unix:///nowhere/etcd.sock");
+    assert!(matches!(refusal(&elsewhere).await, Error::Connect { .. }));
 }
+test_each_version!(a_unix_socket_is_an_endpoint);
 
 async fn enable_auth(etcd: &EtcdBinary, endpoint: &str) {
     for args in [
@@ -414,61 +398,59 @@ async fn enable_auth(etcd: &EtcdBinary, endpoint: &str) {
     ctl(etcd, endpoint, &["auth", "enable"]).await;
 }
 
-#[tokio::test]
-async fn with_authentication_only_root_gets_snapshots() {
-    for etcd in all().await {
-        let dir = TempDir::new().unwrap();
-        let mut cluster = start(&etcd, &dir, &ClusterOptions::default()).await;
-        let nobody = cluster.connect_options(0).unwrap();
-        let as_user = |user: &str, password: &str| {
-            let mut options = nobody.clone();
-            options.user = Some(user.to_owned());
-            options.password = Some(password.to_owned());
-            options
-        };
-        // A user where there is no authentication: etcdctl does not mind, and neither do we.
-        let early = Client::connect(&as_user("root", "rootpw")).await.unwrap();
-        assert_own_digest(&capture(&early).await.unwrap());
-        // etcd 3.4 has no role "root" before authentication wants it.
-        let _ = etcd
-            .run(Tool::Etcdctl, ["--endpoints", &nobody.endpoint, "role", "add", "root"], LIMIT)
-            .await;
-        enable_auth(&etcd, &nobody.endpoint).await;
+#[tokio::main(flavor = "current_thread")]
+async fn with_authentication_only_root_gets_snapshots(version: &EtcdVersion) {
+    let etcd = binary(&version.dir).await;
+    let dir = TempDir::new().unwrap();
+    let mut cluster = start(&etcd, &dir, &ClusterOptions::default()).await;
+    let nobody = cluster.connect_options(0).unwrap();
+    let as_user = |user: &str, password: &str| {
+        let mut options = nobody.clone();
+        options.user = Some(user.to_owned());
+        options.password = Some(password.to_owned());
+        options
+    };
+    // A user where there is no authentication: etcdctl does not mind, and neither do we.
+    let early = Client::connect(&as_user("root", "rootpw")).await.unwrap();
+    assert_own_digest(&capture(&early).await.unwrap());
+    // etcd 3.4 has no role "root" before authentication wants it.
+    let _ = etcd
+        .run(Tool::Etcdctl, ["--endpoints", &nobody.endpoint, "role", "add", "root"], LIMIT)
+        .await;
+    enable_auth(&etcd, &nobody.endpoint).await;
 
-        let root = Client::connect(&as_user("root", "rootpw")).await.unwrap();
-        assert_own_digest(&capture(&root).await.unwrap());
-        root.hash_kv(None).await.unwrap();
-        // A client that connected before gets its token when it is first asked for.
-        early.hash_kv(None).await.unwrap();
+    let root = Client::connect(&as_user("root", "rootpw")).await.unwrap();
+    assert_own_digest(&capture(&root).await.unwrap());
+    root.hash_kv(None).await.unwrap();
+    // A client that connected before gets its token when it is first asked for.
+    early.hash_kv(None).await.unwrap();
 
-        let bob = Client::connect(&as_user("bob", "bobpw")).await.unwrap();
-        bob.current_revision().await.unwrap();
-        for error in [capture(&bob).await.unwrap_err(), bob.hash_kv(None).await.unwrap_err()] {
-            assert!(matches!(error, Error::Denied { .. }), "{error}");
-            assert!(
-                error.to_string().contains("bob") && error.diagnosis().next.contains("root role")
-            );
-        }
-        let anonymous = Client::connect(&nobody).await.unwrap();
-        for error in [
-            capture(&anonymous).await.unwrap_err(),
-            anonymous.hash_kv(None).await.unwrap_err(),
-            anonymous.current_revision().await.unwrap_err(),
-            Client::connect(&as_user("root", "wrong")).await.unwrap_err(),
-            Client::connect(&as_user("nobody", "wrong")).await.unwrap_err(),
-        ] {
-            assert!(error.is_about_identity() && error.is_permanent(), "{error}");
-        }
-
-        // A restarted etcd has forgotten its simple tokens.
-        cluster.stop_member(0).await.unwrap();
-        cluster.start_member(0).await.unwrap();
-        root.hash_kv(None).await.unwrap();
-        cluster.stop_member(0).await.unwrap();
-        cluster.start_member(0).await.unwrap();
-        assert_own_digest(&capture(&root).await.unwrap());
+    let bob = Client::connect(&as_user("bob", "bobpw")).await.unwrap();
+    bob.current_revision().await.unwrap();
+    for error in [capture(&bob).await.unwrap_err(), bob.hash_kv(None).await.unwrap_err()] {
+        assert!(matches!(error, Error::Denied { .. }), "{error}");
+        assert!(error.to_string().contains("bob") && error.diagnosis().next.contains("root role"));
     }
+    let anonymous = Client::connect(&nobody).await.unwrap();
+    for error in [
+        capture(&anonymous).await.unwrap_err(),
+        anonymous.hash_kv(None).await.unwrap_err(),
+        anonymous.current_revision().await.unwrap_err(),
+        Client::connect(&as_user("root", "wrong")).await.unwrap_err(),
+        Client::connect(&as_user("nobody", "wrong")).await.unwrap_err(),
+    ] {
+        assert!(error.is_about_identity() && error.is_permanent(), "{error}");
+    }
+
+    // A restarted etcd has forgotten its simple tokens.
+    cluster.stop_member(0).await.unwrap();
+    cluster.start_member(0).await.unwrap();
+    root.hash_kv(None).await.unwrap();
+    cluster.stop_member(0).await.unwrap();
+    cluster.start_member(0).await.unwrap();
+    assert_own_digest(&capture(&root).await.unwrap());
 }
+test_each_version!(with_authentication_only_root_gets_snapshots);
 
 #[tokio::test]
 async fn a_member_that_dies_says_why() {
@@ -489,7 +471,9 @@ async fn a_taken_port_is_told_and_a_free_choice_avoids_it() {
     let etcd = binary(&newest().dir).await;
     let dir = TempDir::new().unwrap();
     let url = free_urls(1).unwrap().remove(0);
-    let _holder = std::net::TcpListener::bind(url.trim_start_matches("http://")).unwrap();
+    let holder = std::net::TcpListener::bind(url.trim_start_matches("http://")).unwrap();
+    // It closes every connection, so that no readiness probe has to wait for its timeout.
+    std::thread::spawn(move || holder.incoming().for_each(drop));
     let mut member = MemberSpec::new("one", dir.path().join("one"));
     member.client_url = Some(url);
     let error = LocalCluster::start(&etcd, &[member.clone()], &ClusterOptions::default()).await;

@@ -184,12 +184,14 @@ fn kill_all(disk: Option<&Path>, count: usize, seed: u64) {
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_kill_at_any_moment_of_any_command_loses_nothing() {
     kill_all(None, rounds(VERBS.len()), 42);
 }
 
 /// Runs itself again in a namespace, with a small file system mounted at `SMALL_DISK`.
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_kill_on_a_full_disk_loses_nothing() {
     if let Some(disk) = std::env::var_os("SMALL_DISK") {
         let seed = std::env::var("ETCDR_TEST_SEED").ok().and_then(|text| text.parse().ok());

@@ -68,6 +68,7 @@ fn warns(status: &Value, code: &str) -> bool {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_living_agent_notices_what_somebody_does_to_its_repository() {
     let watched = Watched::new();
     let id = watched.place.ids().remove(0);

@@ -188,6 +188,7 @@ type Row = (usize, Work, Kind);
 const USUAL: usize = 7;
 
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn whatever_a_store_lies_about_no_command_says_that_it_did_what_it_did_not() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new(versions::newest(), 1, dir.path());

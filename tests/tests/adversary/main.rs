@@ -38,6 +38,7 @@ struct Row {
 }
 
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn whatever_a_bucket_writer_does_is_refused_noticed_or_harmless() {
     let world = World::new();
     for (name, who) in TABLES {

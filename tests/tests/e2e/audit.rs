@@ -414,6 +414,7 @@ fn every_code_of_an_audit_has_a_planted_defect() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn every_planted_defect_is_told_at_its_levels_and_at_no_other() {
     let base = Base::new();
     let clean = base.copy("clean");
@@ -542,6 +543,7 @@ fn all_clusters_are_audited_and_one_that_cannot_be_is_told() {
     std::fs::create_dir(at.root.join("other")).unwrap();
     // A folder that contains itself cannot be listed.
     std::os::unix::fs::symlink(at.root.join("other"), at.root.join("other/loop")).unwrap();
+    std::fs::write(base.place.path("etcdr.yaml"), "repository: {retry_for: 1s}").unwrap();
     let set = at.audit(&["--all-clusters"]).ends_with(3).json();
     let codes: Vec<_> =
         set["findings"].as_array().unwrap().iter().map(|one| &one["code"]).collect();

@@ -38,7 +38,7 @@ type Row = (&'static str, &'static str, Seen);
 
 fn rows() -> Vec<Row> {
     let care = [drills::rows(), agent::rows(), node::rows(), stream::rows()];
-    [etcd::rows(), store::rows(), capture::rows()].into_iter().chain(care).flatten().collect()
+    [etcd::rows(), repository::rows(), capture::rows()].into_iter().chain(care).flatten().collect()
 }
 
 /// All keys of the schema that hold a value.
@@ -103,21 +103,25 @@ fn have_effects(rows: Vec<Row>) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn keys_of_etcd_and_the_store_have_their_effect() {
-    have_effects([etcd::rows(), store::rows()].into_iter().flatten().collect());
+    have_effects([etcd::rows(), repository::rows()].into_iter().flatten().collect());
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn keys_of_captures_have_their_effect() {
     have_effects(capture::rows());
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn keys_of_drills_and_the_stream_have_their_effect() {
     have_effects([drills::rows(), stream::rows()].into_iter().flatten().collect());
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn keys_of_agents_and_nodes_have_their_effect() {
     have_effects([agent::rows(), node::rows()].into_iter().flatten().collect());
 }

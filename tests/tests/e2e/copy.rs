@@ -140,6 +140,7 @@ fn only_what_is_wanted_is_copied_and_clusters_stay_apart() {
 
 /// Chain, ledger, retention and holds: what audits and prunes think of a repository of copies.
 #[test]
+#[ignore = "extended: slow"]
 fn each_repository_prunes_by_itself_and_audits_miss_nothing() {
     let mut places = Places::new();
     let cluster = one_member_cluster(&mut places.place);
@@ -221,6 +222,7 @@ fn a_damaged_snapshot_is_refused_by_name_and_mended_by_its_copy() {
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_killed_copy_goes_on_and_copies_nothing_twice() {
     let places = Places::new();
     let ids: Vec<_> = (0..6).map(|_| places.import(&[])).collect();
@@ -266,6 +268,7 @@ fn a_killed_copy_goes_on_and_copies_nothing_twice() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_target_that_lies_or_refuses_gets_no_copy_and_is_named() {
     let mut places = Places::new();
     let id = places.import(&["--signing-key", &places.place.path("keys/signing.key")]);

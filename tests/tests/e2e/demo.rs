@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::Backup;
-use etcdr_tests::versions;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{self, EtcdVersion};
 
 /// Processes that work below the place: their command line names it.
 fn processes(place: &Backup) -> Vec<String> {
@@ -21,21 +22,20 @@ fn leftovers(place: &Backup) -> Vec<String> {
     names.filter(|name| name.starts_with("etcdr-demo")).collect()
 }
 
-#[test]
-fn it_shows_that_nothing_was_lost_on_every_version() {
-    for version in versions::versions() {
-        let mut place = Backup::without_repository();
-        place.set("ETCD_BIN_DIR", &version.dir.display().to_string());
-        let report = place.json(&["demo", "--keys", "2000"]);
-        assert_eq!(report["identical"], true, "{report}");
-        assert_eq!(report["etcd_version"], version.text());
-        assert!(report["stages"].as_array().unwrap().len() > 5, "{report}");
-        assert_eq!(processes(&place), Vec::<String>::new());
-        assert_eq!(leftovers(&place), Vec::<String>::new());
-    }
+fn it_shows_that_nothing_was_lost_on_every_version(version: &EtcdVersion) {
+    let mut place = Backup::without_repository();
+    place.set("ETCD_BIN_DIR", &version.dir.display().to_string());
+    let report = place.json(&["demo", "--keys", "2000"]);
+    assert_eq!(report["identical"], true, "{report}");
+    assert_eq!(report["etcd_version"], version.text());
+    assert!(report["stages"].as_array().unwrap().len() > 5, "{report}");
+    assert_eq!(processes(&place), Vec::<String>::new());
+    assert_eq!(leftovers(&place), Vec::<String>::new());
 }
+test_each_version!(it_shows_that_nothing_was_lost_on_every_version);
 
 #[test]
+#[ignore = "extended: slow"]
 fn interrupted_at_any_scene_it_cleans_up() {
     let mut place = Backup::without_repository();
     place.set("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());

@@ -103,6 +103,7 @@ fn the_tutorial_gives_the_greetings_back_as_it_is_typed() {
 /// A new member has to be started between the commands of the page, and etcd changes no membership
 /// before it has seen the other members for some seconds: a person types such a command again.
 #[test]
+#[ignore = "extended: slow"]
 fn the_runbooks_of_drills_work_as_they_are_typed() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 3, Path::new(&place.path("live")));
@@ -270,6 +271,7 @@ const RECIPES: [(&str, &[&str]); 3] = [
 
 /// The blocks as they stand on the page, one after the other, whatever one of them says.
 #[test]
+#[ignore = "extended: slow"]
 fn the_pages_restore_what_they_say_or_start_nothing() {
     let (place, _) = place_with_snapshot(versions::newest());
     let file = Source::of(versions::newest()).file.display().to_string();

@@ -10,6 +10,7 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::rounds;
 use etcdr_tests::source::Source;
+use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::workload;
 use serde_json::{Value, json};
@@ -52,23 +53,21 @@ fn outcomes(report: &Value) -> Vec<(String, String)> {
     checks.iter().map(|check| (text(&check["name"]), text(&check["outcome"]))).collect()
 }
 
-#[test]
-fn every_etcd_version_is_proven_with_one_and_three_members() {
-    for version in versions::versions() {
-        let place = place(version);
-        for members in ["1", "3"] {
-            let report = place.json(&["drill", "--members", members]);
-            assert_eq!(report["verdict"], "proven", "{report:#}");
-            let run = &report["scenarios"][0];
-            assert_eq!(run["etcd_version"], version.text());
-            assert!(run["rto_seconds"].as_f64().unwrap() > 0.0, "{run}");
-            let made = outcomes(&report);
-            assert!(made.iter().any(|(name, _)| name == "hashkv.members"), "{made:?}");
-            assert_eq!(made.iter().any(|(name, _)| name == "failover"), members == "3");
-            assert_nothing_left(&place);
-        }
+fn every_etcd_version_is_proven_with_one_and_three_members(version: &EtcdVersion) {
+    let place = place(version);
+    for members in ["1", "3"] {
+        let report = place.json(&["drill", "--members", members]);
+        assert_eq!(report["verdict"], "proven", "{report:#}");
+        let run = &report["scenarios"][0];
+        assert_eq!(run["etcd_version"], version.text());
+        assert!(run["rto_seconds"].as_f64().unwrap() > 0.0, "{run}");
+        let made = outcomes(&report);
+        assert!(made.iter().any(|(name, _)| name == "hashkv.members"), "{made:?}");
+        assert_eq!(made.iter().any(|(name, _)| name == "failover"), members == "3");
+        assert_nothing_left(&place);
     }
 }
+test_each_version!(every_etcd_version_is_proven_with_one_and_three_members);
 
 /// A place whose repository has two snapshots of a live cluster with everything that a drill
 /// compares, and whose drills find every etcd.
@@ -97,6 +96,7 @@ fn full_place(version: &EtcdVersion) -> (Backup, Cluster) {
 }
 
 #[test]
+#[ignore = "extended: needs several etcd versions"]
 fn each_planted_defect_is_found_by_the_check_that_is_meant_for_it() {
     // The oldest: so that there is a newer one to upgrade to.
     let (place, _cluster) = full_place(versions::oldest());
@@ -109,6 +109,7 @@ fn each_planted_defect_is_found_by_the_check_that_is_meant_for_it() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn every_bad_day_can_be_rehearsed() {
     let (place, _cluster) = full_place(versions::newest());
     let scenarios = "member-loss,quorum-loss,lost-config,old-version,corrupt-latest,lost-key";
@@ -126,6 +127,7 @@ fn every_bad_day_can_be_rehearsed() {
 }
 
 #[test]
+#[ignore = "extended: needs several etcd versions"]
 fn a_lost_store_and_an_upgrade_can_be_rehearsed() {
     let (place, _cluster) = full_place(versions::oldest());
     let copy = format!("file://{}", place.path("copy"));
@@ -143,6 +145,7 @@ fn a_lost_store_and_an_upgrade_can_be_rehearsed() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn leases_may_expire_while_a_drill_looks() {
     let (mut place, mut cluster) = full_place(versions::newest());
     let granted = cluster.ctl(&["lease", "grant", "2"]);
@@ -196,6 +199,7 @@ fn two_drills_at_once_do_not_meet() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_damaged_newest_snapshot_makes_way_only_when_asked() {
     let (place, _cluster) = full_place(versions::newest());
     let newest = place.ids().into_iter().next().unwrap();
@@ -218,6 +222,7 @@ fn a_damaged_newest_snapshot_makes_way_only_when_asked() {
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_drill_that_is_killed_leaves_nothing_after_the_next_one() {
     let place = place(versions::newest());
     let mut random = workload::Rng(7);

@@ -12,7 +12,8 @@ use etcdr_tests::oracle::State;
 use etcdr_tests::process::{Said, command, finish};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::source::Source;
-use etcdr_tests::versions::{EtcdVersion, newest, versions};
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{EtcdVersion, newest};
 use etcdr_tests::workload;
 
 use crate::{assert_nothing_restored, boot, in_namespace, one_member, three_members};
@@ -69,42 +70,40 @@ fn cells(table: &str) -> Vec<String> {
     table.split(is_line).filter(|cell| !cell.is_empty()).map(str::to_owned).collect()
 }
 
-#[test]
-fn scripts_for_etcds_tools_work_with_another_word() {
-    for version in versions() {
-        let mut place = bare();
-        let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        workload::write(&cluster, 7, 12);
-        let file = place.path("file.db");
-        cluster.ctl(&["snapshot", "save", &file]);
-        let source = Source::of(version);
-        let raw = source.raw.display().to_string();
-        let (new, none) = (place.path("new.db"), place.path("none"));
-        for line in SAME {
-            let line = line
-                .replace("ENDPOINT", cluster.endpoint())
-                .replace("FILE", &file)
-                .replace("RAW", &raw)
-                .replace("NEW", &new)
-                .replace("NONE", &none);
-            let words: Vec<&str> = line.split_whitespace().collect();
-            let theirs = etcdctl(version, &words);
-            let ours = place.run(&words);
-            assert_eq!(ours.code == 0, theirs.code == 0, "{line}\n{ours:?}\n{theirs:?}");
-            assert_eq!(ours.stdout_text(), theirs.stdout_text(), "{line}");
-        }
-        let table = ["-w", "table", "snapshot", "status", &file];
-        let theirs = etcdctl(version, &table).ok().stdout_text();
-        assert_eq!(cells(&place.run(&table).ok().stdout_text()), cells(&theirs));
-        // Variables of etcdctl count, and those that say nothing here are no error.
-        place.set("ETCDCTL_WRITE_OUT", "json");
-        place.set("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true");
-        place.set("ETCDCTL_KEEPALIVE_TIME", "2s");
-        let ours = place.run(&["snapshot", "status", &file]).ok().stdout_text();
-        let theirs = etcdctl(version, &["-w", "json", "snapshot", "status", &file]);
-        assert_eq!(ours, theirs.ok().stdout_text());
+fn scripts_for_etcds_tools_work_with_another_word(version: &EtcdVersion) {
+    let mut place = bare();
+    let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    workload::write(&cluster, 7, 12);
+    let file = place.path("file.db");
+    cluster.ctl(&["snapshot", "save", &file]);
+    let source = Source::of(version);
+    let raw = source.raw.display().to_string();
+    let (new, none) = (place.path("new.db"), place.path("none"));
+    for line in SAME {
+        let line = line
+            .replace("ENDPOINT", cluster.endpoint())
+            .replace("FILE", &file)
+            .replace("RAW", &raw)
+            .replace("NEW", &new)
+            .replace("NONE", &none);
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let theirs = etcdctl(version, &words);
+        let ours = place.run(&words);
+        assert_eq!(ours.code == 0, theirs.code == 0, "{line}\n{ours:?}\n{theirs:?}");
+        assert_eq!(ours.stdout_text(), theirs.stdout_text(), "{line}");
     }
+    let table = ["-w", "table", "snapshot", "status", &file];
+    let theirs = etcdctl(version, &table).ok().stdout_text();
+    assert_eq!(cells(&place.run(&table).ok().stdout_text()), cells(&theirs));
+    // Variables of etcdctl count, and those that say nothing here are no error.
+    place.set("ETCDCTL_WRITE_OUT", "json");
+    place.set("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true");
+    place.set("ETCDCTL_KEEPALIVE_TIME", "2s");
+    let ours = place.run(&["snapshot", "status", &file]).ok().stdout_text();
+    let theirs = etcdctl(version, &["-w", "json", "snapshot", "status", &file]);
+    assert_eq!(ours, theirs.ok().stdout_text());
 }
+test_each_version!(scripts_for_etcds_tools_work_with_another_word);
 
 /// Our numbers are those of the official tool.
 fn assert_same_status(place: &Backup, version: &EtcdVersion, file: &str) {
@@ -119,33 +118,31 @@ fn assert_same_status(place: &Backup, version: &EtcdVersion, file: &str) {
     assert_eq!(ours["total_size"], said["totalSize"]);
 }
 
-#[test]
-fn a_plain_file_is_saved_and_has_the_status_that_etcds_own_tool_prints() {
-    for version in versions() {
-        let mut place = bare();
-        let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        let load = workload::write(&cluster, 7, 12);
-        place.watch(&cluster);
-        let file = place.path("backup.db");
-        let report = place.json(&["snapshot", "save", &file]);
-        assert_eq!(report["revision"], load.revision);
-        assert_eq!(report["size"], Path::new(&file).metadata().unwrap().len());
-        assert_same_status(&place, version, &file);
-        // The file of the official tool, too.
-        let theirs = place.path("theirs.db");
-        cluster.ctl(&["snapshot", "save", &theirs]);
-        assert_same_status(&place, version, &theirs);
-        // And the official tool takes ours, its digest included.
-        let live = cluster.hash_kv(load.revision)[0];
-        let before = State::of(&cluster);
-        drop(cluster);
-        let members = one_member(&place);
-        restore_officially(version, &file, &members, 0);
-        let restored = boot(version, members);
-        assert_eq!(restored.hash_kv(load.revision), [live]);
-        before.assert_same(&State::of(&restored));
-    }
+fn a_plain_file_is_saved_and_has_the_status_that_etcds_own_tool_prints(version: &EtcdVersion) {
+    let mut place = bare();
+    let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    let load = workload::write(&cluster, 7, 12);
+    place.watch(&cluster);
+    let file = place.path("backup.db");
+    let report = place.json(&["snapshot", "save", &file]);
+    assert_eq!(report["revision"], load.revision);
+    assert_eq!(report["size"], Path::new(&file).metadata().unwrap().len());
+    assert_same_status(&place, version, &file);
+    // The file of the official tool, too.
+    let theirs = place.path("theirs.db");
+    cluster.ctl(&["snapshot", "save", &theirs]);
+    assert_same_status(&place, version, &theirs);
+    // And the official tool takes ours, its digest included.
+    let live = cluster.hash_kv(load.revision)[0];
+    let before = State::of(&cluster);
+    drop(cluster);
+    let members = one_member(&place);
+    restore_officially(version, &file, &members, 0);
+    let restored = boot(version, members);
+    assert_eq!(restored.hash_kv(load.revision), [live]);
+    before.assert_same(&State::of(&restored));
 }
+test_each_version!(a_plain_file_is_saved_and_has_the_status_that_etcds_own_tool_prints);
 
 /// The flags that both tools take.
 fn flags(file: &str, members: &[MemberAt], number: usize) -> Vec<String> {
@@ -165,22 +162,20 @@ fn restore_officially(version: &EtcdVersion, file: &str, members: &[MemberAt], n
 }
 
 /// Each member by a command of its own, as on three machines, with the words of etcdutl.
-#[test]
-fn members_that_are_restored_one_by_one_form_one_cluster() {
-    for version in versions() {
-        let (place, source) = (bare(), Source::of(version));
-        let file = source.file.display().to_string();
-        let members = three_members(&place);
-        for number in 0..members.len() {
-            let words = flags(&file, &members, number);
-            let words: Vec<&str> = words.iter().map(String::as_str).collect();
-            place.json(&words);
-        }
-        let restored = boot(version, members);
-        assert_eq!(restored.hash_kv(source.load.revision), [source.hash; 3], "{}", version.text());
-        source.state.assert_same(&State::of(&restored));
+fn members_that_are_restored_one_by_one_form_one_cluster(version: &EtcdVersion) {
+    let (place, source) = (bare(), Source::of(version));
+    let file = source.file.display().to_string();
+    let members = three_members(&place);
+    for number in 0..members.len() {
+        let words = flags(&file, &members, number);
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        place.json(&words);
     }
+    let restored = boot(version, members);
+    assert_eq!(restored.hash_kv(source.load.revision), [source.hash; 3], "{}", version.text());
+    source.state.assert_same(&State::of(&restored));
 }
+test_each_version!(members_that_are_restored_one_by_one_form_one_cluster);
 
 #[test]
 fn the_defaults_of_a_restored_file_are_those_of_etcdutl() {

@@ -116,6 +116,7 @@ fn no_agent_beside_etcd_decides_whether_the_pod_is_ready() {
 
 /// Needs promtool (package `prometheus`). Without it, the rules are not tried.
 #[test]
+#[ignore = "extended: slow"]
 fn the_alert_rules_see_each_of_two_clusters() {
     if !etcdr_tests::skip::has_optional_tool("promtool") {
         return;

@@ -111,6 +111,7 @@ fn rows(list: &Value, fields: &[&str]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "extended: needs several etcd versions"]
 fn files_of_etcdctl_and_etcdutl_of_each_version_are_proven_by_a_drill() {
     let (place, folder) = place();
     let mut expected = Vec::new();
@@ -136,6 +137,7 @@ fn files_of_etcdctl_and_etcdutl_of_each_version_are_proven_by_a_drill() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_bucket_of_k3s_and_kops_that_may_only_be_read_is_proven() {
     let writes = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&writes);

@@ -7,7 +7,8 @@ use etcdr_tests::backup::{Backup, assert_valid};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{command, finish};
 use etcdr_tests::source::Source;
-use etcdr_tests::versions::{EtcdVersion, newest, versions};
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{EtcdVersion, newest};
 use etcdr_tests::workload;
 use serde_json::Value;
 
@@ -36,35 +37,33 @@ fn assert_status(report: &Value, said: &Value, version: &EtcdVersion) {
     assert_eq!(ours[keys], said["totalKey"], "{}", version.text());
 }
 
-#[test]
-fn snapshot_files_give_the_numbers_of_the_official_tool() {
-    for version in versions() {
-        let source = Source::of(version);
-        let place = Backup::without_repository();
-        let file = source.file.display().to_string();
-        let report = inspect(&place, &[&file]);
-        assert_status(&report, &status(version, &source.file), version);
-        assert_eq!(report["form"], "snapshot_file");
-        assert_eq!(report["digest"], "matches");
-        assert_eq!(report["keys"]["revision"], source.load.revision);
-        assert_eq!(report["keys"]["compact_revision"], source.load.compacted);
-        assert_eq!(report["keys"]["live_keys"], source.state.keys.len());
-        assert_eq!(report["leases"]["count"], source.state.leases.len());
-        assert_eq!(report["keys"]["estimated"], false);
-        let counted: u64 = prefixes(&report).map(|one| one["live_keys"].as_u64().unwrap()).sum();
-        assert_eq!(counted, source.state.keys.len() as u64);
-        let keys: Vec<_> = source.state.keys.keys().map(|key| plain(key)).collect();
-        for one in prefixes(&report) {
-            let prefix = one["prefix"].as_str().unwrap();
-            // Two segments, or the folder of a key that has one.
-            let within = |key: &&String| {
-                let rest = key.strip_prefix(prefix);
-                rest.is_some_and(|rest| prefix.matches('/').count() == 3 || !rest.contains('/'))
-            };
-            assert_eq!(one["live_keys"], keys.iter().filter(within).count(), "{prefix}");
-        }
+fn snapshot_files_give_the_numbers_of_the_official_tool(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let place = Backup::without_repository();
+    let file = source.file.display().to_string();
+    let report = inspect(&place, &[&file]);
+    assert_status(&report, &status(version, &source.file), version);
+    assert_eq!(report["form"], "snapshot_file");
+    assert_eq!(report["digest"], "matches");
+    assert_eq!(report["keys"]["revision"], source.load.revision);
+    assert_eq!(report["keys"]["compact_revision"], source.load.compacted);
+    assert_eq!(report["keys"]["live_keys"], source.state.keys.len());
+    assert_eq!(report["leases"]["count"], source.state.leases.len());
+    assert_eq!(report["keys"]["estimated"], false);
+    let counted: u64 = prefixes(&report).map(|one| one["live_keys"].as_u64().unwrap()).sum();
+    assert_eq!(counted, source.state.keys.len() as u64);
+    let keys: Vec<_> = source.state.keys.keys().map(|key| plain(key)).collect();
+    for one in prefixes(&report) {
+        let prefix = one["prefix"].as_str().unwrap();
+        // Two segments, or the folder of a key that has one.
+        let within = |key: &&String| {
+            let rest = key.strip_prefix(prefix);
+            rest.is_some_and(|rest| prefix.matches('/').count() == 3 || !rest.contains('/'))
+        };
+        assert_eq!(one["live_keys"], keys.iter().filter(within).count(), "{prefix}");
     }
 }
+test_each_version!(snapshot_files_give_the_numbers_of_the_official_tool);
 
 /// Base64, as etcdctl prints keys in JSON.
 fn plain(text: &str) -> String {
@@ -82,93 +81,84 @@ fn prefixes(report: &Value) -> impl Iterator<Item = &Value> {
 
 /// What a live cluster says of itself, what its snapshot says, and what its data directory says
 /// once it is stopped.
-#[test]
-fn a_data_directory_tells_what_the_cluster_told() {
-    for version in versions() {
-        let mut place = Backup::new();
-        let mut cluster = Cluster::new(version, 3, &PathBuf::from(place.path("live")));
-        let load = workload::write(&cluster, 11, 6);
-        workload::enable_auth(&mut cluster);
-        place.watch(&cluster);
-        let id = place.save();
-        let members = cluster.ask(&["member", "list"]);
-        let cluster_id = members["header"]["cluster_id"].as_u64().unwrap();
-        let sealed = inspect(&place, &[&id]);
-        let dir = cluster.members[1].data_dir.clone();
-        let id_of = cluster.ask_at(&cluster.endpoints[1], &["endpoint", "status"]);
-        let member_id = id_of[0]["Status"]["header"]["member_id"].as_u64().unwrap();
-        cluster.kill();
+fn a_data_directory_tells_what_the_cluster_told(version: &EtcdVersion) {
+    let mut place = Backup::new();
+    let mut cluster = Cluster::new(version, 3, &PathBuf::from(place.path("live")));
+    let load = workload::write(&cluster, 11, 6);
+    workload::enable_auth(&mut cluster);
+    place.watch(&cluster);
+    let id = place.save();
+    let members = cluster.ask(&["member", "list"]);
+    let cluster_id = members["header"]["cluster_id"].as_u64().unwrap();
+    let sealed = inspect(&place, &[&id]);
+    let dir = cluster.members[1].data_dir.clone();
+    let id_of = cluster.ask_at(&cluster.endpoints[1], &["endpoint", "status"]);
+    let member_id = id_of[0]["Status"]["header"]["member_id"].as_u64().unwrap();
+    cluster.kill();
 
-        let report = inspect(&place, &[&dir.display().to_string()]);
-        assert_eq!(report["form"], "data_directory");
-        assert_eq!(report["log"]["member_id"], format!("{member_id:x}"));
-        assert_eq!(report["log"]["segments"], 1);
-        let commit = report["log"]["commit"].as_u64().unwrap();
-        assert!(commit >= report["raft"]["consistent_index"].as_u64().unwrap() || commit > 0);
-        for report in [&sealed, &report] {
-            assert_eq!(report["cluster"]["id"], format!("{cluster_id:x}"));
-            let reported = report["cluster"]["members"].as_array().unwrap();
-            assert_eq!(reported.len(), 3);
-            for member in members["members"].as_array().unwrap() {
-                let id = format!("{:x}", member["ID"].as_u64().unwrap());
-                let one = reported.iter().find(|one| one["id"] == id.as_str()).expect("the member");
-                assert_eq!(one["name"], member["name"]);
-                assert_eq!(one["peer_urls"], member["peerURLs"]);
-            }
-            assert_eq!(report["cluster"]["version"], format!("{}.0", version.minor()));
-            assert_eq!(report["keys"]["revision"], load.revision);
-            assert_eq!(report["auth"]["enabled"], true);
-            assert_eq!(
-                (&report["auth"]["users"], &report["auth"]["roles"]),
-                (&2.into(), &2.into())
-            );
+    let report = inspect(&place, &[&dir.display().to_string()]);
+    assert_eq!(report["form"], "data_directory");
+    assert_eq!(report["log"]["member_id"], format!("{member_id:x}"));
+    assert_eq!(report["log"]["segments"], 1);
+    let commit = report["log"]["commit"].as_u64().unwrap();
+    assert!(commit >= report["raft"]["consistent_index"].as_u64().unwrap() || commit > 0);
+    for report in [&sealed, &report] {
+        assert_eq!(report["cluster"]["id"], format!("{cluster_id:x}"));
+        let reported = report["cluster"]["members"].as_array().unwrap();
+        assert_eq!(reported.len(), 3);
+        for member in members["members"].as_array().unwrap() {
+            let id = format!("{:x}", member["ID"].as_u64().unwrap());
+            let one = reported.iter().find(|one| one["id"] == id.as_str()).expect("the member");
+            assert_eq!(one["name"], member["name"]);
+            assert_eq!(one["peer_urls"], member["peerURLs"]);
         }
-        assert_eq!(sealed["form"], "repository_image");
-        // The snapshot names its cluster in the manifest; the file alone would have had to be
-        // guessed right.
-        assert_eq!(sealed["cluster"]["id_from"], "manifest");
-        assert_eq!(report["cluster"]["id_from"], "log");
-        let file = place.path("exported.db");
-        place.run(&["snapshot", "export", &id, &file]).ok();
-        let exported = inspect(&place, &[&file]);
-        assert_eq!(exported["cluster"]["id"], format!("{cluster_id:x}"));
-        assert_eq!(exported["cluster"]["id_from"], "members");
-        for part in ["buckets", "space", "keys", "prefixes", "status", "leases", "raft"] {
-            assert_eq!(exported[part], sealed[part], "{part}");
-        }
+        assert_eq!(report["cluster"]["version"], format!("{}.0", version.minor()));
+        assert_eq!(report["keys"]["revision"], load.revision);
+        assert_eq!(report["auth"]["enabled"], true);
+        assert_eq!((&report["auth"]["users"], &report["auth"]["roles"]), (&2.into(), &2.into()));
+    }
+    assert_eq!(sealed["form"], "repository_image");
+    // The snapshot names its cluster in the manifest; the file alone would have had to be
+    // guessed right.
+    assert_eq!(sealed["cluster"]["id_from"], "manifest");
+    assert_eq!(report["cluster"]["id_from"], "log");
+    let file = place.path("exported.db");
+    place.run(&["snapshot", "export", &id, &file]).ok();
+    let exported = inspect(&place, &[&file]);
+    assert_eq!(exported["cluster"]["id"], format!("{cluster_id:x}"));
+    assert_eq!(exported["cluster"]["id_from"], "members");
+    for part in ["buckets", "space", "keys", "prefixes", "status", "leases", "raft"] {
+        assert_eq!(exported[part], sealed[part], "{part}");
     }
 }
+test_each_version!(a_data_directory_tells_what_the_cluster_told);
 
 /// The free space in the report is what a defragmentation gives back.
-#[test]
-fn the_estimate_of_a_defragmented_copy_is_what_defrag_makes() {
-    for version in versions() {
-        let place = Backup::without_repository();
-        let mut cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        let load = workload::write(&cluster, 3, 40);
-        cluster.ctl(&["compaction", &load.revision.to_string()]);
-        // A compaction continues after its answer; two snapshots with a pause let it end.
-        std::thread::sleep(std::time::Duration::from_millis(1500));
-        let save = |name: &str| {
-            let file = place.path(name);
-            cluster.ctl(&["snapshot", "save", &file]);
-            inspect(&place, &[&file])
-        };
-        let before = save("before.db");
-        cluster.ctl(&["defrag"]);
-        let after = save("after.db");
-        cluster.kill();
-        let space = |report: &Value, name: &str| report["space"][name].as_f64().unwrap();
-        let (reported, made) = (space(&before, "defragmented"), space(&after, "size"));
-        assert!(
-            (reported / made - 1.0).abs() < 0.25,
-            "{}: reported {reported}, is {made}",
-            version.text()
-        );
-        assert!(space(&before, "fragmentation_percent") > space(&after, "fragmentation_percent"));
-        assert_eq!(before["keys"]["live_keys"], after["keys"]["live_keys"]);
-    }
+fn the_estimate_of_a_defragmented_copy_is_what_defrag_makes(version: &EtcdVersion) {
+    let place = Backup::without_repository();
+    let mut cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    let load = workload::write(&cluster, 3, 40);
+    cluster.ctl(&["compaction", "--physical", &load.revision.to_string()]);
+    let save = |name: &str| {
+        let file = place.path(name);
+        cluster.ctl(&["snapshot", "save", &file]);
+        inspect(&place, &[&file])
+    };
+    let before = save("before.db");
+    cluster.ctl(&["defrag"]);
+    let after = save("after.db");
+    cluster.kill();
+    let space = |report: &Value, name: &str| report["space"][name].as_f64().unwrap();
+    let (reported, made) = (space(&before, "defragmented"), space(&after, "size"));
+    assert!(
+        (reported / made - 1.0).abs() < 0.25,
+        "{}: reported {reported}, is {made}",
+        version.text()
+    );
+    assert!(space(&before, "fragmentation_percent") > space(&after, "fragmentation_percent"));
+    assert_eq!(before["keys"]["live_keys"], after["keys"]["live_keys"]);
 }
+test_each_version!(the_estimate_of_a_defragmented_copy_is_what_defrag_makes);
 
 #[test]
 fn a_damaged_file_is_shown_and_ends_with_20() {
@@ -219,6 +209,7 @@ fn holds_revisions(elements: &[u8]) -> bool {
 
 /// A frame of an encrypted image that does not open: the rest is shown.
 #[test]
+#[ignore = "extended: slow"]
 fn a_damaged_image_is_shown_as_far_as_it_opens() {
     let mut place = Backup::new();
     let cluster = Cluster::new(newest(), 1, &PathBuf::from(place.path("live")));

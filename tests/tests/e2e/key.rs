@@ -117,6 +117,7 @@ fn after_a_rotation_the_new_key_restores_and_the_old_one_opens_nothing() {
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_rotation_that_is_killed_loses_nothing_and_goes_on() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));

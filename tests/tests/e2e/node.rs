@@ -15,6 +15,7 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::fleet::until;
 use etcdr_tests::node::Node;
 use etcdr_tests::process::{Said, run};
+use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use serde_json::json;
 
@@ -63,6 +64,16 @@ fn remembered(node: &Node) -> u64 {
     u64::from_str_radix(&text, 16).unwrap()
 }
 
+/// Waits until the member has applied the cluster version, which the leader sets some time after its
+/// election.
+#[track_caller]
+fn wait_for_cluster_version(node: &Node, minor: &str) {
+    let port = node.client.rsplit(':').next().unwrap().parse().unwrap();
+    let response = || etcdr_tests::fleet::get(port, "/version").1;
+    let expected = format!(r#""etcdcluster":"{minor}."#);
+    until("the cluster version is set", || response().contains(&expected), response);
+}
+
 fn voters(version: &EtcdVersion, node: &Node) -> Vec<u64> {
     let said = ctl(version, node, &["member", "list", "--write-out=json"]);
     let Ok(list) = serde_json::from_slice::<serde_json::Value>(&said.stdout) else { return vec![] };
@@ -72,29 +83,27 @@ fn voters(version: &EtcdVersion, node: &Node) -> Vec<u64> {
     votes.filter_map(|member| member["ID"].as_u64()).collect()
 }
 
-#[test]
-fn etcd_outlives_etcdr_and_the_next_one_takes_care_of_it() {
-    for version in versions::versions() {
-        let place = Backup::new();
-        let mut node = one(&place, version);
-        ctl(version, &node, &["put", "k", "v"]).ok();
-        let pid = node.etcd_pid().unwrap();
-        node.kill();
-        assert_eq!(ctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\nv\n");
-        node.start(&place);
-        node.is("running", "");
-        until("it is the same etcd", || node.etcd_pid() == Some(pid), || node.said());
-        // One that ends by itself is started again, on its data.
-        node.kill_etcd();
-        until("etcd runs again", || node.etcd_pid().is_some_and(|new| new != pid), || node.said());
-        serves(version, &node);
-        assert_eq!(ctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\nv\n");
-        let pid = node.etcd_pid().unwrap();
-        node.stop();
-        assert!(!Path::new(&format!("/proc/{pid}")).exists(), "etcd ends with its node");
-        assert_eq!(node.status()["phase"], "stopping");
-    }
+fn etcd_outlives_etcdr_and_the_next_one_takes_care_of_it(version: &EtcdVersion) {
+    let place = Backup::new();
+    let mut node = one(&place, version);
+    ctl(version, &node, &["put", "k", "v"]).ok();
+    let pid = node.etcd_pid().unwrap();
+    node.kill();
+    assert_eq!(ctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\nv\n");
+    node.start(&place);
+    node.is("running", "");
+    until("it is the same etcd", || node.etcd_pid() == Some(pid), || node.said());
+    // One that ends by itself is started again, on its data.
+    node.kill_etcd();
+    until("etcd runs again", || node.etcd_pid().is_some_and(|new| new != pid), || node.said());
+    serves(version, &node);
+    assert_eq!(ctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\nv\n");
+    let pid = node.etcd_pid().unwrap();
+    node.stop();
+    assert!(!Path::new(&format!("/proc/{pid}")).exists(), "etcd ends with its node");
+    assert_eq!(node.status()["phase"], "stopping");
 }
+test_each_version!(etcd_outlives_etcdr_and_the_next_one_takes_care_of_it);
 
 #[test]
 fn one_that_is_to_stop_with_etcdr_does() {
@@ -118,6 +127,7 @@ fn one_that_is_to_stop_with_etcdr_does() {
 
 /// What a bucket, a port or the agent itself does, etcd does not notice.
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_that_cannot_work_leaves_etcd_alone() {
     let (place, version) = (Backup::new(), versions::newest());
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -153,6 +163,7 @@ fn an_agent_that_cannot_work_leaves_etcd_alone() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_member_that_lost_its_data_comes_back_as_a_new_one() {
     for version in versions::versions() {
         let place = Backup::new();
@@ -177,6 +188,7 @@ fn a_member_that_lost_its_data_comes_back_as_a_new_one() {
 
 /// Each damage, and what the node says about it.
 #[test]
+#[ignore = "extended: slow"]
 fn damage_is_told_from_what_could_not_be_looked_at() {
     type Damage = fn(&Node);
     let (place, version) = (Backup::new(), versions::newest());
@@ -251,46 +263,44 @@ fn damage_is_told_from_what_could_not_be_looked_at() {
 }
 
 /// etcd passes over it.
-#[test]
-fn a_raft_snapshot_that_a_power_cut_left_behind_is_no_damage() {
-    for version in versions::versions() {
-        let place = Backup::new();
-        let mut node = Node::fleet(&place, version, &["a"]).remove(0);
-        node.config["node"]["flags"]["snapshot-count"] = json!(5);
-        node.write();
-        node.start(&place);
-        serves(version, &node);
-        for n in 0..30 {
-            ctl(version, &node, &["put", "k", &n.to_string()]).ok();
-        }
-        remembered(&node);
-        let snap = node.data_dir().join("member/snap");
-        let newest = || {
-            let paths = snap.read_dir().unwrap().flatten().map(|entry| entry.path());
-            paths.filter(|path| path.extension().is_some_and(|end| end == "snap")).max()
-        };
-        until("there is a raft snapshot", || newest().is_some(), || node.said());
-        node.stop();
-        // Its name reached the disk, and its bytes did not.
-        fs::write(snap.join("00000000000000ff-00000000000000ff.snap"), "").unwrap();
-        node.start(&place);
-        node.is("running", "");
-        serves(version, &node);
-        assert_eq!(ctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\n29\n");
-        node.stop();
+fn a_raft_snapshot_that_a_power_cut_left_behind_is_no_damage(version: &EtcdVersion) {
+    let place = Backup::new();
+    let mut node = Node::fleet(&place, version, &["a"]).remove(0);
+    node.config["node"]["flags"]["snapshot-count"] = json!(5);
+    node.write();
+    node.start(&place);
+    serves(version, &node);
+    for n in 0..30 {
+        ctl(version, &node, &["put", "k", &n.to_string()]).ok();
     }
+    remembered(&node);
+    let snap = node.data_dir().join("member/snap");
+    let newest = || {
+        let paths = snap.read_dir().unwrap().flatten().map(|entry| entry.path());
+        paths.filter(|path| path.extension().is_some_and(|end| end == "snap")).max()
+    };
+    until("there is a raft snapshot", || newest().is_some(), || node.said());
+    node.stop();
+    // Its name reached the disk, and its bytes did not.
+    fs::write(snap.join("00000000000000ff-00000000000000ff.snap"), "").unwrap();
+    node.start(&place);
+    node.is("running", "");
+    serves(version, &node);
+    assert_eq!(ctl(version, &node, &["get", "k"]).ok().stdout_text(), "k\n29\n");
+    node.stop();
 }
+test_each_version!(a_raft_snapshot_that_a_power_cut_left_behind_is_no_damage);
 
 /// Until all members have answered, etcd writes down 3.0.0 as the version of the cluster.
 #[test]
+#[ignore = "extended: slow"]
 fn members_are_started_again_before_all_have_ever_answered() {
     for version in versions::versions() {
         let place = Backup::new();
         let mut nodes = Node::fleet(&place, version, &["a", "b", "c"]);
         nodes[..2].iter_mut().for_each(|node| node.start(&place));
         nodes[..2].iter().for_each(|node| serves(version, node));
-        // The leader writes it a moment after it was chosen.
-        std::thread::sleep(std::time::Duration::from_secs(5));
+        nodes[..2].iter().for_each(|node| wait_for_cluster_version(node, "3.0"));
         for node in &mut nodes[..2] {
             remembered(node);
             node.stop();
@@ -305,6 +315,7 @@ fn members_are_started_again_before_all_have_ever_answered() {
 
 /// One byte of a value: etcd would start on it.
 #[test]
+#[ignore = "extended: slow"]
 fn every_page_is_checked_where_that_is_asked_for_and_there_is_time() {
     let (place, version) = (Backup::new(), versions::newest());
     let mut node = one(&place, version);
@@ -420,20 +431,15 @@ fn an_empty_cluster_does_not_take_the_place_of_one_with_snapshots() {
 }
 
 #[test]
+#[ignore = "extended: needs several etcd versions"]
 fn an_etcd_that_does_not_fit_the_data_is_not_started() {
     let (place, old, new) = (Backup::new(), versions::oldest(), versions::newest());
     let mut node = one(&place, new);
     remembered(&node);
-    // The members agree on a version a moment after they have started.
-    let agreed = || {
-        let said = run(Path::new("/usr/bin/env"), &["true"]);
-        said.code == 0 && ctl(new, &node, &["get", "x"]).code == 0
-    };
-    until("it serves", agreed, || node.said());
-    std::thread::sleep(std::time::Duration::from_secs(5));
+    wait_for_cluster_version(&node, &new.minor());
     node.stop();
     if old.minor() == new.minor() {
-        return;
+        return etcdr_tests::skip::record("needs two minor versions of etcd");
     }
     node.config["node"]["etcd_bin_dir"] = json!(old.dir);
     node.write();

@@ -63,6 +63,7 @@ fn assert_same_program(program: &Path) {
 }
 
 #[test]
+#[ignore = "extended: packaging"]
 fn what_is_published_is_complete_and_runs() {
     let place = Backup::new();
     let signed = skip::has_optional_tool("minisign");
@@ -141,6 +142,7 @@ fn numbers(version: &str) -> Vec<u32> {
 }
 
 #[test]
+#[ignore = "extended: packaging"]
 fn a_program_that_old_systems_cannot_start_is_not_published() {
     let place = Backup::new();
     // How a C program is compiled, and what the check says of it.

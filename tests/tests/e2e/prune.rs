@@ -185,6 +185,7 @@ fn a_bucket_that_keeps_versions_holds_each_image_once() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_without_the_right_to_delete_saves_and_another_identity_prunes() {
     let closed = Arc::new(AtomicBool::new(true));
     let gate = Arc::clone(&closed);
@@ -245,6 +246,7 @@ fn pages(keys: &[String]) -> Vec<&String> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn what_was_pruned_is_no_gap_and_what_was_taken_away_is_one() {
     let place = Backup::new();
     let ids = saves(&place, 6);
@@ -303,6 +305,7 @@ fn what_was_pruned_is_no_gap_and_what_was_taken_away_is_one() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_prune_that_is_killed_after_its_note_does_no_harm() {
     let closed = Arc::new(AtomicBool::new(false));
     let gate = Arc::clone(&closed);
@@ -331,6 +334,7 @@ fn a_prune_that_is_killed_after_its_note_does_no_harm() {
 
 /// Whoever hears that a snapshot is held finds it afterwards, also where a prune was deleting it.
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_snapshot_that_is_held_while_a_prune_runs_stays_or_the_hold_fails() {
     let mut place = Backup::new();
     let _cluster = one_member_cluster(&mut place);

@@ -5,12 +5,12 @@ mod names;
 
 use std::path::PathBuf;
 
-use etcdr_schemas::Sha256Digest;
 use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::s3::S3;
 use etcdr_tests::versions;
+use etcdr_tests::workload::Rng;
 use serde_json::Value;
 
 use crate::stream::{archived, archiving};
@@ -83,6 +83,7 @@ fn a_deleted_key_is_put_back_byte_by_byte() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn one_key_of_a_large_snapshot_is_found_by_its_index() {
     let s3 = S3::start();
     let proxy = Proxy::start(&s3.address, Fault::None);
@@ -92,10 +93,15 @@ fn one_key_of_a_large_snapshot_is_found_by_its_index() {
     for (name, value) in [("db", "old"), ("compacted", "x"), ("deleted", "x")] {
         cluster.ctl(&["put", &format!("/registry/secrets/shop/{name}"), value]);
     }
-    let noise = |n: u32| {
-        (0..20_000)
-            .flat_map(|at| Sha256Digest::of(&(n << 16 | at).to_le_bytes()).to_string().into_bytes())
-            .collect::<Vec<_>>()
+    // 1.28 MB of 16 different letters, which compress to half their size.
+    let noise = |seed: u64| {
+        let mut rng = Rng(seed << 32);
+        let mut letters = Vec::with_capacity(1_280_000);
+        while letters.len() < 1_280_000 {
+            let eight = rng.next_u64() & 0x0f0f_0f0f_0f0f_0f0f | 0x6060_6060_6060_6060;
+            letters.extend_from_slice(&eight.to_le_bytes());
+        }
+        letters
     };
     for n in 0..80 {
         cluster.ctl_with(&["put", &format!("/noise/{n}")], &noise(n));
@@ -105,23 +111,30 @@ fn one_key_of_a_large_snapshot_is_found_by_its_index() {
     cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
     cluster.ctl(&["put", "/registry/secrets/shop/db", "new"]);
     cluster.ctl(&["del", "/registry/secrets/shop/deleted"]);
-    place.save();
+    // Free pages still contain old records, which the index lists too.
+    let fragmented = place.save();
+    // Where etcd puts a page depends on the timing of its commits, and each scattered page costs a
+    // lookup another 4 MiB chunk. After a defragmentation the layout, and so the cost, is fixed.
+    cluster.ctl(&["--command-timeout=60s", "defrag"]);
+    let defragmented = place.save();
 
-    let get = |words: &[&str]| {
+    let get = |id: &str, words: &[&str]| {
         let before = proxy.moved();
-        (place.run(&[&["snapshot", "get", "latest"], words].concat()), proxy.moved() - before)
+        (place.run(&[&["snapshot", "get", id], words].concat()), proxy.moved() - before)
     };
-    assert!(get(&["-n", "shop"]).1 > 48 << 20);
+    assert!(get(&defragmented, &["-n", "shop"]).1 > 48 << 20);
     for (words, value) in [
         (&["secret/db", "-n", "shop"][..], b"new".to_vec()),
         (&["/noise/40"], noise(40)),
         (&["/noise/79"], noise(79)),
     ] {
-        let (got, bytes) = get(words);
+        let (got, bytes) = get(&defragmented, words);
+        eprintln!("BYTES {words:?} {} {}", bytes >> 20, get(&fragmented, words).1 >> 20);
         assert!(got.ok().stdout == value && bytes <= 32 << 20, "{words:?}: {bytes}");
+        assert!(get(&fragmented, words).0.ok().stdout == value, "{words:?}");
     }
     for gone in ["secret/compacted", "secret/deleted"] {
-        get(&[gone, "-n", "shop"]).0.ends_with(1).saying("nearest");
+        get(&fragmented, &[gone, "-n", "shop"]).0.ends_with(1).saying("nearest");
     }
-    place.run(&["verify", "latest", "--level", "semantic"]).ok();
+    place.run(&["verify", &fragmented, "--level", "semantic"]).ok();
 }

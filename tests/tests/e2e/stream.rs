@@ -70,6 +70,19 @@ pub(crate) fn archived(cluster: &Cluster, agents: &[Agent]) -> i64 {
     revision
 }
 
+/// Waits until the agent has completed a round of archiving that started after this call. By then it
+/// knows of any earlier compaction.
+#[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
+#[track_caller]
+pub(crate) fn wait_for_next_flush(agent: &Agent) {
+    let now = chrono::Utc::now();
+    let complete_until = || {
+        let status = agent.status();
+        status["stream"]["until"].as_str()?.parse::<chrono::DateTime<chrono::Utc>>().ok()
+    };
+    until("the next flush", || complete_until() > Some(now), || agent.said());
+}
+
 /// The name of a second that begins after all that was done, and ends before what comes next.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 pub(crate) fn in_a_second() -> String {
@@ -135,6 +148,7 @@ pub(crate) fn change(cluster: &Cluster, rng: &mut Rng, rounds: usize) -> BTreeMa
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn every_revision_is_restored_as_the_cluster_held_it() {
     for version in versions::versions() {
         let mut place = Backup::new();
@@ -156,10 +170,12 @@ fn every_revision_is_restored_as_the_cluster_held_it() {
         let known = archived(&cluster, &agents);
         seen.remove(&known);
         cluster.ctl(&["compaction", &(known - 10).to_string()]);
-        sleep(Duration::from_secs(4));
+        wait_for_next_flush(&agents[0]);
         cluster.ctl(&["put", "/after", "it"]);
         archived(&cluster, &agents);
-        sleep(Duration::from_secs(4));
+        // Longer than `stream.prove`, so that the next segment has a hash.
+        sleep(Duration::from_secs(2));
+        wait_for_next_flush(&agents[0]);
         seen.extend(change(&cluster, &mut rng, 10));
         let last = archived(&cluster, &agents);
         seen.insert(last, cluster.hash_kv(last)[0]);
@@ -228,6 +244,7 @@ fn a_moment_is_exact_or_refused_with_the_nearest() {
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn agents_follow_one_another_and_lose_nothing() {
     let mut place = Backup::new();
     let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
@@ -279,7 +296,7 @@ fn agents_follow_one_another_and_lose_nothing() {
 pub(crate) fn restored_by_etcdutl(cluster: Cluster, file: &str) -> Cluster {
     let members = cluster.members.clone();
     drop(cluster);
-    sleep(Duration::from_secs(2));
+    next_second();
     let MemberAt { name, data_dir, peer, .. } = &members[0];
     let (data, initial) = (data_dir.display().to_string(), format!("{name}={peer}"));
     std::fs::remove_dir_all(data_dir).unwrap();
@@ -290,6 +307,7 @@ pub(crate) fn restored_by_etcdutl(cluster: Cluster, file: &str) -> Cluster {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_cluster_that_went_back_begins_a_history_and_the_old_one_stays() {
     let mut place = Backup::new();
     let dir = PathBuf::from(place.path("live"));
@@ -337,6 +355,7 @@ pub(crate) fn segments(place: &Backup, kind: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn short_segments_are_packed_and_damage_is_no_moment() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |config| {
@@ -386,6 +405,7 @@ fn short_segments_are_packed_and_damage_is_no_moment() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn what_is_too_much_at_once_is_in_a_new_snapshot() {
     let mut place = Backup::new();
     let (cluster, agents) = archiving(&mut place, |config| {
@@ -400,6 +420,7 @@ fn what_is_too_much_at_once_is_in_a_new_snapshot() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_gap_is_closed_by_the_snapshot_after_it_as_far_as_history_goes() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |_| ());

@@ -33,7 +33,7 @@ fn test_findings(path: &str, text: &str, tests: &[(String, String)]) -> Vec<Stri
         span.chars().all(plain) && span.matches('_').count() > 2
     });
     let is_there = |name: &str| {
-        let head = format!("fn {name}()");
+        let head = format!("fn {name}(");
         tests.iter().any(|(_, source)| source.contains(&head))
     };
     let dead = named.filter(|name| !is_there(name));

@@ -114,7 +114,8 @@ fn cargo_tree(args: &[&str]) -> String {
     let mut command = std::process::Command::new(env!("CARGO"));
     command.args(["tree", "--offline", "--workspace", "--prefix", "none"]).args(args);
     let output = command.current_dir(root()).output().expect("cargo can be started");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}\nRun `cargo fetch`, as `make test` does.");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 

@@ -73,6 +73,7 @@ fn start(settings: Settings, offset: &Arc<AtomicI64>) -> Start {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_clock_that_jumps_an_hour_either_way_repeats_nothing_and_loses_nothing() {
     let place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));

@@ -217,6 +217,7 @@ fn a_reload_is_taken_and_a_broken_one_leaves_the_old_one() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn certificates_that_are_rotated_are_followed() {
     let mut place = Backup::new();
     let (old, new) = (Certs::new(), Certs::new());

@@ -10,6 +10,7 @@ use etcdr_tests::versions;
 use etcdr_tests::workload::write_bulk;
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_member_that_restarts_costs_no_tick_for_good() {
     let place = Backup::new();
     let dir = PathBuf::from(place.path("live"));
@@ -31,6 +32,7 @@ fn a_member_that_restarts_costs_no_tick_for_good() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn the_leader_moves_and_the_order_follows() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
@@ -74,6 +76,7 @@ fn leader(cluster: &Cluster) -> String {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_member_is_removed_and_replaced_and_the_agents_go_on() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));

@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::snapshot_save::member_consistency::{dissenter, value_in, with_a_dissenter};
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_member_with_other_data_is_named_wherever_somebody_looks() {
     let version = versions::newest();
     let mut place = Backup::new();

@@ -12,7 +12,8 @@ use etcdr_tests::backup::{Backup, assert_valid};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, until};
 use etcdr_tests::process::Running;
-use etcdr_tests::versions;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::workload::write_bulk;
 use serde_json::json;
 
@@ -174,6 +175,7 @@ fn defragment(place: &Backup, agent: &Agent, code: i32) -> String {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn no_agent_defragments_while_another_takes_a_snapshot_unless_that_one_is_dead() {
     let mut place = Backup::new();
     let (_cluster, [mut first, mut second]) = two(&mut place, 24);
@@ -195,6 +197,7 @@ fn no_agent_defragments_while_another_takes_a_snapshot_unless_that_one_is_dead()
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_round_on_schedule_gives_way_to_another_agents_snapshot_and_comes_later() {
     let mut place = Backup::new();
     let (_cluster, [mut first, mut second]) = two(&mut place, 16);
@@ -217,74 +220,31 @@ fn a_round_on_schedule_gives_way_to_another_agents_snapshot_and_comes_later() {
     until("it is defragmented", in_order, || second.said());
 }
 
-#[test]
-fn a_member_that_streams_a_snapshot_to_anybody_is_not_defragmented_on_any_version() {
-    for version in versions::versions() {
-        let mut place = Backup::new();
-        let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        write_bulk(&cluster, 62, 24);
-        place.watch(&cluster);
-        let mut agent = Agent::new(&place, "a0", cluster.endpoint(), "@yearly");
-        agent.config["schedules"][0]["on_start"] = "wait".into();
-        start(&mut agent, &place);
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        // A client that begins to read the response and then stops.
-        let stream = runtime.block_on(async {
-            let client = Client::connect(&ConnectOptions::new(cluster.endpoint())).await.unwrap();
-            (client.snapshot(Duration::from_secs(60)).await.unwrap(), client)
-        });
-        let said = defragment(&place, &agent, 1);
-        assert!(said.contains("is being taken from member"), "{} {said}", version.text());
-        assert!(!agent.said().contains("was defragmented"), "{}", agent.said());
-        drop(stream);
-        drop(runtime);
-        let said = defragment(&place, &agent, 0);
-        assert!(said.contains("bytes before"), "{} {said}", version.text());
-    }
-}
-
-#[test]
-fn a_snapshot_waits_for_another_agents_round_and_an_agent_that_waits_can_be_stopped() {
+fn a_member_that_streams_a_snapshot_to_anybody_is_not_defragmented_on_any_version(
+    version: &EtcdVersion,
+) {
     let mut place = Backup::new();
-    let (_cluster, [mut first, mut second]) = two(&mut place, 2);
-    second.config["maintenance"]["defragment"] = json!({"cron": "@yearly", "pause": "6s"});
-    start(&mut first, &place);
-    start(&mut second, &place);
-    let round = ["agent", "defragment", "--force", "--agent", &socket(&second)];
-    let save = ["snapshot", "save", "--agent", &socket(&first)];
-    let defragmented = |agent: &Agent, count: usize| {
-        let so = || agent.said().matches("a member was defragmented").count() == count;
-        until("a member is defragmented", so, || agent.said());
-    };
-    let mut under_way = begin(&place, "round", &round);
-    defragmented(&second, 1);
-    let mut saving = begin(&place, "save", &save);
-    first.says("a snapshot waits for a round of defragmentation");
-    defragmented(&second, 2);
-    assert_eq!((under_way.wait(), saving.wait()), (0, 0), "{} {}", under_way.log(), saving.log());
-    // Lines begin with their time: the round was over first.
-    let last = |agent: &Agent, what: &str| {
-        let said = agent.said();
-        said.lines().rfind(|line| line.contains(what)).unwrap().to_owned()
-    };
-    let (taken, over) =
-        (last(&first, "taking a snapshot"), last(&second, "a member was defragmented"));
-    assert!(taken > over, "{taken}\n{over}");
-    assert!(saving.log().contains("waiting for defragmentation"), "{}", saving.log());
-    assert_eq!(place.ids().len(), 1);
-
-    let mut under_way = begin(&place, "round", &round);
-    defragmented(&second, 3);
-    let _given_up = begin(&place, "given-up", &save);
-    let waits = || first.said().matches("a snapshot waits for a round").count() == 2;
-    until("it waits", waits, || first.said());
-    first.process().signal("TERM");
-    let began = Instant::now();
-    assert_eq!(first.process().wait(), 0, "{}", first.said());
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-    assert!(under_way.alive(), "{}", under_way.log());
-    assert_eq!(place.ids().len(), 1);
+    let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    write_bulk(&cluster, 62, 24);
+    place.watch(&cluster);
+    let mut agent = Agent::new(&place, "a0", cluster.endpoint(), "@yearly");
+    agent.config["schedules"][0]["on_start"] = "wait".into();
+    start(&mut agent, &place);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    // A client that begins to read the response and then stops.
+    let stream = runtime.block_on(async {
+        let client = Client::connect(&ConnectOptions::new(cluster.endpoint())).await.unwrap();
+        (client.snapshot(Duration::from_secs(60)).await.unwrap(), client)
+    });
+    let said = defragment(&place, &agent, 1);
+    assert!(said.contains("is being taken from member"), "{} {said}", version.text());
+    assert!(!agent.said().contains("was defragmented"), "{}", agent.said());
+    drop(stream);
+    drop(runtime);
+    let said = defragment(&place, &agent, 0);
+    assert!(said.contains("bytes before"), "{} {said}", version.text());
 }
+test_each_version!(a_member_that_streams_a_snapshot_to_anybody_is_not_defragmented_on_any_version);
 
 #[test]
 fn the_dead_mans_switch_hears_of_good_snapshots_and_its_url_stays_secret() {
@@ -375,4 +335,58 @@ fn systemd_hears_that_the_agent_is_up_alive_and_going() {
     agent.process().signal("TERM");
     hear("STOPPING=1");
     assert_eq!(agent.process().wait(), 0, "{}", agent.said());
+}
+
+mod timing {
+    use super::*;
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn a_snapshot_waits_for_another_agents_round_and_an_agent_that_waits_can_be_stopped() {
+        let mut place = Backup::new();
+        let (_cluster, [mut first, mut second]) = two(&mut place, 2);
+        second.config["maintenance"]["defragment"] = json!({"cron": "@yearly", "pause": "6s"});
+        start(&mut first, &place);
+        start(&mut second, &place);
+        let round = ["agent", "defragment", "--force", "--agent", &socket(&second)];
+        let save = ["snapshot", "save", "--agent", &socket(&first)];
+        let defragmented = |agent: &Agent, count: usize| {
+            let so = || agent.said().matches("a member was defragmented").count() == count;
+            until("a member is defragmented", so, || agent.said());
+        };
+        let mut under_way = begin(&place, "round", &round);
+        defragmented(&second, 1);
+        let mut saving = begin(&place, "save", &save);
+        first.says("a snapshot waits for a round of defragmentation");
+        defragmented(&second, 2);
+        assert_eq!(
+            (under_way.wait(), saving.wait()),
+            (0, 0),
+            "{} {}",
+            under_way.log(),
+            saving.log()
+        );
+        // Lines begin with their time: the round was over first.
+        let last = |agent: &Agent, what: &str| {
+            let said = agent.said();
+            said.lines().rfind(|line| line.contains(what)).unwrap().to_owned()
+        };
+        let (taken, over) =
+            (last(&first, "taking a snapshot"), last(&second, "a member was defragmented"));
+        assert!(taken > over, "{taken}\n{over}");
+        assert!(saving.log().contains("waiting for defragmentation"), "{}", saving.log());
+        assert_eq!(place.ids().len(), 1);
+
+        let mut under_way = begin(&place, "round", &round);
+        defragmented(&second, 3);
+        let _given_up = begin(&place, "given-up", &save);
+        let waits = || first.said().matches("a snapshot waits for a round").count() == 2;
+        until("it waits", waits, || first.said());
+        first.process().signal("TERM");
+        let began = Instant::now();
+        assert_eq!(first.process().wait(), 0, "{}", first.said());
+        assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+        assert!(under_way.alive(), "{}", under_way.log());
+        assert_eq!(place.ids().len(), 1);
+    }
 }

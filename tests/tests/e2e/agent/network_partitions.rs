@@ -22,6 +22,7 @@ fn all_said(agents: &[Agent]) -> String {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_that_loses_the_store_in_the_middle_of_a_capture_is_replaced_and_writes_no_second() {
     let s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -80,6 +81,7 @@ fn source(place: &Backup) -> String {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_that_loses_only_its_member_comes_last_and_saves_from_another() {
     let place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));

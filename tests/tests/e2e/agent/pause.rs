@@ -53,6 +53,7 @@ fn captures(agent: &Agent) -> usize {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_pause_for_all_holds_for_every_agent_and_every_start_until_it_is_resumed() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
@@ -113,6 +114,7 @@ fn a_pause_for_all_holds_for_every_agent_and_every_start_until_it_is_resumed() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_pause_that_cannot_be_read_stops_no_backup() {
     let refuses = Arc::new(AtomicBool::new(false));
     let rule: Rule = {

@@ -17,6 +17,7 @@ fn codes(status: &Value, urgent: bool) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_lost_quorum_is_one_thing_with_one_advice_and_snapshots_go_on() {
     let place = Backup::new();
     let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
@@ -61,6 +62,7 @@ fn a_lost_quorum_is_one_thing_with_one_advice_and_snapshots_go_on() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn the_member_beside_an_agent_is_down_and_the_agent_saves_from_another() {
     let place = Backup::new();
     let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));

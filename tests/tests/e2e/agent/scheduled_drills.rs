@@ -9,6 +9,7 @@ use etcdr_tests::versions;
 use serde_json::json;
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the_proof() {
     let place = Backup::new();
     let version = versions::newest();
@@ -56,6 +57,7 @@ fn an_agent_drills_on_schedule_gives_way_to_a_snapshot_and_every_agent_shows_the
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_drill_comes_to_its_end_also_where_snapshots_come_all_the_time() {
     let place = Backup::new();
     let version = versions::newest();

@@ -30,6 +30,7 @@ fn assert_one_each(place: &Backup, agents: &[Agent]) -> usize {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn three_agents_take_each_tick_once_and_not_from_the_leader() {
     let mut place = Backup::new();
     let cluster = three(&mut place);
@@ -75,6 +76,7 @@ fn leader(cluster: &Cluster) -> String {
 /// Method: kill -9 of a random agent at a random moment of a two-second schedule, started again a
 /// moment later. `ETCDR_TEST_ROUNDS=200` for the full number.
 #[test]
+#[ignore = "extended: randomized loop"]
 fn agents_that_are_killed_at_random_leave_one_snapshot_a_tick() {
     let mut place = Backup::new();
     let cluster = three(&mut place);
@@ -116,6 +118,7 @@ fn slowed(agents: &mut [Agent], cluster: &Cluster) -> Vec<Proxy> {
 /// The agent that saves is stopped in the middle (SIGSTOP) but not dead: another takes over after
 /// the grace, and the first writes nothing when it continues.
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_that_is_stopped_in_the_middle_is_replaced_and_writes_no_second_snapshot() {
     let mut place = Backup::new();
     let cluster = three(&mut place);
@@ -165,6 +168,7 @@ fn an_agent_that_learns_its_cluster_late_saves_no_tick_for_the_second_time() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn two_agents_of_one_name_share_the_work_and_say_so() {
     let mut place = Backup::new();
     let cluster = three(&mut place);
@@ -184,6 +188,7 @@ fn two_agents_of_one_name_share_the_work_and_say_so() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_member_that_is_down_is_saved_from_elsewhere_and_a_single_agent_goes_on_alone() {
     let mut place = Backup::new();
     let mut cluster = three(&mut place);
@@ -207,28 +212,6 @@ fn a_member_that_is_down_is_saved_from_elsewhere_and_a_single_agent_goes_on_alon
 }
 
 #[test]
-fn sigterm_during_an_upload_ends_within_the_grace_and_leaves_nothing_half_made() {
-    let place = Backup::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
-    write_bulk(&cluster, 44, 24);
-    let proxy =
-        Proxy::start(cluster.endpoint().trim_start_matches("http://"), Fault::Slow(1 << 20));
-    let mut agent = Agent::new(&place, "slow", &format!("http://{}", proxy.address), "@every 1h");
-    agent.config["agent"]["grace"] = "7s".into();
-    agent.write();
-    agent.start(&place);
-    agent.says("taking a snapshot");
-    std::thread::sleep(Duration::from_secs(1));
-    agent.process().signal("TERM");
-    let began = std::time::Instant::now();
-    let code = agent.process().wait();
-    assert!(began.elapsed() < Duration::from_secs(12), "{:?}\n{}", began.elapsed(), agent.said());
-    assert_eq!(code, 0, "{}", agent.said());
-    let images = place.objects().into_iter().filter(|key| key.contains("/images/"));
-    assert_eq!(images.count(), place.ids().len(), "{}", agent.said());
-}
-
-#[test]
 fn a_last_snapshot_is_taken_on_sigterm_where_that_is_asked_for() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
@@ -245,4 +228,36 @@ fn a_last_snapshot_is_taken_on_sigterm_where_that_is_asked_for() {
     agent.process().signal("TERM");
     assert_eq!(agent.process().wait(), 0, "{}", agent.said());
     assert_eq!(place.ids().len(), 1, "{}", agent.said());
+}
+
+mod timing {
+    use super::*;
+
+    #[test]
+    fn sigterm_during_an_upload_ends_within_the_grace_and_leaves_nothing_half_made() {
+        let place = Backup::new();
+        let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+        write_bulk(&cluster, 44, 24);
+        let proxy =
+            Proxy::start(cluster.endpoint().trim_start_matches("http://"), Fault::Slow(1 << 20));
+        let mut agent =
+            Agent::new(&place, "slow", &format!("http://{}", proxy.address), "@every 1h");
+        agent.config["agent"]["grace"] = "7s".into();
+        agent.write();
+        agent.start(&place);
+        agent.says("taking a snapshot");
+        std::thread::sleep(Duration::from_secs(1));
+        agent.process().signal("TERM");
+        let began = std::time::Instant::now();
+        let code = agent.process().wait();
+        assert!(
+            began.elapsed() < Duration::from_secs(12),
+            "{:?}\n{}",
+            began.elapsed(),
+            agent.said()
+        );
+        assert_eq!(code, 0, "{}", agent.said());
+        let images = place.objects().into_iter().filter(|key| key.contains("/images/"));
+        assert_eq!(images.count(), place.ids().len(), "{}", agent.said());
+    }
 }

@@ -96,6 +96,7 @@ fn stays_not_ready(agent: &Agent) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_store_that_is_slow_is_waited_for_and_nothing_is_wrong() {
     let s3 = S3::start();
     let place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -126,6 +127,7 @@ fn a_store_that_is_slow_is_waited_for_and_nothing_is_wrong() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_store_that_hangs_refuses_or_is_full_is_one_item_and_etcd_is_not_blamed() {
     let s3 = S3::start();
     let place = Backup::at(&s3.url(), &s3.env(&s3.address));

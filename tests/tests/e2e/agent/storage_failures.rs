@@ -24,6 +24,7 @@ fn agent_of(place: &Backup, cluster: &Cluster, cron: &str) -> Agent {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_store_that_refuses_for_a_while_costs_ticks_and_nothing_else() {
     // What the server answers to writes; 0: nothing is refused.
     let answer = Arc::new(AtomicU16::new(0));
@@ -72,6 +73,7 @@ fn assert_no_parts(s3: &S3) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn parts_of_an_upload_that_fails_are_taken_away() {
     // Parts of images that are still taken; then the next ones are refused.
     let room = Arc::new(AtomicU16::new(1));
@@ -107,6 +109,7 @@ fn parts_of_an_upload_that_fails_are_taken_away() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_store_that_is_gone_and_comes_back_gets_one_snapshot_for_all_ticks_missed() {
     let s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -149,6 +152,7 @@ fn now() -> DateTime<Utc> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_store_that_takes_a_megabyte_a_second_is_good_enough() {
     let s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -165,6 +169,7 @@ fn a_store_that_takes_a_megabyte_a_second_is_good_enough() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_store_that_stops_answering_is_given_up_in_time_and_nothing_is_recorded() {
     let s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));

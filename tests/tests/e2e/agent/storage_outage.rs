@@ -63,6 +63,7 @@ fn watch(agent: &mut Agent, length: Duration) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_store_that_is_gone_for_long_costs_the_ticks_of_that_time_and_nothing_else() {
     let length = length();
     let every = (length.as_secs() / 60).clamp(3, 60);

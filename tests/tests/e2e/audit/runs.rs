@@ -49,6 +49,7 @@ fn reports(s3: &S3) -> usize {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn killed_and_interrupted_audits_go_on_and_read_nothing_twice() {
     let (s3, read) = noting();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -103,6 +104,7 @@ fn killed_and_interrupted_audits_go_on_and_read_nothing_twice() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_sample_is_repeated_by_its_seed_and_a_budget_is_kept() {
     let place = Backup::new();
     let ids = import(&place, 10);

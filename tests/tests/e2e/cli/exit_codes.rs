@@ -106,6 +106,7 @@ fn assert_json_error(said: &Said, words: &str) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn every_command_has_its_errors_as_json_where_json_is_asked_for() {
     let (place, _) = place_with_snapshot(versions::newest());
     std::fs::write(place.path("broken.yaml"), "repositry: {}\n").unwrap();

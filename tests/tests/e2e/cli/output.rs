@@ -13,12 +13,12 @@ use crate::place_with_snapshot;
 
 #[test]
 fn snapshots_are_listed_newest_first_and_found_by_every_kind_of_name() {
-    let (place, first) = place_with_snapshot(versions::oldest());
+    let (place, first) = place_with_snapshot(versions::newest());
     // Ids carry whole seconds.
     next_second();
     // The same cluster, a second later: a copy has a time of its own.
     let file = place.path("later.db");
-    let source = Source::of(versions::oldest());
+    let source = Source::of(versions::newest());
     std::fs::copy(&source.file, &file).unwrap();
     let second = place.run(&["snapshot", "import", &file]).ok().stdout_text().trim().to_owned();
     assert_eq!(place.ids(), [second.clone(), first.clone()]);

@@ -163,6 +163,7 @@ fn a_single_member_is_started_exactly_as_printed() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn members_with_tls_are_started_as_printed_with_their_certificates() {
     let certs = Certs::new();
     let mut place = Backup::new();
@@ -274,6 +275,7 @@ fn a_restore_on_a_mount_point_is_undone_as_printed() {
 
 /// One of three is restored alone, and the printed commands bring the next one in.
 #[test]
+#[ignore = "extended: slow"]
 fn the_others_join_a_member_that_was_restored_alone_as_printed() {
     let mut place = Backup::new();
     let version = versions::newest();

@@ -180,7 +180,7 @@ fn of_copy(stage: &Stage, copy: Value, args: &[&str]) -> Said {
     super::merge(&mut one, copy);
     let nowhere = format!("file://{}", stage.place.path("nowhere"));
     let patch = json!({
-        "repository": {"url": nowhere}, "repositories": [one],
+        "repository": {"url": nowhere, "retry_for": "1s"}, "repositories": [one],
         "retention": {"keep_last": 7, "time_zone": "Europe/Berlin"},
     });
     stage.run(patch, &[args, &["--repository", "second", "--output", "json"]].concat())

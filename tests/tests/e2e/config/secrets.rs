@@ -78,6 +78,7 @@ fn assert_unstored(secret: &str, stage: &Stage) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn no_command_repeats_a_secret_that_is_given_in_the_place_of_its_file() {
     let named: BTreeSet<_> = rows().into_iter().map(|(key, ..)| key.to_owned()).collect();
     let ends = ["_file", ".key", "signing_key", "identities"];
@@ -99,6 +100,7 @@ fn no_command_repeats_a_secret_that_is_given_in_the_place_of_its_file() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn no_page_log_or_metric_of_an_agent_has_one() {
     let stage = Stage::new();
     for (key, secret, _) in rows() {
@@ -149,6 +151,7 @@ fn webhook() -> (String, Arc<Mutex<String>>) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_identity_itself_is_taken_from_the_environment_and_refused_as_an_argument() {
     let stage = Stage::new();
     stage.save(json!({})).ok();

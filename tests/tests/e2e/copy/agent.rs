@@ -68,6 +68,7 @@ fn warned(agent: &Agent) -> Option<Value> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_copies_after_each_save_and_a_lost_bucket_holds_nothing_up() {
     let mut stage = Stage::new();
     let mut agent = stage.agent("one", "@every 3s", json!({"within": "5s"}));
@@ -102,6 +103,7 @@ fn an_agent_copies_after_each_save_and_a_lost_bucket_holds_nothing_up() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn of_several_agents_one_copies_and_another_takes_its_place() {
     let stage = Stage::new();
     let mut agents = [
@@ -122,6 +124,7 @@ fn of_several_agents_one_copies_and_another_takes_its_place() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_is_not_to() {
     let stage = Stage::new();
     let old = etcdr_tests::source::Source::of(versions::newest()).file.display().to_string();
@@ -149,6 +152,7 @@ fn the_agent_copies_what_is_young_prunes_the_copies_and_copies_nothing_where_it_
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn snapshots_go_to_the_second_store_while_the_first_is_down_and_come_back() {
     let mut stage = Stage::new();
     stage.place.unset("ETCDR_REPOSITORY");

@@ -33,6 +33,7 @@ fn put(cluster: &Cluster, agents: &[Agent]) -> (i64, (u64, i64)) {
 
 /// Nobody waits five minutes here: that is how often everything is compared.
 #[test]
+#[ignore = "extended: slow"]
 fn changes_are_in_the_second_repository_seconds_later() {
     let mut s3 = S3::start();
     let mut place = Backup::new();

@@ -115,6 +115,7 @@ fn copy_as_it_is(from: &str, to: &str) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_second_repository_that_is_the_first_loses_nothing() {
     let stage = Stage::on_disk();
     let (first, path) = (stage.place.path("repository"), |name: &str| stage.place.path(name));
@@ -140,6 +141,7 @@ fn a_second_repository_that_is_the_first_loses_nothing() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_bucket_that_is_reached_by_two_names_is_one() {
     let s3 = S3::start();
     let port = s3.address.rsplit(':').next().unwrap().to_owned();
@@ -199,6 +201,7 @@ fn two_further_repositories_that_are_one_and_one_inside_another_are_named() {
 /// Where the first repository does not answer, its id is known from before, or the copies say where
 /// they come from.
 #[test]
+#[ignore = "extended: slow"]
 fn copies_are_pruned_while_the_first_repository_is_away() {
     let stage = Stage::on_disk();
     let recipient = stage.place.recipient();
@@ -229,6 +232,7 @@ fn copies_are_pruned_while_the_first_repository_is_away() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_neither_copies_into_the_first_repository_nor_prunes_it_as_the_second() {
     let place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));

@@ -7,50 +7,48 @@ use etcdr_tests::etcd::{Cluster, initial_cluster};
 use etcdr_tests::oracle::State;
 use etcdr_tests::process::{command, finish};
 use etcdr_tests::source::Source;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::{versions, workload};
 
 use crate::{boot, hash_of, one_member, restore};
 
-#[test]
-fn an_exported_file_is_restored_by_the_official_tool() {
-    for version in versions::versions() {
-        let mut place = Backup::new();
-        let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        let load = workload::write(&cluster, 5, 8);
-        let (before, live) = (State::of(&cluster), cluster.hash_kv(load.revision)[0]);
-        place.watch(&cluster);
-        place.save();
-        drop(cluster);
-        let file = place.path("exported.db");
-        place.json(&["snapshot", "export", "latest", &file]);
+fn an_exported_file_is_restored_by_the_official_tool(version: &EtcdVersion) {
+    let mut place = Backup::new();
+    let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    let load = workload::write(&cluster, 5, 8);
+    let (before, live) = (State::of(&cluster), cluster.hash_kv(load.revision)[0]);
+    place.watch(&cluster);
+    place.save();
+    drop(cluster);
+    let file = place.path("exported.db");
+    place.json(&["snapshot", "export", "latest", &file]);
 
-        let members = one_member(&place);
-        let mut tool = command(version.restorer());
-        tool.env("ETCDCTL_API", "3").args(["snapshot", "restore", &file, "--name", "m0"]);
-        tool.arg("--data-dir").arg(&members[0].data_dir);
-        tool.args(["--initial-cluster", &initial_cluster(&members)]);
-        tool.args(["--initial-advertise-peer-urls", &members[0].peer]);
-        finish(&mut tool, &[]).ok();
-        let restored = boot(version, members);
-        assert_eq!(restored.hash_kv(load.revision), [live]);
-        before.assert_same(&State::of(&restored));
-    }
+    let members = one_member(&place);
+    let mut tool = command(version.restorer());
+    tool.env("ETCDCTL_API", "3").args(["snapshot", "restore", &file, "--name", "m0"]);
+    tool.arg("--data-dir").arg(&members[0].data_dir);
+    tool.args(["--initial-cluster", &initial_cluster(&members)]);
+    tool.args(["--initial-advertise-peer-urls", &members[0].peer]);
+    finish(&mut tool, &[]).ok();
+    let restored = boot(version, members);
+    assert_eq!(restored.hash_kv(load.revision), [live]);
+    before.assert_same(&State::of(&restored));
 }
+test_each_version!(an_exported_file_is_restored_by_the_official_tool);
 
-#[test]
-fn a_file_of_the_official_tool_is_restored_by_us() {
-    for version in versions::versions() {
-        let source = Source::of(version);
-        let place = Backup::without_repository();
-        let members = one_member(&place);
-        let file = source.file.display().to_string();
-        let receipt = restore(&place, &["--file", &file], &members, &["--bump-revision", "0"]);
-        assert_eq!(hash_of(&receipt), source.hash);
-        let restored = boot(version, members);
-        assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
-        source.state.assert_same(&State::of(&restored));
-    }
+fn a_file_of_the_official_tool_is_restored_by_us(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let place = Backup::without_repository();
+    let members = one_member(&place);
+    let file = source.file.display().to_string();
+    let receipt = restore(&place, &["--file", &file], &members, &["--bump-revision", "0"]);
+    assert_eq!(hash_of(&receipt), source.hash);
+    let restored = boot(version, members);
+    assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
+    source.state.assert_same(&State::of(&restored));
 }
+test_each_version!(a_file_of_the_official_tool_is_restored_by_us);
 
 #[test]
 fn what_is_exported_is_byte_for_byte_what_was_imported() {

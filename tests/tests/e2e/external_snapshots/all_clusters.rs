@@ -82,6 +82,7 @@ fn a_cluster_costs_one_listing_and_few_reads_and_many_come_from_the_cache() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn shards_share_all_clusters_and_repeat_nothing() {
     let clusters = ["a", "b", "d"];
     let mut place = place_with(&clusters);

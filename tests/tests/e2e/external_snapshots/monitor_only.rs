@@ -11,6 +11,7 @@ use serde_json::json;
 use super::{THEN, age, flipped, place, put, report, snapshot};
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_night_watch_drills_the_newest_files_and_shows_each_problem() {
     let ((place, folder), bytes, port) = (place(), snapshot(), free_port());
     put(&folder, "good/a.db", &bytes);

@@ -20,6 +20,7 @@ const SCRIPT: &str = "mount -t tmpfs -o size=160m none small || exit 99
     exec \"$@\"";
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_full_disk_is_no_reason_to_give_data_up() {
     if !etcdr_tests::namespaces::available() {
         return;

@@ -15,6 +15,7 @@ use super::{remembered, serves, three, voters};
 /// Up to 3.5.19, etcd did not write into its database that a learner votes now. 3.6 reads only
 /// that.
 #[test]
+#[ignore = "extended: needs several etcd versions"]
 fn a_lost_promotion_is_said_and_keeps_the_node_from_going_on_to_3_6() {
     let forgets = |number| ((3, 5, 1)..=(3, 5, 19)).contains(&number);
     let Some(old) = versions::versions().iter().find(|one| forgets(one.number)) else {

@@ -59,6 +59,7 @@ fn cluster_of(version: &EtcdVersion, node: &Node) -> u64 {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn all_lose_their_data_and_return_in_any_order() {
     let (mut place, version) = (Backup::new(), versions::newest());
     let mut nodes = three(&mut place, version);
@@ -104,6 +105,7 @@ fn all_lose_their_data_and_return_in_any_order() {
 /// What is archived after the snapshot is restored, too; where it is damaged or gone, the snapshot
 /// is offered, and a person decides.
 #[test]
+#[ignore = "extended: slow"]
 fn the_newest_archived_moment_is_restored_and_not_the_snapshot_before_it() {
     let (mut place, version) = (Backup::new(), versions::newest());
     let stream = json!({"enabled": true, "interval": "1s", "prove": "2s"});
@@ -153,6 +155,7 @@ fn the_newest_archived_moment_is_restored_and_not_the_snapshot_before_it() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_survivor_that_was_given_up_joins_the_new_cluster() {
     let (mut place, version) = (Backup::new(), versions::newest());
     let mut nodes = three(&mut place, version);
@@ -178,6 +181,7 @@ fn a_survivor_that_was_given_up_joins_the_new_cluster() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn nodes_recover_unasked_where_that_is_configured() {
     let (mut place, version) = (Backup::new(), versions::newest());
     let mut nodes = three(&mut place, version);
@@ -196,6 +200,7 @@ fn nodes_recover_unasked_where_that_is_configured() {
 
 /// Somebody who can write to the store and has no key is in the way, and no more than that.
 #[test]
+#[ignore = "extended: slow"]
 fn a_forged_plan_is_named_and_moves_nothing() {
     for signed in [true, false] {
         let (mut place, version) = (Backup::new(), versions::newest());

@@ -310,6 +310,7 @@ fn flip(wal: &Path) {
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn whatever_befalls_the_nodes_nothing_acknowledged_is_lost() {
     let mut walk = Walk::begin();
     let seed = std::env::var("ETCDR_TEST_SEED").ok().and_then(|text| text.parse().ok());

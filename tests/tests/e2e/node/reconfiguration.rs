@@ -35,6 +35,7 @@ fn peer_urls(version: &EtcdVersion, node: &Node) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn machines_get_new_addresses_one_after_the_other_and_the_cluster_goes_on() {
     for version in versions::versions() {
         let place = Backup::new();
@@ -61,6 +62,7 @@ fn machines_get_new_addresses_one_after_the_other_and_the_cluster_goes_on() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn members_that_do_not_find_one_another_any_more_say_so() {
     let (place, version) = (Backup::new(), versions::newest());
     let mut nodes = three(&place, version, "fail");
@@ -91,6 +93,7 @@ fn members_that_do_not_find_one_another_any_more_say_so() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_member_that_came_back_votes_where_users_have_passwords() {
     for version in versions::versions() {
         let place = Backup::new();
@@ -150,6 +153,7 @@ fn an_etcd_whose_port_was_taken_for_a_while_runs_again_by_itself() {
 
 /// `etcd outlives etcdr` or not: a reload keeps it, and takes the program that is there now.
 #[test]
+#[ignore = "extended: slow"]
 fn a_reload_takes_the_new_program_and_keeps_etcd() {
     for on_death in ["run_on", "stop"] {
         let (place, version) = (Backup::new(), versions::newest());
@@ -200,6 +204,7 @@ fn a_reload_takes_the_new_program_and_keeps_etcd() {
 
 /// An etcd of an earlier etcdr runs, and the next one is asked to stop before it has looked around.
 #[test]
+#[ignore = "extended: slow"]
 fn a_stop_in_the_first_moments_ends_etcd_too() {
     let (place, version) = (Backup::new(), versions::newest());
     let mut node = one(&place, version);

@@ -63,6 +63,7 @@ const SECOND: [&str; 7] = [
 ];
 
 #[test]
+#[ignore = "extended: slow"]
 fn what_another_command_did_meanwhile_is_no_trouble() {
     let scratch = Backup::without_repository();
     let cluster = Cluster::new(versions::newest(), 1, &scratch.dir().join("live"));

@@ -31,6 +31,7 @@ fn pause(rng: &mut Rng, longest: Duration) {
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_killed_save_leaves_only_whole_snapshots() {
     let mut place = Backup::new();
     let cluster = bulky(&mut place);
@@ -75,17 +76,20 @@ fn an_interrupted_save_cleans_up_and_says_so() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_killed_restore_leaves_no_target_or_a_whole_one() {
     killed(&[]);
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_killed_rebuild_leaves_no_target_and_no_copy_of_the_source() {
     killed(&["--rebuild"]);
 }
 
 /// With something at the target: a kill shows the old directory or the new one, never a hole.
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_killed_replacement_leaves_the_old_directory_or_the_new_one() {
     let mut place = Backup::new();
     let cluster = bulky(&mut place);
@@ -191,6 +195,7 @@ fn assert_whole(place: &Backup, target: &Path) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_interrupted_restore_leaves_nothing() {
     let mut place = Backup::new();
     let cluster = bulky(&mut place);

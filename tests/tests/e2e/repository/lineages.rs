@@ -76,6 +76,7 @@ fn id_of(place: &Backup, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn two_clusters_under_one_name_keep_their_snapshots_and_everybody_hears_of_it() {
     let mut place = Backup::new();
     let (a, b) = (etcd(&place, "a"), etcd(&place, "b"));
@@ -192,6 +193,7 @@ fn a_snapshot_from_the_future_is_not_the_latest_for_anybody() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_does_not_believe_the_future_and_two_share_no_ticks() {
     let place = Backup::new();
     let (a, b) = (etcd(&place, "a"), etcd(&place, "b"));

@@ -431,6 +431,7 @@ const THEFTS: [Theft; 3] = [
 
 /// An older state is not what was asked for, and every way to look says so.
 #[test]
+#[ignore = "extended: slow"]
 fn archived_changes_that_somebody_deletes_are_missed_wherever_one_looks() {
     let (place, cluster, last) = packed();
     let live = cluster.hash_kv(last)[0];
@@ -473,6 +474,7 @@ fn archived_changes_that_somebody_deletes_are_missed_wherever_one_looks() {
 
 /// What was deleted on purpose is no theft.
 #[test]
+#[ignore = "extended: slow"]
 fn archived_changes_that_go_on_purpose_are_not_missed() {
     let quiet = |place: &Backup| {
         let shown = place.run(&["repository", "show"]).ok();
@@ -519,6 +521,7 @@ fn archived_changes_that_go_on_purpose_are_not_missed() {
 
 /// Whoever can delete from the bucket takes what an agent archives, while it goes on.
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_says_that_archived_changes_are_gone_and_begins_anew() {
     let mut place = Backup::new();
     let state = place.path("state");

@@ -126,6 +126,7 @@ fn script(mounts: &str, member: &MemberAt, tools: &str) -> String {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_disk_stays_mounted_and_the_start_command_of_before_works() {
     let version = versions::newest();
     for (name, mounts, refused) in MOUNTS {

@@ -10,7 +10,8 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::oracle::State;
 use etcdr_tests::process::{command, finish};
 use etcdr_tests::source::Source;
-use etcdr_tests::versions;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{self, EtcdVersion};
 use sha2::{Digest as _, Sha256};
 
 use crate::{assert_nothing_restored, boot, hash_of, one_member, restore, try_restore};
@@ -21,22 +22,20 @@ fn shell(place: &Backup, script: &str, source: &Source) {
     finish(&mut shell, &[]).ok();
 }
 
-#[test]
-fn a_raw_copy_of_a_database_boots() {
-    for version in versions::versions() {
-        let source = Source::of(version);
-        let place = Backup::without_repository();
-        let raw = place.path("live/member/snap/db");
-        std::fs::create_dir_all(PathBuf::from(&raw).parent().unwrap()).unwrap();
-        std::fs::copy(&source.raw, &raw).unwrap();
-        let members = one_member(&place);
-        let receipt = restore(&place, &["--file", &raw], &members, &["--bump-revision", "0"]);
-        assert_eq!(hash_of(&receipt), source.hash);
-        let notes = receipt["plan"]["notes"].to_string();
-        assert!(notes.contains("no digest"), "{notes}");
-        assert_eq!(boot(version, members).hash_kv(source.load.revision), [source.hash]);
-    }
+fn a_raw_copy_of_a_database_boots(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let place = Backup::without_repository();
+    let raw = place.path("live/member/snap/db");
+    std::fs::create_dir_all(PathBuf::from(&raw).parent().unwrap()).unwrap();
+    std::fs::copy(&source.raw, &raw).unwrap();
+    let members = one_member(&place);
+    let receipt = restore(&place, &["--file", &raw], &members, &["--bump-revision", "0"]);
+    assert_eq!(hash_of(&receipt), source.hash);
+    let notes = receipt["plan"]["notes"].to_string();
+    assert!(notes.contains("no digest"), "{notes}");
+    assert_eq!(boot(version, members).hash_kv(source.load.revision), [source.hash]);
 }
+test_each_version!(a_raw_copy_of_a_database_boots);
 
 #[test]
 fn archives_are_opened_on_the_way() {
@@ -180,6 +179,7 @@ fn with_page_size(source: &Source, page_size: u32) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_snapshot_from_a_machine_with_another_page_size_boots() {
     let version = versions::newest();
     let source = Source::of(version);
@@ -198,19 +198,24 @@ fn a_snapshot_from_a_machine_with_another_page_size_boots() {
     }
 }
 
-/// A few hundred kilobytes that unpack to gigabytes: refused as soon as they grow past what the
-/// database's own first page says.
-#[test]
-fn a_decompression_bomb_is_refused_early() {
-    let source = Source::of(versions::newest());
-    let place = Backup::new();
-    let script = "{ cat \"$1\"; head -c 3000000000 /dev/zero; } | gzip -1 > bomb.db.gz";
-    shell(&place, script, &source);
-    let file = place.path("bomb.db.gz");
-    let started = std::time::Instant::now();
-    try_restore(&place, &["--file", &file], &one_member(&place), &[]).ends_with(20);
-    place.run(&["snapshot", "import", &file]).ends_with(20);
-    assert!(started.elapsed().as_secs() < 20, "it was unpacked: {:?}", started.elapsed());
-    assert_nothing_restored(&place);
-    assert_eq!(place.objects(), ["etcdr.json"]);
+mod timing {
+    use super::*;
+
+    /// A few hundred kilobytes that unpack to gigabytes: refused as soon as they grow past what the
+    /// database's own first page says.
+    #[test]
+    #[ignore = "extended: slow"]
+    fn a_decompression_bomb_is_refused_early() {
+        let source = Source::of(versions::newest());
+        let place = Backup::new();
+        let script = "{ cat \"$1\"; head -c 3000000000 /dev/zero; } | gzip -1 > bomb.db.gz";
+        shell(&place, script, &source);
+        let file = place.path("bomb.db.gz");
+        let started = std::time::Instant::now();
+        try_restore(&place, &["--file", &file], &one_member(&place), &[]).ends_with(20);
+        place.run(&["snapshot", "import", &file]).ends_with(20);
+        assert!(started.elapsed().as_secs() < 20, "it was unpacked: {:?}", started.elapsed());
+        assert_nothing_restored(&place);
+        assert_eq!(place.objects(), ["etcdr.json"]);
+    }
 }

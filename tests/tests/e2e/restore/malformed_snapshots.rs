@@ -11,7 +11,8 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::oracle::State;
 use etcdr_tests::process::{command, finish};
 use etcdr_tests::source::Source;
-use etcdr_tests::versions;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{self, EtcdVersion};
 use sha2::{Digest as _, Sha256};
 
 use crate::{assert_nothing_restored, boot, hash_of, one_member, restore, try_restore};
@@ -58,33 +59,35 @@ fn leased_key(source: &Source) -> String {
 }
 
 /// What another tool's restore leaves behind, and what the servers of it do at such a write.
-#[test]
-fn keys_whose_lease_is_missing_do_not_crash_the_cluster() {
-    for version in versions::versions() {
-        let source = Source::of(version);
-        let key = leased_key(&source);
-        let place = Backup::without_repository();
-        let file = crafted(&place, &source, |buckets| drop(buckets.remove(b"lease".as_slice())));
-        let write = ["put", "--ignore-lease", &key, "after"];
-        for (number, how) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
-            let mut members = one_member(&place);
-            members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
-            let more = [&["--bump-revision", "0"], how].concat();
-            let receipt = restore(&place, &["--file", &file], &members, &more);
-            assert_eq!(hash_of(&receipt), source.hash, "the rows themselves are untouched");
-            let added = &receipt["dangling_leases"];
-            assert!(added["count"].as_u64().unwrap() >= 1, "{receipt}");
-            let restored = boot(version, members);
-            assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
-            restored.ctl(&write);
-            assert!(restored.ctl(&["get", &key]).contains("after"));
-            let ttl = added["ttl_seconds"].as_i64().unwrap();
-            let id = added["ids"][0].as_str().unwrap();
-            let lease = restored.ask(&["lease", "timetolive", id]);
-            assert_eq!(lease["granted-ttl"].as_i64(), Some(ttl), "{lease}");
-        }
+fn keys_whose_lease_is_missing_do_not_crash_the_cluster(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let key = leased_key(&source);
+    let place = Backup::without_repository();
+    let file = crafted(&place, &source, |buckets| drop(buckets.remove(b"lease".as_slice())));
+    let write = ["put", "--ignore-lease", &key, "after"];
+    for (number, how) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
+        let mut members = one_member(&place);
+        members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
+        let more = [&["--bump-revision", "0"], how].concat();
+        let receipt = restore(&place, &["--file", &file], &members, &more);
+        assert_eq!(hash_of(&receipt), source.hash, "the rows themselves are untouched");
+        let added = &receipt["dangling_leases"];
+        assert!(added["count"].as_u64().unwrap() >= 1, "{receipt}");
+        let restored = boot(version, members);
+        assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
+        restored.ctl(&write);
+        assert!(restored.ctl(&["get", &key]).contains("after"));
+        let ttl = added["ttl_seconds"].as_i64().unwrap();
+        let id = added["ids"][0].as_str().unwrap();
+        let lease = restored.ask(&["lease", "timetolive", id]);
+        assert_eq!(lease["granted-ttl"].as_i64(), Some(ttl), "{lease}");
     }
-    // The defect is real: etcd's own tool restores the same file, and that write ends the server.
+}
+test_each_version!(keys_whose_lease_is_missing_do_not_crash_the_cluster);
+
+/// Shows that the defect is real: after etcd's own restore of the same file, the write is fatal.
+#[test]
+fn keys_whose_lease_is_missing_crash_a_cluster_that_etcdutl_restored() {
     let version = versions::newest();
     let source = Source::of(version);
     let place = Backup::without_repository();
@@ -106,64 +109,60 @@ fn keys_whose_lease_is_missing_do_not_crash_the_cluster() {
     assert!(restored.log().contains("unexpected error from lease Attach"), "{}", restored.log());
 }
 
-#[test]
-fn compaction_markers_above_all_rows_count_for_the_revision() {
-    for version in versions::versions() {
-        let source = Source::of(version);
-        let place = Backup::without_repository();
-        let top = source.load.revision + 5;
-        let marker = RowKey::put(Revision(top), 0).encode();
-        let file = crafted(&place, &source, |buckets| {
-            set(buckets, b"meta", b"finishedCompactRev", &marker);
-            set(buckets, b"meta", b"scheduledCompactRev", &marker);
-        });
-        let cases: [(&[&str], i64); 4] = [
-            (&["--bump-revision", "0"], top),
-            (&["--bump-revision", "0", "--rebuild"], top),
-            (&["--bump-revision", "100", "--mark-compacted"], top + 100),
-            (&["--rebuild"], top + 1_000_000_000),
-        ];
-        for (number, (more, want)) in cases.into_iter().enumerate() {
-            let mut members = one_member(&place);
-            members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
-            let receipt = restore(&place, &["--file", &file], &members, more);
-            assert_eq!(receipt["plan"]["revision"], top, "{more:?}");
-            let restored = boot(version, members);
-            assert_eq!(restored.revision(), want, "{version:?} {more:?}");
-            restored.ctl(&["put", "/after", "x"]);
-            assert_eq!(restored.revision(), want + 1);
-            let keys = State::of(&restored).keys.len();
-            assert_eq!(keys, source.state.keys.len() + 1, "{version:?} {more:?}");
-        }
+fn compaction_markers_above_all_rows_count_for_the_revision(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let place = Backup::without_repository();
+    let top = source.load.revision + 5;
+    let marker = RowKey::put(Revision(top), 0).encode();
+    let file = crafted(&place, &source, |buckets| {
+        set(buckets, b"meta", b"finishedCompactRev", &marker);
+        set(buckets, b"meta", b"scheduledCompactRev", &marker);
+    });
+    let cases: [(&[&str], i64); 4] = [
+        (&["--bump-revision", "0"], top),
+        (&["--bump-revision", "0", "--rebuild"], top),
+        (&["--bump-revision", "100", "--mark-compacted"], top + 100),
+        (&["--rebuild"], top + 1_000_000_000),
+    ];
+    for (number, (more, want)) in cases.into_iter().enumerate() {
+        let mut members = one_member(&place);
+        members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
+        let receipt = restore(&place, &["--file", &file], &members, more);
+        assert_eq!(receipt["plan"]["revision"], top, "{more:?}");
+        let restored = boot(version, members);
+        assert_eq!(restored.revision(), want, "{version:?} {more:?}");
+        restored.ctl(&["put", "/after", "x"]);
+        assert_eq!(restored.revision(), want + 1);
+        let keys = State::of(&restored).keys.len();
+        assert_eq!(keys, source.state.keys.len() + 1, "{version:?} {more:?}");
     }
 }
+test_each_version!(compaction_markers_above_all_rows_count_for_the_revision);
 
-#[test]
-fn a_newer_storage_version_is_converted_for_every_target() {
-    for version in versions::versions() {
-        let source = Source::of(version);
-        let place = Backup::without_repository();
-        let file = crafted(&place, &source, |buckets| {
-            set(buckets, b"meta", b"storageVersion", b"3.7.0");
-            set(buckets, b"cluster", b"clusterVersion", b"3.7.0");
-            let downgrade = br#"{"target-version":"3.6.0","enabled":true}"#;
-            set(buckets, b"cluster", b"downgrade", downgrade);
-        });
-        for (number, how) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
-            let mut members = one_member(&place);
-            members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
-            let minor = version.minor();
-            let more = [&["--bump-revision", "0", "--target-version", &minor], how].concat();
-            let receipt = restore(&place, &["--file", &file], &members, &more);
-            let steps = receipt["plan"]["steps"].to_string();
-            assert_eq!(steps.contains("Convert storage version"), version.number.1 < 7, "{steps}");
-            let restored = boot(version, members);
-            assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
-            source.state.assert_same(&State::of(&restored));
-            restored.ctl(&["put", "/after", "x"]);
-        }
+fn a_newer_storage_version_is_converted_for_every_target(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let place = Backup::without_repository();
+    let file = crafted(&place, &source, |buckets| {
+        set(buckets, b"meta", b"storageVersion", b"3.7.0");
+        set(buckets, b"cluster", b"clusterVersion", b"3.7.0");
+        let downgrade = br#"{"target-version":"3.6.0","enabled":true}"#;
+        set(buckets, b"cluster", b"downgrade", downgrade);
+    });
+    for (number, how) in [&["--rebuild"][..], &[]].into_iter().enumerate() {
+        let mut members = one_member(&place);
+        members[0].data_dir = place.path(&format!("restored-{number}/m0")).into();
+        let minor = version.minor();
+        let more = [&["--bump-revision", "0", "--target-version", &minor], how].concat();
+        let receipt = restore(&place, &["--file", &file], &members, &more);
+        let steps = receipt["plan"]["steps"].to_string();
+        assert_eq!(steps.contains("Convert storage version"), version.number.1 < 7, "{steps}");
+        let restored = boot(version, members);
+        assert_eq!(restored.hash_kv(source.load.revision), [source.hash]);
+        source.state.assert_same(&State::of(&restored));
+        restored.ctl(&["put", "/after", "x"]);
     }
 }
+test_each_version!(a_newer_storage_version_is_converted_for_every_target);
 
 #[test]
 fn an_etcd_that_is_not_known_yet_is_refused_with_a_way_out() {

@@ -8,6 +8,8 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::{Cluster, Extra, MemberAt};
 use etcdr_tests::oracle::{State, keys_at};
 use etcdr_tests::source::Source;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::{versions, workload};
 use serde_json::Value;
 
@@ -52,6 +54,7 @@ fn has_lease(row: &Value) -> bool {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_rebuilt_cluster_of_three_is_the_one_that_was_saved() {
     for version in versions::versions() {
         let mut place = Backup::new();
@@ -109,207 +112,196 @@ fn a_rebuilt_cluster_of_three_is_the_one_that_was_saved() {
     }
 }
 
-#[test]
-fn prefixes_choose_what_every_version_serves() {
-    for version in versions::versions() {
-        let source = Source::of(version);
-        let file = source.file.display().to_string();
-        let place = Backup::without_repository();
-        let starts = |key: &[u8], prefixes: &[&str]| {
-            prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
-        };
-        let two = ["/registry/events/", "/registry/big"];
-        let exclude = ["--exclude-prefix", two[0], "--exclude-prefix", two[1]];
-        let only = ["--only-prefix", "/registry/pods/", "--only-prefix", "/registry/empty"];
-        let kept = ["/registry/pods/", "/registry/empty"];
-        let whole = member(&place, "whole");
-        restore(&place, &["--file", &file], &whole, &["--bump-revision", "0"]);
-        let whole = boot(version, whole);
-        let middle = (source.load.compacted + source.load.revision) / 2;
-        let at_middle = keys_at(&whole, Some(middle));
+fn prefixes_choose_what_every_version_serves(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let file = source.file.display().to_string();
+    let place = Backup::without_repository();
+    let starts = |key: &[u8], prefixes: &[&str]| {
+        prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+    };
+    let two = ["/registry/events/", "/registry/big"];
+    let exclude = ["--exclude-prefix", two[0], "--exclude-prefix", two[1]];
+    let only = ["--only-prefix", "/registry/pods/", "--only-prefix", "/registry/empty"];
+    let kept = ["/registry/pods/", "/registry/empty"];
+    let whole = member(&place, "whole");
+    restore(&place, &["--file", &file], &whole, &["--bump-revision", "0"]);
+    let whole = boot(version, whole);
+    let middle = (source.load.compacted + source.load.revision) / 2;
+    let at_middle = keys_at(&whole, Some(middle));
 
-        for (name, flags, keeps) in [
-            (
-                "exclude",
-                &exclude,
-                Box::new(|key: &[u8]| !starts(key, &two)) as Box<dyn Fn(&[u8]) -> bool>,
-            ),
-            ("only", &only, Box::new(|key: &[u8]| starts(key, &kept))),
-        ] {
-            for bump in [&["--bump-revision", "0"][..], &[]] {
-                let members = member(&place, &format!("{name}-{}", bump.len()));
-                let more = [&flags[..], bump].concat();
-                let receipt = restore(&place, &["--file", &file], &members, &more);
-                let want = without(&source.state, |key, _| keeps(key));
-                assert!(!want.keys.is_empty() && want.keys.len() < source.state.keys.len());
-                assert_eq!(receipt["live_keys"], want.keys.len());
-                let dropped: u64 = receipt["rebuilt"]["dropped"]
-                    .as_array()
-                    .unwrap()
-                    .iter()
-                    .map(|row| row["keys"].as_u64().unwrap())
-                    .sum();
-                assert_eq!(
-                    dropped,
-                    (source.state.keys.len() - want.keys.len()) as u64,
-                    "{receipt}"
-                );
-                let restored = boot(version, members);
-                let revision =
-                    receipt["plan"]["bump"]["to"].as_i64().unwrap_or(source.load.revision);
-                assert_eq!(restored.revision(), revision, "{version:?} {more:?}");
-                assert_eq!(restored.hash_kv(0), [hash_of(&receipt)]);
-                want.assert_same(&State::of(&restored));
-                if !bump.is_empty() {
-                    let mut history = at_middle.clone();
-                    history.retain(|key, _| keeps(&decode(key)));
-                    assert_eq!(keys_at(&restored, Some(middle)), history, "{version:?} {more:?}");
-                }
-                restored.ctl(&["put", "/after", "x"]);
-                assert_eq!(restored.revision(), revision + 1);
+    for (name, flags, keeps) in [
+        (
+            "exclude",
+            &exclude,
+            Box::new(|key: &[u8]| !starts(key, &two)) as Box<dyn Fn(&[u8]) -> bool>,
+        ),
+        ("only", &only, Box::new(|key: &[u8]| starts(key, &kept))),
+    ] {
+        for bump in [&["--bump-revision", "0"][..], &[]] {
+            let members = member(&place, &format!("{name}-{}", bump.len()));
+            let more = [&flags[..], bump].concat();
+            let receipt = restore(&place, &["--file", &file], &members, &more);
+            let want = without(&source.state, |key, _| keeps(key));
+            assert!(!want.keys.is_empty() && want.keys.len() < source.state.keys.len());
+            assert_eq!(receipt["live_keys"], want.keys.len());
+            let dropped: u64 = receipt["rebuilt"]["dropped"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|row| row["keys"].as_u64().unwrap())
+                .sum();
+            assert_eq!(dropped, (source.state.keys.len() - want.keys.len()) as u64, "{receipt}");
+            let restored = boot(version, members);
+            let revision = receipt["plan"]["bump"]["to"].as_i64().unwrap_or(source.load.revision);
+            assert_eq!(restored.revision(), revision, "{version:?} {more:?}");
+            assert_eq!(restored.hash_kv(0), [hash_of(&receipt)]);
+            want.assert_same(&State::of(&restored));
+            if !bump.is_empty() {
+                let mut history = at_middle.clone();
+                history.retain(|key, _| keeps(&decode(key)));
+                assert_eq!(keys_at(&restored, Some(middle)), history, "{version:?} {more:?}");
             }
+            restored.ctl(&["put", "/after", "x"]);
+            assert_eq!(restored.revision(), revision + 1);
         }
     }
 }
+test_each_version!(prefixes_choose_what_every_version_serves);
 
 /// Current values only are what etcd itself has after a compaction at the current revision.
-#[test]
-fn current_values_only_are_what_a_compaction_leaves() {
-    for version in versions::versions() {
-        let source = Source::of(version);
-        let file = source.file.display().to_string();
-        let place = Backup::without_repository();
-        let revision = source.load.revision;
-        let [all, current] = ["all", "current"].map(|history| {
-            let members = member(&place, history);
-            let more = ["--bump-revision", "0", "--history", history];
-            let receipt = restore(&place, &["--file", &file], &members, &more);
-            assert_eq!(receipt["live_keys"], source.state.keys.len());
-            boot(version, members)
-        });
-        all.ctl(&["compaction", "--physical", &revision.to_string()]);
-        for cluster in [&all, &current] {
-            assert_eq!(cluster.revision(), revision, "{version:?}");
-            source.state.assert_same(&State::of(cluster));
-            let old = ["get", "x", "--rev", &(revision - 1).to_string()];
-            cluster.ctl_at(cluster.endpoint(), &old).ends_with(1).saying("compacted");
-            cluster.ctl(&["put", "/after", "x"]);
-        }
-        assert_eq!(all.hash_kv(revision + 1), current.hash_kv(revision + 1), "{version:?}");
-
-        // Raised as well, as by default.
-        let members = member(&place, "raised");
-        let receipt = restore(&place, &["--file", &file], &members, &["--history", "current"]);
-        let raised = boot(version, members);
-        assert_eq!(raised.hash_kv(0), [hash_of(&receipt)]);
-        source.state.assert_same(&State::of(&raised));
+fn current_values_only_are_what_a_compaction_leaves(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let file = source.file.display().to_string();
+    let place = Backup::without_repository();
+    let revision = source.load.revision;
+    let [all, current] = ["all", "current"].map(|history| {
+        let members = member(&place, history);
+        let more = ["--bump-revision", "0", "--history", history];
+        let receipt = restore(&place, &["--file", &file], &members, &more);
+        assert_eq!(receipt["live_keys"], source.state.keys.len());
+        boot(version, members)
+    });
+    all.ctl(&["compaction", "--physical", &revision.to_string()]);
+    for cluster in [&all, &current] {
+        assert_eq!(cluster.revision(), revision, "{version:?}");
+        source.state.assert_same(&State::of(cluster));
+        let old = ["get", "x", "--rev", &(revision - 1).to_string()];
+        cluster.ctl_at(cluster.endpoint(), &old).ends_with(1).saying("compacted");
+        cluster.ctl(&["put", "/after", "x"]);
     }
+    assert_eq!(all.hash_kv(revision + 1), current.hash_kv(revision + 1), "{version:?}");
+
+    // Raised as well, as by default.
+    let members = member(&place, "raised");
+    let receipt = restore(&place, &["--file", &file], &members, &["--history", "current"]);
+    let raised = boot(version, members);
+    assert_eq!(raised.hash_kv(0), [hash_of(&receipt)]);
+    source.state.assert_same(&State::of(&raised));
 }
+test_each_version!(current_values_only_are_what_a_compaction_leaves);
 
-#[test]
-fn leases_go_and_their_keys_stay_or_go_with_them() {
-    for version in versions::versions() {
-        let source = Source::of(version);
-        let file = source.file.display().to_string();
-        let place = Backup::without_repository();
-        let restored = |name: &str, flags: &[&str]| {
-            let members = member(&place, name);
-            let more = [&["--bump-revision", "0"], flags].concat();
-            let receipt = restore(&place, &["--file", &file], &members, &more);
-            let cluster = boot(version, members);
-            assert_eq!(cluster.hash_kv(0), [hash_of(&receipt)]);
-            (receipt, State::of(&cluster), cluster)
-        };
-        let (receipt, detached, cluster) = restored("detached", &["--drop-leases"]);
-        let mut want = source.state.clone();
-        for row in want.keys.values_mut() {
-            row.as_object_mut().unwrap().remove("lease");
-        }
-        want.leases = BTreeMap::new();
-        want.assert_same(&detached);
-        assert_ne!(hash_of(&receipt), source.hash);
-        assert!(receipt["plan"]["notes"].to_string().contains("HashKV"));
-        cluster.ctl(&["put", "--ignore-lease", &text_of(&source, has_lease), "x"]);
-
-        let (receipt, rest, _cluster) =
-            restored("expired", &["--drop-expired", "--taken-at", "2020-01-01T00:00:00Z"]);
-        let mut want = without(&source.state, |_, row| !has_lease(row));
-        want.leases = BTreeMap::new();
-        want.assert_same(&rest);
-        assert_eq!(receipt["rebuilt"]["leases_dropped"], source.state.leases.len());
-
-        // Leases that still have time are not touched.
-        let now = "2099-01-01T00:00:00Z";
-        let (receipt, rest, _cluster) = restored("fresh", &["--drop-expired", "--taken-at", now]);
-        source.state.assert_same(&rest);
-        assert_eq!(hash_of(&receipt), source.hash);
+fn leases_go_and_their_keys_stay_or_go_with_them(version: &EtcdVersion) {
+    let source = Source::of(version);
+    let file = source.file.display().to_string();
+    let place = Backup::without_repository();
+    let restored = |name: &str, flags: &[&str]| {
+        let members = member(&place, name);
+        let more = [&["--bump-revision", "0"], flags].concat();
+        let receipt = restore(&place, &["--file", &file], &members, &more);
+        let cluster = boot(version, members);
+        assert_eq!(cluster.hash_kv(0), [hash_of(&receipt)]);
+        (receipt, State::of(&cluster), cluster)
+    };
+    let (receipt, detached, cluster) = restored("detached", &["--drop-leases"]);
+    let mut want = source.state.clone();
+    for row in want.keys.values_mut() {
+        row.as_object_mut().unwrap().remove("lease");
     }
+    want.leases = BTreeMap::new();
+    want.assert_same(&detached);
+    assert_ne!(hash_of(&receipt), source.hash);
+    assert!(receipt["plan"]["notes"].to_string().contains("HashKV"));
+    cluster.ctl(&["put", "--ignore-lease", &text_of(&source, has_lease), "x"]);
+
+    let (receipt, rest, _cluster) =
+        restored("expired", &["--drop-expired", "--taken-at", "2020-01-01T00:00:00Z"]);
+    let mut want = without(&source.state, |_, row| !has_lease(row));
+    want.leases = BTreeMap::new();
+    want.assert_same(&rest);
+    assert_eq!(receipt["rebuilt"]["leases_dropped"], source.state.leases.len());
+
+    // Leases that still have time are not touched.
+    let now = "2099-01-01T00:00:00Z";
+    let (receipt, rest, _cluster) = restored("fresh", &["--drop-expired", "--taken-at", now]);
+    source.state.assert_same(&rest);
+    assert_eq!(hash_of(&receipt), source.hash);
 }
+test_each_version!(leases_go_and_their_keys_stay_or_go_with_them);
 
 fn text_of(source: &Source, choose: impl Fn(&Value) -> bool) -> String {
     let row = source.state.keys.values().find(|row| choose(row)).unwrap();
     String::from_utf8(decode(row["key"].as_str().unwrap())).unwrap()
 }
 
-#[test]
-fn a_kubernetes_store_comes_back_without_lost_api_servers_and_with_a_checklist() {
-    for version in versions::versions() {
-        let mut place = Backup::new();
-        let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        let grant = |seconds: &str| {
-            let said = cluster.ctl(&["lease", "grant", seconds]);
-            said.split_whitespace().nth(1).unwrap().to_owned()
-        };
-        let (own, shared) = (grant("600"), grant("600"));
-        let put = |key: &str, value: &str, lease: &str| {
-            let lease = format!("--lease={lease}");
-            cluster.ctl(&["put", &lease, key, value]);
-        };
-        put("/registry/masterleases/10.0.0.1", "k8s-endpoint", &own);
-        put("/registry/peerserverleases/apiserver-abc", "k8s-endpoint", &own);
-        put("/registry/masterleases/10.0.0.2", "k8s-endpoint", &shared);
-        put("/registry/events/default/e1", "k8s-event", &shared);
-        for (key, value) in [
-            ("/registry/minions/node-1", "k8s-node"),
-            ("/registry/pods/default/p", "k8s-pod"),
-            ("/registry/secrets/default/s", "k8s:enc:kms:v2:key7:xxxx"),
-            ("/registry/leases/kube-node-lease/node-1", "k8s-lease"),
-            ("/registry/services/endpoints/default/kubernetes", "k8s-endpoints"),
-            ("compact_rev_key", "3"),
-            ("/registry/leases/kube-system/apiserver-abc", "k8s-lease"),
-        ] {
-            cluster.ctl(&["put", key, value]);
-        }
-        let before = State::of(&cluster);
-        place.watch(&cluster);
-        place.save();
-        drop(cluster);
-        let members = one_member(&place);
-        let receipt = restore(&place, &["latest"], &members, &["--kubernetes"]);
-        let left_out: [&[u8]; 2] = [b"/registry/masterleases/", b"/registry/peerserverleases/"];
-        let mut want =
-            without(&before, |key, _| !left_out.iter().any(|prefix| key.starts_with(prefix)));
-        want.leases.remove(&own);
-        let restored = boot(version, members);
-        want.assert_same(&State::of(&restored));
-        assert_eq!(receipt["kubernetes"]["encryption_keys"][0]["key"], "key7");
-        let list = receipt["plan"]["checklist"].as_array().unwrap();
-        let checklist = receipt["plan"]["checklist"].to_string();
-        for part in [
-            "key7",
-            "webhooks",
-            "compact_rev_key",
-            "1 nodes",
-            "1 API server leases",
-            "1 pods",
-            "kubectl get nodes",
-            "tokens",
-        ] {
-            assert!(checklist.contains(part), "{part}: {checklist}");
-        }
-        assert!(list[0]["why"].as_str().unwrap().contains("useless without"), "keys come first");
+fn a_kubernetes_store_comes_back_without_lost_api_servers_and_with_a_checklist(
+    version: &EtcdVersion,
+) {
+    let mut place = Backup::new();
+    let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    let grant = |seconds: &str| {
+        let said = cluster.ctl(&["lease", "grant", seconds]);
+        said.split_whitespace().nth(1).unwrap().to_owned()
+    };
+    let (own, shared) = (grant("600"), grant("600"));
+    let put = |key: &str, value: &str, lease: &str| {
+        let lease = format!("--lease={lease}");
+        cluster.ctl(&["put", &lease, key, value]);
+    };
+    put("/registry/masterleases/10.0.0.1", "k8s-endpoint", &own);
+    put("/registry/peerserverleases/apiserver-abc", "k8s-endpoint", &own);
+    put("/registry/masterleases/10.0.0.2", "k8s-endpoint", &shared);
+    put("/registry/events/default/e1", "k8s-event", &shared);
+    for (key, value) in [
+        ("/registry/minions/node-1", "k8s-node"),
+        ("/registry/pods/default/p", "k8s-pod"),
+        ("/registry/secrets/default/s", "k8s:enc:kms:v2:key7:xxxx"),
+        ("/registry/leases/kube-node-lease/node-1", "k8s-lease"),
+        ("/registry/services/endpoints/default/kubernetes", "k8s-endpoints"),
+        ("compact_rev_key", "3"),
+        ("/registry/leases/kube-system/apiserver-abc", "k8s-lease"),
+    ] {
+        cluster.ctl(&["put", key, value]);
     }
+    let before = State::of(&cluster);
+    place.watch(&cluster);
+    place.save();
+    drop(cluster);
+    let members = one_member(&place);
+    let receipt = restore(&place, &["latest"], &members, &["--kubernetes"]);
+    let left_out: [&[u8]; 2] = [b"/registry/masterleases/", b"/registry/peerserverleases/"];
+    let mut want =
+        without(&before, |key, _| !left_out.iter().any(|prefix| key.starts_with(prefix)));
+    want.leases.remove(&own);
+    let restored = boot(version, members);
+    want.assert_same(&State::of(&restored));
+    assert_eq!(receipt["kubernetes"]["encryption_keys"][0]["key"], "key7");
+    let list = receipt["plan"]["checklist"].as_array().unwrap();
+    let checklist = receipt["plan"]["checklist"].to_string();
+    for part in [
+        "key7",
+        "webhooks",
+        "compact_rev_key",
+        "1 nodes",
+        "1 API server leases",
+        "1 pods",
+        "kubectl get nodes",
+        "tokens",
+    ] {
+        assert!(checklist.contains(part), "{part}: {checklist}");
+    }
+    assert!(list[0]["why"].as_str().unwrap().contains("useless without"), "keys come first");
 }
+test_each_version!(a_kubernetes_store_comes_back_without_lost_api_servers_and_with_a_checklist);
 
 #[test]
 fn alarms_are_cleared_unless_they_are_to_stay() {

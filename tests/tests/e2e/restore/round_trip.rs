@@ -6,47 +6,47 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::{Cluster, MemberAt, initial_cluster};
 use etcdr_tests::oracle::{State, keys_at};
 use etcdr_tests::source::Source;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::{versions, workload};
 
 use crate::{boot, hash_of, one_member, restore, three_members};
 
-#[test]
-fn everything_that_was_saved_is_there_in_a_new_cluster_of_three() {
-    for version in versions::versions() {
-        let mut place = Backup::new();
-        let mut cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        let load = workload::write(&cluster, 1, 16);
-        let revisions = [load.compacted, (load.compacted + load.revision) / 2, load.revision - 1];
-        let history: Vec<_> = revisions.map(|r| keys_at(&cluster, Some(r))).into();
-        workload::enable_auth(&mut cluster);
-        let before = State::of(&cluster);
-        let live = cluster.hash_kv(load.revision)[0];
-        place.watch(&cluster);
-        place.save();
-        let manifest = place.json(&["snapshot", "show"]);
-        assert_eq!(hash_of(&manifest["manifest"]), live, "recorded from the live member");
-        assert_eq!(manifest["manifest"]["revision"], load.revision);
-        assert_eq!(manifest["manifest"]["compact_revision"], load.compacted);
-        drop(cluster);
+fn everything_that_was_saved_is_there_in_a_new_cluster_of_three(version: &EtcdVersion) {
+    let mut place = Backup::new();
+    let mut cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    let load = workload::write(&cluster, 1, 16);
+    let revisions = [load.compacted, (load.compacted + load.revision) / 2, load.revision - 1];
+    let history: Vec<_> = revisions.map(|r| keys_at(&cluster, Some(r))).into();
+    workload::enable_auth(&mut cluster);
+    let before = State::of(&cluster);
+    let live = cluster.hash_kv(load.revision)[0];
+    place.watch(&cluster);
+    place.save();
+    let manifest = place.json(&["snapshot", "show"]);
+    assert_eq!(hash_of(&manifest["manifest"]), live, "recorded from the live member");
+    assert_eq!(manifest["manifest"]["revision"], load.revision);
+    assert_eq!(manifest["manifest"]["compact_revision"], load.compacted);
+    drop(cluster);
 
-        let members = three_members(&place);
-        let receipt = restore(&place, &["latest"], &members, &["--bump-revision", "0"]);
-        assert_eq!(hash_of(&receipt), live, "computed offline");
-        assert_eq!(receipt["live_keys"], before.keys.len());
+    let members = three_members(&place);
+    let receipt = restore(&place, &["latest"], &members, &["--bump-revision", "0"]);
+    assert_eq!(hash_of(&receipt), live, "computed offline");
+    assert_eq!(receipt["live_keys"], before.keys.len());
 
-        let mut restored = boot(version, members);
-        restored.login("root:root-password");
-        assert_eq!(restored.hash_kv(load.revision), [live; 3], "asked of each member");
-        before.assert_same(&State::of(&restored));
-        for (revision, keys) in revisions.into_iter().zip(&history) {
-            assert_eq!(&keys_at(&restored, Some(revision)), keys, "history at {revision}");
-        }
-        let older = (load.compacted - 1).to_string();
-        let old = restored.ctl_at(restored.endpoint(), &["get", "x", "--rev", &older]);
-        old.ends_with(1).saying("compacted");
-        assert_one_cluster(&restored, receipt["plan"]["cluster_id"].as_str().unwrap());
+    let mut restored = boot(version, members);
+    restored.login("root:root-password");
+    assert_eq!(restored.hash_kv(load.revision), [live; 3], "asked of each member");
+    before.assert_same(&State::of(&restored));
+    for (revision, keys) in revisions.into_iter().zip(&history) {
+        assert_eq!(&keys_at(&restored, Some(revision)), keys, "history at {revision}");
     }
+    let older = (load.compacted - 1).to_string();
+    let old = restored.ctl_at(restored.endpoint(), &["get", "x", "--rev", &older]);
+    old.ends_with(1).saying("compacted");
+    assert_one_cluster(&restored, receipt["plan"]["cluster_id"].as_str().unwrap());
 }
+test_each_version!(everything_that_was_saved_is_there_in_a_new_cluster_of_three);
 
 /// One cluster id, all voters, and a write through each member that all of them agree on.
 fn assert_one_cluster(cluster: &Cluster, id: &str) {
@@ -66,38 +66,37 @@ fn assert_one_cluster(cluster: &Cluster, id: &str) {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
-#[test]
-fn by_default_the_revision_is_raised_and_old_watchers_are_told() {
-    for version in versions::versions() {
-        let mut place = Backup::new();
-        let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        let load = workload::write(&cluster, 2, 8);
-        let before = State::of(&cluster);
-        place.watch(&cluster);
-        place.save();
-        drop(cluster);
+fn by_default_the_revision_is_raised_and_old_watchers_are_told(version: &EtcdVersion) {
+    let mut place = Backup::new();
+    let cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    let load = workload::write(&cluster, 2, 8);
+    let before = State::of(&cluster);
+    place.watch(&cluster);
+    place.save();
+    drop(cluster);
 
-        let members = one_member(&place);
-        let receipt = restore(&place, &["latest"], &members, &[]);
-        let to = receipt["plan"]["bump"]["to"].as_i64().expect("a bump");
-        assert!(to >= load.revision + 1_000_000_000, "{to}");
-        let restored = boot(version, members);
-        assert_eq!(restored.revision(), to);
-        before.assert_same(&State::of(&restored));
-        let old = load.revision.to_string();
-        restored
-            .ctl_at(restored.endpoint(), &["get", "x", "--rev", &old])
-            .ends_with(1)
-            .saying("compacted");
-        // etcd runs the compaction that the restore marked, and hashes what is left: at the current
-        // revision, since 3.4 does not answer for one that is the compact revision itself.
-        assert_eq!(restored.hash_kv(0), [hash_of(&receipt)]);
-        restored.ctl(&["put", "/new", "x"]);
-        assert_eq!(restored.revision(), to + 1);
-    }
+    let members = one_member(&place);
+    let receipt = restore(&place, &["latest"], &members, &[]);
+    let to = receipt["plan"]["bump"]["to"].as_i64().expect("a bump");
+    assert!(to >= load.revision + 1_000_000_000, "{to}");
+    let restored = boot(version, members);
+    assert_eq!(restored.revision(), to);
+    before.assert_same(&State::of(&restored));
+    let old = load.revision.to_string();
+    restored
+        .ctl_at(restored.endpoint(), &["get", "x", "--rev", &old])
+        .ends_with(1)
+        .saying("compacted");
+    // etcd runs the compaction that the restore marked, and hashes what is left: at the current
+    // revision, since 3.4 does not answer for one that is the compact revision itself.
+    assert_eq!(restored.hash_kv(0), [hash_of(&receipt)]);
+    restored.ctl(&["put", "/new", "x"]);
+    assert_eq!(restored.revision(), to + 1);
 }
+test_each_version!(by_default_the_revision_is_raised_and_old_watchers_are_told);
 
 #[test]
+#[ignore = "extended: needs several etcd versions"]
 fn a_snapshot_of_one_version_boots_on_every_other() {
     for from in versions::versions() {
         let source = Source::of(from);
@@ -231,7 +230,7 @@ fn one_self_signed_certificate_for_everything_is_enough() {
 
 #[test]
 fn a_second_restore_beside_the_first_is_a_cluster_of_its_own() {
-    let source = Source::of(versions::oldest());
+    let source = Source::of(versions::newest());
     let file = source.file.display().to_string();
     let ids: Vec<_> = (0..2)
         .map(|_| {

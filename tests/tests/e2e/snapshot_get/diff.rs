@@ -62,6 +62,7 @@ fn one_command_says_what_changed_between_two_local_times_and_who_did_it() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_dry_run_says_what_vanishes_and_what_comes_back() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |_| ());

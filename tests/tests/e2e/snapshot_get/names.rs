@@ -74,6 +74,7 @@ fn completes(place: &Backup, id: &str) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn damage_is_named_and_the_other_keys_are_given() {
     let mut place = Backup::new();
     let (cluster, mut agents) = super::archiving(&mut place, |_| ());

@@ -7,6 +7,8 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::certs::Certs;
 use etcdr_tests::etcd::{Cluster, Extra, free_port};
 use etcdr_tests::proxy::{Fault, Proxy};
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::{rounds, versions, workload};
 
 /// Fails unless the repository is as `init` left it.
@@ -88,35 +90,27 @@ fn certificates_that_do_not_fit_are_named() {
     assert_eq!(place.ids().len(), 1);
 }
 
-#[test]
-fn users_without_the_right_are_told_which_right() {
-    for version in versions::versions() {
-        let mut place = Backup::new();
-        let mut cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
-        workload::enable_auth(&mut cluster);
-        place.watch(&cluster);
-        place.unset("ETCDCTL_USER");
-        for flags in [&[][..], &["--user", "anna:anna-password"], &["--user", "root:wrong"]] {
-            let said = place.run(&[&["snapshot", "save"], flags].concat()).ends_with(1);
-            assert!(
-                !said.stderr.contains("anna-password"),
-                "a password was printed: {}",
-                said.stderr
-            );
-            assert!(said.stderr.to_lowercase().contains("user"), "{}", said.stderr);
-            assert_clean(&place);
-        }
-        place
-            .run(&["snapshot", "save", "--user", "anna:anna-password"])
-            .ends_with(1)
-            .saying("root");
-        let password = place.path("password");
-        std::fs::write(&password, "root-password\n").unwrap();
-        place.run(&["snapshot", "save", "--user", "root", "--password-file", &password]).ok();
+fn users_without_the_right_are_told_which_right(version: &EtcdVersion) {
+    let mut place = Backup::new();
+    let mut cluster = Cluster::new(version, 1, &PathBuf::from(place.path("live")));
+    workload::enable_auth(&mut cluster);
+    place.watch(&cluster);
+    place.unset("ETCDCTL_USER");
+    for flags in [&[][..], &["--user", "anna:anna-password"], &["--user", "root:wrong"]] {
+        let said = place.run(&[&["snapshot", "save"], flags].concat()).ends_with(1);
+        assert!(!said.stderr.contains("anna-password"), "a password was printed: {}", said.stderr);
+        assert!(said.stderr.to_lowercase().contains("user"), "{}", said.stderr);
+        assert_clean(&place);
     }
+    place.run(&["snapshot", "save", "--user", "anna:anna-password"]).ends_with(1).saying("root");
+    let password = place.path("password");
+    std::fs::write(&password, "root-password\n").unwrap();
+    place.run(&["snapshot", "save", "--user", "root", "--password-file", &password]).ok();
 }
+test_each_version!(users_without_the_right_are_told_which_right);
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn a_stream_cut_at_any_byte_never_becomes_a_snapshot() {
     let mut place = Backup::new();
     let cluster = live(&mut place, 10);
@@ -156,6 +150,7 @@ fn a_stream_cut_at_any_byte_never_becomes_a_snapshot() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_stream_that_falls_silent_is_given_up() {
     let mut place = Backup::new();
     let cluster = live(&mut place, 10);

@@ -68,48 +68,10 @@ fn config() -> CaptureConfig {
     CaptureConfig { back_off, ..CaptureConfig::default() }
 }
 
-#[test]
-fn a_rate_limit_is_kept_and_reached() {
-    let mut place = Backup::new();
-    let _cluster = bulky(&mut place, 16);
-    let began = Instant::now();
-    place.run(&["snapshot", "save", "--rate-limit", "8MiB"]).ok();
-    let took = began.elapsed().as_secs_f64();
-    // What is on its way in buffers, at most 8 MiB, need not be waited for by etcd; all of it
-    // passes the limit.
-    assert!((1.9..6.0).contains(&took), "{took}");
-    place.run(&["verify", "latest", "--level", "content"]).ok();
-    place.run(&["snapshot", "save", "--rate-limit", "0"]).ends_with(2);
-    place.run(&["snapshot", "save", "--rate-limit", "fast"]).ends_with(2);
-}
-
-#[test]
-fn a_read_transaction_that_is_open_too_long_is_given_up_with_nothing_recorded() {
-    let mut place = Backup::new();
-    let cluster = bulky(&mut place, 16);
-    let slow =
-        CaptureConfig { rate_limit: Some(Size::mib(4)), max_hold: Span::seconds(1), ..config() };
-    let pace = Pace::new(&slow, None);
-    let began = Instant::now();
-    let runtime = Runtime::new().unwrap();
-    let error = runtime
-        .block_on(save(&place, StoreOptions::default(), &cluster, &pace, None))
-        .expect_err("it is too slow");
-    assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
-    assert!(!error.is_permanent() && error.diagnosis().next.contains("spool"), "{error}");
-    assert_eq!(place.ids(), Vec::<String>::new());
-    let left: Vec<_> = place.objects().into_iter().filter(|key| key.contains("image")).collect();
-    assert_eq!(left, Vec::<String>::new());
-    // A pace that suits it.
-    let pace = Pace::new(&config(), None);
-    runtime.block_on(save(&place, StoreOptions::default(), &cluster, &pace, None)).unwrap();
-    assert_eq!(place.ids().len(), 1);
-    assert!(pace.held() > Duration::ZERO && pace.held() < Duration::from_secs(30));
-}
-
 /// The bucket accepts no data until the test lets it, so the outcome does not depend on how fast
 /// the host is.
 #[test]
+#[ignore = "extended: slow"]
 fn a_spool_ends_etcds_read_transaction_before_a_slow_store_is_done() {
     let s3 = S3::start();
     let env = s3.env(&s3.address);
@@ -166,6 +128,7 @@ fn a_spool_ends_etcds_read_transaction_before_a_slow_store_is_done() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn compaction_and_defragmentation_during_the_stream_leave_a_sound_snapshot() {
     let mut place = Backup::new();
     let cluster = bulky(&mut place, 12);
@@ -235,4 +198,51 @@ fn a_path_that_cannot_be_a_spool_does_not_cost_the_snapshot() {
     let runtime = Runtime::new().unwrap();
     runtime.block_on(save(&place, StoreOptions::default(), &cluster, &pace, Some(spool))).unwrap();
     assert_eq!(place.ids().len(), 1);
+}
+
+mod timing {
+    use super::*;
+
+    #[test]
+    fn a_rate_limit_is_kept_and_reached() {
+        let mut place = Backup::new();
+        let _cluster = bulky(&mut place, 16);
+        let began = Instant::now();
+        place.run(&["snapshot", "save", "--rate-limit", "8MiB"]).ok();
+        let took = began.elapsed().as_secs_f64();
+        // What is on its way in buffers, at most 8 MiB, need not be waited for by etcd; all of it
+        // passes the limit.
+        assert!((1.9..6.0).contains(&took), "{took}");
+        place.run(&["verify", "latest", "--level", "content"]).ok();
+        place.run(&["snapshot", "save", "--rate-limit", "0"]).ends_with(2);
+        place.run(&["snapshot", "save", "--rate-limit", "fast"]).ends_with(2);
+    }
+
+    #[test]
+    fn a_read_transaction_that_is_open_too_long_is_given_up_with_nothing_recorded() {
+        let mut place = Backup::new();
+        let cluster = bulky(&mut place, 16);
+        let slow = CaptureConfig {
+            rate_limit: Some(Size::mib(4)),
+            max_hold: Span::seconds(1),
+            ..config()
+        };
+        let pace = Pace::new(&slow, None);
+        let began = Instant::now();
+        let runtime = Runtime::new().unwrap();
+        let error = runtime
+            .block_on(save(&place, StoreOptions::default(), &cluster, &pace, None))
+            .expect_err("it is too slow");
+        assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+        assert!(!error.is_permanent() && error.diagnosis().next.contains("spool"), "{error}");
+        assert_eq!(place.ids(), Vec::<String>::new());
+        let left: Vec<_> =
+            place.objects().into_iter().filter(|key| key.contains("image")).collect();
+        assert_eq!(left, Vec::<String>::new());
+        // A pace that suits it.
+        let pace = Pace::new(&config(), None);
+        runtime.block_on(save(&place, StoreOptions::default(), &cluster, &pace, None)).unwrap();
+        assert_eq!(place.ids().len(), 1);
+        assert!(pace.held() > Duration::ZERO && pace.held() < Duration::from_secs(30));
+    }
 }

@@ -46,6 +46,7 @@ fn save(place: &Backup, more: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn the_full_comparison_is_rare_and_the_manifest_says_which_one_it_had() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
@@ -57,7 +58,7 @@ fn the_full_comparison_is_rare_and_the_manifest_says_which_one_it_had() {
     assert_eq!(first["hash_kv"]["agreed"].as_array().unwrap().len(), 3, "{first}");
     assert_eq!(first["agreement"]["last_full"]["snapshot"], first["id"], "{first}");
     let after = asked(&cluster);
-    assert!(before.iter().zip(&after).all(|(before, after)| *after == before + 1), "each once");
+    assert!(before.iter().zip(&after).all(|(before, after)| *after == before + 1.0), "each once");
 
     let second = save(&place, &[]);
     let agreement = &second["agreement"];
@@ -85,6 +86,7 @@ fn the_full_comparison_is_rare_and_the_manifest_says_which_one_it_had() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn members_that_were_restarted_compute_once_and_are_not_asked_again() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
@@ -112,6 +114,7 @@ fn members_that_were_restarted_compute_once_and_are_not_asked_again() {
 }
 
 #[test]
+#[ignore = "extended: needs several etcd versions"]
 fn an_etcd_that_keeps_no_hashes_is_compared_once_a_day() {
     let version = versions::oldest();
     let mut place = Backup::new();
@@ -131,6 +134,7 @@ fn an_etcd_that_keeps_no_hashes_is_compared_once_a_day() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn the_hashes_that_are_kept_name_a_member_with_other_data() {
     let version = versions::newest();
     let mut place = Backup::new();

@@ -10,6 +10,7 @@ use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::{Cluster, MemberAt, initial_cluster};
 use etcdr_tests::fleet::{Agent, until};
 use etcdr_tests::process::{command, finish};
+use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 
 use crate::{boot, three_members};
@@ -34,35 +35,34 @@ pub(crate) fn dissenter(cluster: &Cluster) -> String {
     format!("{:x}", third["ID"].as_u64().unwrap())
 }
 
-#[test]
-fn a_member_that_holds_other_data_is_named_and_the_snapshot_is_suspect() {
-    for version in [versions::oldest(), versions::newest()] {
-        let mut place = Backup::new();
-        let cluster = with_a_dissenter(&mut place, version);
-        place.watch(&cluster);
-        let said = place.run(&["snapshot", "save", "--output", "json"]).ends_with(3);
-        let report = said.saying("unlike").json();
-        let hash = &report["manifest"]["hash_kv"];
-        assert_eq!(hash["agreed"].as_array().unwrap().len(), 2, "{report}");
-        let dissented = hash["dissented"].as_array().unwrap();
-        assert_eq!(dissented.len(), 1, "{report}");
-        let id = dissenter(&cluster);
-        assert_eq!(dissented[0]["member_id"], id, "{report}");
-        assert!(!report["manifest"]["suspect"].as_array().unwrap().is_empty(), "{report}");
-        let list = place.run(&["snapshot", "list"]).ok().stdout_text();
-        assert!(list.contains("SUSPECT"), "{list}");
+fn a_member_that_holds_other_data_is_named_and_the_snapshot_is_suspect(version: &EtcdVersion) {
+    let mut place = Backup::new();
+    let cluster = with_a_dissenter(&mut place, version);
+    place.watch(&cluster);
+    let said = place.run(&["snapshot", "save", "--output", "json"]).ends_with(3);
+    let report = said.saying("unlike").json();
+    let hash = &report["manifest"]["hash_kv"];
+    assert_eq!(hash["agreed"].as_array().unwrap().len(), 2, "{report}");
+    let dissented = hash["dissented"].as_array().unwrap();
+    assert_eq!(dissented.len(), 1, "{report}");
+    let id = dissenter(&cluster);
+    assert_eq!(dissented[0]["member_id"], id, "{report}");
+    assert!(!report["manifest"]["suspect"].as_array().unwrap().is_empty(), "{report}");
+    let list = place.run(&["snapshot", "list"]).ok().stdout_text();
+    assert!(list.contains("SUSPECT"), "{list}");
 
-        // Asked of the dissenter alone: the majority's data is saved all the same.
-        let dissenter = &cluster.endpoints[2];
-        let save = ["snapshot", "save", "--output", "json", "--endpoints", dissenter];
-        let report = place.run(&save).ends_with(3).json();
-        assert_ne!(report["manifest"]["source"]["member_id"], id, "{report}");
-        assert_eq!(report["manifest"]["hash_kv"]["dissented"][0]["member_id"], id, "{report}");
-        assert_eq!(value_in(&place, &report), "agreed");
-    }
+    // Asked of the dissenter alone: the majority's data is saved all the same.
+    let dissenter = &cluster.endpoints[2];
+    let save = ["snapshot", "save", "--output", "json", "--endpoints", dissenter];
+    let report = place.run(&save).ends_with(3).json();
+    assert_ne!(report["manifest"]["source"]["member_id"], id, "{report}");
+    assert_eq!(report["manifest"]["hash_kv"]["dissented"][0]["member_id"], id, "{report}");
+    assert_eq!(value_in(&place, &report), "agreed");
 }
+test_each_version!(a_member_that_holds_other_data_is_named_and_the_snapshot_is_suspect);
 
 #[test]
+#[ignore = "extended: slow"]
 fn without_a_majority_both_sides_are_kept_and_suspect() {
     let version = versions::newest();
     let mut place = Backup::new();

@@ -48,6 +48,7 @@ fn save(place: &Backup, proxy: &GrpcProxy) -> Said {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn no_question_is_needed_however_it_fails() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
@@ -74,6 +75,7 @@ fn no_question_is_needed_however_it_fails() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_snapshot_is_taken_where_nothing_but_the_snapshot_is_granted() {
     let place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
@@ -99,6 +101,7 @@ fn a_snapshot_is_taken_where_nothing_but_the_snapshot_is_granted() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn the_check_says_what_is_missing_and_what_is_only_missed() {
     let place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));

@@ -54,6 +54,7 @@ fn a_store_that_keeps_the_condition_is_remembered_as_such() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn checksums_are_sent_where_they_are_wanted_and_left_out_where_they_are_refused() {
     for (name, wants, refuses, condition) in [
         ("a bucket with a default retention", true, false, true),

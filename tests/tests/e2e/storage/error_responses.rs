@@ -158,6 +158,7 @@ fn a_credentials_file_is_read_in_each_form_or_named_with_its_line() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn odd_variables_are_trimmed_or_refused_by_name() {
     let s3 = S3::start();
     let place = Backup::at(&s3.url(), &s3.env(&s3.address));

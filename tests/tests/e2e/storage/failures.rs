@@ -65,6 +65,7 @@ fn a_store_that_is_down_is_not_called_an_empty_one() {
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
     let dead = format!("http://127.0.0.1:{}", free_port());
     place.set("AWS_ENDPOINT_URL", &dead);
+    std::fs::write(place.path("etcdr.yaml"), "repository: {retry_for: 1s}").unwrap();
     place.run(&["snapshot", "list"]).ends_with(1);
     import(&place).ends_with(1);
     assert_eq!(manifests(&s3), Vec::<String>::new());

@@ -12,6 +12,7 @@ use etcdr_tests::source::Source;
 use etcdr_tests::versions;
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_list_of_a_store_that_hangs_says_so_and_ends() {
     let s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -32,6 +33,7 @@ fn a_list_of_a_store_that_hangs_says_so_and_ends() {
 
 /// A pipe without a writer takes whoever opens it as long as a file server that is gone.
 #[test]
+#[ignore = "extended: slow"]
 fn a_file_server_that_hangs_is_waited_for_like_any_store() {
     let mut place = Backup::new();
     let config = place.path("etcdr.yaml");
@@ -53,6 +55,7 @@ fn a_file_server_that_hangs_is_waited_for_like_any_store() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_store_that_stumbles_for_ten_seconds_costs_no_snapshot() {
     let s3 = S3::start();
     let place = Backup::at(&s3.url(), &s3.env(&s3.address));

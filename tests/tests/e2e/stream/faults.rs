@@ -46,6 +46,7 @@ fn restore(place: &Backup, to: &str, args: &[&str]) -> Said {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_moment_is_built_from_the_newest_snapshot_that_is_sound() {
     let (place, cluster, last) = packed();
     let live = cluster.hash_kv(last)[0];
@@ -81,6 +82,7 @@ fn a_moment_is_built_from_the_newest_snapshot_that_is_sound() {
 
 /// An agent that is killed while it deletes them leaves some.
 #[test]
+#[ignore = "extended: slow"]
 fn short_segments_beside_their_pack_change_no_moment_and_stand_in_for_it() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |config| {
@@ -151,6 +153,7 @@ fn short_segments_beside_their_pack_change_no_moment_and_stand_in_for_it() {
 
 /// It is the oldest object of the stream, and the first that a rule for old objects deletes.
 #[test]
+#[ignore = "extended: slow"]
 fn the_record_of_a_history_takes_no_moment_with_it() {
     let (mut place, cluster, last) = packed();
     let record = place.objects().into_iter().find(|key| key.contains("/histories/")).unwrap();
@@ -186,6 +189,7 @@ fn the_record_of_a_history_takes_no_moment_with_it() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn the_newest_moment_is_a_snapshot_where_the_stream_has_ended() {
     let (place, cluster, last) = packed();
     cluster.ctl(&["put", "/later", "1"]);
@@ -202,6 +206,7 @@ fn the_newest_moment_is_a_snapshot_where_the_stream_has_ended() {
 
 /// Whoever prunes by hand need not know for how long the agents keep changes.
 #[test]
+#[ignore = "extended: slow"]
 fn changes_stay_as_long_as_the_agents_keep_them() {
     for (keep, stays) in [("30d", true), ("1d", false)] {
         let mut place = Backup::new();
@@ -233,6 +238,7 @@ fn changes_stay_as_long_as_the_agents_keep_them() {
 
 /// More deletions at once than an index has room for, and values that etcd puts into one answer.
 #[test]
+#[ignore = "extended: slow"]
 fn much_at_once_is_archived_or_in_a_snapshot() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |_| ());
@@ -275,6 +281,7 @@ async fn fill(endpoint: &str, count: usize) {
 
 /// Between the answer that a revision is there and the watch that begins after it, it can go.
 #[test]
+#[ignore = "extended: randomized loop"]
 fn compactions_while_agents_start_hide_nothing() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
@@ -338,6 +345,7 @@ async fn lease_each(endpoint: &str, count: usize) {
 
 /// A member is asked for each lease, and has other work, too.
 #[test]
+#[ignore = "extended: randomized loop"]
 fn many_leases_at_once_last_as_long_as_they_were_granted() {
     let mut place = Backup::new();
     let (cluster, agents) = archiving(&mut place, |_| ());
@@ -357,6 +365,7 @@ fn many_leases_at_once_last_as_long_as_they_were_granted() {
 /// The old cluster went on after the last change that is archived, and is lost. The new one, which
 /// was restored by the official tool, has its id, and other changes at the same revisions.
 #[test]
+#[ignore = "extended: slow"]
 fn a_revision_of_another_cluster_with_the_same_id_is_not_taken() {
     let mut place = Backup::new();
     let dir = PathBuf::from(place.path("live"));
@@ -400,6 +409,7 @@ fn a_revision_of_another_cluster_with_the_same_id_is_not_taken() {
 
 /// Where a disk is not mounted, its empty folder must not be taken for the repository.
 #[test]
+#[ignore = "extended: slow"]
 fn changes_wait_while_the_disk_of_the_repository_is_away_or_full() {
     let mut place = Backup::new();
     let state = place.path("state");
@@ -455,7 +465,8 @@ fn leases_of_the_last_seconds_before_a_total_loss_last_as_long_as_they_were_gran
     let seldom = |config: &mut Value| config["stream"]["interval"] = "60s".into();
     let (mut cluster, agents) = archiving(&mut place, seldom);
     cluster.ctl(&["put", "/first", "1", &lease_of(&cluster, 77)]);
-    sleep(Duration::from_secs(3));
+    let has_asked = || cluster.metric(0, "grpc_server_handled_total", &["LeaseTimeToLive"]) > 0.0;
+    until("the agent asks for the TTL", has_asked, || agents[0].said());
     // For this one, there is no time to ask.
     cluster.ctl(&["put", "/last", "1", &lease_of(&cluster, 88)]);
     let last = cluster.revision();
@@ -471,6 +482,7 @@ fn leases_of_the_last_seconds_before_a_total_loss_last_as_long_as_they_were_gran
 /// done; and one agent, as such a store allows no more, where what is there is written over. Their
 /// connections to the members are cut at any byte.
 #[test]
+#[ignore = "extended: randomized loop"]
 fn agents_lose_nothing_whatever_the_store_answers() {
     for count in [3, 1] {
         let s3 = S3::start();
@@ -525,6 +537,7 @@ fn agents_lose_nothing_whatever_the_store_answers() {
 /// Another agent has packed fewer revisions from the same one on: the short segments after them are
 /// all there is.
 #[test]
+#[ignore = "extended: slow"]
 fn short_segments_stay_where_another_pack_holds_less() {
     let mut place = Backup::new();
     let (cluster, agents) = archiving(&mut place, |config| {

@@ -92,6 +92,7 @@ fn round(
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn whoever_ends_under_load_every_revision_is_there() {
     let mut s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -173,6 +174,7 @@ fn age(agent: &Agent) -> Option<f64> {
 }
 
 #[test]
+#[ignore = "extended: randomized loop"]
 fn an_agent_stays_small_and_seconds_behind() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
@@ -213,6 +215,7 @@ fn an_agent_stays_small_and_seconds_behind() {
 const ANSWER: usize = 64 << 20;
 
 #[test]
+#[ignore = "extended: slow"]
 fn what_etcd_takes_is_restored_however_large_it_is() {
     let mut place = Backup::new();
     let server_args = vec!["--max-request-bytes=100000000".to_owned()];

@@ -13,7 +13,8 @@ use etcdr_tests::etcd::{Cluster, Extra};
 use etcdr_tests::fleet::until;
 use etcdr_tests::quirks::Refusal;
 use etcdr_tests::s3::S3;
-use etcdr_tests::versions;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::workload::{Rng, enable_auth};
 use hyper::Method;
 use serde_json::json;
@@ -21,6 +22,7 @@ use tokio::runtime::Runtime;
 
 use super::{
     archived, archiving, change, durable, restored, restored_by_etcdutl, segments, streaming,
+    wait_for_next_flush,
 };
 use crate::hash_of;
 
@@ -90,6 +92,7 @@ pub(crate) fn waiting(place: &Backup) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn an_outage_of_the_store_costs_no_change_also_over_a_restart() {
     let mut s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -148,6 +151,7 @@ fn an_outage_of_the_store_costs_no_change_also_over_a_restart() {
 
 /// While the store is away, the cluster is set back, and goes on beyond what waits.
 #[test]
+#[ignore = "extended: slow"]
 fn a_restored_cluster_does_not_go_on_with_what_waits() {
     let mut s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -191,7 +195,7 @@ fn what_was_compacted_stays_so_over_a_restart() {
     });
     (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
     cluster.ctl(&["compaction", &(cluster.revision() - 1).to_string()]);
-    std::thread::sleep(Duration::from_secs(3));
+    wait_for_next_flush(&agents[0]);
     cluster.ctl(&["put", "/a", "known"]);
     archived(&cluster, &agents);
     agents[0].kill();
@@ -231,6 +235,7 @@ fn what_waits_is_sent_also_when_no_member_answers() {
 /// The agent that wrote before ends in the outage, and its last segment has fewer changes than what
 /// waits beside another member.
 #[test]
+#[ignore = "extended: slow"]
 fn what_waits_is_written_also_where_another_agent_has_written_less() {
     let mut s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -249,9 +254,9 @@ fn what_waits_is_written_also_where_another_agent_has_written_less() {
     other.write();
     other.start(&place);
     until("both archive", || durable(&other).is_some(), || other.said());
-    let quiet = || std::thread::sleep(Duration::from_secs(5));
     archived(&cluster, &agents);
-    quiet();
+    wait_for_next_flush(&agents[0]);
+    wait_for_next_flush(&other);
     s3.stop();
     let first = cluster.revision() + 1;
     until(
@@ -283,6 +288,7 @@ fn what_waits_is_written_also_where_another_agent_has_written_less() {
 
 /// Somebody must mend it, and until then nothing is lost.
 #[test]
+#[ignore = "extended: slow"]
 fn changes_wait_while_the_store_refuses_them() {
     let s3 = S3::start();
     let mut place = Backup::at(&s3.url(), &s3.env(&s3.address));
@@ -305,6 +311,7 @@ fn changes_wait_while_the_store_refuses_them() {
 
 /// As when a machine is gone, and its agent runs elsewhere.
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_whose_member_is_gone_reads_another_one() {
     let mut place = Backup::new();
     let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(place.path("live")));
@@ -359,6 +366,7 @@ fn a_gap_is_shown_before_anything_has_changed_after_it() {
 /// etcd ends a connection after the third ping that comes too early, where nothing else goes over
 /// it.
 #[test]
+#[ignore = "extended: slow"]
 fn a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says() {
     let mut place = Backup::new();
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
@@ -380,27 +388,25 @@ fn a_member_that_allows_few_pings_is_pinged_as_often_as_the_file_says() {
 }
 
 /// etcd says in the first answer of a watch that it does not know the token.
-#[test]
-fn a_watch_begins_with_a_fresh_token_where_the_old_one_has_expired() {
+fn a_watch_begins_with_a_fresh_token_where_the_old_one_has_expired(version: &EtcdVersion) {
     let place = Backup::new();
-    for version in versions::versions() {
-        let server_args = vec!["--auth-token-ttl=1".to_owned()];
-        let dir = PathBuf::from(place.path(&version.text()));
-        let extra = Extra { server_args, ..Extra::default() };
-        let mut cluster = Cluster::new_with(version, 1, &dir, extra);
-        enable_auth(&mut cluster);
-        Runtime::new().unwrap().block_on(async {
-            let user = |text: &str| {
-                let mut options = ConnectOptions::new(cluster.endpoint());
-                options.user = Some(text.to_owned());
-                options
-            };
-            let root = Client::connect(&user("root:root-password")).await.unwrap();
-            tokio::time::sleep(Duration::from_secs(4)).await;
-            root.watch_all(Revision(1)).await.unwrap();
-            let anna = Client::connect(&user("anna:anna-password")).await.unwrap();
-            let error = anna.watch_all(Revision(1)).await.unwrap_err().to_string();
-            assert!(error.contains("refused Watch to anna"), "{}: {error}", version.text());
-        });
-    }
+    let server_args = vec!["--auth-token-ttl=1".to_owned()];
+    let dir = PathBuf::from(place.path(&version.text()));
+    let extra = Extra { server_args, ..Extra::default() };
+    let mut cluster = Cluster::new_with(version, 1, &dir, extra);
+    enable_auth(&mut cluster);
+    Runtime::new().unwrap().block_on(async {
+        let user = |text: &str| {
+            let mut options = ConnectOptions::new(cluster.endpoint());
+            options.user = Some(text.to_owned());
+            options
+        };
+        let root = Client::connect(&user("root:root-password")).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        root.watch_all(Revision(1)).await.unwrap();
+        let anna = Client::connect(&user("anna:anna-password")).await.unwrap();
+        let error = anna.watch_all(Revision(1)).await.unwrap_err().to_string();
+        assert!(error.contains("refused Watch to anna"), "{}: {error}", version.text());
+    });
 }
+test_each_version!(a_watch_begins_with_a_fresh_token_where_the_old_one_has_expired);

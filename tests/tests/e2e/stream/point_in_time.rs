@@ -13,7 +13,9 @@ use serde_json::Value;
 
 use super::retention::Later;
 use super::stored_segments::packed;
-use super::{archived, change, durable, restored, segments, streaming, writes};
+use super::{
+    archived, change, durable, restored, segments, streaming, wait_for_next_flush, writes,
+};
 use crate::hash_of;
 use crate::snapshot_save::member_consistency::{dissenter, with_a_dissenter};
 use crate::snapshot_save::without_quorum::leader;
@@ -32,6 +34,7 @@ fn proven(place: &Backup, args: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_moment_is_drilled_verified_and_inspected_like_a_snapshot() {
     let (mut place, cluster, last) = packed();
     place.set("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
@@ -71,6 +74,7 @@ fn a_moment_is_drilled_verified_and_inspected_like_a_snapshot() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_moment_that_is_held_stays_when_all_around_it_goes() {
     let (place, cluster, last) = packed();
     let (packs, short) = (segments(&place, "packs"), segments(&place, "live"));
@@ -140,6 +144,7 @@ fn restore(place: &Backup, name: &str) -> Said {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn members_are_compared_and_one_that_holds_other_data_is_named() {
     let version = versions::newest();
     let mut place = Backup::new();
@@ -164,12 +169,14 @@ fn members_are_compared_and_one_that_holds_other_data_is_named() {
 
 /// What a member holds decides what a transaction does there: its rows are others from then on.
 #[test]
+#[ignore = "extended: slow"]
 fn the_majority_is_archived_also_by_an_agent_beside_another_member() {
     archives_the_majority(|stream| stream["prove"] = "6s".into());
 }
 
 /// Long before the members' hashes are compared, another one has other changes.
 #[test]
+#[ignore = "extended: slow"]
 fn a_second_member_notices_that_the_first_one_has_other_changes() {
     archives_the_majority(|stream| {
         (stream["prove"], stream["witness"]) = ("24h".into(), true.into());
@@ -219,6 +226,7 @@ fn said(place: &Backup) -> Vec<i64> {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn the_hash_that_a_member_keeps_of_each_compaction_proves_the_stream() {
     for version in versions::versions() {
         let mut place = Backup::new();
@@ -235,8 +243,7 @@ fn the_hash_that_a_member_keeps_of_each_compaction_proves_the_stream() {
             change(&cluster, &mut rng, 8);
             compacted.push(archived(&cluster, &agents) - 3);
             cluster.ctl(&["compaction", &compacted[compacted.len() - 1].to_string()]);
-            // The agent looks every second.
-            std::thread::sleep(std::time::Duration::from_secs(3));
+            wait_for_next_flush(&agents[0]);
         }
         cluster.ctl(&["put", "/after", "it"]);
         archived(&cluster, &agents);
@@ -252,6 +259,7 @@ fn the_hash_that_a_member_keeps_of_each_compaction_proves_the_stream() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn members_that_are_restored_apart_from_one_moment_fit() {
     let (place, _, last) = packed();
     let content = |name: &str, to| restored(&place, name, to)["plan"]["content_sha256"].clone();

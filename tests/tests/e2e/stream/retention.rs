@@ -50,6 +50,7 @@ impl Later {
 type Newer = fn(&Backup, &Later);
 
 #[test]
+#[ignore = "extended: slow"]
 fn no_snapshot_takes_the_place_of_one_that_changes_are_added_to() {
     let cases: [(&str, Newer); 3] = [
         ("folded", |place, later| {
@@ -163,6 +164,7 @@ fn a_lost_record_is_found_again_beside_older_and_imported_snapshots() {
 
 /// A machine that stood still reads afterwards what was changed meanwhile.
 #[test]
+#[ignore = "extended: slow"]
 fn what_was_changed_while_the_agent_stood_still_is_late() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |_| ());

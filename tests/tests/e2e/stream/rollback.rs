@@ -43,6 +43,7 @@ fn start_again(agent: &mut Agent, place: &Backup, cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn what_was_lost_and_what_came_after_are_never_mixed() {
     let ways: [(&str, SetBack); 2] = [
         ("etcdutl", |cluster, _, file| restored_by_etcdutl(cluster, file)),
@@ -104,6 +105,7 @@ fn what_was_lost_and_what_came_after_are_never_mixed() {
 
 /// The last that is archived is a heartbeat, which has one value for ever.
 #[test]
+#[ignore = "extended: slow"]
 fn equal_heartbeats_join_no_lost_cluster_with_the_restored_one() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |_| ());
@@ -128,6 +130,7 @@ fn equal_heartbeats_join_no_lost_cluster_with_the_restored_one() {
 
 /// A deployment that is repeated ends with the same words, at the same revision.
 #[test]
+#[ignore = "extended: slow"]
 fn an_equal_last_change_joins_no_lost_cluster_with_the_one_of_an_older_disk() {
     let mut place = Backup::new();
     let (mut cluster, mut agents) = archiving(&mut place, |_| ());
@@ -273,6 +276,7 @@ fn brings_back(agent: &Agent) -> Option<String> {
 /// Whoever looks at an agent after a loss gets the command that brings back the last change. After
 /// a second loss, that is of the restored cluster, whose id is another one.
 #[test]
+#[ignore = "extended: slow"]
 fn an_agent_names_what_brings_back_the_last_change_after_each_loss() {
     let mut place = Backup::new();
     let (mut cluster, mut agents) = archiving(&mut place, |_| ());
@@ -348,6 +352,7 @@ fn a_repository_that_keeps_changes_longer_keeps_those_that_the_first_one_deletes
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_clock_that_was_ahead_for_a_while_changes_no_later_time() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |_| ());
@@ -375,6 +380,7 @@ fn a_clock_that_was_ahead_for_a_while_changes_no_later_time() {
 
 /// Somebody restores the wrong moment, sees it, and starts the old cluster again.
 #[test]
+#[ignore = "extended: slow"]
 fn after_a_restore_is_undone_the_old_cluster_is_the_newest_again() {
     let mut place = Backup::new();
     let (mut cluster, mut agents) = archiving(&mut place, |_| ());

@@ -132,6 +132,7 @@ const PLANTED: [Planted; 9] = [
 
 /// What is archived between the snapshots is encrypted to the new key, too, and is all there.
 #[test]
+#[ignore = "extended: slow"]
 fn changes_are_encrypted_to_others_with_the_snapshots() {
     let (mut place, cluster, last) = packed();
     let live = cluster.hash_kv(last)[0];
@@ -167,6 +168,7 @@ fn changes_are_encrypted_to_others_with_the_snapshots() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn every_fault_of_the_stream_is_found_at_its_level() {
     let (place, cluster, last) = packed();
     let codes = |report: &Value| -> BTreeSet<String> {
@@ -207,6 +209,7 @@ fn every_fault_of_the_stream_is_found_at_its_level() {
 /// An agent deletes the short segments of a pack after the next one. Of its last pack, nobody does
 /// when it ends.
 #[test]
+#[ignore = "extended: slow"]
 fn a_prune_deletes_the_short_segments_that_a_pack_has() {
     let mut place = Backup::new();
     let (cluster, mut agents) = archiving(&mut place, |config| {
@@ -239,6 +242,7 @@ fn a_prune_deletes_the_short_segments_that_a_pack_has() {
 
 /// A bucket with object lock, or credentials that may not delete.
 #[test]
+#[ignore = "extended: slow"]
 fn changes_that_the_store_does_not_let_go_are_counted_and_go_later() {
     let closed = Arc::new(AtomicBool::new(true));
     let gate = Arc::clone(&closed);
@@ -274,6 +278,7 @@ fn changes_that_the_store_does_not_let_go_are_counted_and_go_later() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn whoever_releases_a_hold_releases_no_other_one() {
     let (place, _cluster, last) = packed();
     let moment = |back: i64| format!("@r{}", last - back);
@@ -303,6 +308,7 @@ fn whoever_releases_a_hold_releases_no_other_one() {
 
 /// Whoever destroys the old identity after a change of keys must not lose what came since.
 #[test]
+#[ignore = "extended: slow"]
 fn a_running_agent_encrypts_changes_to_the_new_key_and_signs_with_it() {
     let mut place = Backup::new();
     let signing = place.path("keys/signing.key");
@@ -465,6 +471,7 @@ fn a_snapshot_that_nobody_signed_stops_no_agent_and_no_restore() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn changes_are_copied_and_a_moment_is_restored_from_the_copy() {
     let (place, cluster, last) = packed();
     let live = cluster.hash_kv(last)[0];
@@ -510,6 +517,7 @@ fn is_moment(entry: &std::fs::DirEntry) -> bool {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn changed_users_are_in_a_snapshot_at_once() {
     // Older ones do not say that they have changed.
     if versions::newest().number < (3, 5, 0) {
@@ -561,6 +569,7 @@ type Spoiled<'a> = (&'a str, &'a dyn Fn(&Backup));
 
 /// Whoever can write to the store can put sound segments into wrong places, and change heads.
 #[test]
+#[ignore = "extended: slow"]
 fn what_is_not_the_segment_of_its_place_is_no_moment() {
     let (place, _cluster, last) = packed();
     let (folder, kept) = (place.object("default/deltas"), PathBuf::from(place.path("kept")));
