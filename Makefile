@@ -2,24 +2,29 @@
 export ETCD_BIN_DIR
 
 help:
-	@echo "make demo    save, destroy, restore and prove, on a real etcd"
-	@echo "make test    every test, on every etcd version that can be had here"
-	@echo "make test-kube  the Helm chart, bad input, upgrades and losses on a real Kubernetes node"
-	@echo "make bench   speed and memory, side by side with the official tools"
-	@echo "make lint    formatting and lints, as the gate runs them"
-	@echo "make dist    packages, archive and container image of a release, in dist/"
-	@echo "make audit   known weaknesses of the dependencies"
-	@echo "make setup   only fetch what demo and test need"
+	@echo "make demo           back up, destroy, restore and verify a real etcd"
+	@echo "make test           unit tests, and every command end to end on one etcd version"
+	@echo "make test-all       also other etcd versions, slow tests, packaging and Kubernetes"
+	@echo "make test-extended  only what test-all adds to test"
+	@echo "make test-kube      every scenario on a real Kubernetes node"
+	@echo "make bench          speed and memory, side by side with the official tools"
+	@echo "make lint           formatting and lints, as CI runs them"
+	@echo "make dist           packages, archive and container image of a release, in dist/"
+	@echo "make audit          known vulnerabilities in dependencies"
+	@echo "make setup          only download what test-all needs"
 
 demo:
 	CARGO_INCREMENTAL=0 cargo build --package etcdr
 	ETCD_BIN_DIR="$$(scripts/etcd-install)" "$$(scripts/built-binary)" demo
 
-# Four tests at once also on two cores: most of them wait for etcd.
-test: setup binary
-	cargo test --workspace --no-run
-	ETCDR_BIN="$${ETCDR_BIN:-$$(scripts/built-binary)}" RUST_TEST_THREADS="$${RUST_TEST_THREADS:-4}" scripts/test
-	ETCDR="$${ETCDR_BIN:-$$(scripts/built-binary)}" tests/kube/run recovery
+test: setup-quick
+	scripts/test quick
+
+test-extended: setup
+	scripts/test extended
+
+test-all: setup
+	scripts/test all
 
 test-kube: setup binary
 	ETCDR="$${ETCDR_BIN:-$$(scripts/built-binary)}" tests/kube/run
@@ -38,6 +43,8 @@ lint:
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	cargo clippy --workspace --no-default-features --features etcdr-tests/shared-build --locked \
 		-- -D warnings
+	scripts/lint-tools
+	scripts/lint-scripts
 	scripts/check-arm64
 	scripts/check-advisories
 
@@ -47,9 +54,16 @@ audit:
 dist:
 	scripts/dist
 
-setup:
+# The dependency checks run cargo offline for every target platform, so they need more crates than
+# a build downloads.
+setup-quick:
+	scripts/etcd-install >/dev/null
+	cargo fetch --locked
+
+setup: setup-quick
 	scripts/etcd-versions
 	scripts/debian-systems
 	scripts/kube-packages
+	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-kube binary bench lint audit dist setup
+.PHONY: help demo test test-extended test-all test-kube binary bench lint audit dist setup-quick setup

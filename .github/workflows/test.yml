@@ -19,5 +19,5 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v6
-      # make setup, make lint, make test
+      # make setup, make lint, make test, make test-extended
       - run: .ci/run
