@@ -5,7 +5,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_operations::Work;
 use etcdr_repository::StoreFault;
-use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, ExitCode};
+use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, ExitCode, Subcommand, message};
 
 /// Why an agent does not do, or gives up, what it would do.
 #[derive(Debug, thiserror::Error)]
@@ -143,12 +143,16 @@ impl Diagnose for Error {
             Self::PauseContended => Diagnosis::transient(
                 ExitCode::Claimed,
                 "No pause of others was changed.",
-                "See `etcdr status` for what is paused, and try again.",
+                message!["See ", Subcommand::Status, " for what is paused, and try again."],
             ),
             Self::NoTimeToDrill | Self::DrillEnded { .. } => Diagnosis::transient(
                 ExitCode::Failed,
                 "A drill changes neither the repository nor the live cluster.",
-                "Run `etcdr drill`, best on a machine that is no member of the cluster.",
+                message![
+                    "Run ",
+                    Subcommand::Drill,
+                    ", best on a machine that is no member of the cluster."
+                ],
             ),
             Self::Stopping => Diagnosis::permanent(
                 ExitCode::Interrupted,

@@ -17,7 +17,7 @@ use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{CertificateStatus, Level, PruneReport, Verdict};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{ClusterId, MemberId, Quorum, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, MemberId, MessagePart, Quorum, Revision, SnapshotId};
 
 /// Something that happened.
 #[derive(Debug, Clone)]
@@ -79,6 +79,8 @@ pub enum Event {
         error: String,
         /// What to do about it.
         next: String,
+        /// The parts of `next`; empty if it is plain text.
+        next_parts: Vec<MessagePart>,
         /// Whether a snapshot could not be written; else something could not be read.
         write: bool,
         /// Whether the bucket, or what makes it a repository, is not there.
@@ -492,6 +494,8 @@ pub struct CopyFailure {
     pub error: String,
     /// What to do about it.
     pub next: String,
+    /// The parts of `next`; empty if it is plain text.
+    pub next_parts: Vec<MessagePart>,
 }
 
 /// How far the changes between the snapshots are copied into a further repository.

@@ -32,7 +32,7 @@ impl Log {
                 let news = self.is_news(schedule, *outcome, holder);
                 claim(schedule, &tick.to_rfc3339(), *outcome, holder, news);
             }
-            Event::Recipients { used, changed, note } => {
+            Event::Recipients { used, changed, note, .. } => {
                 let used = used.iter().map(|list| match list.as_slice() {
                     [] => "nobody: they are not encrypted".to_owned(),
                     list => list.join(", "),

@@ -143,9 +143,9 @@ impl Shared {
 
     /// The store, or the way to it, failed; with `write`, while something was written.
     fn store_failed(&self, error: &Error, write: bool) {
-        let (text, next) = (error.to_string(), error.diagnosis().next.into_owned());
+        let (next, next_parts) = error.diagnosis().advice().into_fields();
         let gone = error.is_repository_missing();
-        self.emit(&Event::StoreFailed { error: text, next, write, gone });
+        self.emit(&Event::StoreFailed { error: error.to_string(), next, next_parts, write, gone });
     }
 
     /// A capture failed. Where the store is the cause, that is one event more and not two troubles.

@@ -212,7 +212,7 @@ fn drill_warning(about: &About, drills: &DrillStatus, now: DateTime<Utc>) -> Opt
         _ if !drills.on_target => &NOT_PROVEN,
         _ => return None,
     };
-    let said = drills.last.as_ref().filter(|_| *kind != NOT_PROVEN);
+    let said = drills.last.as_ref().filter(|_| kind.code != NOT_PROVEN.code);
     let since = said.or(drills.proven.as_ref()).map_or(about.started_at, |one| one.ended_at);
     let target = Span::seconds(drills.target_age_seconds);
     let text = match said {

@@ -23,7 +23,7 @@ use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::{OnDataLoss, OnSupervisorDeath, Validation};
 use etcdr_schemas::diagnose::carry;
 use etcdr_schemas::report::{Finding, NodeStatus};
-use etcdr_schemas::{ClusterId, NodePhase, Progress};
+use etcdr_schemas::{ClusterId, Message, NodePhase, Progress, Subcommand, message};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -102,9 +102,9 @@ enum Next {
         recovered: Option<ClusterId>,
     },
     /// It is tried again after a pause.
-    Pause { why: String, next: String, pause: Duration },
+    Pause { why: String, next: Message, pause: Duration },
     /// A person is needed.
-    Rest { why: String, next: String },
+    Rest { why: String, next: Message },
 }
 
 /// The loop and what it remembers.
@@ -189,14 +189,14 @@ impl Loop {
                 self.replace(&why, &endpoints, asked, recovered).await
             }
             Next::Pause { why, next, pause } => {
-                self.say(NodePhase::Waiting, &why, &next, None);
+                self.say(NodePhase::Waiting, &why, next, None);
                 match tokio::time::timeout(pause, self.order()).await {
                     Ok(order) => self.obey(order),
                     Err(_) => Next::Check,
                 }
             }
             Next::Rest { why, next } => {
-                self.say(NodePhase::Resting, &why, &next, None);
+                self.say(NodePhase::Resting, &why, next, None);
                 let order = self.order().await;
                 self.obey(order)
             }
@@ -229,18 +229,18 @@ impl Loop {
                 Next::Replace { why, endpoints, asked: true, recovered: None }
             }
             Order::Leave => {
-                let next = "Let the member run first: `etcdr node retry`.".to_owned();
+                let next = message!["Let the member run first: ", Subcommand::NodeRetry, "."];
                 Next::Rest { why: "a member that does not run cannot leave".to_owned(), next }
             }
         }
     }
 
-    fn trouble(&self, why: &str, next: &str) -> Next {
-        Next::Pause { why: why.to_owned(), next: next.to_owned(), pause: LOOK_AGAIN }
+    fn trouble(&self, why: &str, next: impl Into<Message>) -> Next {
+        Next::Pause { why: why.to_owned(), next: next.into(), pause: LOOK_AGAIN }
     }
 
     /// Tries again, ever more rarely: what is in the way may pass without a person.
-    fn later(&mut self, why: String, next: String) -> Next {
+    fn later(&mut self, why: String, next: Message) -> Next {
         let failing = Failing::again(self.failing);
         self.failing = Some(failing);
         Next::Pause { why, next, pause: failing.pause() }
@@ -252,7 +252,14 @@ impl Loop {
     }
 
     /// Says what the node does: in its log, and in its state folder for `etcdr node status`.
-    fn say(&mut self, phase: NodePhase, why: &str, next: &str, etcd_pid: Option<i32>) {
+    fn say(
+        &mut self,
+        phase: NodePhase,
+        why: &str,
+        next: impl Into<Message>,
+        etcd_pid: Option<i32>,
+    ) {
+        let (next, next_parts) = next.into().into_fields();
         debug_assert!(self.phase.may_become(phase), "{:?} to {phase:?}", self.phase);
         self.phase = phase;
         let summary = summary(phase, why);
@@ -267,7 +274,8 @@ impl Loop {
         let status = NodeStatus {
             phase,
             why: why.to_owned(),
-            next: next.to_owned(),
+            next,
+            next_parts,
             since: (self.with.clock)(),
             etcdr_pid: std::process::id(),
             etcd_pid,
@@ -361,11 +369,25 @@ impl Loop {
 // Looks at the data directory before a start.
 
 /// How a person goes on with a member whose data are gone.
-const WAYS: &str = "While the others have quorum: `etcdr node replace` makes it a new member. Else \
-     restore a snapshot (`etcdr restore --help`), then `etcdr node adopt`.";
+fn lost_data_advice() -> Message {
+    message![
+        "While the others have quorum: ",
+        Subcommand::NodeReplace,
+        " makes it a new member. Else restore a snapshot (",
+        Subcommand::Restore.args(["--help"]),
+        "), then ",
+        Subcommand::NodeAdopt,
+        "."
+    ]
+}
 
-const FOREIGN: &str =
-    "If you restored them, say so: `etcdr node adopt`. Else put the right ones there.";
+fn foreign_data_advice() -> Message {
+    message![
+        "If you restored them, say so: ",
+        Subcommand::NodeAdopt,
+        ". Else put the right ones there."
+    ]
+}
 
 impl Loop {
     async fn check(&mut self) -> Next {
@@ -393,7 +415,8 @@ impl Loop {
             Ok(record) => record,
             Err(error) => {
                 let why = format!("what this machine knows of its member cannot be read: {error}");
-                return self.trouble(&why, "Mend the file, or `etcdr node adopt`.");
+                return self
+                    .trouble(&why, message!["Mend the file, or ", Subcommand::NodeAdopt, "."]);
             }
         };
         match self.examine(record).await {
@@ -408,11 +431,13 @@ impl Loop {
             Condition::Foreign { member, cluster, why } => {
                 match self.finish_recovery(member, cluster).await {
                     Some(next) => next,
-                    None => self.trouble(&why, FOREIGN),
+                    None => self.trouble(&why, foreign_data_advice()),
                 }
             }
             Condition::Lost(why) | Condition::Damaged(why) => Next::Heal(why),
-            Condition::Unchecked { why, next } => self.trouble(&why, &next),
+            Condition::Unchecked { why, next, next_parts } => {
+                self.trouble(&why, Message::from_fields(&next, &next_parts))
+            }
         }
     }
 
@@ -447,6 +472,7 @@ impl Loop {
         found.unwrap_or_else(|error| Condition::Unchecked {
             why: format!("the check of the data failed: {error}"),
             next: "Report this, with the log.".to_owned(),
+            next_parts: Vec::new(),
         })
     }
 
@@ -468,10 +494,15 @@ impl Loop {
                     "the repository has {count} snapshots of cluster {}, and this node has no data",
                     settings.config.cluster
                 ),
-                next: "Restore one (`etcdr restore --help`) and say `etcdr node retry`; or join a \
-                       cluster that runs (`etcdr node replace --endpoint URL`). For an empty \
-                       cluster in its place, start once with --bootstrap-empty."
-                    .to_owned(),
+                next: message![
+                    "Restore one (",
+                    Subcommand::Restore.args(["--help"]),
+                    ") and say ",
+                    Subcommand::NodeRetry,
+                    "; or join a cluster that runs (",
+                    Subcommand::NodeReplace.args(["--endpoint", "URL"]),
+                    "). For an empty cluster in its place, start once with --bootstrap-empty."
+                ],
             },
             Err(error) => self.trouble(
                 &format!("nobody knows whether this cluster has snapshots: {error}"),
@@ -485,7 +516,7 @@ impl Loop {
             OnDataLoss::Join | OnDataLoss::Recover => {
                 Next::Replace { why, endpoints: Vec::new(), asked: false, recovered: None }
             }
-            OnDataLoss::Fail => Next::Rest { why, next: WAYS.to_owned() },
+            OnDataLoss::Fail => Next::Rest { why, next: lost_data_advice() },
         }
     }
 }

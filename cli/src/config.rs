@@ -8,7 +8,7 @@ use etcdr_agent::configuration;
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, Refused, Runner};
-use etcdr_schemas::{ExitCode, secrets};
+use etcdr_schemas::{ExitCode, Subcommand, message, secrets};
 
 use crate::document::{Document, DocumentError};
 use crate::exit::CliError;
@@ -179,8 +179,11 @@ pub(crate) fn missing() -> CliError {
     CliError {
         what: "no configuration was found".into(),
         safe: "Nothing was done.".into(),
-        next: "Name it with --config FILE or ETCDR_CONFIG; `etcdr config example` prints one."
-            .into(),
+        next: message![
+            "Name it with --config FILE or ETCDR_CONFIG; ",
+            Subcommand::ConfigExample,
+            " prints one."
+        ],
         code: ExitCode::Config,
     }
 }
@@ -191,10 +194,13 @@ pub(crate) fn invalid(path: &Path, problems: &[Problem]) -> CliError {
     CliError {
         what: format!("{} is not a valid configuration: {}", path.display(), lines.join("; ")),
         safe: "Nothing was done.".into(),
-        next: "Mend the keys that are named; `etcdr config check` says more, \
-               `etcdr config example` shows every key. To go without the file: \
-               --config /dev/null."
-            .into(),
+        next: message![
+            "Mend the keys that are named; ",
+            Subcommand::ConfigCheck,
+            " says more, ",
+            Subcommand::ConfigExample,
+            " shows every key. To go without the file: --config /dev/null."
+        ],
         code: ExitCode::Config,
     }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::error::Error;
 use std::ffi::OsString;
-use std::fmt::Write as _;
+
 use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -13,7 +13,7 @@ use etcdr_restore_engine::quote;
 use etcdr_schemas::diagnose::carried;
 use etcdr_schemas::report::{ErrorReport, Named as _};
 use etcdr_schemas::secrets::hide;
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode};
+use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart};
 
 use crate::failure::Failure;
 use crate::options::OutputFormat;
@@ -25,13 +25,13 @@ use crate::output;
 pub(crate) struct CliError {
     pub(crate) what: String,
     pub(crate) safe: Cow<'static, str>,
-    pub(crate) next: Cow<'static, str>,
+    pub(crate) next: Message,
     pub(crate) code: ExitCode,
 }
 
 impl CliError {
     /// What was typed cannot be done.
-    pub(crate) fn usage(what: impl Into<String>, next: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn usage(what: impl Into<String>, next: impl Into<Message>) -> Self {
         Self {
             what: what.into(),
             safe: "Nothing was done.".into(),
@@ -59,7 +59,11 @@ pub(crate) fn unexpected() -> CliError {
 
 /// Reports an error and gives the exit code. A reader that closed our stdout is not an error.
 /// `typed` are the flags of every command that were typed for this one.
-pub(crate) fn report(error: &Failure, format: OutputFormat, typed: &str) -> process::ExitCode {
+pub(crate) fn report(
+    error: &Failure,
+    format: OutputFormat,
+    typed: &[GlobalFlag],
+) -> process::ExitCode {
     if error.is::<output::ReaderGone>() {
         return process::ExitCode::from(ExitCode::Done as u8);
     }
@@ -67,8 +71,7 @@ pub(crate) fn report(error: &Failure, format: OutputFormat, typed: &str) -> proc
     if let Some(help) = error.downcast_ref() {
         return not_understood(help);
     }
-    let mut report = explain(error);
-    report.next = complete(&report.next, typed);
+    let report = explain(error, typed);
     let code = report.exit_code;
     if format == OutputFormat::Table {
         output::say(format!("error: {}", report.error));
@@ -84,13 +87,13 @@ pub(crate) fn report(error: &Failure, format: OutputFormat, typed: &str) -> proc
 #[derive(Clone)]
 pub(crate) struct Interruption {
     format: OutputFormat,
-    typed: String,
+    typed: Vec<GlobalFlag>,
     /// Whether the command has ended by itself, and says so.
     over: Arc<Mutex<bool>>,
 }
 
 impl Interruption {
-    pub(crate) fn new(format: OutputFormat, typed: String) -> Self {
+    pub(crate) fn new(format: OutputFormat, typed: Vec<GlobalFlag>) -> Self {
         Self { format, typed, over: Arc::default() }
     }
 
@@ -110,35 +113,31 @@ impl Interruption {
     }
 }
 
-/// Adds the flags that were typed to the commands of ours in a sentence: without them, they would
-/// look at another repository or cluster. Those that a command has already stay as they are.
-fn complete(next: &str, typed: &str) -> String {
-    let mut parts: Vec<String> = next.split('`').map(str::to_owned).collect();
-    // Every second part is between backticks.
-    for part in parts.iter_mut().skip(1).step_by(2) {
-        let needs =
-            !["etcdr keygen", "etcdr config example"].iter().any(|own| part.starts_with(own));
-        if !part.starts_with("etcdr ") || !needs {
-            continue;
-        }
-        let command = part.clone();
-        for flag in typed.split(BETWEEN).filter(|flag| !flag.is_empty()) {
-            let name = flag.split(' ').next();
-            if !command.split(' ').any(|word| word.split('=').next() == name) {
-                part.push(' ');
-                part.push_str(flag);
-            }
-        }
-    }
-    parts.join("`")
+/// A global flag that the user passed, such as `--repository usb`.
+#[derive(Debug, Clone)]
+pub(crate) struct GlobalFlag {
+    /// The flag, with its dashes.
+    name: String,
+    value: String,
 }
 
-/// Stands before each flag that was typed; no argument can hold it.
-const BETWEEN: char = '\0';
+/// Adds the user's global flags to the suggested commands, which would otherwise work on another
+/// repository or cluster. A flag that a command already has takes precedence.
+fn with_global_flags(advice: Message, flags: &[GlobalFlag]) -> Message {
+    advice.edit_commands(|command| {
+        if !command.takes_global_flags {
+            return;
+        }
+        let missing: Vec<_> = flags.iter().filter(|flag| !command.has_flag(&flag.name)).collect();
+        for flag in missing {
+            command.args.extend([flag.name.clone(), quote(&flag.value)]);
+        }
+    })
+}
 
 /// The flags of every command that are typed in a command line, and that decide what it works on.
-pub(crate) fn typed(matches: &clap::ArgMatches) -> String {
-    let mut typed = String::new();
+pub(crate) fn typed(matches: &clap::ArgMatches) -> Vec<GlobalFlag> {
+    let mut typed = Vec::new();
     let mut matches = matches;
     while let Some((_, inner)) = matches.subcommand() {
         matches = inner;
@@ -150,7 +149,8 @@ pub(crate) fn typed(matches: &clap::ArgMatches) -> String {
         }
         let flag = name.replace('_', "-");
         for value in matches.get_raw(id).into_iter().flatten() {
-            let _ = write!(typed, "{BETWEEN}--{flag} {}", quote(&value.to_string_lossy()));
+            let value = value.to_string_lossy().into_owned();
+            typed.push(GlobalFlag { name: format!("--{flag}"), value });
         }
     }
     typed
@@ -175,7 +175,7 @@ pub(crate) fn not_understood(error: &clap::Error) -> process::ExitCode {
     report(
         &CliError::usage(what, "Run the command with --help to see what it takes.").into(),
         format,
-        "",
+        &[],
     )
 }
 
@@ -211,12 +211,15 @@ pub(crate) fn code(error: &Failure) -> ExitCode {
 }
 
 /// What happened, what is safe, and what to do next.
-pub(crate) fn explain(error: &Failure) -> ErrorReport {
+pub(crate) fn explain(error: &Failure, typed: &[GlobalFlag]) -> ErrorReport {
     let found = &error.diagnosis;
+    let advice = with_global_flags(as_sentence(&found.advice()), typed);
+    let (next, next_parts) = advice.into_fields();
     ErrorReport {
         error: sentence(error),
         safe: capital(&found.safe),
-        next: capital(&found.next),
+        next,
+        next_parts,
         exit_code: found.code as u8,
     }
 }
@@ -235,17 +238,34 @@ pub(crate) fn is_of_repository(error: &Failure) -> bool {
 /// A text of a library as a sentence: with a capital, unless it begins with a name or a command,
 /// and with a full stop.
 pub(crate) fn capital(text: &str) -> String {
+    as_sentence(&text.to_owned().into()).to_string()
+}
+
+/// Like [`capital`], for a message.
+pub(crate) fn as_sentence(message: &Message) -> Message {
+    let mut parts = message.parts().to_vec();
+    if let Some(MessagePart::Text(text)) = parts.first_mut() {
+        *text = capitalized(text);
+    }
+
+    let needs_full_stop = match parts.last() {
+        Some(MessagePart::Text(text)) => {
+            text.ends_with(|last: char| last.is_alphanumeric() || last == ')' || last == '`')
+        }
+        Some(MessagePart::Code(_) | MessagePart::Command(_)) => true,
+        None => false,
+    };
+    Message::from_iter(parts).then(if needs_full_stop { "." } else { "" })
+}
+
+fn capitalized(text: &str) -> String {
     let first = text.split(' ').next().unwrap_or_default();
     let is_name = first.starts_with("etcd") || first.contains(['/', ':', '.', '_', '-']);
     let mut chars = text.chars();
-    let mut sentence = match chars.next() {
+    match chars.next() {
         Some(head) if !is_name => head.to_uppercase().chain(chars).collect(),
         _ => text.to_owned(),
-    };
-    if sentence.ends_with(|last: char| last.is_alphanumeric() || last == ')' || last == '`') {
-        sentence.push('.');
     }
-    sentence
 }
 
 /// All causes in one line; a cause that is already in the text is left out.
@@ -267,25 +287,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_in_advice_work_on_what_the_command_worked_on() {
-        let typed = "\0--config c.yaml\0--repository usb\0--cluster 'my prod'";
+    fn global_flags_are_added_to_commands_and_never_to_text() {
+        use etcdr_schemas::{Subcommand, message};
+
+        let flags = [("--config", "c.yaml"), ("--repository", "usb"), ("--cluster", "my prod")]
+            .map(|(name, value)| GlobalFlag { name: name.into(), value: value.into() });
         let all = "--config c.yaml --repository usb --cluster 'my prod'";
-        for (next, expected) in [
-            ("Run `etcdr audit`.", format!("Run `etcdr audit {all}`.")),
-            ("`etcdr snapshot list` and `etcdctl x`", {
-                format!("`etcdr snapshot list {all}` and `etcdctl x`")
-            }),
+        let cases = [
+            (message!["Run ", Subcommand::Audit], format!("Run `etcdr audit {all}`.")),
+            // Different wording, with an unbalanced backtick before the command.
             (
-                "`etcdr init --repository second`",
-                "`etcdr init --repository second --config c.yaml --cluster 'my prod'`".to_owned(),
+                message!["try ` or ", Subcommand::Audit, "!"],
+                format!("Try ` or `etcdr audit {all}`!"),
             ),
-            ("Say --recipient (`etcdr keygen --dir DIR`).", {
-                "Say --recipient (`etcdr keygen --dir DIR`).".to_owned()
-            }),
-            ("etcdr `", "etcdr `".to_owned()),
-        ] {
-            assert_eq!(complete(next, typed), expected);
-            assert_eq!(complete(next, ""), next);
+            (
+                message![Subcommand::SnapshotList, " and ", Message::code("etcdctl x")],
+                format!("`etcdr snapshot list {all}` and `etcdctl x`."),
+            ),
+            (
+                message![Subcommand::Init.args(["--repository", "b", "--config=d.yaml"])],
+                "`etcdr init --repository b --config=d.yaml --cluster 'my prod'`.".to_owned(),
+            ),
+            (message![Subcommand::Keygen], "`etcdr keygen`.".to_owned()),
+            (message![Subcommand::ConfigExample], "`etcdr config example`.".to_owned()),
+            // A name that the user chose.
+            (message!["Delete `etcdr audit`."], "Delete `etcdr audit`.".to_owned()),
+        ];
+
+        for (advice, expected) in cases {
+            let report = explain(&CliError::usage("failed", advice).into(), &flags);
+            assert_eq!(report.next, expected);
+            if !report.next_parts.is_empty() {
+                assert_eq!(Message::from_iter(report.next_parts).to_string(), expected);
+            }
         }
     }
 

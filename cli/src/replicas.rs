@@ -5,8 +5,8 @@ use std::ffi::OsString;
 
 use etcdr_operations::replicas;
 use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::quote;
-use etcdr_schemas::{ExitCode, SnapshotId};
+
+use etcdr_schemas::{ExitCode, Message, SnapshotId, Subcommand, SuggestedCommand, message};
 
 use crate::exit::{self, CliError};
 use crate::failure::{Failure, Result};
@@ -37,7 +37,7 @@ pub(crate) async fn newest(global: &Global, name: &SnapshotName) -> Result<Globa
 /// Adds to an error which copies hold the snapshot, and how to ask for them. Errors that another
 /// repository would not mend stay as they are.
 pub(crate) async fn advised(global: &Global, name: &SnapshotName, error: Failure) -> Failure {
-    let report = exit::explain(&error);
+    let report = exit::explain(&error, &[]);
     let mendable =
         [ExitCode::Failed, ExitCode::RepositoryMissing, ExitCode::Damaged, ExitCode::NotCovered];
     let code = mendable.into_iter().find(|code| *code as u8 == report.exit_code);
@@ -45,55 +45,65 @@ pub(crate) async fn advised(global: &Global, name: &SnapshotName, error: Failure
     let mut advice = advice(global, name).await;
     if code == ExitCode::Damaged && *name == SnapshotName::latest() {
         let now = "Where changes are archived, `now` in the place of `latest` loses nothing.";
-        advice = Some(advice.map_or(now.to_owned(), |advice| format!("{advice} {now}")));
+        advice.push(now.into());
     }
-    let Some(advice) = advice else { return error };
-    let next = format!("{advice} {}", report.next).into();
+    if advice.is_empty() {
+        return error;
+    }
+    let advice = advice.into_iter().fold(Message::default(), |all, more| all.then(more).then(" "));
+    let next = advice.then(Message::from_fields(&report.next, &report.next_parts));
     CliError { what: report.error, safe: report.safe.into(), next, code }.into()
 }
 
 /// Which copies hold snapshots that are damaged here, with the command that brings them back.
-pub(crate) async fn mending(global: &Global, damaged: &[SnapshotId]) -> Vec<String> {
+pub(crate) async fn mending(global: &Global, damaged: &[SnapshotId]) -> Vec<Message> {
     if damaged.is_empty() {
         return Vec::new();
     }
-    let here = quote(global.settings.config.repository.called());
-    let config = global.config.as_ref().map(|file| quote(&file.display().to_string()));
-    let config = config.map(|file| format!(" --config {file}")).unwrap_or_default();
+    let here = global.settings.config.repository.called();
     let found = replicas::holding(&global.settings, damaged).await;
     let sentences = found.iter().map(|(repository, ids)| {
-        let list: Vec<_> = ids.iter().take(MAX_NAMED).map(ToString::to_string).collect();
-        let cluster = quote(global.cluster.as_str());
-        let command = format!(
-            "etcdr copy {} --cluster {cluster} --repository {} --to {here}{config}",
-            list.join(" "),
-            quote(repository)
-        );
+        let named = ids.iter().take(MAX_NAMED);
+        let mut command = named
+            .fold(Subcommand::Copy.command(), SuggestedCommand::value)
+            .args(["--cluster"])
+            .value(&global.cluster)
+            .args(["--repository"])
+            .value(repository)
+            .args(["--to"])
+            .value(here);
+        if let Some(file) = &global.config {
+            command = command.args(["--config"]).value(file.display());
+        }
+
         let count = match (ids.len(), damaged.len()) {
             (1, 1) => "it".to_owned(),
             (some, all) => format!("{some} of these {all}"),
         };
-        format!(
-            "The repository {repository} has {count}. To bring back what is damaged: `{command}`"
-        )
+        message![
+            format!("The repository {repository} has {count}. To bring back what is damaged: "),
+            command
+        ]
     });
     sentences.collect()
 }
 
-/// Which copies hold a snapshot, with the command that was typed for each; `None` when none does.
-async fn advice(global: &Global, name: &SnapshotName) -> Option<String> {
+/// Which copies hold a snapshot, with the command that was typed for each.
+async fn advice(global: &Global, name: &SnapshotName) -> Vec<Message> {
     let found = replicas::look(&global.settings, name, context::now()).await;
     let sentences = found.iter().map(|one| {
         let command = again(std::env::args_os().skip(1), &one.repository, name, &one.wanted);
         let (repository, count) = (&one.repository, one.snapshots);
         let noun = if count == 1 { "snapshot" } else { "snapshots" };
-        format!(
-            "The repository {repository} has `{}` ({count} {noun} in all): `{command}`.",
-            one.wanted
-        )
+        message![
+            format!("The repository {repository} has "),
+            Message::code(&one.wanted),
+            format!(" ({count} {noun} in all): "),
+            command,
+            "."
+        ]
     });
-    let sentences: Vec<_> = sentences.collect();
-    (!sentences.is_empty()).then(|| sentences.join(" "))
+    sentences.collect()
 }
 
 /// The command line that was typed, with another repository and what it has.
@@ -102,8 +112,8 @@ fn again(
     repository: &str,
     name: &SnapshotName,
     wanted: &str,
-) -> String {
-    let mut typed = vec!["etcdr".to_owned()];
+) -> SuggestedCommand {
+    let mut command = Subcommand::Rerun.command();
     let (mut words, mut named) = (words.map(|word| word.to_string_lossy().into_owned()), false);
     while let Some(word) = words.next() {
         if word == "--repository" {
@@ -111,11 +121,10 @@ fn again(
         } else if !word.starts_with("--repository=") {
             let is_name = !named && word.parse::<SnapshotName>().is_ok_and(|word| word == *name);
             named |= is_name;
-            typed.push(if is_name { quote(wanted) } else { quote(&word) });
+            command = command.value(if is_name { wanted } else { &word });
         }
     }
-    typed.push(format!("--repository {}", quote(repository)));
-    typed.join(" ")
+    command.args(["--repository"]).value(repository)
 }
 
 #[cfg(test)]
@@ -134,7 +143,7 @@ mod tests {
         for (typed, expected) in cases {
             let words = typed.split(' ').map(OsString::from);
             let expected = expected.replace("ID", &id.to_string());
-            assert_eq!(again(words, "fra", &latest, &id.to_string()), expected);
+            assert_eq!(again(words, "fra", &latest, &id.to_string()).to_string(), expected);
         }
     }
 }

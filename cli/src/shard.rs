@@ -113,7 +113,7 @@ impl Outcomes {
             ExitCode::Interrupted | ExitCode::Usage | ExitCode::Config => return Err(error),
             code => self.codes.push(code),
         }
-        let report = exit::explain(&error);
+        let report = exit::explain(&error, &[]);
         output::say(format!("error: {cluster}: {}", report.error));
         output::say(format!(" next: {}", report.next));
         self.failures.push(ClusterFailure { cluster, error: report.error });

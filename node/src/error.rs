@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fmt, io};
 
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode};
+use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, Subcommand, message};
 use rustls::client::VerifierBuilderError;
 use rustls::pki_types::pem;
 use tokio::task::JoinError;
@@ -260,9 +260,8 @@ const DIRECTORIES_KEPT: &str = "the data directories were left in place; no othe
 
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
-        use ExitCode::{Failed, Usage};
-        let permanent = |next: &'static str| Diagnosis::permanent(Failed, ONLY_READ, next);
-        let transient = |next: &'static str| Diagnosis::transient(Failed, ONLY_READ, next);
+        use ExitCode::Usage;
+
         match self {
             Self::Config { .. } => Diagnosis::permanent(Usage, NOT_ASKED, "correct the option"),
             Self::File { .. } => {
@@ -273,20 +272,22 @@ impl Diagnose for Error {
             ),
             Self::Tls { fault, .. } => permanent(fault.next()),
             // The reason that etcd gives is often lost with the connection.
-            Self::Lost { call: "Watch", .. } => transient(
+            Self::Lost { call: "Watch", .. } => transient(message![
                 "etcd is watched again; if that breaks every few seconds, this member allows fewer \
-                 pings: set `etcd.keepalive_time` above its --grpc-keepalive-min-time",
-            ),
+                 pings: set ",
+                Message::code("etcd.keepalive_time"),
+                " above its --grpc-keepalive-min-time"
+            ]),
             Self::Lost { .. } => transient(
                 "try again; if it repeats, check http:// against https://, whether etcd demands a \
                  client certificate, and etcd's log",
             ),
             // That of a member that has answered nothing else.
-            Self::Timeout { call: "Snapshot", .. } => transient(
+            Self::Timeout { call: "Snapshot", .. } => transient(message![
                 "look at that member, and try another one; where the others are gone, a member \
-                 that was started again answers nobody: stop it, and save its file with `etcdr \
-                 snapshot import DATA-DIR/member/snap/db`",
-            ),
+                 that was started again answers nobody: stop it, and save its file with ",
+                Subcommand::SnapshotImport.args(["DATA-DIR/member/snap/db"])
+            ]),
             Self::Timeout { .. } | Self::Unavailable { .. } => {
                 transient("check that etcd has a leader and is not overloaded, then try again")
             }
@@ -441,4 +442,12 @@ pub enum TlsFilesError {
     /// An authority, a certificate or a key cannot be used, or the last two are no pair.
     #[error(transparent)]
     Library(#[from] rustls::Error),
+}
+
+fn permanent(next: impl Into<Message>) -> Diagnosis {
+    Diagnosis::permanent(ExitCode::Failed, ONLY_READ, next)
+}
+
+fn transient(next: impl Into<Message>) -> Diagnosis {
+    Diagnosis::transient(ExitCode::Failed, ONLY_READ, next)
 }

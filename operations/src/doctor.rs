@@ -8,8 +8,8 @@ use std::path::Path;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
-use etcdr_schemas::Diagnose;
 use etcdr_schemas::report::{Checked, ConfigCheck};
+use etcdr_schemas::{Diagnose, Message, Subcommand, message};
 
 use crate::settings::Settings;
 use crate::trust::recipients::Anchor;
@@ -40,12 +40,20 @@ struct Examination<'a> {
 }
 
 impl Examination<'_> {
-    fn note(&mut self, name: &str, result: Checked, detail: impl Into<String>, next: Option<&str>) {
+    fn note(
+        &mut self,
+        name: &str,
+        result: Checked,
+        detail: impl Into<String>,
+        next: Option<Message>,
+    ) {
+        let (next, next_parts) = next.map(Message::into_fields).unzip();
         self.checks.push(ConfigCheck {
             name: name.to_owned(),
             result,
             detail: detail.into(),
-            next: next.map(str::to_owned),
+            next,
+            next_parts: next_parts.unwrap_or_default(),
         });
     }
 
@@ -58,7 +66,7 @@ impl Examination<'_> {
     }
 
     fn failed(&mut self, name: &str, error: &(impl Diagnose + ?Sized)) {
-        self.note(name, Checked::Failed, error.to_string(), Some(&error.diagnosis().next));
+        self.note(name, Checked::Failed, error.to_string(), Some(error.diagnosis().advice()));
     }
 
     async fn keys(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {
@@ -83,10 +91,10 @@ impl Examination<'_> {
         let found = host_files::collect(&paths);
         if !encrypted {
             let next = "Make a repository with --recipient, or leave `files` out.";
-            self.note("files", Checked::Failed, host_files::NOT_ENCRYPTED, Some(next));
+            self.note("files", Checked::Failed, host_files::NOT_ENCRYPTED, Some(next.into()));
         } else if let Some(warning) = found.warnings.first() {
             let next = "Let etcdr read it; in a container, mount it.";
-            self.note("files", Checked::Warning, warning, Some(next));
+            self.note("files", Checked::Warning, warning, Some(next.into()));
         } else {
             self.passed("files", format!("{} are saved with each snapshot", found.files.len()));
         }
@@ -98,9 +106,11 @@ impl Examination<'_> {
         let (signs, asks) =
             (config.repository.signing_key.is_some(), config.repository.public_key.is_some());
         match key_pairs::signing(self.settings) {
-            Some(fault) if signs => self.note(NAME, Checked::Failed, fault.text, Some(&fault.next)),
+            Some(fault) if signs => {
+                self.note(NAME, Checked::Failed, &fault.text, Some(fault.advice()))
+            }
             Some(fault) if key_pairs::saves(config) => {
-                self.note(NAME, Checked::Warning, fault.text, Some(&fault.next));
+                self.note(NAME, Checked::Warning, &fault.text, Some(fault.advice()));
             }
             None if signs && asks => self.passed(NAME, "the public key fits the signing key"),
             None if signs => self.passed(NAME, "manifests are signed"),
@@ -116,14 +126,21 @@ impl Examination<'_> {
     fn recipients(&mut self, chosen: &Chosen) {
         const NAME: &str = "keys.recipients";
         if let Some(warning) = &chosen.warning {
-            let next = "`etcdr repository show` shows what the store says and what this machine \
-                knows.";
+            let next = message![
+                Subcommand::RepositoryShow,
+                " shows what the store says and what this machine knows."
+            ];
             return self.note(NAME, Checked::Warning, warning.clone(), Some(next));
         }
         let Some(recipients) = &chosen.recipients else {
             let next = "Whoever can read the store can read every Secret of the cluster. Make a \
                 repository with --recipient.";
-            return self.note(NAME, Checked::Warning, "images are not encrypted", Some(next));
+            return self.note(
+                NAME,
+                Checked::Warning,
+                "images are not encrypted",
+                Some(next.into()),
+            );
         };
         let why = match chosen.anchor {
             Anchor::Configuration => "as the configuration says",
@@ -200,7 +217,7 @@ impl Examination<'_> {
             let detail = format!("{} is no directory", spool.directory);
             let next = "Make it, for the agent's user alone and not on etcd's disk; without it, \
                 captures wait for the store.";
-            self.note("spool.directory", Checked::Warning, detail, Some(next));
+            self.note("spool.directory", Checked::Warning, detail, Some(next.into()));
         }
     }
 

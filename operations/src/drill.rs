@@ -46,7 +46,7 @@ use std::time::Duration;
 use etcdr_schemas::report::{
     DefectOutcome, DrillCheck, DrillOutcome, DrillReport, DrillRun, DrillVerdict, PlantedDefect,
 };
-use etcdr_schemas::{DrillId, ExitCode};
+use etcdr_schemas::{DrillId, ExitCode, Message, MessagePart};
 
 pub use crate::Error;
 use crate::files::FileRepository;
@@ -70,6 +70,8 @@ pub struct Drilled {
     pub code: ExitCode,
     /// What to do next, where something is to be done.
     pub next: Option<String>,
+    /// The parts of `next`; empty if it is plain text.
+    pub next_parts: Vec<MessagePart>,
     /// What `restore` would have warned of.
     pub warnings: Vec<String>,
     /// The sandboxes, where they were to stay.
@@ -137,6 +139,7 @@ fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
         report: report.clone(),
         code: ExitCode::Done,
         next: None,
+        next_parts: Vec::new(),
         warnings: Vec::new(),
         kept: Vec::new(),
     };
@@ -145,7 +148,10 @@ fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
         if worse {
             report.verdict = one.run.verdict;
             report.summary = format!("{}: {}", report.cluster, one.run.summary);
-            (drilled.code, drilled.next) = (one.code, one.next);
+            let (next, next_parts) = one.next.map(Message::into_fields).unzip();
+            drilled.code = one.code;
+            drilled.next = next;
+            drilled.next_parts = next_parts.unwrap_or_default();
         }
         drilled.warnings.extend(one.warnings);
         drilled.kept.extend(one.kept);

@@ -11,7 +11,7 @@ use etcdr_restore_engine::kubernetes::AmbiguousKind;
 use etcdr_schemas::diagnose::carried;
 use etcdr_schemas::report::{FileState, FindingKind};
 use etcdr_schemas::stream::HistoryId;
-use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, SnapshotId};
 
 use crate::archive::MomentName;
 use crate::member::survivor::Survivor;
@@ -428,6 +428,8 @@ pub enum Error {
         what: String,
         /// What to do.
         next: String,
+        /// The parts of `next`; empty if it is plain text.
+        next_parts: Vec<MessagePart>,
     },
 
     // A node's recovery.

@@ -3,7 +3,7 @@
 
 use etcdr_repository::Recipients;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::{Diagnose, ExitCode};
+use etcdr_schemas::{Diagnose, ExitCode, Message, MessagePart, Subcommand, message};
 
 use crate::settings::{Error, Settings};
 
@@ -16,6 +16,21 @@ pub struct KeyFault {
     pub text: String,
     /// What to do about it.
     pub next: String,
+    /// The parts of `next`; empty if it is plain text.
+    pub next_parts: Vec<MessagePart>,
+}
+
+impl KeyFault {
+    fn new(pair: KeyPair, text: String, advice: Message) -> Self {
+        let (next, next_parts) = advice.into_fields();
+        Self { pair, text, next, next_parts }
+    }
+
+    /// Returns `next` with typed commands.
+    #[must_use]
+    pub fn advice(&self) -> Message {
+        Message::from_fields(&self.next, &self.next_parts)
+    }
 }
 
 /// Two keys that belong together.
@@ -49,12 +64,12 @@ pub fn saves(config: &Config) -> bool {
 
 /// What is wrong with the keys that sign and vouch.
 pub fn signing(settings: &Settings) -> Option<KeyFault> {
-    let fault = |text: String, next: &str| {
-        Some(KeyFault { pair: KeyPair::Signing, text, next: next.to_owned() })
-    };
+    let fault = |text, advice| Some(KeyFault::new(KeyPair::Signing, text, advice));
     let (signer, public) = match (settings.signing_key(), settings.public_key()) {
         (Ok(signer), Ok(public)) => (signer, public?),
-        (Err(error), _) | (_, Err(error)) => return fault(error.to_string(), &next_of(&error)),
+        (Err(error), _) | (_, Err(error)) => {
+            return fault(error.to_string(), error.diagnosis().advice());
+        }
     };
     match signer.map(|signer| signer.check_matches(&public)) {
         Some(Ok(())) => None,
@@ -62,8 +77,11 @@ pub fn signing(settings: &Settings) -> Option<KeyFault> {
             "repository.public_key is set, and repository.signing_key is not: what is saved here \
              is not signed, and whoever uses that public key refuses to restore it"
                 .to_owned(),
-            "Set repository.signing_key to the file that belongs to the public key. `etcdr keygen \
-             --dir DIR` makes a pair.",
+            message![
+                "Set repository.signing_key to the file that belongs to the public key. ",
+                Subcommand::Keygen.args(["--dir", "DIR"]),
+                " makes a pair."
+            ],
         ),
         Some(Err(error)) => fault(
             format!(
@@ -71,20 +89,20 @@ pub fn signing(settings: &Settings) -> Option<KeyFault> {
                  that public key refuses to restore what is saved here: {error}"
             ),
             "Name the two files of one pair. While a key is changed, the new public key stands in \
-             repository.trust first.",
+             repository.trust first."
+                .into(),
         ),
     }
 }
 
 /// What is wrong with the identities that are configured, where any are.
 async fn encryption(settings: &Settings, recipients: Option<&Recipients>) -> Option<KeyFault> {
-    let fault =
-        |text: String, next: String| Some(KeyFault { pair: KeyPair::Encryption, text, next });
+    let fault = |text, advice| Some(KeyFault::new(KeyPair::Encryption, text, advice));
     let identities = match settings.identities() {
         Ok(identities) => identities,
         Err(error) => {
             let text = format!("an identity of restore.identities cannot be used: {error}");
-            return fault(text, next_of(&error));
+            return fault(text, error.diagnosis().advice());
         }
     };
     let recipients = recipients.filter(|_| !identities.is_empty())?.clone();
@@ -97,9 +115,12 @@ async fn encryption(settings: &Settings, recipients: Option<&Recipients>) -> Opt
     match tried.await {
         Ok(Err(error)) if error.exit_code() == ExitCode::Key => fault(
             format!("no identity of restore.identities opens what is saved here for {list}"),
-            "Name the identity of one of these recipients. If nobody has one, add a recipient \
-             whose identity somebody has: `etcdr key add`."
-                .to_owned(),
+            message![
+                "Name the identity of one of these recipients. If nobody has one, add a recipient \
+                 whose identity somebody has: ",
+                Subcommand::KeyAdd,
+                "."
+            ],
         ),
         _ => None,
     }
@@ -109,10 +130,6 @@ async fn encryption(settings: &Settings, recipients: Option<&Recipients>) -> Opt
 fn is_of_plugin(recipient: &str) -> bool {
     let rest = recipient.strip_prefix("age1");
     rest.is_some_and(|rest| rest.contains('1') && !rest.starts_with("pq1"))
-}
-
-fn next_of(error: &Error) -> String {
-    error.diagnosis().next.into_owned()
 }
 
 #[cfg(test)]

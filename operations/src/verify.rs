@@ -19,7 +19,10 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{
     Finding, FindingKind, Level, Severity, Unusable, Verdict, VerifyReport,
 };
-use etcdr_schemas::{ClusterName, Diagnose, ExitCode, Hidden, Progress, ReadAt, SnapshotId};
+use etcdr_schemas::{
+    ClusterName, Diagnose, ExitCode, Hidden, Message, Progress, ReadAt, SnapshotId, Subcommand,
+    message,
+};
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;
@@ -38,6 +41,16 @@ const MAX_UNUSABLE_PAGES: usize = 10;
 /// What to do when a level finds damage.
 pub const USE_ANOTHER: &str =
     "Take a new snapshot now. To restore, use another one: `etcdr snapshot list`.";
+
+/// Returns [`USE_ANOTHER`] with a typed command.
+#[must_use]
+pub fn use_another() -> Message {
+    message![
+        "Take a new snapshot now. To restore, use another one: ",
+        Subcommand::SnapshotList,
+        "."
+    ]
+}
 
 const fn damaged(code: &'static str) -> FindingKind {
     FindingKind { code, severity: Severity::Damage, advice: USE_ANOTHER }

@@ -9,11 +9,11 @@ use etcdr_schemas::escape::shortened;
 use etcdr_schemas::manifest::ManifestError;
 use etcdr_schemas::secrets::hide_in_answer;
 use etcdr_schemas::{
-    ClusterId, ClusterName, Diagnose, Diagnosis, ExitCode, Sha256Digest, SnapshotId,
+    ClusterId, ClusterName, Diagnose, Diagnosis, ExitCode, Message, Sha256Digest, SnapshotId,
+    Subcommand, message,
 };
 
 use answer::Answer;
-use fault::Meaning;
 
 pub(crate) mod answer;
 mod fault;
@@ -424,29 +424,71 @@ const NOTHING_RELEASED: &str =
 
 const LOCATIONS: &str =
     "Use file:///path, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix.";
-const GIVE_RECIPIENT: &str = "Give a recipient (age1…, or an ssh-ed25519 or ssh-rsa public key), \
-     or a file with one a line: the recipient.txt that `etcdr keygen --dir DIR` wrote.";
+
+fn give_recipient() -> Message {
+    message![
+        "Give a recipient (age1…, or an ssh-ed25519 or ssh-rsa public key), or a file with one a \
+         line: the recipient.txt that ",
+        Subcommand::Keygen.args(["--dir", "DIR"]),
+        " wrote."
+    ]
+}
+
 const NAMES: &str = "Names are now, latest, latest~2, an id or a part of one, \
      @2026-11-22T07:00:00Z, @r12345, and now@<cluster id> where there are several clusters.";
-const NAME_ONE: &str = "Say which: now@<cluster id> or latest@<cluster id> (the newest \
-     snapshot), or an id of `etcdr snapshot list`. After a loss, you want the one with the data, \
-     and not the one that began with nothing. Of two that are alive, give each its own --cluster \
-     (`cluster` in its configuration).";
+
+fn name_one() -> Message {
+    message![
+        "Say which: now@<cluster id> or latest@<cluster id> (the newest snapshot), or an id of ",
+        Subcommand::SnapshotList,
+        ". After a loss, you want the one with the data, and not the one that began with nothing. \
+         Of two that are alive, give each its own --cluster (",
+        Message::code("cluster"),
+        " in its configuration)."
+    ]
+}
+
 const UNCHANGED: &str = "Nothing was changed.";
 const CHOOSE: &str = "Use it as it is, or choose another URL.";
 const MAKE_PARENT: &str = "Check the path, or make the parent directory first.";
-const MAKE_ONE: &str = "Check --repository, and whether its disk is mounted. If there never \
-     was one, make it: `etcdr init --recipient AGE`.";
+
+fn make_one() -> Message {
+    message![
+        "Check --repository, and whether its disk is mounted. If there never was one, make it: ",
+        Subcommand::Init.args(["--recipient", "AGE"]),
+        "."
+    ]
+}
+
 const NAME_CLUSTER: &str = "Name one of these with --cluster.";
 const NEWER: &str = "Use a newer etcdr.";
-const MORE_OF_THE_ID: &str = "Run `etcdr snapshot list`, and give more of the id.";
+
+fn more_of_the_id() -> Message {
+    message!["Run ", Subcommand::SnapshotList, ", and give more of the id."]
+}
+
 const GIVE_IDENTITY: &str = "Give the identity that belongs to this key: --identity FILE.";
-const SAY_RECIPIENTS: &str = "Set repository.recipients in the configuration (or --recipient): \
-     then etcdr.json is not asked. Find out who changed it. `etcdr repository sign` signs it.";
+
+fn say_recipients() -> Message {
+    message![
+        "Set repository.recipients in the configuration (or --recipient): then etcdr.json is not \
+         asked. Find out who changed it. ",
+        Subcommand::RepositorySign,
+        " signs it."
+    ]
+}
+
 const WHO_WROTE: &str =
     "Find out who wrote this manifest before using it; choose a signed snapshot.";
-const ANOTHER_SNAPSHOT: &str = "To restore, add --fallback: it takes the snapshot before this one. \
-     `etcdr snapshot list` shows them all. Keep this one, and check the store.";
+
+fn another_snapshot() -> Message {
+    message![
+        "To restore, add --fallback: it takes the snapshot before this one. ",
+        Subcommand::SnapshotList,
+        " shows them all. Keep this one, and check the store."
+    ]
+}
+
 const CHECK_FILE: &str =
     "Check the file; .db, .gz, .zst, .zip, .tar and .tar.gz of one snapshot are read.";
 const CHECK_PATH: &str = "Check the path, and whether this user may read the file.";
@@ -455,21 +497,31 @@ const VARIABLES: &str = "Correct it in the environment or in \
 const STORE_SETTINGS: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables.";
 const REPORT: &str = "Look at the values of the AWS_*, GOOGLE_* and AZURE_* variables and at the \
      store's address; and report it, because no value may do this.";
-const IS_IT_LISTED: &str = "See whether `etcdr snapshot list` shows it, and look at the store.";
-const RECIPIENTS: &str = "Check the recipients: all of one kind, and plugins on PATH. To change \
-     the kind of a repository, name all new ones at once: `etcdr key replace`.";
+
+fn is_it_listed() -> Message {
+    message!["See whether ", Subcommand::SnapshotList, " shows it, and look at the store."]
+}
+
+fn recipients() -> Message {
+    message![
+        "Check the recipients: all of one kind, and plugins on PATH. To change the kind of a \
+         repository, name all new ones at once: ",
+        Subcommand::KeyReplace,
+        "."
+    ]
+}
+
 const AGAIN: &str = "Run the command again.";
 
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         use ExitCode::{Claimed, Damaged, Failed, Key, NotCovered, RepositoryMissing, Usage};
-        let permanent = |code, next: &'static str| Diagnosis::permanent(code, SNAPSHOTS_KEPT, next);
-        let transient = |next: &'static str| Diagnosis::transient(Failed, SNAPSHOTS_KEPT, next);
+
         match self {
             Self::BadLocation { .. } => permanent(Usage, LOCATIONS),
             Self::ParentMissing { .. } => permanent(Failed, MAKE_PARENT),
             Self::RepositoryMissing { .. } => {
-                permanent(RepositoryMissing, MAKE_ONE).with_safe(UNCHANGED)
+                permanent(RepositoryMissing, make_one()).with_safe(UNCHANGED)
             }
             Self::AlreadyRepository { .. } => permanent(Failed, CHOOSE).with_safe(UNCHANGED),
             Self::UnknownFormat { .. }
@@ -478,15 +530,18 @@ impl Diagnose for Error {
             }
             Self::NoRecipients => permanent(
                 Usage,
-                "Name one with --recipient (`etcdr keygen --dir DIR` makes a pair), or say \
-                 --no-encryption.",
+                message![
+                    "Name one with --recipient (",
+                    Subcommand::Keygen.args(["--dir", "DIR"]),
+                    " makes a pair), or say --no-encryption."
+                ],
             ),
-            Self::BadRecipient { .. } => permanent(Usage, GIVE_RECIPIENT),
+            Self::BadRecipient { .. } => permanent(Usage, give_recipient()),
             Self::BadName { .. } => permanent(Usage, NAMES),
             Self::UnknownSnapshot { .. } | Self::AmbiguousSnapshot { .. } => {
-                permanent(NotCovered, MORE_OF_THE_ID)
+                permanent(NotCovered, more_of_the_id())
             }
-            Self::TwoClusters { .. } => permanent(NotCovered, NAME_ONE),
+            Self::TwoClusters { .. } => permanent(NotCovered, name_one()),
             Self::UnknownCluster { .. } => permanent(NotCovered, NAME_CLUSTER),
             Self::BadPolicy { .. } => permanent(Usage, "Correct it; docs/cli.md tells the rules."),
             Self::TooManySnapshots { .. } => {
@@ -498,30 +553,38 @@ impl Diagnose for Error {
             Self::NoIdentity { .. } | Self::WrongIdentity { .. } => permanent(Key, GIVE_IDENTITY),
             Self::BadKey { .. } => permanent(
                 Key,
-                "Give the file that `etcdr keygen --dir DIR`, age-keygen or minisign wrote.",
+                message![
+                    "Give the file that ",
+                    Subcommand::Keygen.args(["--dir", "DIR"]),
+                    ", age-keygen or minisign wrote."
+                ],
             ),
-            Self::UntrustedRecipients { .. } => permanent(Key, SAY_RECIPIENTS),
+            Self::UntrustedRecipients { .. } => permanent(Key, say_recipients()),
             Self::Unsigned { .. } | Self::BadSignature { .. } => permanent(Key, WHO_WROTE),
-            Self::Encrypt { .. } => permanent(Key, RECIPIENTS),
+            Self::Encrypt { .. } => permanent(Key, recipients()),
             Self::BadReportSignature { .. } => permanent(
                 Damaged,
-                "Find out who changed it. `etcdr audit` looks at everything again.",
+                message![
+                    "Find out who changed it. ",
+                    Subcommand::Audit,
+                    " looks at everything again."
+                ],
             ),
             Self::ImageMissing { .. } | Self::Manifest { .. } => {
-                permanent(Damaged, ANOTHER_SNAPSHOT)
+                permanent(Damaged, another_snapshot())
             }
             Self::OtherRepository { .. }
             | Self::SizeMismatch { .. }
             | Self::DigestMismatch { .. }
             | Self::Damaged { .. } => {
-                permanent(Damaged, ANOTHER_SNAPSHOT).with_safe(NOTHING_RELEASED)
+                permanent(Damaged, another_snapshot()).with_safe(NOTHING_RELEASED)
             }
-            Self::CommitUnsure { .. } => transient(IS_IT_LISTED).with_safe(PERHAPS_RECORDED),
+            Self::CommitUnsure { .. } => transient(is_it_listed()).with_safe(PERHAPS_RECORDED),
             Self::Store { fault, .. } => of_store(*fault),
             Self::BadVariable { .. } => permanent(Usage, VARIABLES),
             Self::BadStoreSettings { .. } => permanent(Usage, STORE_SETTINGS),
             Self::BucketMissing { .. } => {
-                permanent(RepositoryMissing, StoreFault::NoBucket.meaning().next)
+                permanent(RepositoryMissing, StoreFault::NoBucket.meaning().advice())
                     .with_safe(UNCHANGED)
             }
             Self::Panicked { .. } => permanent(Failed, REPORT),
@@ -533,8 +596,16 @@ impl Diagnose for Error {
     }
 }
 
+fn permanent(code: ExitCode, next: impl Into<Message>) -> Diagnosis {
+    Diagnosis::permanent(code, SNAPSHOTS_KEPT, next)
+}
+
+fn transient(next: impl Into<Message>) -> Diagnosis {
+    Diagnosis::transient(ExitCode::Failed, SNAPSHOTS_KEPT, next)
+}
+
 fn of_store(fault: StoreFault) -> Diagnosis {
-    let Meaning { passes, next, .. } = fault.meaning();
+    let meaning = fault.meaning();
     let code = match fault {
         StoreFault::NotAsWritten => ExitCode::Damaged,
         _ => ExitCode::Failed,
@@ -544,10 +615,10 @@ fn of_store(fault: StoreFault) -> Diagnosis {
         StoreFault::NoBucket | StoreFault::Missing => UNCHANGED,
         _ => SNAPSHOTS_KEPT,
     };
-    if passes {
-        Diagnosis::transient(code, safe, next)
+    if meaning.passes {
+        Diagnosis::transient(code, safe, meaning.advice())
     } else {
-        Diagnosis::permanent(code, safe, next)
+        Diagnosis::permanent(code, safe, meaning.advice())
     }
 }
 

@@ -3,8 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+pub use etcdr_schemas::message::quote;
 use etcdr_schemas::report::Finding;
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Revision, Sha256Digest, TargetVersion};
+use etcdr_schemas::{
+    Diagnose, Diagnosis, ExitCode, Message, Revision, Sha256Digest, Subcommand, TargetVersion,
+    message,
+};
 
 use crate::format::bolt::Problem;
 
@@ -261,7 +265,10 @@ const SOURCE_READ: &str = "The source was only read; nothing that existed before
 const TARGET_KEPT: &str = "The target is as it was: what had been staged beside it is removed.";
 const NOTHING_MOVED: &str = "Nothing was written or moved.";
 
-const ANOTHER_SNAPSHOT: &str = "Take another snapshot; `etcdr snapshot list` shows what there is.";
+fn another_snapshot() -> Message {
+    message!["Take another snapshot; ", Subcommand::SnapshotList, " shows what there is."]
+}
+
 const CHECK_FILE: &str = "Check that the file is an etcd snapshot or a copy of member/snap/db. If \
      it is packed or encrypted in a form that is not known here, open it first.";
 const REPORT_THIS: &str = "Report this: it is outside what etcdr was built for.";
@@ -269,6 +276,10 @@ const CHECK_MEDIUM: &str = "Check the medium or the network, then try again.";
 const COPIED_WHOLE: &str =
     "Check that it was copied whole. `--skip-hash-check` restores it all the same.";
 const CHECK_DISK: &str = "Check permissions, free space and the disk, then try again.";
+
+fn usage_advice() -> Message {
+    message!["Correct the command line; ", Subcommand::Restore.args(["--help"]), " explains it."]
+}
 
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
@@ -293,9 +304,9 @@ impl Diagnose for Error {
             | Self::Digest { .. }
             | Self::Length { .. }
             | Self::Wal { .. }
-            | Self::Snap { .. } => Diagnosis::permanent(Damaged, ONLY_READ, ANOTHER_SNAPSHOT),
+            | Self::Snap { .. } => Diagnosis::permanent(Damaged, ONLY_READ, another_snapshot()),
             Self::NotAsPlanned { .. } | Self::Damaged { .. } => {
-                Diagnosis::permanent(Damaged, TARGET_KEPT, ANOTHER_SNAPSHOT)
+                Diagnosis::permanent(Damaged, TARGET_KEPT, another_snapshot())
             }
             Self::NoDigest { .. } => Diagnosis::permanent(Damaged, TARGET_KEPT, COPIED_WHOLE),
             Self::Limit { .. } | Self::Stopped => {
@@ -310,11 +321,7 @@ impl Diagnose for Error {
             Self::Newer { newest, .. } => {
                 Diagnosis::permanent(Failed, NOTHING_MOVED, downgrade(*newest))
             }
-            Self::Request { .. } => Diagnosis::permanent(
-                Usage,
-                ONLY_READ,
-                "Correct the command line; `etcdr restore --help` explains it.",
-            ),
+            Self::Request { .. } => Diagnosis::permanent(Usage, ONLY_READ, usage_advice()),
             Self::Occupied { .. } => Diagnosis::permanent(
                 Failed,
                 NOTHING_MOVED,
@@ -449,18 +456,6 @@ impl Obstacle {
             }
         }
     }
-}
-
-// Words of commands that a person will paste.
-
-/// Quotes for a POSIX shell what a shell would take apart.
-#[must_use]
-pub fn quote(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+[]".contains(c);
-    if !word.is_empty() && word.chars().all(plain) && !word.contains('[') {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

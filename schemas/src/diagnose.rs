@@ -5,6 +5,8 @@ use std::error::Error;
 use std::fmt;
 use std::io;
 
+use crate::{Message, MessagePart};
+
 /// Exit codes of `etcdr`. They are a contract: see `docs/cli.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -82,6 +84,8 @@ pub struct Diagnosis {
     pub safe: Cow<'static, str>,
     /// What to do next.
     pub next: Cow<'static, str>,
+    /// The parts of `next`; empty if it is plain text.
+    pub next_parts: Vec<MessagePart>,
 }
 
 impl Diagnosis {
@@ -89,9 +93,22 @@ impl Diagnosis {
     pub fn permanent(
         code: ExitCode,
         safe: impl Into<Cow<'static, str>>,
-        next: impl Into<Cow<'static, str>>,
+        next: impl Into<Message>,
     ) -> Self {
-        Self { permanent: true, code, safe: safe.into(), next: next.into() }
+        let (next, next_parts) = next.into().into_fields();
+        Self { permanent: true, code, safe: safe.into(), next: next.into(), next_parts }
+    }
+
+    /// Returns what to do next, with typed commands.
+    #[must_use]
+    pub fn advice(&self) -> Message {
+        Message::from_fields(&self.next, &self.next_parts)
+    }
+
+    /// Replaces what to do next.
+    #[must_use]
+    pub fn with_advice(self, advice: Message) -> Self {
+        Self { permanent: self.permanent, ..Self::permanent(self.code, self.safe, advice) }
     }
 
     /// Of an error of which only the text is known.
@@ -105,7 +122,7 @@ impl Diagnosis {
     pub fn transient(
         code: ExitCode,
         safe: impl Into<Cow<'static, str>>,
-        next: impl Into<Cow<'static, str>>,
+        next: impl Into<Message>,
     ) -> Self {
         Self { permanent: false, ..Self::permanent(code, safe, next) }
     }

@@ -12,6 +12,7 @@
 //!   manifest comes first; `docs/format.md` describes all of them for other programs.
 //! - [`config`]: the file of the agent and the command line, from YAML to checked values.
 //! - [`report`]: the JSON result of every command, and the [`report::Finding`]s of checks.
+//! - [`mod@message`]: text for the user with typed commands in it.
 //! - [`zone`]: time zones.
 //! - [`mod@escape`]: text of anybody's, made safe for a terminal.
 //! - [`secrets`]: the one filter that texts pass before they are shown, stored or sent.
@@ -79,6 +80,7 @@ pub mod backoff;
 pub mod diagnose;
 pub mod escape;
 pub mod io;
+pub mod message;
 pub mod secrets;
 pub mod units;
 
@@ -92,6 +94,7 @@ pub use hold::Hold;
 pub use ids::{AuditId, ClusterId, ClusterName, DrillId, MemberId, RaftIndex, SnapshotId, Term};
 pub use io::ReadAt;
 pub use io::{Hidden, Progress};
+pub use message::{Message, MessagePart, Subcommand, SuggestedCommand};
 pub use node_phase::NodePhase;
 pub use quorum::Quorum;
 pub use revision::Revision;

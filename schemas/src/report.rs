@@ -4,6 +4,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::MessagePart;
+
 mod audit;
 mod clusters;
 mod config_check;
@@ -207,6 +209,9 @@ pub struct ErrorReport {
     pub safe: String,
     /// What to do next.
     pub next: String,
+    /// The parts of `next`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub next_parts: Vec<MessagePart>,
     /// The exit code.
     pub exit_code: u8,
 }

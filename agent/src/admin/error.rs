@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use etcdr_schemas::pb::admin as pb;
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode};
+use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart, Subcommand, message};
 use prost::Message as _;
 use tonic::{Code, Status};
 
@@ -93,6 +93,8 @@ pub enum Error {
         safe: String,
         /// What to do next.
         next: String,
+        /// The parts of `next`; empty if it is plain text.
+        next_parts: Vec<MessagePart>,
         /// The exit code.
         exit_code: ExitCode,
     },
@@ -113,9 +115,15 @@ impl Diagnose for Error {
                 "Say unix:///path/to/agent.sock, or https://HOST:PORT with --agent-cacert, \
                  --agent-cert and --agent-key.",
             ),
-            Self::NotRunning { .. } => transient(
-                "Start it (`etcdr agent --config FILE`), or name its socket (agent.admin.listen in \
-                 its configuration) with --agent or ETCDR_AGENT.",
+            Self::NotRunning { .. } => Diagnosis::transient(
+                Failed,
+                NOT_ASKED,
+                message![
+                    "Start it (",
+                    Subcommand::Agent.args(["--config", "FILE"]),
+                    "), or name its socket (agent.admin.listen in its configuration) with --agent \
+                     or ETCDR_AGENT."
+                ],
             ),
             Self::NotAllowed { .. } => {
                 permanent(Failed, "Run this as the user that the agent runs as, or as root.")
@@ -146,18 +154,24 @@ impl Diagnose for Error {
                 permanent(Failed, "Use the same version of etcdr as the agent's.")
                     .with_safe(PERHAPS_GOING_ON)
             }
-            Self::Refused { safe, next, exit_code, .. } => {
-                Diagnosis::transient(*exit_code, safe.clone(), next.clone())
-            }
+            Self::Refused { safe, next, next_parts, exit_code, .. } => Diagnosis::transient(
+                *exit_code,
+                safe.clone(),
+                Message::from_fields(next, next_parts),
+            ),
         }
     }
 }
 
 /// A failure as it travels.
 pub(super) fn to_status(error: &dyn Diagnose) -> Status {
-    let Diagnosis { permanent, code, safe, next } = error.diagnosis();
-    let failure =
-        pb::Failure { safe: safe.into_owned(), next: next.into_owned(), exit_code: code as u32 };
+    let Diagnosis { permanent, code, safe, next, next_parts } = error.diagnosis();
+    let failure = pb::Failure {
+        safe: safe.into_owned(),
+        next: next.into_owned(),
+        exit_code: code as u32,
+        next_parts_json: serde_json::to_string(&next_parts).unwrap_or_default(),
+    };
     let code = if permanent { Code::FailedPrecondition } else { Code::Unavailable };
     Status::with_details(code, chain(error), failure.encode_to_vec().into())
 }
@@ -169,7 +183,15 @@ pub(super) fn from_status(address: &str, status: &Status) -> Error {
     match pb::Failure::decode(status.details()) {
         Ok(failure) if !failure.next.is_empty() => {
             let exit_code = ExitCode::of_failure(failure.exit_code);
-            Error::Refused { message, safe: failure.safe, next: failure.next, exit_code }
+            // An older agent sends no parts.
+            let next_parts = serde_json::from_str(&failure.next_parts_json).unwrap_or_default();
+            Error::Refused {
+                message,
+                safe: failure.safe,
+                next: failure.next,
+                next_parts,
+                exit_code,
+            }
         }
         _ => match status.code() {
             Code::Unimplemented if message.is_empty() => {

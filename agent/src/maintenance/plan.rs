@@ -6,7 +6,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::config::DefragmentConfig;
 use etcdr_schemas::manifest::Alarm;
-use etcdr_schemas::{MemberId, Revision};
+use etcdr_schemas::{MemberId, Revision, Subcommand};
 
 use crate::event::{MemberSeen, MemberState};
 
@@ -59,9 +59,11 @@ impl fmt::Display for Refusal {
         f.write_str("not defragmented: ")?;
         match self {
             Self::NotMine => f.write_str("another agent does it"),
-            Self::NoClaims => f.write_str(
+            Self::NoClaims => write!(
+                f,
                 "the store does not keep the condition of writes, so no claim excludes another \
-                 agent; `etcdr agent defragment` begins a round by hand",
+                 agent; `{}` begins a round by hand",
+                Subcommand::AgentDefragment.command()
             ),
             Self::Capturing => f.write_str("a snapshot is being taken"),
             Self::CapturingBy(agent, schedule) => {

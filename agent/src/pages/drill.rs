@@ -6,6 +6,7 @@ use etcdr_schemas::report::{
     DrillCheck, DrillHistory, DrillOutcome, DrillReport, DrillRun, DrillScenario, DrillStage,
     DrillStep, DrillSummary, DrillVerdict, ProvenRestore,
 };
+use etcdr_schemas::{Subcommand, message};
 
 use super::format::{bytes, grouped, moment, relative, seconds, span};
 use super::html::{CROSS, DIAMOND, DOT, Html, SQUARE, prose, round};
@@ -101,17 +102,20 @@ fn verdict(html: &mut Html, report: &DrillReport, history: &DrillHistory, now: D
     html.put("<p class=\"soft\">", clipped(&report.summary), "</p>");
     let next = match report.verdict {
         DrillVerdict::BackupBad => {
-            "Take a new backup now. Then find out which others are bad: `etcdr audit --level \
-             semantic`."
+            message![
+                "Take a new backup now. Then find out which others are bad: ",
+                Subcommand::Audit.args(["--level", "semantic"]),
+                "."
+            ]
         }
-        DrillVerdict::NotCarriedOut => "Remove what stood in the way, and drill again.",
+        DrillVerdict::NotCarriedOut => "Remove what stood in the way, and drill again.".into(),
         DrillVerdict::Proven | DrillVerdict::ProvenWithWarnings => {
             html.raw("</section>");
             return;
         }
     };
     html.raw("<div class=\"state\"><p>");
-    prose(html, next);
+    prose(html, &next);
     let earlier =
         history.drills.iter().find(|one| one.proven.is_some() && one.drill < report.drill);
     match earlier {

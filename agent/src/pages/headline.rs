@@ -54,14 +54,14 @@ fn newest(html: &mut Html, report: &StatusReport, health: &Health) {
 /// What is the matter, what it would cost, and what to begin with.
 fn trouble(html: &mut Html, report: &StatusReport, health: &Health) {
     html.put("<p class=\"age\">", &health.title, "</p><p class=\"what\">");
-    prose(html, &health.text);
+    prose(html, &health.message());
     html.put("</p><dl><dt>Would be lost now</dt><dd>", &health.loss, "</dd>");
     if let Some(command) = &health.command {
         html.put("<dt>Begin with</dt><dd><code>", command, "</code></dd>");
     }
     if !health.next.is_empty() {
         html.raw("<dt>What to do</dt><dd>");
-        prose(html, &health.next);
+        prose(html, &health.advice());
         html.raw("</dd>");
     }
     // What is gone with its repository can be restored no more.
@@ -151,7 +151,7 @@ pub(super) fn warnings(html: &mut Html, report: &StatusReport, health: &Health) 
 fn warning(html: &mut Html, one: &StatusWarning, now: DateTime<Utc>) {
     let (tone, word) = if one.urgent { ("bad", "Urgent") } else { ("near", "Note") };
     html.put("<li class=\"", tone, "\"><span class=\"pill\">").put("", word, "</span><strong>");
-    prose(html, &one.text);
+    prose(html, &one.message());
     html.raw("</strong> <span class=\"soft\">");
     match (now - one.since).num_seconds().max(0).unsigned_abs() {
         0..5 => html.raw("just now"),
@@ -161,6 +161,6 @@ fn warning(html: &mut Html, one: &StatusWarning, now: DateTime<Utc>) {
         html.put(", seen ", one.count, " times");
     }
     html.raw("</span><p>");
-    prose(html, &one.next);
+    prose(html, &one.advice());
     html.raw("</p></li>");
 }

@@ -5,6 +5,7 @@ use std::fmt::{self, Display, Write as _};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::escape::{escape, is_hidden};
+use etcdr_schemas::{Message, MessagePart};
 
 /// A document that grows.
 #[derive(Debug, Default)]
@@ -39,12 +40,13 @@ impl Html {
     }
 }
 
-/// Text in which backquotes stand around commands.
-pub(super) fn prose(html: &mut Html, text: &str) {
-    for (number, part) in text.split('`').enumerate() {
-        match number % 2 {
-            0 => html.text(part),
-            _ => html.put("<code>", part, "</code>"),
+/// Renders a message, with its commands and inline code as `<code>` elements.
+pub(super) fn prose(html: &mut Html, message: &Message) {
+    for part in message.parts() {
+        match part {
+            MessagePart::Text(text) => html.text(text),
+            MessagePart::Code(code) => html.put("<code>", code, "</code>"),
+            MessagePart::Command(command) => html.put("<code>", command, "</code>"),
         };
     }
 }

@@ -94,8 +94,8 @@ async fn pass(
     known.seen.within = config.within.0;
     let outcome = bring_up_to_date(shared, settings, config, known).await;
     outcome.unwrap_or_else(|error| {
-        let next = error.diagnosis().next.into_owned();
-        known.seen.failure = Some(CopyFailure { error: error.to_string(), next });
+        let (next, next_parts) = error.diagnosis().advice().into_fields();
+        known.seen.failure = Some(CopyFailure { error: error.to_string(), next, next_parts });
         shared.emit(&Event::Copies(known.seen.clone()));
         false
     })

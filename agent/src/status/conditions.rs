@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::StatusWarning;
+use etcdr_schemas::{Message, Subcommand, message};
 
 /// A kind of condition.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct ConditionKind {
     /// Part of the report contract: codes are added, never changed.
     pub(super) code: &'static str,
     /// Whether backups are at risk while it lasts.
     pub(super) urgent: bool,
     /// What to do about it, as a sentence.
-    pub(super) next: &'static str,
+    pub(super) next: fn() -> Message,
     /// Seconds after which it counts as over, for a condition that no event ends.
     pub(super) fades: Option<u64>,
     /// What else this condition brings about: while it lasts, conditions that have one of these
@@ -38,11 +39,11 @@ pub(super) enum Cause {
     Store,
 }
 
-const fn urgent(code: &'static str, next: &'static str) -> ConditionKind {
+const fn urgent(code: &'static str, next: fn() -> Message) -> ConditionKind {
     ConditionKind { code, urgent: true, next, fades: None, explains: &[] }
 }
 
-const fn mild(code: &'static str, next: &'static str) -> ConditionKind {
+const fn mild(code: &'static str, next: fn() -> Message) -> ConditionKind {
     ConditionKind { code, urgent: false, next, fades: None, explains: &[] }
 }
 
@@ -52,10 +53,32 @@ impl ConditionKind {
         &self,
         since: DateTime<Utc>,
         now: DateTime<Utc>,
-        text: String,
+        text: impl Into<Message>,
     ) -> StatusWarning {
-        let (code, next) = (self.code.to_owned(), self.next.to_owned());
-        StatusWarning { code, urgent: self.urgent, since, last: now, count: 1, text, next }
+        self.shown_with(since, now, text.into(), (self.next)())
+    }
+
+    /// Like [`Self::shown`], with specific advice.
+    pub(super) fn shown_with(
+        &self,
+        since: DateTime<Utc>,
+        now: DateTime<Utc>,
+        text: Message,
+        advice: Message,
+    ) -> StatusWarning {
+        let (text, text_parts) = text.into_fields();
+        let (next, next_parts) = advice.into_fields();
+        StatusWarning {
+            code: self.code.to_owned(),
+            urgent: self.urgent,
+            since,
+            last: now,
+            count: 1,
+            text,
+            text_parts,
+            next,
+            next_parts,
+        }
     }
 
     const fn explaining(self, explains: &'static [Cause]) -> Self {
@@ -72,185 +95,252 @@ impl ConditionKind {
 }
 
 pub(super) static OVER_AGE: ConditionKind =
-    urgent("age.over_target", "Look at what else is said here: that may be why.");
-pub(super) static WENT_BACK: ConditionKind = urgent(
-    "revision.went_back",
-    "Did etcd lose its data, or was it restored on purpose? After a loss, restore as said here: \
-     `etcdr timeline` shows what is there. If it was on purpose, this ends by itself a day or 32 \
-     snapshots later.",
-);
-pub(super) static STORE: ConditionKind = urgent(
-    "store.failed",
-    "Check the store's address, credentials and network; `etcdr config check` tries each of them.",
-)
+    urgent("age.over_target", || message!["Look at what else is said here: that may be why."]);
+pub(super) static WENT_BACK: ConditionKind = urgent("revision.went_back", || {
+    message![
+        "Did etcd lose its data, or was it restored on purpose? After a loss, restore as said \
+         here: ",
+        Subcommand::Timeline,
+        " shows what is there. If it was on purpose, this ends by itself a day or 32 snapshots \
+         later."
+    ]
+});
+pub(super) static STORE: ConditionKind = urgent("store.failed", || {
+    message![
+        "Check the store's address, credentials and network; ",
+        Subcommand::ConfigCheck,
+        " tries each of them."
+    ]
+})
 .explaining(&[Cause::Store]);
-pub(super) static FAILOVER: ConditionKind = mild(
-    "store.failover",
-    "`etcdr restore now` finds it there. It is copied back when the first store answers again.",
-);
-pub(super) static CONDITION: ConditionKind = mild(
-    "store.unconditional",
-    "Run one agent only, or use a store that keeps If-None-Match on writes: on this one, no agent \
-     can exclude another, and rounds of defragmentation are not begun by a schedule.",
-);
+pub(super) static FAILOVER: ConditionKind = mild("store.failover", || {
+    message![
+        Subcommand::Restore.args(["now"]),
+        " finds it there. It is copied back when the first store answers again."
+    ]
+});
+pub(super) static CONDITION: ConditionKind = mild("store.unconditional", || {
+    message![
+        "Run one agent only, or use a store that keeps If-None-Match on writes: on this one, no \
+         agent can exclude another, and rounds of defragmentation are not begun by a schedule."
+    ]
+});
 pub(super) const NOT_KEPT: &str = "This store does not keep the condition of writes.";
 pub(super) const KEPT_NO_MORE: &str = "This store wrote an object where there was one already: it \
      does not keep the condition of writes any more.";
 pub(super) static TASK: ConditionKind = ConditionKind {
     code: "agent.task_failed",
     urgent: true,
-    next: "Report it with the log lines around it. The task is started again; when it fails again \
-        and again, livez fails and whoever runs the agent starts it anew.",
+    next: || {
+        message![
+            "Report it with the log lines around it. The task is started again; when it fails \
+             again and again, livez fails and whoever runs the agent starts it anew."
+        ]
+    },
     fades: Some(3600),
     explains: &[],
 };
-pub(super) static CAPTURE: ConditionKind = urgent(
-    "capture.failed",
-    "Read the error; the agent tries again at the next tick. `etcdr config check` tries every \
-     part.",
-);
-pub(super) static CLAIM: ConditionKind = urgent(
-    "claim.failed",
-    "Check that the agent's credentials may create objects under the cluster's claims/ prefix.",
-);
-pub(super) static SUSPECT: ConditionKind = urgent(
-    "snapshot.suspect",
-    "To restore, prefer the one before it, unless you need what came later. The next one that is \
-     not suspect ends this.",
-);
-pub(super) static TWO_CLUSTERS: ConditionKind = urgent(
-    "cluster.interleaved",
-    "Give each cluster its own `cluster` in the configuration. Each keeps its own ticks, chain and \
-     retention meanwhile; to restore, name one: now@<cluster id>.",
-);
-pub(super) static RECIPIENTS: ConditionKind = urgent(
-    "repository.changed",
-    "Find out who changed etcdr.json in the store. If it was you, accept it on each machine: \
-     `etcdr repository show --config FILE` prints the command. Snapshots go on meanwhile, to the \
-     recipients that are known.",
-);
-pub(super) static MISSING: ConditionKind = urgent(
-    "snapshots.missing",
-    "Bring it back from the versions that the store keeps, and find out who can delete. If it was \
-     meant: `etcdr repository accept --missing ID --config FILE`.",
-);
-pub(super) static DISSENT: ConditionKind = urgent(
-    "members.dissent",
-    "Its data differs from the majority's: remove that member and add it anew with an empty data \
-     directory.",
-);
-pub(super) static DAMAGED: ConditionKind = urgent(
-    "verify.failed",
-    "Take a new snapshot now, and look at the store: what it returns is not what was stored.",
-);
-pub(super) static UNCHECKED: ConditionKind = mild(
-    "verify.unchecked",
-    "Nothing wrong is known of it: its stored bytes were read back. Check restore.identities and \
-     the store; the next snapshot is verified again.",
-);
+pub(super) static CAPTURE: ConditionKind = urgent("capture.failed", || {
+    message![
+        "Read the error; the agent tries again at the next tick. ",
+        Subcommand::ConfigCheck,
+        " tries every part."
+    ]
+});
+pub(super) static CLAIM: ConditionKind = urgent("claim.failed", || {
+    message![
+        "Check that the agent's credentials may create objects under the cluster's claims/ prefix."
+    ]
+});
+pub(super) static SUSPECT: ConditionKind = urgent("snapshot.suspect", || {
+    message![
+        "To restore, prefer the one before it, unless you need what came later. The next one that \
+         is not suspect ends this."
+    ]
+});
+pub(super) static TWO_CLUSTERS: ConditionKind = urgent("cluster.interleaved", || {
+    message![
+        "Give each cluster its own ",
+        Message::code("cluster"),
+        " in the configuration. Each keeps its own ticks, chain and retention meanwhile; to \
+         restore, name one: now@<cluster id>."
+    ]
+});
+pub(super) static RECIPIENTS: ConditionKind = urgent("repository.changed", || {
+    message![
+        "Find out who changed etcdr.json in the store. If it was you, accept it on each machine: ",
+        Subcommand::RepositoryShow.args(["--config", "FILE"]),
+        " prints the command. Snapshots go on meanwhile, to the recipients that are known."
+    ]
+});
+pub(super) static MISSING: ConditionKind = urgent("snapshots.missing", || {
+    message![
+        "Bring it back from the versions that the store keeps, and find out who can delete. If it \
+         was meant: ",
+        Subcommand::RepositoryAccept.args(["--missing", "ID", "--config", "FILE"]),
+        "."
+    ]
+});
+pub(super) static DISSENT: ConditionKind = urgent("members.dissent", || {
+    message![
+        "Its data differs from the majority's: remove that member and add it anew with an empty \
+         data directory."
+    ]
+});
+pub(super) static DAMAGED: ConditionKind = urgent("verify.failed", || {
+    message![
+        "Take a new snapshot now, and look at the store: what it returns is not what was stored."
+    ]
+});
+pub(super) static UNCHECKED: ConditionKind = mild("verify.unchecked", || {
+    message![
+        "Nothing wrong is known of it: its stored bytes were read back. Check restore.identities \
+         and the store; the next snapshot is verified again."
+    ]
+});
 pub(super) static MEMBER: ConditionKind =
-    mild("member.down", "Check that member's process, network and certificates.");
-pub(super) static OWN_MEMBER: ConditionKind = urgent(
-    "member.own_down",
-    "Check the etcd process beside this agent, and etcd.* in the configuration.",
-)
+    mild("member.down", || message!["Check that member's process, network and certificates."]);
+pub(super) static OWN_MEMBER: ConditionKind = urgent("member.own_down", || {
+    message!["Check the etcd process beside this agent, and etcd.* in the configuration."]
+})
 .explaining(&[Cause::Etcd]);
 /// The advice where no member answers. etcd serves nobody until it has quorum, when it was started
 /// without.
-pub(super) const NOBODY_NEXT: &str = "Check the etcd processes, and the network between the \
-     machines. A member that was started again while the others are gone answers nobody: to save \
-     what it holds, stop it, and `etcdr snapshot import DATA-DIR/member/snap/db`.";
-pub(super) static NO_QUORUM: ConditionKind = urgent(
-    "cluster.no_quorum",
-    "Start the members that do not answer. Until then every snapshot may be the last chance: it is \
-     taken all the same, and marked suspect. If they are lost for good: `etcdr restore now` gives \
-     the newest moment that is archived.",
-)
+pub(super) fn no_member_advice() -> Message {
+    message![
+        "Check the etcd processes, and the network between the machines. A member that was started \
+         again while the others are gone answers nobody: to save what it holds, stop it, and ",
+        Subcommand::SnapshotImport.args(["DATA-DIR/member/snap/db"]),
+        "."
+    ]
+}
+
+pub(super) static NO_QUORUM: ConditionKind = urgent("cluster.no_quorum", || {
+    message![
+        "Start the members that do not answer. Until then every snapshot may be the last chance: \
+         it is taken all the same, and marked suspect. If they are lost for good: ",
+        Subcommand::Restore.args(["now"]),
+        " gives the newest moment that is archived."
+    ]
+})
 .explaining(&[Cause::NoQuorum, Cause::OwnSilent, Cause::Silent, Cause::Etcd]);
 pub(super) static MEMBER_ERRORS: ConditionKind =
-    mild("member.errors", "Look into etcd's log of that member.");
-pub(super) static ALARM: ConditionKind = urgent(
-    "etcd.alarm",
-    "NOSPACE: compact, defragment, then `etcdctl alarm disarm`. CORRUPT: replace the member, \
-     never disarm first.",
-);
-pub(super) static QUOTA: ConditionKind = mild(
-    "quota.soon",
-    "Compact and defragment, find what grows with `etcdr inspect`, or raise --quota-backend-bytes.",
-);
-pub(super) static STREAM: ConditionKind = mild(
-    "stream.late",
-    "Look at the member and the store. Until this ends, only snapshots can be restored, and they \
-     need a store that answers, too.",
-);
-pub(super) static CERTIFICATE: ConditionKind = mild(
-    "certificate.expires",
-    "Renew it and replace the file: etcdr and etcd read it again by themselves.",
-);
-pub(super) static CERTIFICATE_OVER: ConditionKind = urgent(
-    "certificate.expired",
-    "Renew it and replace the file now: others refuse connections with it.",
-);
-pub(super) static BACKUP_BAD: ConditionKind = urgent(
-    "drill.backup_bad",
-    "Take a new snapshot now, and drill again: `etcdr drill`. `etcdr drill --last` shows what was \
-     wrong, and `etcdr audit --level semantic` which other snapshots are.",
-);
-pub(super) static NOT_DRILLED: ConditionKind = mild(
-    "drill.not_carried_out",
-    "It says nothing about the backup. `etcdr drill --last` shows what kept the drill from it.",
-);
-pub(super) static NOT_PROVEN: ConditionKind = mild(
-    "drill.overdue",
-    "Look at what runs the drills; `etcdr drill history` lists them, and `etcdr drill` makes one.",
-);
-pub(super) static PRUNE: ConditionKind = mild(
-    "prune.failed",
-    "Check that its credentials may list and delete; nothing is lost meanwhile but space.",
-);
-pub(super) static DEFRAGMENT: ConditionKind =
-    mild("defragment.failed", "Look at the member's health; it is tried again in the next round.");
-pub(super) static COMPACT: ConditionKind =
-    mild("compact.failed", "Look at the member's health; it is tried again in the next round.");
-pub(super) static HEARTBEAT: ConditionKind = mild(
-    "heartbeat.failed",
-    "Check watch.heartbeat_url and the way to it; the snapshots themselves are taken.",
-);
-pub(super) static CONFIG: ConditionKind = mild(
-    "config.refused",
-    "The old configuration stays in use. Correct the file (`etcdr config check` names the keys) \
-     and reload.",
-);
+    mild("member.errors", || message!["Look into etcd's log of that member."]);
+pub(super) static ALARM: ConditionKind = urgent("etcd.alarm", || {
+    message![
+        "NOSPACE: compact, defragment, then ",
+        Message::code("etcdctl alarm disarm"),
+        ". CORRUPT: replace the member, never disarm first."
+    ]
+});
+pub(super) static QUOTA: ConditionKind = mild("quota.soon", || {
+    message![
+        "Compact and defragment, find what grows with ",
+        Subcommand::Inspect,
+        ", or raise --quota-backend-bytes."
+    ]
+});
+pub(super) static STREAM: ConditionKind = mild("stream.late", || {
+    message![
+        "Look at the member and the store. Until this ends, only snapshots can be restored, and \
+         they need a store that answers, too."
+    ]
+});
+pub(super) static CERTIFICATE: ConditionKind = mild("certificate.expires", || {
+    message!["Renew it and replace the file: etcdr and etcd read it again by themselves."]
+});
+pub(super) static CERTIFICATE_OVER: ConditionKind = urgent("certificate.expired", || {
+    message!["Renew it and replace the file now: others refuse connections with it."]
+});
+pub(super) static BACKUP_BAD: ConditionKind = urgent("drill.backup_bad", || {
+    message![
+        "Take a new snapshot now, and drill again: ",
+        Subcommand::Drill,
+        ". ",
+        Subcommand::Drill.args(["--last"]),
+        " shows what was wrong, and ",
+        Subcommand::Audit.args(["--level", "semantic"]),
+        " which other snapshots are."
+    ]
+});
+pub(super) static NOT_DRILLED: ConditionKind = mild("drill.not_carried_out", || {
+    message![
+        "It says nothing about the backup. ",
+        Subcommand::Drill.args(["--last"]),
+        " shows what kept the drill from it."
+    ]
+});
+pub(super) static NOT_PROVEN: ConditionKind = mild("drill.overdue", || {
+    message![
+        "Look at what runs the drills; ",
+        Subcommand::DrillHistory,
+        " lists them, and ",
+        Subcommand::Drill,
+        " makes one."
+    ]
+});
+pub(super) static PRUNE: ConditionKind = mild("prune.failed", || {
+    message!["Check that its credentials may list and delete; nothing is lost meanwhile but space."]
+});
+pub(super) static DEFRAGMENT: ConditionKind = mild("defragment.failed", || {
+    message!["Look at the member's health; it is tried again in the next round."]
+});
+pub(super) static COMPACT: ConditionKind = mild("compact.failed", || {
+    message!["Look at the member's health; it is tried again in the next round."]
+});
+pub(super) static HEARTBEAT: ConditionKind = mild("heartbeat.failed", || {
+    message!["Check watch.heartbeat_url and the way to it; the snapshots themselves are taken."]
+});
+pub(super) static CONFIG: ConditionKind = mild("config.refused", || {
+    message![
+        "The old configuration stays in use. Correct the file (",
+        Subcommand::ConfigCheck,
+        " names the keys) and reload."
+    ]
+});
 pub(super) static NAME_TWICE: ConditionKind = ConditionKind {
     code: "agent.name_twice",
     urgent: true,
-    next: "Give each agent its own agent.name; two of a name may take each other's claims for \
-        their own.",
+    next: || {
+        message![
+            "Give each agent its own agent.name; two of a name may take each other's claims for \
+             their own."
+        ]
+    },
     fades: Some(600),
     explains: &[],
 };
 pub(super) static CLOCK_SKEW: ConditionKind =
-    mild("clock.skew", "Set this machine's clock (NTP): ids and claims go by it.");
+    mild("clock.skew", || message!["Set this machine's clock (NTP): ids and claims go by it."]);
 /// So far off that ages are wrong, and snapshots are dated wrongly.
-pub(super) static CLOCK_WRONG: ConditionKind = urgent(
-    "clock.skew",
-    "Set this machine's clock (NTP), then restart the agent. Until then the ages that it shows are \
-     wrong, and so are the dates of its snapshots: `latest` passes over those of the future.",
-);
-pub(super) static COPIES_LATE: ConditionKind = mild(
-    "copies.late",
-    "Look at that repository and the way to it; snapshots are saved all the same. `etcdr copy` \
-     copies by hand.",
-);
-pub(super) static PAUSED: ConditionKind =
-    mild("schedule.paused", "Nothing is taken for it until `etcdr agent resume`.");
-pub(super) static PAUSED_FOR_ALL: ConditionKind = mild(
-    "schedule.paused_for_all",
-    "No agent takes anything for it until `etcdr agent resume --all`, at any of them. Snapshots \
-     on demand are still taken.",
-);
-pub(super) static CAPTURE_WARNING: ConditionKind =
-    mild("capture.warning", "The snapshot exists; look at what it says before you rely on it.");
+pub(super) static CLOCK_WRONG: ConditionKind = urgent("clock.skew", || {
+    message![
+        "Set this machine's clock (NTP), then restart the agent. Until then the ages that it shows \
+         are wrong, and so are the dates of its snapshots: ",
+        Message::code("latest"),
+        " passes over those of the future."
+    ]
+});
+pub(super) static COPIES_LATE: ConditionKind = mild("copies.late", || {
+    message![
+        "Look at that repository and the way to it; snapshots are saved all the same. ",
+        Subcommand::Copy,
+        " copies by hand."
+    ]
+});
+pub(super) static PAUSED: ConditionKind = mild("schedule.paused", || {
+    message!["Nothing is taken for it until ", Subcommand::AgentResume, "."]
+});
+pub(super) static PAUSED_FOR_ALL: ConditionKind = mild("schedule.paused_for_all", || {
+    message![
+        "No agent takes anything for it until ",
+        Subcommand::AgentResume.args(["--all"]),
+        ", at any of them. Snapshots on demand are still taken."
+    ]
+});
+pub(super) static CAPTURE_WARNING: ConditionKind = mild("capture.warning", || {
+    message!["The snapshot exists; look at what it says before you rely on it."]
+});
 
 /// Most conditions that are kept; the least recent mild ones are dropped first.
 const MAX_KEPT: usize = 40;
@@ -269,8 +359,8 @@ struct Held {
     since: DateTime<Utc>,
     last: DateTime<Utc>,
     count: u64,
-    text: String,
-    next: String,
+    text: Message,
+    next: Message,
     cause: Option<Cause>,
 }
 
@@ -280,10 +370,10 @@ impl Conditions {
         &mut self,
         kind: &'static ConditionKind,
         subject: impl ToString,
-        text: impl AsRef<str>,
+        text: impl Into<Message>,
         now: DateTime<Utc>,
     ) {
-        self.raise_with(kind, subject, text, kind.next, now);
+        self.raise_with(kind, subject, text, (kind.next)(), now);
     }
 
     /// Raises a condition with advice of its own.
@@ -291,12 +381,12 @@ impl Conditions {
         &mut self,
         kind: &'static ConditionKind,
         subject: impl ToString,
-        text: impl AsRef<str>,
-        next: &str,
+        text: impl Into<Message>,
+        next: impl Into<Message>,
         now: DateTime<Utc>,
     ) {
-        let held = self.held(kind, subject, text.as_ref(), now);
-        held.next = next.chars().take(MAX_TEXT).collect();
+        let held = self.held(kind, subject, text.into(), now);
+        held.next = next.into().truncated(MAX_TEXT);
         held.cause = None;
         self.bound();
     }
@@ -306,12 +396,12 @@ impl Conditions {
         &mut self,
         kind: &'static ConditionKind,
         subject: impl ToString,
-        text: impl AsRef<str>,
+        text: impl Into<Message>,
         cause: Option<Cause>,
         now: DateTime<Utc>,
     ) {
-        let held = self.held(kind, subject, text.as_ref(), now);
-        kind.next.clone_into(&mut held.next);
+        let held = self.held(kind, subject, text.into(), now);
+        held.next = (kind.next)();
         held.cause = cause;
         self.bound();
     }
@@ -321,7 +411,7 @@ impl Conditions {
         &mut self,
         kind: &'static ConditionKind,
         subject: impl ToString,
-        text: &str,
+        text: Message,
         now: DateTime<Utc>,
     ) -> &mut Held {
         let key = (kind.code, subject.to_string().chars().take(MAX_TEXT).collect());
@@ -330,12 +420,13 @@ impl Conditions {
             since: now,
             last: now,
             count: 0,
-            text: String::new(),
-            next: String::new(),
+            text: Message::default(),
+            next: Message::default(),
             cause: None,
         });
         held.kind = kind;
-        (held.last, held.text) = (now, text.chars().take(MAX_TEXT).collect());
+        held.last = now;
+        held.text = text.truncated(MAX_TEXT);
         held.count = held.count.saturating_add(1);
         held
     }
@@ -378,7 +469,8 @@ impl Conditions {
             None => true,
         };
         let explained = |held: &&Held| {
-            let mut others = self.0.values().filter(|other| other.kind != held.kind).filter(lasts);
+            let mut others =
+                self.0.values().filter(|other| other.kind.code != held.kind.code).filter(lasts);
             let causes = || held.cause.iter().chain(held.kind.causes());
             others.any(|other| causes().any(|cause| other.kind.explains.contains(cause)))
         };
@@ -391,14 +483,8 @@ impl Conditions {
 
 impl Held {
     fn warning(&self) -> StatusWarning {
-        StatusWarning {
-            code: self.kind.code.to_owned(),
-            urgent: self.kind.urgent,
-            since: self.since,
-            last: self.last,
-            count: self.count,
-            text: self.text.clone(),
-            next: self.next.clone(),
-        }
+        let warning =
+            self.kind.shown_with(self.since, self.last, self.text.clone(), self.next.clone());
+        StatusWarning { count: self.count, ..warning }
     }
 }

@@ -5,6 +5,7 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_schemas::report::{
     Health, HealthLevel, HealthState, NewestStatus, StatusReport, StatusWarning,
 };
+use etcdr_schemas::{Subcommand, SuggestedCommand};
 
 use crate::format::{moment, relative, span};
 
@@ -22,15 +23,24 @@ pub fn health(report: &StatusReport, agent: Option<&str>) -> Health {
         .chain([(without_warning(report), None)])
         .min_by_key(|(state, _)| *state)
         .unwrap_or((HealthState::Starting, None));
-    let text = warning.map_or_else(|| described(state, report), |one| one.text.clone());
+
+    let message = warning.map_or_else(|| described(state, report).into(), StatusWarning::message);
+    let advice = warning.map(StatusWarning::advice).unwrap_or_default();
+    let command = command(state, report, agent).or_else(|| advice.commands().next().cloned());
+
+    let (text, text_parts) = message.into_fields();
+    let (next, next_parts) = advice.into_fields();
     Health {
         state,
         level: level(state),
         title: title(state).to_owned(),
         text,
+        text_parts,
         loss: loss(state, report),
-        next: warning.map(|one| one.next.clone()).unwrap_or_default(),
-        command: command(state, report, agent).or_else(|| warning.and_then(named_command)),
+        next,
+        next_parts,
+        command: command.as_ref().map(ToString::to_string),
+        suggested_command: command,
         code: warning.map(|one| one.code.clone()),
     }
 }
@@ -147,29 +157,27 @@ fn loss(state: HealthState, report: &StatusReport) -> String {
 }
 
 /// The command to begin with, where it is another than the advice names.
-fn command(state: HealthState, report: &StatusReport, agent: Option<&str>) -> Option<String> {
-    let save = || {
-        let agent = agent.map(|agent| format!(" --agent {agent}")).unwrap_or_default();
-        format!("etcdr snapshot save{agent}")
+fn command(
+    state: HealthState,
+    report: &StatusReport,
+    agent: Option<&str>,
+) -> Option<SuggestedCommand> {
+    let save = || match agent {
+        Some(agent) => Subcommand::SnapshotSave.args(["--agent"]).value(agent),
+        None => Subcommand::SnapshotSave.command(),
     };
     let copy = report.copies.iter().find(|one| one.newest.is_some());
     Some(match state {
         // Whoever answers holds what no snapshot has.
         HealthState::NoQuorum | HealthState::NoSnapshot | HealthState::OverTarget => save(),
-        HealthState::EtcdDown | HealthState::WentBack => "etcdr timeline".to_owned(),
-        HealthState::StoreFailed => "etcdr config check".to_owned(),
+        HealthState::EtcdDown | HealthState::WentBack => Subcommand::Timeline.command(),
+        HealthState::StoreFailed => Subcommand::ConfigCheck.command(),
         HealthState::RepositoryGone => match copy {
-            Some(one) => format!("etcdr snapshot list --repository {}", one.repository),
+            Some(copy) => Subcommand::SnapshotList.args(["--repository"]).value(&copy.repository),
             // etcd itself has the only copy.
-            None => "etcdr snapshot save etcd-now.db".to_owned(),
+            None => Subcommand::SnapshotSave.args(["etcd-now.db"]),
         },
-        HealthState::SnapshotsMissing => "etcdr snapshot list".to_owned(),
+        HealthState::SnapshotsMissing => Subcommand::SnapshotList.command(),
         _ => return None,
     })
-}
-
-/// The first command of ours that the advice of a warning names.
-fn named_command(warning: &StatusWarning) -> Option<String> {
-    let quoted = warning.next.split('`').skip(1).step_by(2);
-    quoted.into_iter().find(|text| text.starts_with("etcdr ")).map(str::to_owned)
 }

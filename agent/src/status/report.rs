@@ -11,6 +11,7 @@ use etcdr_schemas::report::{
     StoreStatus,
 };
 use etcdr_schemas::units::Span;
+use etcdr_schemas::{Message, Subcommand, message};
 
 use super::conditions::{COPIES_LATE, DAMAGED, MAX_SHOWN, OVER_AGE, WENT_BACK};
 use super::health::{health, state_of};
@@ -178,10 +179,13 @@ fn went_back(state: &State, newest: &NewestStatus, now: DateTime<Utc>) -> Option
         _ => String::new(),
     };
     let at = clock(since);
-    let text = format!(
-        "The etcd cluster went back. On {at} it was at revision {was}{is}. To bring that back: \
-         `etcdr restore {name}`."
-    );
+    let text = message![
+        format!(
+            "The etcd cluster went back. On {at} it was at revision {was}{is}. To bring that back: "
+        ),
+        Subcommand::Restore.command().value(name),
+        "."
+    ];
     Some(WENT_BACK.shown(since, now, text))
 }
 
@@ -216,12 +220,13 @@ fn late(seen: &CopiesSeen, now: DateTime<Utc>) -> Option<StatusWarning> {
         clock(waits)
     );
     let begins = TimeDelta::from_std(seen.within).unwrap_or_default();
-    let mut warning = COPIES_LATE.shown(waits + begins, now, String::new());
+    let mut advice = (COPIES_LATE.next)();
     if let Some(failure) = &seen.failure {
         text.push_str(&format!(": {}", failure.error));
-        warning.next = format!("{} Snapshots are saved all the same.", failure.next);
+        let cause = Message::from_fields(&failure.next, &failure.next_parts);
+        advice = cause.then(" Snapshots are saved all the same.");
     }
-    Some(StatusWarning { text: format!("{text}."), ..warning })
+    Some(COPIES_LATE.shown_with(waits + begins, now, message![text, "."], advice))
 }
 
 /// That changes between the snapshots wait for too long to be copied.

@@ -12,7 +12,7 @@ use etcdr_schemas::report::{
     CaptureStatus, CertificateStatus, FailureStatus, PruneStatus, QuotaStatus, StoredStatus,
     StreamStatus, Verdict, VerifyStatus,
 };
-use etcdr_schemas::{ClusterId, MemberId, Quorum, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, MemberId, Message, Quorum, Revision, SnapshotId};
 
 mod etcd;
 mod store;
@@ -150,9 +150,9 @@ impl State {
                 self.forget_failover(seen);
                 self.store_answered(now);
             }
-            Event::StoreFailed { error, next, write, gone } => {
+            Event::StoreFailed { error, next, next_parts, write, gone } => {
                 self.store_gone = *gone;
-                self.store_failed(error, next, *write, now);
+                self.store_failed(error, Message::from_fields(next, next_parts), *write, now);
             }
             Event::FailedOver { repository, id } => self.failed_over(repository, *id, now),
             Event::StoreAnswered => self.store_answered(now),

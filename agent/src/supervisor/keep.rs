@@ -7,7 +7,7 @@ use etcdr_operations::member::examine::mark;
 use etcdr_operations::member::join::{Obstacle, Others};
 use etcdr_operations::member::{MemberRecord, Order, aside, hindrance};
 use etcdr_schemas::manifest::Member;
-use etcdr_schemas::{MemberId, NodePhase, RaftIndex};
+use etcdr_schemas::{MemberId, Message, NodePhase, RaftIndex, Subcommand, message};
 use tokio::time::{Instant, sleep};
 
 use super::{Loop, Next};
@@ -33,7 +33,7 @@ impl Loop {
     pub(super) async fn watch(&mut self, mut member: Box<LastingMember>) -> Next {
         let (began, pid) = (Instant::now(), member.id());
         let (why, next) = self.running(None);
-        self.say(NodePhase::Running, &why, &next, Some(pid));
+        self.say(NodePhase::Running, &why, next, Some(pid));
         let mut served = Instant::now();
         let watched = loop {
             tokio::select! {
@@ -52,7 +52,7 @@ impl Loop {
                     };
                     let (why, next) = self.running(remark);
                     if !self.has_said(NodePhase::Running, &why) {
-                        self.say(NodePhase::Running, &why, &next, Some(pid));
+                        self.say(NodePhase::Running, &why, next, Some(pid));
                     }
                 }
             }
@@ -77,10 +77,11 @@ impl Loop {
 
     /// That etcd runs, and what a person must know all the same.
     fn running(&self, remark: Option<Remark>) -> Remark {
-        let known = || self.remark.as_ref().map(|one| (one.message.clone(), one.advice.clone()));
+        let known =
+            || self.remark.as_ref().map(|one| (one.message.clone(), one.advice.clone().into()));
         match remark.or_else(known) {
             Some((message, advice)) => (format!("etcd runs, but {message}"), advice),
-            None => ("etcd runs".to_owned(), String::new()),
+            None => ("etcd runs".to_owned(), Message::default()),
         }
     }
 
@@ -102,7 +103,7 @@ impl Loop {
         if often {
             tracing::error!(why, "etcd does not stay up: this needs a look");
         }
-        self.later(why, "etcd's log above says more.".to_owned())
+        self.later(why, "etcd's log above says more.".into())
     }
 
     /// The member leaves its cluster for good.
@@ -138,7 +139,7 @@ impl Loop {
         if let Err(error) = aside::move_aside(dir, wal.as_deref(), why, Some(&record), now) {
             tracing::warn!(%error, "its data could not be moved aside");
         }
-        let next = "To join again: `etcdr node replace`.".to_owned();
+        let next = message!["To join again: ", Subcommand::NodeReplace, "."];
         Next::Rest { why: why.to_owned(), next }
     }
 }
@@ -159,7 +160,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(3);
 const LOOK_SOON: Duration = Duration::from_secs(1);
 
 /// What a person must know of a member that runs, and what to do.
-pub(super) type Remark = (String, String);
+pub(super) type Remark = (String, Message);
 
 /// What a look at the cluster showed.
 pub(super) enum Seen {
@@ -276,9 +277,11 @@ impl Loop {
         let by_hand = format!("etcdctl member update {id} --peer-urls={urls}");
         if !self.moved(record) {
             let message = format!("the other members look for it at {listed}, and not at {urls}");
-            let next = format!(
-                "If its settings are right: `{by_hand}`. Else correct initial-advertise-peer-urls."
-            );
+            let next = message![
+                "If its settings are right: ",
+                Message::code(by_hand),
+                ". Else correct initial-advertise-peer-urls."
+            ];
             return Some((message, next));
         }
         match client.membership().move_to(id, now).await {
@@ -288,7 +291,10 @@ impl Loop {
             }
             Err(error) => {
                 let message = format!("the others do not take its new address {urls}: {error}");
-                Some((message, format!("The node tries again; by hand: `{by_hand}`.")))
+                Some((
+                    message,
+                    message!["The node tries again; by hand: ", Message::code(by_hand), "."],
+                ))
             }
         }
     }
@@ -299,16 +305,20 @@ impl Loop {
             return Seen::Superseded(next);
         }
         if !self.moved(Some(record)) {
-            let next = "Start the other members, or mend the network between them. If they are \
-                        lost for good, restore: `etcdr node recover --help`.";
-            return Seen::Leaderless((what.to_owned(), next.to_owned()));
+            let next = message![
+                "Start the other members, or mend the network between them. If they are lost for \
+                 good, restore: ",
+                Subcommand::NodeRecover.args(["--help"]),
+                "."
+            ];
+            return Seen::Leaderless((what.to_owned(), next));
         }
         let listed = listed(&record.members, record.member_id).unwrap_or_default().join(",");
         let message = format!("{what}; the other members look for it at {listed}, its old address");
         let next = "Give this machine its old address again, as a second one, and let etcd listen \
                     there too (listen-peer-urls). When there is a leader, the node tells the \
                     others the new one.";
-        Seen::Leaderless((message, next.to_owned()))
+        Seen::Leaderless((message, next.into()))
     }
 
     fn note(&self, status: &Status, members: Vec<Member>, before: Option<&MemberRecord>) {

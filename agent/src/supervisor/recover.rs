@@ -16,7 +16,9 @@ use etcdr_repository::Repository;
 use etcdr_schemas::config::OnDataLoss;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT, RecoveryPlan};
-use etcdr_schemas::{ClusterId, Hidden, MemberId, NodePhase, RaftIndex};
+use etcdr_schemas::{
+    ClusterId, Hidden, MemberId, Message, NodePhase, RaftIndex, Subcommand, message,
+};
 use tokio::time::sleep;
 
 use super::keep::others;
@@ -30,10 +32,10 @@ const BUILD_AGAIN: Duration = Duration::from_secs(60);
 const MAX_PLANS: usize = 16;
 
 /// What ends a step: an error in words, with what to do.
-type Stuck = (String, String);
+type Stuck = (String, Message);
 
 fn stuck(error: &(impl etcdr_schemas::Diagnose + ?Sized)) -> Stuck {
-    (error.to_string(), error.diagnosis().next.into_owned())
+    (error.to_string(), error.diagnosis().advice())
 }
 
 impl Loop {
@@ -70,17 +72,21 @@ impl Loop {
         match self.look_for_plan(why, record).await {
             Ok(Some(plan)) => Some(self.carry_plan_out(why, record, &plan).await),
             Ok(None) if matches!(obstacle, Obstacle::OtherCluster(_)) => {
-                let next = advice(obstacle).to_owned();
+                let next = advice(obstacle);
                 Some(Next::Rest { why: format!("{why}, and {obstacle}"), next })
             }
             Ok(None) => {
-                let next = "When no member can be saved: `etcdr node recover` shows the plan.";
+                let next = message![
+                    "When no member can be saved: ",
+                    Subcommand::NodeRecover,
+                    " shows the plan."
+                ];
                 let why = format!("{why}; {obstacle}; a recovery waits for its plan");
                 self.say(NodePhase::Recovering, &why, next, None);
                 None
             }
             Err((error, next)) => {
-                self.say(NodePhase::Recovering, &format!("{why}; {error}"), &next, None);
+                self.say(NodePhase::Recovering, &format!("{why}; {error}"), next, None);
                 None
             }
         }
@@ -161,7 +167,7 @@ impl Loop {
         sleep(BUILD_AGAIN).await;
         let snapshot = proposal.plan.snapshot;
         let why = format!("changes are archived after {snapshot}, and cannot be restored: {error}");
-        Err((why, "To do without them: `etcdr node recover --yes`.".to_owned()))
+        Err((why, message!["To do without them: ", Subcommand::NodeRecover.args(["--yes"]), "."]))
     }
 
     async fn carry_plan_out(
@@ -201,7 +207,7 @@ impl Loop {
         }
         // Before anything is moved: what this node comes to must be what the plan says.
         let prepared = self.examine_plan(&repository, plan).await?;
-        let io = |error: io::Error| (error.to_string(), "Mend what is named.".to_owned());
+        let io = |error: io::Error| (error.to_string(), Message::from("Mend what is named."));
         let (dir, wal) = (etcd.data_dir(), etcd.wal_dir());
         create_data_dir(dir).map_err(io)?;
         let now = (self.with.clock)();
@@ -255,7 +261,7 @@ impl Loop {
         repository: &Repository,
     ) -> Result<Next, Stuck> {
         let (cluster, own) = (&self.with.settings.config.cluster, self.with.etcd.name());
-        let io = |error: io::Error| (error.to_string(), "Mend what is named.".to_owned());
+        let io = |error: io::Error| (error.to_string(), Message::from("Mend what is named."));
         let noted = repository.note_started(cluster, plan, &own).await;
         noted.map_err(|error| stuck(&error))?;
         let member = plan.members.iter().find(|member| member.name == own);
@@ -383,7 +389,7 @@ impl Loop {
                 Err(obstacle @ (Obstacle::NoCluster(_) | Obstacle::OtherCluster(_)))
                     if recovered.is_some() =>
                 {
-                    return self.later(format!("{why}, and {obstacle}"), String::new());
+                    return self.later(format!("{why}, and {obstacle}"), Message::default());
                 }
                 Err(obstacle) if obstacle.passes() => {
                     self.say(NodePhase::Joining, &format!("{why}; {obstacle}"), "", None);
@@ -446,20 +452,38 @@ impl Loop {
     }
 }
 
-fn advice(obstacle: &Obstacle) -> &'static str {
+fn advice(obstacle: &Obstacle) -> Message {
     match obstacle {
         Obstacle::Alone => {
-            "Restore a snapshot: `etcdr restore latest --data-dir DIR …`, then `etcdr node adopt`."
+            message![
+                "Restore a snapshot: ",
+                Subcommand::Restore.args(["latest", "--data-dir", "DIR", "…"]),
+                ", then ",
+                Subcommand::NodeAdopt,
+                "."
+            ]
         }
-        Obstacle::Alive(_) => "Stop it there, or give this node a name and peer URLs of its own.",
+        Obstacle::Alive(_) => {
+            "Stop it there, or give this node a name and peer URLs of its own.".into()
+        }
         Obstacle::Changed(_) | Obstacle::UrlsTaken(_) => {
-            "Look at `etcdctl member list`, remove the member that is gone, then `etcdr node \
-             replace`."
+            message![
+                "Look at ",
+                Message::code("etcdctl member list"),
+                ", remove the member that is gone, then ",
+                Subcommand::NodeReplace,
+                "."
+            ]
         }
         Obstacle::OtherCluster(_) => {
-            "If this node is to join that one: `etcdr node adopt`, then `etcdr node replace \
-             --endpoint URL`."
+            message![
+                "If this node is to join that one: ",
+                Subcommand::NodeAdopt,
+                ", then ",
+                Subcommand::NodeReplace.args(["--endpoint", "URL"]),
+                "."
+            ]
         }
-        _ => "Try again: `etcdr node retry`.",
+        _ => message!["Try again: ", Subcommand::NodeRetry, "."],
     }
 }

@@ -164,7 +164,7 @@ impl Args {
         let damaged = report.results.iter().filter(|one| one.outcome == AuditOutcome::Damaged);
         let damaged: Vec<_> = damaged.map(|one| one.id).filter(|_| tools.files.is_none()).collect();
         for advice in replicas::mending(global, &damaged).await {
-            output::say(advice);
+            output::say(advice.to_string());
         }
         output::print(global.output, report, show::one)?;
         Ok(code)

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 use etcdr_restore_engine::outfile;
-use etcdr_schemas::ExitCode;
+use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use super::Cli;
 use crate::exit::CliError;
@@ -107,6 +107,10 @@ fn place(shell: Shell) -> Option<PathBuf> {
 fn no_place(shell: Shell) -> CliError {
     CliError::usage(
         format!("there is no folder where {shell} looks for the scripts of this user"),
-        format!("Print the script with `etcdr completions {shell}`, and load it in your profile."),
+        message![
+            "Print the script with ",
+            Subcommand::Completions.command().value(shell),
+            ", and load it in your profile."
+        ],
     )
 }

@@ -7,8 +7,8 @@ use clap::parser::ValueSource;
 use etcdr_operations::settings::Error;
 use etcdr_operations::{alias, trust};
 use etcdr_repository::{Error as RepositoryError, Recipients, Repository, WriteCondition};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::InitReport;
+use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::{Context as _, Result};
@@ -73,8 +73,12 @@ impl Args {
         if recipients.is_empty() && !self.no_encryption {
             return Err(CliError::usage(
                 "a repository needs recipients to encrypt to",
-                "Say --recipient AGE (make one with `etcdr keygen --dir DIR`), or --no-encryption \
-                 if you mean it: a snapshot holds every secret of the cluster.",
+                message![
+                    "Say --recipient AGE (make one with ",
+                    Subcommand::Keygen.args(["--dir", "DIR"]),
+                    "), or --no-encryption if you mean it: a snapshot holds every secret of the \
+                     cluster."
+                ],
             )
             .into());
         }

@@ -10,7 +10,7 @@ use etcdr_repository::{SnapshotName, unpack};
 use etcdr_restore_engine::Error::{Page, Read};
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::report::{History, Level, UnreadRevisions};
-use etcdr_schemas::{ExitCode, Hidden, Progress};
+use etcdr_schemas::{ExitCode, Hidden, Progress, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
@@ -206,14 +206,17 @@ pub(super) fn missing(from: &str, found: &Found) -> CliError {
         Selector { keys, .. } if keys.is_empty() => "no object for",
         _ => "no key",
     };
-    let next = "Where changes are archived, `etcdr stream history KEY` (or --prefix) shows when it \
-                was deleted, and which moment has it. With a shorter beginning and --prefix, the \
-                keys that are there are listed.";
+    let next = message![
+        "Where changes are archived, ",
+        Subcommand::StreamHistory.args(["KEY"]),
+        " (or --prefix) shows when it was deleted, and which moment has it. With a shorter \
+         beginning and --prefix, the keys that are there are listed."
+    ];
     let part = if found.unread.is_empty() { "" } else { "what can be read of " };
     CliError {
         what: format!("{part}{from} has {what} {}{}", found.selector, nearest(found)),
         safe: "Nothing was written.".into(),
-        next: next.into(),
+        next,
         code: say_unread(&found.unread, ExitCode::Failed),
     }
 }

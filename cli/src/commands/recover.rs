@@ -11,9 +11,9 @@ use etcdr_operations::recover::{self, Done, Error, Etcd, Journal, Origin, Recove
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{DEFAULT_BUMP_MARGIN, Selection};
 use etcdr_restore_engine::quote;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::report::{Comparison, Instead, RecoverMoment, RecoverReport};
+use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use super::agent::machine_name;
 use super::comparison;
@@ -453,7 +453,7 @@ fn database(path: &Path, survey: &Survey) -> Result<Origin> {
     let revision = recover::revision_of(path).ok_or_else(|| CliError {
         what: format!("{} has no database that can be read", path.display()),
         safe: "Nothing was changed.".into(),
-        next: "`etcdr recover` shows what can be restored.".into(),
+        next: message![Subcommand::Recover, " shows what can be restored."],
         code: ExitCode::NotCovered,
     })?;
     let highest = survey.known.max(survey.data).unwrap_or(revision).max(revision);

@@ -10,7 +10,7 @@ use etcdr_operations::trust::{self, Accepted, NotAccepted};
 use etcdr_repository::{Error as RepositoryError, InfoSignature, Recipients, Repository};
 use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
 use etcdr_schemas::repository::CopyRecord;
-use etcdr_schemas::{ExitCode, SnapshotId};
+use etcdr_schemas::{ExitCode, SnapshotId, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -101,9 +101,11 @@ async fn sign(global: &Global, repository: &Repository, now: DateTime<Utc>) -> R
         return Err(CliError {
             what: format!("etcdr.json is not what this machine knows: {change}"),
             safe: "Nothing was signed.".into(),
-            next: "If the change is yours, accept it first: `etcdr repository show` prints the \
-                   command."
-                .into(),
+            next: message![
+                "If the change is yours, accept it first: ",
+                Subcommand::RepositoryShow,
+                " prints the command."
+            ],
             code: ExitCode::Failed,
         }
         .into());
@@ -214,7 +216,7 @@ impl AcceptArgs {
         for id in &self.missing {
             if !memory.accept(id)? {
                 let what = format!("this machine does not remember {id}");
-                let next = "`etcdr repository show` shows what it remembers.";
+                let next = message![Subcommand::RepositoryShow, " shows what it remembers."];
                 return Err(CliError::usage(what, next).into());
             }
         }
@@ -272,35 +274,29 @@ async fn adopt(global: &Global, former: &str, now: DateTime<Utc>) -> Result<()> 
 }
 
 fn not_accepted(refused: NotAccepted) -> CliError {
-    let show = "`etcdr repository show` prints the command for what it says now.";
+    let show = message![Subcommand::RepositoryShow, " prints the command for what it says now."];
     let (what, next) = match refused {
         NotAccepted::Differs { listed } => {
             let listed = match listed.as_slice() {
                 [] => "no recipient".to_owned(),
                 list => list.join(", "),
             };
-            (format!("etcdr.json does not say what was named; it names {listed}"), show.to_owned())
+            (format!("etcdr.json does not say what was named; it names {listed}"), show)
         }
         NotAccepted::OtherId { found } => (
             format!("the repository has the id {found}, and that was not named"),
-            format!("If it was made anew, add --repository-id {found}."),
+            format!("If it was made anew, add --repository-id {found}.").into(),
         ),
         NotAccepted::Unwritten(why) => (
             format!("it cannot be remembered: {why}"),
-            "Make the folder writable, or set repository.recipients in the configuration."
-                .to_owned(),
+            "Make the folder writable, or set repository.recipients in the configuration.".into(),
         ),
         NotAccepted::Nowhere => (
             "this machine has no folder to remember it in".to_owned(),
             "Set agent.state_dir in the configuration, XDG_STATE_HOME or HOME; or set \
              repository.recipients."
-                .to_owned(),
+                .into(),
         ),
     };
-    CliError {
-        what,
-        safe: "Nothing was accepted.".into(),
-        next: next.into(),
-        code: ExitCode::Failed,
-    }
+    CliError { what, safe: "Nothing was accepted.".into(), next, code: ExitCode::Failed }
 }

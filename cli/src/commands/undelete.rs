@@ -9,7 +9,7 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_operations::undelete::{self, Objects, Outcome, Plan};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::escape::shortened;
-use etcdr_schemas::{Diagnose as _, ExitCode};
+use etcdr_schemas::{Diagnose as _, ExitCode, message};
 
 use super::objects::{self, ObjectFlags, OpenedKeys};
 use crate::exit::CliError;
@@ -176,13 +176,13 @@ fn unfinished(plan: &Plan, outcome: Outcome<'_>) -> Result<(), CliError> {
     let (what, next, code) = match outcome.refused {
         Some((key, error)) => (
             format!("etcd did not take {}: {error}", shortened(&key)),
-            format!("{} {again}", crate::exit::capital(&error.diagnosis().next)),
+            message![crate::exit::as_sentence(&error.diagnosis().advice()), " ", again],
             ExitCode::Failed,
         ),
         None if back + outcome.overtaken == all => return Ok(()),
-        None => ("interrupted".to_owned(), again.to_owned(), ExitCode::Interrupted),
+        None => ("interrupted".to_owned(), again.into(), ExitCode::Interrupted),
     };
     let safe =
         format!("{back} of {all} are back, and stay. A write without an answer may be there, too.");
-    Err(CliError { what, safe: safe.into(), next: next.into(), code })
+    Err(CliError { what, safe: safe.into(), next, code })
 }

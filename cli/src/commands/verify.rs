@@ -8,8 +8,8 @@ use etcdr_operations::files::Error as FileError;
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::verify::{self, VerifyOptions};
 use etcdr_repository::{Identities, Repository, SnapshotName, unpack};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{FileState, Finding, Level, VerifyReport};
+use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use super::drill;
 use super::inspect::PlainFile;
@@ -124,7 +124,11 @@ impl Args {
                 return drill::verify(global, name, self.moment, stop).await;
             }
             (Depth::Drill, None) => {
-                let next = "Name the folder of the file: `etcdr drill --repository files+./DIR`.";
+                let next = message![
+                    "Name the folder of the file: ",
+                    Subcommand::Drill.args(["--repository", "files+./DIR"]),
+                    "."
+                ];
                 return Err(CliError::usage("a drill restores from a repository", next).into());
             }
         };
@@ -168,7 +172,7 @@ impl Args {
         if !report.ok {
             let damaged = report.subject.parse().ok();
             for advice in replicas::mending(global, damaged.as_slice()).await {
-                output::say(advice);
+                output::say(advice.to_string());
             }
             output::say(" safe: Looking changed nothing; other snapshots are not affected.");
             output::say(format!(" next: {}", verify::USE_ANOTHER));
@@ -192,7 +196,11 @@ impl Args {
                 return Ok(None);
             }
             let what = format!("{name} is a moment of the stream, which level {level} cannot see");
-            let next = "Look at what it is built of: `etcdr verify --stream --level object`.";
+            let next = message![
+                "Look at what it is built of: ",
+                Subcommand::Verify.args(["--stream", "--level", "object"]),
+                "."
+            ];
             return Err(CliError::usage(what, next).into());
         }
         let written = self.moment.write(global, repository, name, &moments::temporary).await?;

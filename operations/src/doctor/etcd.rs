@@ -6,7 +6,7 @@ use std::time::Duration;
 use etcdr_node::{Client, Error as NodeError, Metrics, Status};
 use etcdr_schemas::report::Checked;
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{MemberId, Revision};
+use etcdr_schemas::{MemberId, Message, Revision, Subcommand, message};
 
 use super::Examination;
 use crate::capture::health::{self, Health};
@@ -45,14 +45,14 @@ impl Examination<'_> {
     /// What a capture does without.
     fn optional(&mut self, name: &str, failed: &NoAnswer) {
         let next = "Snapshots are taken all the same; each says in `unasked` what is not known.";
-        self.note(name, Checked::Warning, failed.sentence(), Some(next));
+        self.note(name, Checked::Warning, failed.sentence(), Some(next.into()));
     }
 
     fn members(&mut self, source: &Source, health: &Health) {
         if let Some(lost) = health.lost() {
             let next = "Snapshots are taken all the same, and marked suspect. Start the members \
                 that do not answer.";
-            self.note("etcd.quorum", Checked::Warning, lost.to_string(), Some(next));
+            self.note("etcd.quorum", Checked::Warning, lost.to_string(), Some(next.into()));
         } else if let Some(failed) = unasked(health, Question::LinearizableRead) {
             self.optional("etcd.quorum", failed);
         }
@@ -76,7 +76,7 @@ impl Examination<'_> {
             let next = "Members are compared before a snapshot is trusted. Open the way from this \
                 agent to the client URLs of all members, with the same certificates.";
             let detail = format!("of {count} members, silent: {}", silent.join("; "));
-            self.note("etcd.members", Checked::Warning, detail, Some(next));
+            self.note("etcd.members", Checked::Warning, detail, Some(next.into()));
         }
     }
 
@@ -88,7 +88,7 @@ impl Examination<'_> {
                 .map(|alarm| format!("{} on {}", alarm.kind, alarm.member_id))
                 .collect();
             let next = "Look at the cluster before you trust its snapshots.";
-            self.note("etcd.alarms", Checked::Warning, raised.join(", "), Some(next));
+            self.note("etcd.alarms", Checked::Warning, raised.join(", "), Some(next.into()));
         } else if let Some(failed) = unasked(health, Question::Alarms) {
             self.optional("etcd.alarms", failed);
         } else {
@@ -111,7 +111,7 @@ impl Examination<'_> {
                 let next = "Snapshots are taken all the same, and members are not compared. Use a \
                     user with the root role, and let HashKV through.";
                 let detail = format!("the snapshot is granted, HashKV is not: {}", failed.reason);
-                self.note("etcd.rights", Checked::Warning, detail, Some(next));
+                self.note("etcd.rights", Checked::Warning, detail, Some(next.into()));
             }
         }
     }
@@ -129,8 +129,13 @@ impl Examination<'_> {
                 stall.as_millis(),
                 Span(config.max_stall.0)
             );
-            let next = "Set agreement.window to times at which that does no harm (`* 2-4 * * *`), \
-                or raise agreement.max_stall. By hand: `etcdr snapshot save --agreement full`.";
+            let next = message![
+                "Set agreement.window to times at which that does no harm (",
+                Message::code("* 2-4 * * *"),
+                "), or raise agreement.max_stall. By hand: ",
+                Subcommand::SnapshotSave.args(["--agreement", "full"]),
+                "."
+            ];
             self.note("etcd.agreement", Checked::Warning, detail, Some(next));
         }
     }
@@ -149,7 +154,7 @@ impl Examination<'_> {
             Err(_) => format!("no answer within {} s", (PATIENCE * 2).as_secs()),
         };
         let next = "Set etcd.metrics_url (--listen-metrics-urls of etcd), or maintenance.quota.";
-        self.note("etcd.metrics", Checked::Warning, failure, Some(next));
+        self.note("etcd.metrics", Checked::Warning, failure, Some(next.into()));
     }
 }
 

@@ -68,7 +68,12 @@ impl Examination<'_> {
             };
             let name = format!("watched.{}", own.called());
             match listed.await.map(|clusters| clusters.len()) {
-                Ok(0) => self.note(&name, Checked::Warning, "no snapshots", Some("Check its URL.")),
+                Ok(0) => self.note(
+                    &name,
+                    Checked::Warning,
+                    "no snapshots",
+                    Some("Check its URL.".into()),
+                ),
                 Ok(count) => self.passed(&name, format!("it holds {count} cluster(s)")),
                 Err(error) => self.failed(&name, &error),
             }
@@ -100,7 +105,7 @@ impl Examination<'_> {
             let Some(other) = alias::enclosing(settings, name).await else { continue };
             let detail = format!("it lies inside the repository {other}: both are lost together");
             let next = "Put one of them on another disk, or into another bucket.";
-            self.note(&format!("places.{name}"), Checked::Warning, detail, Some(next));
+            self.note(&format!("places.{name}"), Checked::Warning, detail, Some(next.into()));
         }
     }
 
@@ -159,13 +164,13 @@ impl Examination<'_> {
         if recorded == WriteCondition::NotKept {
             let detail = "the store does not keep the condition of writes; etcdr looks before it \
                 writes";
-            self.note("store.create", Checked::Warning, detail, Some(next));
+            self.note("store.create", Checked::Warning, detail, Some(next.into()));
         } else if kept {
             self.passed("store.create", "an object is written only where there is none");
         } else {
             let detail = "the store wrote an object where there was one already, and the \
                 repository was not made for such a store";
-            self.note("store.create", Checked::Failed, detail, Some(next));
+            self.note("store.create", Checked::Failed, detail, Some(next.into()));
         }
     }
 
@@ -178,7 +183,7 @@ impl Examination<'_> {
             Err(error) => {
                 let next = "That is right for credentials that only save; pruning needs others.";
                 let detail = format!("nothing can be deleted: {error}");
-                self.note("store.delete", Checked::Passed, detail, Some(next));
+                self.note("store.delete", Checked::Passed, detail, Some(next.into()));
             }
         }
     }
@@ -187,7 +192,7 @@ impl Examination<'_> {
         if skew.abs() > MAX_SKEW {
             let detail = format!("this machine's clock is {skew} s from the store's");
             let next = "Mend the clock: schedules and ages of snapshots depend on it.";
-            self.note("clock.skew", Checked::Warning, detail, Some(next));
+            self.note("clock.skew", Checked::Warning, detail, Some(next.into()));
         } else {
             self.passed("clock.skew", "this machine's clock and the store's agree");
         }

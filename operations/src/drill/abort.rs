@@ -3,7 +3,7 @@
 
 use etcdr_node::Error as NodeError;
 use etcdr_schemas::report::{DrillCheck, DrillOutcome, DrillVerdict};
-use etcdr_schemas::{Diagnose, ExitCode};
+use etcdr_schemas::{Diagnose, ExitCode, Message, Subcommand, message};
 
 /// Why a scenario ended early.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(super) struct Abort {
     /// Exit code of a drill that ends with it.
     pub(super) code: ExitCode,
     /// What to do next.
-    pub(super) next: String,
+    pub(super) next: Message,
     /// What an expert wants to read besides, such as a log.
     pub(super) detail: String,
 }
@@ -36,7 +36,7 @@ impl Abort {
         check: &'static str,
         expected: impl Into<String>,
         found: impl Into<String>,
-        next: impl Into<String>,
+        next: impl Into<Message>,
     ) -> Self {
         Self {
             check,
@@ -55,8 +55,11 @@ impl Abort {
         expected: impl Into<String>,
         found: impl Into<String>,
     ) -> Self {
-        let next = "Take a new snapshot now, and run the drill again. Until then rely on an older \
-                    one: `etcdr drill latest~1`.";
+        let next = message![
+            "Take a new snapshot now, and run the drill again. Until then rely on an older one: ",
+            Subcommand::Drill.args(["latest~1"]),
+            "."
+        ];
         Self {
             blame: Blame::Backup,
             code: ExitCode::Damaged,
@@ -75,7 +78,7 @@ impl Abort {
         match diagnosis.code {
             ExitCode::Damaged => Self::backup(check, expected, found),
             code => {
-                let abort = Self::surroundings(check, expected, found, diagnosis.next);
+                let abort = Self::surroundings(check, expected, found, diagnosis.advice());
                 Self { code, ..abort }
             }
         }
@@ -91,10 +94,9 @@ impl Abort {
             },
             expected: self.expected.clone(),
             found: self.found.clone(),
-            note: [&self.next, &self.detail]
+            note: [self.next.to_string(), self.detail.clone()]
                 .into_iter()
                 .filter(|text| !text.is_empty())
-                .cloned()
                 .reduce(|next, detail| format!("{next}\n{detail}")),
         }
     }

@@ -134,7 +134,7 @@ impl Rehearsal<'_> {
         let expected = format!("{} member(s) that serve", self.members);
         let machine = is_of_the_machine(&error)
             || !matches!(error, NodeError::Died { .. } | NodeError::NotReady { .. });
-        let next = error.diagnosis().next;
+        let next = error.diagnosis().advice();
         let abort = Abort {
             detail: error.to_string(),
             ..Abort::surroundings(check, &*expected, brief(&error), next)
@@ -152,7 +152,7 @@ impl Rehearsal<'_> {
             Err(other) => {
                 let next = "Mend this etcd first: an empty member does not serve here either.";
                 let detail = format!("{}\nAn empty one: {other}", abort.detail);
-                Abort { next: next.to_owned(), detail, ..abort }
+                Abort { next: next.into(), detail, ..abort }
             }
         }
     }

@@ -74,7 +74,7 @@ impl Live<'_> {
 
 /// An answer that did not come says nothing about the backup.
 fn halted(check: &'static str, want: &str, error: &NodeError) -> Abort {
-    let next = error.diagnosis().next;
+    let next = error.diagnosis().advice();
     Abort::surroundings(check, want, brief(error), next)
 }
 

@@ -61,7 +61,7 @@ impl Needs {
 
     /// Compares them with what was allowed and with what is there.
     pub(super) fn check(&self, limits: &Limits, machine: &Machine) -> Result<(), Abort> {
-        let abort = |name, expected: String, found: String, next: &str| {
+        let abort = |name, expected: String, found: String, next: &'static str| {
             Err(Abort::surroundings(name, expected, found, next))
         };
         if let Some(most) = limits.db_size.filter(|most| self.db_size > *most) {

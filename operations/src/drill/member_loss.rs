@@ -147,7 +147,12 @@ impl Rehearsal<'_> {
         let place = Surroundings { dir: Some(self.place.clone()), ..Surroundings::default() };
         let ended = shell(OsStr::new(&command), &environment, &place, LIMIT).await;
         let ended = ended.map_err(|error| {
-            Abort::surroundings(names::MEMBER, &*want, error.to_string(), error.diagnosis().next)
+            Abort::surroundings(
+                names::MEMBER,
+                &*want,
+                error.to_string(),
+                error.diagnosis().advice(),
+            )
         })?;
         if ended.code == Some(0) {
             return Ok(());

@@ -16,6 +16,7 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, Target};
 use etcdr_restore_engine::replay::lease_row;
+use etcdr_schemas::Message;
 use etcdr_schemas::report::OpenReport;
 use tokio::task::spawn_blocking;
 
@@ -146,7 +147,8 @@ fn prepare(path: &Path) -> etcdr_restore_engine::Result<u64> {
 }
 
 impl Error {
-    fn unfit(what: impl Into<String>, next: impl Into<String>) -> Self {
-        Self::Unfit { what: what.into(), next: next.into() }
+    fn unfit(what: impl Into<String>, next: impl Into<Message>) -> Self {
+        let (next, next_parts) = next.into().into_fields();
+        Self::Unfit { what: what.into(), next, next_parts }
     }
 }

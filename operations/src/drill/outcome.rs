@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{
     DrillCheck, DrillOutcome, DrillRun, DrillScenario, DrillVerdict, DrilledSnapshot,
 };
+use etcdr_schemas::{ExitCode, Message};
 
 use super::abort::Abort;
 use super::checklist::Checklist;
@@ -30,7 +30,7 @@ pub(super) struct Ended {
 pub(super) struct Judged {
     pub(super) run: DrillRun,
     pub(super) code: ExitCode,
-    pub(super) next: Option<String>,
+    pub(super) next: Option<Message>,
     pub(super) warnings: Vec<String>,
     pub(super) kept: Option<PathBuf>,
 }

@@ -177,6 +177,6 @@ mod tests {
         assert!(Sandbox::make(&root.path().join("other"), "1").is_ok());
         let deep = root.path().join("x".repeat(90));
         let abort = Sandbox::make(&deep, "1").unwrap_err();
-        assert!(abort.next.contains("shorter"), "{abort:?}");
+        assert!(abort.next.to_string().contains("shorter"), "{abort:?}");
     }
 }

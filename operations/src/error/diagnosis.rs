@@ -4,13 +4,14 @@ use etcdr_repository::Error as RepositoryError;
 use etcdr_schemas::ExitCode::{
     self, Claimed, Config, Damaged, Failed, Interrupted, Key, NotCovered, RepositoryMissing, Usage,
 };
+use etcdr_schemas::message::quote;
 use etcdr_schemas::report::{FileState, Severity};
-use etcdr_schemas::{Diagnose, Diagnosis, Revision};
+use etcdr_schemas::{Diagnose, Diagnosis, Message, Revision, Subcommand, message};
 
 use super::Error;
 use crate::archive::MomentName;
 use crate::stop;
-use crate::verify::USE_ANOTHER;
+use crate::verify::use_another;
 
 /// Work that can promise more after a failure than the library that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,10 +63,13 @@ impl Diagnose for Error {
             Self::Folder(error) => error.diagnosis().with_safe(ONLY_READ),
             // Without its name, the advice would make, or look at, the first one.
             Self::FurtherMissing { name, error } => {
-                let mut diagnosis = error.diagnosis();
-                let named = format!("`etcdr init --repository {name}");
-                diagnosis.next = diagnosis.next.replace("`etcdr init", &named).into();
-                diagnosis
+                let diagnosis = error.diagnosis();
+                let advice = diagnosis.advice().edit_commands(|command| {
+                    if command.is(Subcommand::Init) {
+                        command.args.splice(0..0, ["--repository".to_owned(), quote(name)]);
+                    }
+                });
+                diagnosis.with_advice(advice)
             }
             Self::Io(source) => {
                 transient(Failed, AS_THEY_WERE, "Free space there, or mend the disk.")
@@ -82,7 +86,7 @@ impl Diagnose for Error {
             }
             Self::Worker(_) => Diagnosis::unknown(),
             Self::DrillInterrupted => stop::Interrupted.diagnosis().with_safe(NOTHING_LEFT),
-            Self::OnlyFiles { .. } => permanent(Usage, UNCHANGED, COPY_FILES),
+            Self::OnlyFiles { .. } => permanent(Usage, UNCHANGED, copy_files()),
             Self::NoEtcd => permanent(Config, UNCHANGED, "Set etcd.endpoint."),
             Self::NotOperator => permanent(
                 Key,
@@ -93,16 +97,24 @@ impl Diagnose for Error {
             Self::OneRepository { name, other } => permanent(
                 Config,
                 UNCHANGED,
-                &format!(
-                    "Give {name} a place of its own: another `url`, then `etcdr init \
-                     --repository {name}` and `etcdr copy --all --repository {other} --to \
-                     {name}`. Or take it out of the configuration."
-                ),
+                message![
+                    format!("Give {name} a place of its own: another "),
+                    Message::code("url"),
+                    ", then ",
+                    Subcommand::Init.args(["--repository"]).value(name),
+                    " and ",
+                    Subcommand::Copy
+                        .args(["--all", "--repository"])
+                        .value(other)
+                        .args(["--to"])
+                        .value(name),
+                    ". Or take it out of the configuration."
+                ],
             ),
             Self::MaybeOneRepository { other, .. } => transient(
                 Failed,
                 UNCHANGED,
-                &format!(
+                format!(
                     "Run it again when {other} can be read. If it is lost, take it out of the \
                      configuration first. Where both have one id, these credentials must be \
                      allowed to write below claims/_check/."
@@ -120,8 +132,12 @@ impl Diagnose for Error {
             Self::CommitUnsure { .. } => transient(
                 Failed,
                 PERHAPS_RECORDED,
-                "See whether `etcdr snapshot list` shows it. Where the store is always this \
-                 slow, raise agent.takeover: half of it is the limit.",
+                message![
+                    "See whether ",
+                    Subcommand::SnapshotList,
+                    " shows it. Where the store is always this slow, raise agent.takeover: half of \
+                     it is the limit."
+                ],
             ),
             Self::Packed { .. } => permanent(
                 Usage,
@@ -143,7 +159,7 @@ impl Diagnose for Error {
                 transient(Interrupted, ONLY_REPORTS, "Run the same command again.")
             }
             Self::NoReport { .. } => {
-                permanent(NotCovered, ONLY_REPORTS, "Make one: `etcdr audit`.")
+                permanent(NotCovered, ONLY_REPORTS, message!["Make one: ", Subcommand::Audit, "."])
             }
             // Not signed at all: the key decides that it is not believed. Otherwise it was changed.
             Self::BadReport { kind, .. } if kind.severity == Severity::Notice => {
@@ -159,8 +175,11 @@ impl Diagnose for Error {
             Self::Held { .. } => permanent(
                 Failed,
                 NOT_DELETED,
-                "Release it first: `etcdr snapshot hold NAME --release`. --force deletes it all \
-                 the same.",
+                message![
+                    "Release it first: ",
+                    Subcommand::SnapshotHold.args(["NAME", "--release"]),
+                    ". --force deletes it all the same."
+                ],
             ),
             Self::NewestSnapshot { .. } => permanent(
                 Failed,
@@ -170,8 +189,11 @@ impl Diagnose for Error {
             Self::UnusableManifest { .. } => permanent(
                 Failed,
                 NOT_DELETED,
-                "--force deletes it all the same. `etcdr verify NAME --level manifest` says what \
-                 is wrong with it: one that is only not signed may be good.",
+                message![
+                    "--force deletes it all the same. ",
+                    Subcommand::Verify.args(["NAME", "--level", "manifest"]),
+                    " says what is wrong with it: one that is only not signed may be good."
+                ],
             ),
             Self::CopyIntoItself { .. } => permanent(
                 Usage,
@@ -215,34 +237,41 @@ impl Diagnose for Error {
             Self::RepositoryChanged { .. } => permanent(
                 Failed,
                 NOTHING,
-                "If the change is yours, accept it first: `etcdr repository show` prints the \
-                 command.",
+                message![
+                    "If the change is yours, accept it first: ",
+                    Subcommand::RepositoryShow,
+                    " prints the command."
+                ],
             ),
-            Self::LastRecipient { .. } => {
-                permanent(Usage, NOTHING, "Add the new recipient first: `etcdr key add`.")
-            }
-            Self::UnknownRecipient { .. } => {
-                permanent(Usage, NOTHING, "`etcdr key list` shows whom snapshots are encrypted to.")
-            }
+            Self::LastRecipient { .. } => permanent(
+                Usage,
+                NOTHING,
+                message!["Add the new recipient first: ", Subcommand::KeyAdd, "."],
+            ),
+            Self::UnknownRecipient { .. } => permanent(
+                Usage,
+                NOTHING,
+                message![Subcommand::KeyList, " shows whom snapshots are encrypted to."],
+            ),
             Self::UnknownCluster { .. } => {
                 permanent(NotCovered, ONLY_READ, "Name one of them: --cluster NAME.")
             }
-            Self::UnknownFile { .. } => permanent(NotCovered, ONLY_READ, LIST_FILES),
-            Self::NeedsManifest(_) => permanent(Usage, ONLY_READ, COPY_FILES),
+            Self::UnknownFile { .. } => permanent(NotCovered, ONLY_READ, list_files()),
+            Self::NeedsManifest(_) => permanent(Usage, ONLY_READ, copy_files()),
             Self::UnusableFile { state: FileState::Damaged, .. } => {
-                permanent(Damaged, ONLY_READ, USE_ANOTHER)
+                permanent(Damaged, ONLY_READ, use_another())
             }
             Self::UnusableFile { state: FileState::Incomplete, .. } => transient(
                 NotCovered,
                 ONLY_READ,
                 "Wait until it is written; `latest` is the newest complete one.",
             ),
-            Self::UnusableFile { .. } => permanent(Failed, ONLY_READ, LIST_FILES),
+            Self::UnusableFile { .. } => permanent(Failed, ONLY_READ, list_files()),
             Self::LockedFile(_) => permanent(Key, ONLY_READ, "Give its identity: --identity FILE."),
             Self::NoBase { .. } => transient(
                 NotCovered,
                 AS_THEY_WERE,
-                "Take one: `etcdr snapshot save`. An agent does so by itself.",
+                message!["Take one: ", Subcommand::SnapshotSave, ". An agent does so by itself."],
             ),
             Self::Parted { .. } => transient(
                 NotCovered,
@@ -260,47 +289,61 @@ impl Diagnose for Error {
             Self::NotCovered { .. } => permanent(
                 NotCovered,
                 AS_THEY_WERE,
-                "`etcdr timeline` shows what can be restored. With --snapshot-only, the snapshot \
-                 at or before it is taken, where there is one.",
+                message![
+                    Subcommand::Timeline,
+                    " shows what can be restored. With --snapshot-only, the snapshot at or before \
+                     it is taken, where there is one."
+                ],
             ),
             Self::Gone { wanted, before, .. } => {
-                permanent(NotCovered, AS_THEY_WERE, &what_is_left(wanted, *before))
+                permanent(NotCovered, AS_THEY_WERE, what_is_left(wanted, *before))
             }
             Self::OtherCluster { wanted, cluster_id } => permanent(
                 NotCovered,
                 AS_THEY_WERE,
-                &format!("If you mean that cluster, name it: `{wanted}@{cluster_id}`."),
+                format!("If you mean that cluster, name it: `{wanted}@{cluster_id}`."),
             ),
             Self::SetBack { at, .. } => permanent(
                 NotCovered,
                 AS_THEY_WERE,
-                &format!("If you mean the state of that time, name it: `{}`.", MomentName::At(*at)),
+                format!("If you mean the state of that time, name it: `{}`.", MomentName::At(*at)),
             ),
             Self::Differs { .. } => permanent(
                 Damaged,
                 AS_THEY_WERE,
-                "Restore a snapshot (--snapshot-only), and run `etcdr audit`.",
+                message!["Restore a snapshot (--snapshot-only), and run ", Subcommand::Audit, "."],
             ),
-            Self::Unfit { next, .. } => permanent(Failed, COPY_GONE, next),
+            Self::Unfit { next, next_parts, .. } => {
+                permanent(Failed, COPY_GONE, Message::from_fields(next, next_parts))
+            }
             Self::NoPlan { key, .. } => transient(
                 Damaged,
                 NOT_STARTED,
-                &format!(
-                    "Delete {key} from the repository, then `etcdr node recover --yes`. Find out \
-                     who wrote it: whoever can write there can delete snapshots, too."
-                ),
+                message![
+                    format!("Delete {key} from the repository, then "),
+                    Subcommand::NodeRecover.args(["--yes"]),
+                    ". Find out who wrote it: whoever can write there can delete snapshots, too."
+                ],
             ),
             Self::NoCondition => permanent(
                 Config,
                 NOT_STARTED,
-                "Restore by hand, on all machines: `etcdr restore --help`.",
+                message![
+                    "Restore by hand, on all machines: ",
+                    Subcommand::Restore.args(["--help"]),
+                    "."
+                ],
             ),
             Self::TooFewVoters { .. } => transient(
                 NotCovered,
                 NOT_STARTED,
-                "Look at the machines that are named first: their data may be newer than any \
-                 snapshot (`etcdr snapshot import DATA-DIR/member/snap/db` saves them). Start \
-                 their nodes; give up only what is lost for good: --give-up NAME.",
+                message![
+                    "Look at the machines that are named first: their data may be newer than any \
+                     snapshot (",
+                    Subcommand::SnapshotImport.args(["DATA-DIR/member/snap/db"]),
+                    " saves them). Start their nodes; give up only what is lost for good: \
+                     --give-up NAME."
+                ],
             ),
             Self::PlanDiffers { .. } => permanent(
                 Failed,
@@ -312,33 +355,50 @@ impl Diagnose for Error {
             Self::OthersRun(_) => permanent(
                 NotCovered,
                 NOT_STOPPED,
-                "Run `etcdr recover --stop --yes` on each of these hosts, then this command \
-                 again.",
+                message![
+                    "Run ",
+                    Subcommand::Recover.args(["--stop", "--yes"]),
+                    " on each of these hosts, then this command again."
+                ],
             ),
             Self::RestoredAt(url) => permanent(
                 NotCovered,
                 NOT_STOPPED,
-                &format!("Join it: `etcdr recover --join {url} --yes`."),
+                message![
+                    "Join it: ",
+                    Subcommand::Recover.args(["--join"]).value(url).args(["--yes"]),
+                    "."
+                ],
             ),
             Self::OthersUnconfirmed(_) => permanent(
                 NotCovered,
                 NOT_STOPPED,
-                "Run `etcdr recover --stop --yes` on each of these hosts. Where they cannot \
-                 write to the repository, add --others-stopped here. For a dead host, keep it \
-                 switched off, and add --give-up HOST.",
+                message![
+                    "Run ",
+                    Subcommand::Recover.args(["--stop", "--yes"]),
+                    " on each of these hosts. Where they cannot write to the repository, add \
+                     --others-stopped here. For a dead host, keep it switched off, and add \
+                     --give-up HOST."
+                ],
             ),
             Self::UnknownKeys(_) => permanent(
                 Key,
                 NOT_STOPPED,
-                "Put these keys into the file of --encryption-provider-config, or name another \
-                 moment. `etcdr snapshot export NAME --files DIR` has the file of then.",
+                message![
+                    "Put these keys into the file of --encryption-provider-config, or name another \
+                     moment. ",
+                    Subcommand::SnapshotExport.args(["NAME", "--files", "DIR"]),
+                    " has the file of then."
+                ],
             ),
             Self::NoRoom { .. } => {
                 permanent(Failed, NOT_STOPPED, "Make room on the disk of the data directory.")
             }
-            Self::MissingFile(_) | Self::NothingToUndo => {
-                permanent(NotCovered, NOT_STOPPED, "`etcdr recover` says what can be done.")
-            }
+            Self::MissingFile(_) | Self::NothingToUndo => permanent(
+                NotCovered,
+                NOT_STOPPED,
+                message![Subcommand::Recover, " says what can be done."],
+            ),
             Self::HostFile { .. } | Self::HostWrite(_) => {
                 permanent(Failed, MOVED_ASIDE, "Mend that, and run the command again: it goes on.")
             }
@@ -368,15 +428,15 @@ impl Diagnose for Error {
     }
 }
 
-fn permanent(code: ExitCode, safe: &'static str, next: &str) -> Diagnosis {
-    Diagnosis::permanent(code, safe, next.to_owned())
+fn permanent(code: ExitCode, safe: &'static str, next: impl Into<Message>) -> Diagnosis {
+    Diagnosis::permanent(code, safe, next)
 }
 
-fn transient(code: ExitCode, safe: &'static str, next: &str) -> Diagnosis {
-    Diagnosis::transient(code, safe, next.to_owned())
+fn transient(code: ExitCode, safe: &'static str, next: impl Into<Message>) -> Diagnosis {
+    Diagnosis::transient(code, safe, next)
 }
 
-fn what_is_left(wanted: &str, before: Option<Revision>) -> String {
+fn what_is_left(wanted: &str, before: Option<Revision>) -> Message {
     let left = match before {
         Some(before) => format!("`@r{before}` is the newest that is left. "),
         None if wanted == MomentName::Now.to_string() => {
@@ -384,7 +444,7 @@ fn what_is_left(wanted: &str, before: Option<Revision>) -> String {
         }
         None => "--snapshot-only takes the snapshot before it. ".to_owned(),
     };
-    format!("{left}`etcdr restore now --fallback` restores what is left.")
+    message![left, Subcommand::Restore.args(["now", "--fallback"]), " restores what is left."]
 }
 
 const NOTHING: &str = "Nothing was changed.";
@@ -410,7 +470,40 @@ const COPY_GONE: &str = "Neither the repository nor the live cluster was changed
 const NOT_STARTED: &str = "Nothing was changed, and no etcd was started.";
 const NOT_STOPPED: &str = "This command has stopped nothing, and replaced nothing.";
 const MOVED_ASIDE: &str = "Nothing is deleted: what was replaced lies beside it.";
-const LIST_FILES: &str = "`etcdr snapshot list` shows the files, and the id of each.";
-const COPY_FILES: &str = "Files can be listed, verified and audited from level content on, \
-    inspected, drilled, restored, and read key by key. For more, copy them into a repository of \
-    etcdr's: `etcdr copy --all --to URL`.";
+
+fn list_files() -> Message {
+    message![Subcommand::SnapshotList, " shows the files, and the id of each."]
+}
+
+fn copy_files() -> Message {
+    message![
+        "Files can be listed, verified and audited from level content on, inspected, drilled, \
+         restored, and read key by key. For more, copy them into a repository of etcdr's: ",
+        Subcommand::Copy.args(["--all", "--to", "URL"]),
+        "."
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_init_command_names_the_missing_repository() {
+        let missing = RepositoryError::RepositoryMissing {
+            location: "file:///b".to_owned(),
+            detail: String::new(),
+        };
+        let error = Error::FurtherMissing { name: "usb".to_owned(), error: Box::new(missing) };
+
+        let diagnosis = error.diagnosis();
+        let commands: Vec<_> = diagnosis.advice().commands().map(ToString::to_string).collect();
+        assert_eq!(commands, ["etcdr init --repository usb --recipient AGE"]);
+        assert!(diagnosis.next.contains(&commands[0]));
+    }
+
+    #[test]
+    fn the_advice_of_findings_matches_its_typed_form() {
+        assert_eq!(use_another().to_string(), crate::verify::USE_ANOTHER);
+    }
+}

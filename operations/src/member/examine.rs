@@ -11,7 +11,9 @@ use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir::{self, DataDir};
 use etcdr_restore_engine::{findings, local};
 use etcdr_schemas::report::{Finding, Severity};
-use etcdr_schemas::{ClusterId, EtcdVersion, MemberId, Progress};
+use etcdr_schemas::{
+    ClusterId, EtcdVersion, MemberId, Message, MessagePart, Progress, Subcommand, message,
+};
 
 use super::etcd_settings::EtcdSettings;
 use super::record::{Disk, MemberRecord};
@@ -51,6 +53,8 @@ pub enum Condition {
         why: String,
         /// What to do.
         next: String,
+        /// The parts of `next`; empty if it is plain text.
+        next_parts: Vec<MessagePart>,
     },
 }
 
@@ -66,8 +70,9 @@ pub struct Examination<'a> {
     pub pages: Option<&'a dyn Progress>,
 }
 
-fn unchecked(why: impl Into<String>, next: impl Into<String>) -> Condition {
-    Condition::Unchecked { why: why.into(), next: next.into() }
+fn unchecked(why: impl Into<String>, next: impl Into<Message>) -> Condition {
+    let (next, next_parts) = next.into().into_fields();
+    Condition::Unchecked { why: why.into(), next, next_parts }
 }
 
 impl Examination<'_> {
@@ -115,7 +120,7 @@ impl Examination<'_> {
         }
         unchecked(
             format!("{} is on another disk than the data of this member", dir.display()),
-            "Mount their disk. If it is lost for good: `etcdr node replace`.",
+            message!["Mount their disk. If it is lost for good: ", Subcommand::NodeReplace, "."],
         )
     }
 
@@ -143,7 +148,7 @@ impl Examination<'_> {
         {
             let (etcd, what) = (self.etcd, &differ.message);
             let why = format!("etcd {etcd} would go on with the wrong members: {what}");
-            return unchecked(why, &differ.advice);
+            return unchecked(why, differ.advice.clone());
         }
         let version = found.cluster_version;
         let sound = Condition::Sound { remark: remark(found) };

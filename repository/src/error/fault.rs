@@ -5,6 +5,8 @@ use std::io;
 
 use StoreFault::*;
 
+use etcdr_schemas::{Message, Subcommand, message};
+
 use super::answer::Answer;
 
 /// Whose fault a store's error is.
@@ -499,15 +501,29 @@ fn fault_of(answer: &Answer) -> Option<StoreFault> {
 pub(in crate::error) struct Meaning {
     pub(in crate::error) text: &'static str,
     pub(in crate::error) passes: bool,
-    pub(in crate::error) next: &'static str,
+    next: Next,
+}
+
+enum Next {
+    Text(&'static str),
+    WithCommand(fn() -> Message),
+}
+
+impl Meaning {
+    pub(in crate::error) fn advice(&self) -> Message {
+        match self.next {
+            Next::Text(text) => text.into(),
+            Next::WithCommand(build) => build(),
+        }
+    }
 }
 
 const fn stays(text: &'static str, next: &'static str) -> Meaning {
-    Meaning { text, passes: false, next }
+    Meaning { text, passes: false, next: Next::Text(next) }
 }
 
 const fn passes(text: &'static str, next: &'static str) -> Meaning {
-    Meaning { text, passes: true, next }
+    Meaning { text, passes: true, next: Next::Text(next) }
 }
 
 // The table: what each fault means.
@@ -576,11 +592,17 @@ const SLOW: Meaning = passes(
     "the store asks for fewer requests",
     "Run the command again later; let fewer programs use the store at once.",
 );
-const FULL: Meaning = stays(
-    "no space left",
-    "Free space in the store and run the command again. `etcdr prune` begins with what can go \
-     without anything being written.",
-);
+const FULL: Meaning = Meaning {
+    text: "no space left",
+    passes: false,
+    next: Next::WithCommand(|| {
+        message![
+            "Free space in the store and run the command again. ",
+            Subcommand::Prune,
+            " begins with what can go without anything being written."
+        ]
+    }),
+};
 const READ_ONLY: Meaning = stays(
     "the file system is mounted read-only",
     "Mount it for writing; a disk with errors is mounted read-only by the kernel \
@@ -762,7 +784,8 @@ mod tests {
             let found = refused(status, code, message);
             assert_eq!(found, fault, "{status} {code} {message}");
             assert_eq!(found.passes(), passes, "{code}");
-            assert!(found.meaning().next.contains(advice), "{code}: {}", found.meaning().next);
+            let next = found.meaning().advice().to_string();
+            assert!(next.contains(advice), "{code}: {next}");
         }
     }
 

@@ -165,4 +165,7 @@ pub struct Failure {
     /// Exit code of etcdr for it.
     #[prost(uint32, tag = "3")]
     pub exit_code: u32,
+    /// The parts of `next` as JSON, like `next_parts` of etcdr/error/v1.
+    #[prost(string, tag = "4")]
+    pub next_parts_json: ::prost::alloc::string::String,
 }

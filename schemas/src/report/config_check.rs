@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::MessagePart;
 use crate::config::Problem;
 
 /// `etcdr config check`.
@@ -30,6 +31,9 @@ pub struct ConfigCheck {
     /// What to do, where something is to be done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
+    /// The parts of `next`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub next_parts: Vec<MessagePart>,
 }
 
 /// How a check went.

@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::{Message, MessagePart, SuggestedCommand};
+
 /// The worst that is the matter, what it would cost, and what to begin with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Health {
@@ -14,16 +16,39 @@ pub struct Health {
     pub title: String,
     /// What is the matter, in a sentence.
     pub text: String,
+    /// The parts of `text`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub text_parts: Vec<MessagePart>,
     /// What would be lost if etcd had to be restored now.
     pub loss: String,
     /// What to do about it; empty when there is nothing to do.
     pub next: String,
+    /// The parts of `next`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub next_parts: Vec<MessagePart>,
     /// The command to begin with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
+    /// `command` as a typed value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suggested_command: Option<SuggestedCommand>,
     /// The code of the warning that says the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
+}
+
+impl Health {
+    /// Returns `text` with typed commands.
+    #[must_use]
+    pub fn message(&self) -> Message {
+        Message::from_fields(&self.text, &self.text_parts)
+    }
+
+    /// Returns `next` with typed commands.
+    #[must_use]
+    pub fn advice(&self) -> Message {
+        Message::from_fields(&self.next, &self.next_parts)
+    }
 }
 
 /// How bad it is. `etcdr status` ends with 0, 3, 3 and 1.

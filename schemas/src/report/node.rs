@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::MessagePart;
 use crate::ids::{ClusterId, MemberId};
 use crate::manifest::Member;
 use crate::node_phase::NodePhase;
@@ -18,6 +19,9 @@ pub struct NodeStatus {
     /// What a person can do about it; empty when nothing is needed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub next: String,
+    /// The parts of `next`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub next_parts: Vec<MessagePart>,
     /// Since when.
     pub since: DateTime<Utc>,
     /// Process id of the etcdr that wrote this.

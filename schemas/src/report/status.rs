@@ -14,6 +14,7 @@ use crate::pause::SharedPause;
 use crate::quorum::Quorum;
 use crate::repository::AgentRecipients;
 use crate::revision::Revision;
+use crate::{Message, MessagePart};
 
 /// `etcdr status`: a running agent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -376,6 +377,26 @@ pub struct StatusWarning {
     pub count: u64,
     /// What is the matter.
     pub text: String,
+    /// The parts of `text`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub text_parts: Vec<MessagePart>,
     /// What to do about it.
     pub next: String,
+    /// The parts of `next`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub next_parts: Vec<MessagePart>,
+}
+
+impl StatusWarning {
+    /// Returns `text` with typed commands.
+    #[must_use]
+    pub fn message(&self) -> Message {
+        Message::from_fields(&self.text, &self.text_parts)
+    }
+
+    /// Returns `next` with typed commands.
+    #[must_use]
+    pub fn advice(&self) -> Message {
+        Message::from_fields(&self.next, &self.next_parts)
+    }
 }

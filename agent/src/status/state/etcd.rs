@@ -47,8 +47,8 @@ impl State {
                 }
                 Err(error) if one.own && all_of_several => {
                     let text = format!("No etcd member answers; the one beside: {error}");
-                    let (kind, next) = (&kinds::OWN_MEMBER, kinds::NOBODY_NEXT);
-                    self.conditions.raise_with(kind, one.id, text, next, now);
+                    let next = kinds::no_member_advice();
+                    self.conditions.raise_with(&kinds::OWN_MEMBER, one.id, text, next, now);
                 }
                 Err(error) => {
                     let (kind, cause) = match one.own {

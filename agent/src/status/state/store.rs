@@ -8,7 +8,7 @@ use etcdr_operations::key_pairs::{KeyFault, KeyPair};
 use etcdr_repository::StoreWait;
 use etcdr_schemas::report::{HashedRevision, StreamLag, StreamStatus};
 use etcdr_schemas::repository::AgentRecipients;
-use etcdr_schemas::{ClusterId, SnapshotId};
+use etcdr_schemas::{ClusterId, Message, SnapshotId, Subcommand, message};
 
 use super::kinds::{self, ConditionKind};
 use super::{MAX_SEEN, State, cut};
@@ -35,7 +35,7 @@ impl State {
     pub(super) fn store_failed(
         &mut self,
         error: &str,
-        next: &str,
+        next: Message,
         write: bool,
         now: DateTime<Utc>,
     ) {
@@ -180,15 +180,25 @@ fn note(lags: &mut Vec<StreamLag>, seconds: u64, now: DateTime<Utc>) {
 const MAX_MISSING: usize = 5;
 
 /// What is saved cannot be restored with the keys of this configuration. Each has its own advice.
-static KEYS: ConditionKind =
-    ConditionKind { code: "keys.apart", urgent: true, next: "", fades: None, explains: &[] };
+static KEYS: ConditionKind = ConditionKind {
+    code: "keys.apart",
+    urgent: true,
+    next: Message::default,
+    fades: None,
+    explains: &[],
+};
 
 static OTHER_RECIPIENTS: ConditionKind = ConditionKind {
     code: "recipients.differ",
     urgent: false,
-    next: "Each agent stays with the list that its machine knows until a new one is accepted \
-        there: `etcdr repository show --config FILE` prints the command. Do it on the machine \
-        whose list is the old one.",
+    next: || {
+        message![
+            "Each agent stays with the list that its machine knows until a new one is accepted \
+             there: ",
+            Subcommand::RepositoryShow.args(["--config", "FILE"]),
+            " prints the command. Do it on the machine whose list is the old one."
+        ]
+    },
     fades: None,
     explains: &[],
 };
@@ -196,8 +206,14 @@ static OTHER_RECIPIENTS: ConditionKind = ConditionKind {
 static WITHOUT_AGENT: ConditionKind = ConditionKind {
     code: "member.without_agent",
     urgent: false,
-    next: "Start an agent beside it again. `kubeadm upgrade` writes the manifests of the control \
-        plane anew: an agent belongs into a pod of its own.",
+    next: || {
+        message![
+            "Start an agent beside it again. ",
+            Message::code("kubeadm upgrade"),
+            " writes the manifests of the control plane anew: an agent belongs into a pod of its \
+             own."
+        ]
+    },
     fades: None,
     explains: &[],
 };
@@ -271,9 +287,9 @@ impl State {
             KeyPair::Encryption => "encryption",
         };
         self.conditions.retain(&KEYS, |one| faults.iter().any(|fault| subject(fault.pair) == one));
-        for KeyFault { pair, text, next } in faults {
-            let text = format!("{text}.");
-            self.conditions.raise_with(&KEYS, subject(*pair), text, next, now);
+        for fault in faults {
+            let text = format!("{}.", fault.text);
+            self.conditions.raise_with(&KEYS, subject(fault.pair), text, fault.advice(), now);
         }
     }
 

@@ -1,15 +1,12 @@
 //! `etcdr agent ready`: a probe that says what to do.
 
-use etcdr_schemas::ExitCode;
-use etcdr_schemas::report::StatusReport;
+use etcdr_schemas::report::{StatusReport, StatusWarning};
+use etcdr_schemas::{ExitCode, Message, Subcommand};
 
 use super::AgentAddress;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::output;
-
-/// The command that advice names where nobody knows the recipients.
-const INIT: &str = "etcdr init --recipient AGE";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -39,15 +36,75 @@ fn reasons(report: &StatusReport, knows_recipients: bool, through: Option<&str>)
     }
     // That there is no new snapshot follows from the others.
     let causes = report.warnings.iter().filter(|one| one.urgent && one.code != "age.over_target");
-    let advised: Vec<String> =
-        causes.map(|one| format!("{}. {}", one.text.trim_end_matches('.'), one.next)).collect();
-    let lines = if advised.is_empty() { report.not_ready.clone() } else { advised };
-    let typed = |line: String| {
-        let line = if knows_recipients { line.replace(INIT, "etcdr init") } else { line };
-        match through {
-            Some(through) => line.replace("`etcdr ", &format!("`{through} etcdr ")),
-            None => line,
-        }
+    let lines: Vec<String> =
+        causes.map(|warning| line(warning, knows_recipients, through)).collect();
+    if lines.is_empty() { report.not_ready.clone() } else { lines }
+}
+
+/// Renders a warning and its advice, with commands that work where the agent runs.
+fn line(warning: &StatusWarning, knows_recipients: bool, through: Option<&str>) -> String {
+    let render = |message: Message| {
+        let adapted = message.edit_commands(|command| {
+            if knows_recipients && command.is(Subcommand::Init) {
+                command.remove_flag("--recipient");
+            }
+            if let Some(through) = through {
+                command.program = format!("{through} {}", command.program);
+            }
+        });
+        adapted.to_string()
     };
-    lines.into_iter().map(typed).collect()
+    format!("{}. {}", render(warning.message()).trim_end_matches('.'), render(warning.advice()))
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_schemas::message;
+
+    use super::*;
+
+    #[test]
+    fn commands_are_adapted_whatever_the_wording() {
+        let init = || Subcommand::Init.args(["--repository", "b", "--recipient", "AGE"]);
+        let cases = [
+            (
+                message!["Run ", init()],
+                false,
+                None,
+                "Run `etcdr init --repository b --recipient AGE`",
+            ),
+            (message!["Run ", init()], true, None, "Run `etcdr init --repository b`"),
+            (
+                message![init(), " fixes `it"],
+                true,
+                Some("ssh a"),
+                "`ssh a etcdr init --repository b` fixes `it",
+            ),
+            (
+                message!["See `etcdr init --recipient AGE`"],
+                true,
+                Some("ssh a"),
+                "See `etcdr init --recipient AGE`",
+            ),
+        ];
+
+        for (message, knows_recipients, through, expected) in cases {
+            let (text, parts) = message.into_fields();
+            let warning = StatusWarning {
+                code: "store.failed".to_owned(),
+                urgent: true,
+                since: chrono::DateTime::UNIX_EPOCH,
+                last: chrono::DateTime::UNIX_EPOCH,
+                count: 1,
+                text: text.clone(),
+                text_parts: parts.clone(),
+                next: text,
+                next_parts: parts,
+            };
+            assert_eq!(
+                line(&warning, knows_recipients, through),
+                format!("{expected}. {expected}")
+            );
+        }
+    }
 }

@@ -7,7 +7,7 @@ use etcdr_agent::pages::format::{moment, seconds};
 use etcdr_operations::drill_reports::{self, KeptDrills};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillSummary, DrillVerdict};
-use etcdr_schemas::{ClusterName, ExitCode};
+use etcdr_schemas::{ClusterName, ExitCode, Subcommand, message};
 
 use super::show;
 use crate::exit::CliError;
@@ -132,7 +132,7 @@ fn none(cluster: &str) -> CliError {
     CliError {
         what: format!("cluster {cluster} has no report of a drill that is to be believed"),
         safe: "Nothing was done.".into(),
-        next: "Make one: `etcdr drill`.".into(),
+        next: message!["Make one: ", Subcommand::Drill, "."],
         code: ExitCode::NotCovered,
     }
 }

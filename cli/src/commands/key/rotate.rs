@@ -6,8 +6,8 @@ use etcdr_operations::keys::{RotateRequest, Rotated};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Work, trust};
 use etcdr_repository::Recipients;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};
+use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
@@ -69,7 +69,10 @@ impl Args {
                 chosen.warning.iter().for_each(|text| output::say(format!("warning: {text}")));
                 chosen.recipients.ok_or_else(|| {
                     let what = "the snapshots of this repository are not encrypted";
-                    CliError::usage(what, "Name the recipients with --to, or `etcdr key add`.")
+                    CliError::usage(
+                        what,
+                        message!["Name the recipients with --to, or ", Subcommand::KeyAdd, "."],
+                    )
                 })?
             }
             to => Recipients::parse_or_read(to)?,

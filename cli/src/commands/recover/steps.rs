@@ -5,10 +5,10 @@ use std::fs::{self, File};
 
 use etcdr_operations::kubeadm::{Host, unknown_keys};
 use etcdr_operations::recover::{self, Done, Error, Journal, Origin, Recovery};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{
     ErrorReport, RecoverStep, Report, RestoreReceipt, SnapshotReport, VerifyReport,
 };
+use etcdr_schemas::{ExitCode, Message, Subcommand, message};
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
 use tokio::time::Instant;
@@ -179,18 +179,20 @@ impl<'a> Steps<'a> {
             return Ok(serde_json::from_slice::<Report<T>>(&ended.stdout)?.body);
         }
         let last = stderr.lines().last().unwrap_or_default();
-        let ErrorReport { error, safe, next, exit_code } = match serde_json::from_str(last) {
-            Ok(Report { body, .. }) => body,
+        let Ok(Report::<ErrorReport> { body, .. }) = serde_json::from_str(last) else {
             // Damage that `verify` finds is its result, and no error of its own.
-            Err(_) => ErrorReport {
-                error: format!("{} failed: {}", words[0].as_ref(), stderr.trim()),
-                safe: "Nothing is deleted.".to_owned(),
-                next: "`etcdr timeline` shows other moments, for --to.".to_owned(),
-                exit_code: ended.status.code().and_then(|code| code.try_into().ok()).unwrap_or(1),
-            },
+            let exit_code = ended.status.code().and_then(|code| code.try_into().ok());
+            return Err(CliError {
+                what: format!("{} failed: {}", words[0].as_ref(), stderr.trim()),
+                safe: "Nothing is deleted.".into(),
+                next: message![Subcommand::Timeline, " shows other moments, for --to."],
+                code: ExitCode::of_failure(exit_code.unwrap_or(1)),
+            }
+            .into());
         };
-        let code = ExitCode::of_failure(exit_code.into());
-        Err(CliError { what: error, safe: safe.into(), next: next.into(), code }.into())
+        let next = Message::from_fields(&body.next, &body.next_parts);
+        let code = ExitCode::of_failure(body.exit_code.into());
+        Err(CliError { what: body.error, safe: body.safe.into(), next, code }.into())
     }
 }
 

@@ -8,7 +8,7 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::plan::Bump;
-use etcdr_schemas::ExitCode;
+use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use super::content::ContentFlags;
 use super::targets::{LOCAL, TargetFlags};
@@ -81,7 +81,11 @@ impl Args {
         if !self.file.exists() && self.file.to_str().is_some_and(is_name) {
             return Err(CliError::usage(
                 format!("there is no file {}", self.file.display()),
-                "Check the path; a snapshot of the repository is restored with `etcdr restore`.",
+                message![
+                    "Check the path; a snapshot of the repository is restored with ",
+                    Subcommand::Restore,
+                    "."
+                ],
             )
             .into());
         }

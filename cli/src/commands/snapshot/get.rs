@@ -3,9 +3,9 @@
 use std::io::{IsTerminal as _, Write as _, stdout};
 
 use etcdr_operations::get::{self, Values, Version};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
+use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use crate::commands::objects::{self, ObjectFlags, OpenedKeys};
 use crate::exit::CliError;
@@ -65,7 +65,11 @@ fn write(key: &str, Version { at, value, lease, .. }: &Version, quiet: bool) -> 
             .is_ok_and(|text| !text.contains(|c: char| c.is_control() && !"\n\t".contains(c)))
     };
     if stdout().is_terminal() && !is_text() {
-        let next = "Write it to a file: > value. `etcdr open` shows objects through kubectl.";
+        let next = message![
+            "Write it to a file: > value. ",
+            Subcommand::Open,
+            " shows objects through kubectl."
+        ];
         return Err(CliError::usage(format!("the value of {key} is no text"), next).into());
     }
     if !quiet {

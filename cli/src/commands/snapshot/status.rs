@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use etcdr_schemas::report::inspect::{ClusterFacts, InspectReport, StatusFacts};
 use etcdr_schemas::report::{Severity, SnapshotStatusReport};
-use etcdr_schemas::{EtcdVersion, ExitCode};
+use etcdr_schemas::{EtcdVersion, ExitCode, Subcommand, message};
 use serde::Serialize;
 
 use crate::commands::inspect;
@@ -159,9 +159,10 @@ fn damaged(report: &InspectReport) -> CliError {
     CliError {
         what: format!("{} is damaged{}{more}", report.subject, first.unwrap_or_default()),
         safe: "Looking changed nothing.".into(),
-        next: "`etcdr inspect` shows all findings, and what can still be read. To restore, use \
-               another snapshot."
-            .into(),
+        next: message![
+            Subcommand::Inspect,
+            " shows all findings, and what can still be read. To restore, use another snapshot."
+        ],
         code: ExitCode::Damaged,
     }
 }

@@ -1,0 +1,175 @@
+//! Text for the user with typed commands in it.
+//!
+//! Libraries build a [`Message`] with [`message!`](crate::message!). The command line and the
+//! status page render it, and adapt its commands without searching the text.
+//!
+//! Reports and public structs store a message in two fields: the rendered string, such as `next`,
+//! and its parts, such as `next_parts`. [`Message::into_fields`] produces both, and
+//! [`Message::from_fields`] reads them.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+mod command;
+
+pub use command::{Subcommand, SuggestedCommand, quote};
+
+/// Builds a [`Message`] from strings, commands and other messages.
+///
+/// ```
+/// use etcdr_schemas::{Subcommand, message};
+///
+/// let advice = message!["Run ", Subcommand::Audit.args(["--all"]), "."];
+/// assert_eq!(advice.to_string(), "Run `etcdr audit --all`.");
+/// ```
+#[macro_export]
+macro_rules! message {
+    ($($part:expr),* $(,)?) => {
+        $crate::Message::default()$(.then($part))*
+    };
+}
+
+/// A sequence of text and commands. `Display` puts commands and inline code in backticks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Message(Vec<MessagePart>);
+
+/// One part of a message.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum MessagePart {
+    /// Plain text. Backticks in it have no meaning.
+    Text(String),
+    /// Inline code, such as a setting or a command of another tool.
+    Code(String),
+    /// A suggested `etcdr` command.
+    Command(SuggestedCommand),
+}
+
+impl Message {
+    /// Creates a message that consists of inline code.
+    pub fn code(code: impl Into<String>) -> Self {
+        Self(vec![MessagePart::Code(code.into())])
+    }
+
+    /// Reads a message from its two fields. The result always renders as `text`: parts that are
+    /// missing, as in the JSON of an older version, or that render differently are ignored.
+    #[must_use]
+    pub fn from_fields(text: &str, parts: &[MessagePart]) -> Self {
+        let message = Self(parts.to_vec());
+        if message.to_string() == text { message } else { text.to_owned().into() }
+    }
+
+    /// Returns the rendered string and the parts. Plain text has no parts.
+    #[must_use]
+    pub fn into_fields(self) -> (String, Vec<MessagePart>) {
+        let is_plain = self.0.iter().all(|part| matches!(part, MessagePart::Text(_)));
+        (self.to_string(), if is_plain { Vec::new() } else { self.0 })
+    }
+
+    /// Appends text, a command or another message.
+    #[must_use]
+    pub fn then(mut self, next: impl Into<Self>) -> Self {
+        for part in next.into().0 {
+            match (self.0.last_mut(), part) {
+                (Some(MessagePart::Text(last)), MessagePart::Text(text)) => last.push_str(&text),
+                (_, part) => self.0.push(part),
+            }
+        }
+        self
+    }
+
+    /// Returns the parts in order.
+    #[must_use]
+    pub fn parts(&self) -> &[MessagePart] {
+        &self.0
+    }
+
+    /// Returns whether the message has no content.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the suggested commands in order.
+    pub fn commands(&self) -> impl Iterator<Item = &SuggestedCommand> {
+        self.0.iter().filter_map(|part| match part {
+            MessagePart::Command(command) => Some(command),
+            MessagePart::Text(_) | MessagePart::Code(_) => None,
+        })
+    }
+
+    /// Applies `edit` to each suggested command.
+    #[must_use]
+    pub fn edit_commands(mut self, mut edit: impl FnMut(&mut SuggestedCommand)) -> Self {
+        for part in &mut self.0 {
+            if let MessagePart::Command(command) = part {
+                edit(command);
+            }
+        }
+        self
+    }
+
+    /// Shortens the message to at most `max_chars` rendered characters. A command or inline code
+    /// that does not fit is dropped, because a partial command could do something else.
+    #[must_use]
+    pub fn truncated(self, max_chars: usize) -> Self {
+        let mut kept = Self::default();
+        let mut remaining = max_chars;
+
+        for part in self.0 {
+            let Some(rest) = remaining.checked_sub(part.to_string().chars().count()) else {
+                if let MessagePart::Text(text) = part {
+                    return kept.then(text.chars().take(remaining).collect::<String>());
+                }
+                break;
+            };
+            remaining = rest;
+            kept.0.push(part);
+        }
+        kept
+    }
+}
+
+impl<T: Into<Cow<'static, str>>> From<T> for Message {
+    fn from(text: T) -> Self {
+        let text = text.into().into_owned();
+        Self(if text.is_empty() { Vec::new() } else { vec![MessagePart::Text(text)] })
+    }
+}
+
+impl From<SuggestedCommand> for Message {
+    fn from(command: SuggestedCommand) -> Self {
+        Self(vec![MessagePart::Command(command)])
+    }
+}
+
+impl From<Subcommand> for Message {
+    fn from(subcommand: Subcommand) -> Self {
+        subcommand.command().into()
+    }
+}
+
+impl FromIterator<MessagePart> for Message {
+    fn from_iter<I: IntoIterator<Item = MessagePart>>(parts: I) -> Self {
+        Self(parts.into_iter().collect())
+    }
+}
+
+impl fmt::Display for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|part| part.fmt(f))
+    }
+}
+
+impl fmt::Display for MessagePart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Text(text) => f.write_str(text),
+            Self::Code(code) => write!(f, "`{code}`"),
+            Self::Command(command) => write!(f, "`{command}`"),
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Commands that a message suggests to the user.
+
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// An `etcdr` command line that a message suggests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SuggestedCommand {
+    /// Stable code such as `snapshot.list`.
+    pub code: String,
+    /// The program to run.
+    pub program: String,
+    /// The words of the subcommand, such as `snapshot` and `list`.
+    pub subcommand: Vec<String>,
+    /// The arguments, each quoted for a POSIX shell. Upper-case words are placeholders.
+    pub args: Vec<String>,
+    /// Whether the command needs the global flags that select the repository and the cluster.
+    pub takes_global_flags: bool,
+}
+
+impl SuggestedCommand {
+    /// Appends flags and placeholders, without quoting them.
+    #[must_use]
+    pub fn args(mut self, args: impl IntoIterator<Item = &'static str>) -> Self {
+        self.args.extend(args.into_iter().map(str::to_owned));
+        self
+    }
+
+    /// Appends a value that is known only at run time, quoted for a shell.
+    #[must_use]
+    pub fn value(mut self, value: impl fmt::Display) -> Self {
+        self.args.push(quote(&value.to_string()));
+        self
+    }
+
+    /// Returns whether this command runs `subcommand`.
+    #[must_use]
+    pub fn is(&self, subcommand: Subcommand) -> bool {
+        self.code == subcommand.code()
+    }
+
+    /// Returns whether the arguments include `flag`, as `--flag` or as `--flag=value`.
+    #[must_use]
+    pub fn has_flag(&self, flag: &str) -> bool {
+        self.args.iter().any(|arg| arg.split('=').next() == Some(flag))
+    }
+
+    /// Removes `flag` and the value that follows it.
+    pub fn remove_flag(&mut self, flag: &str) {
+        if let Some(index) = self.args.iter().position(|arg| arg == flag) {
+            self.args.drain(index..self.args.len().min(index + 2));
+        }
+    }
+}
+
+impl fmt::Display for SuggestedCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.program)?;
+        self.subcommand.iter().chain(&self.args).try_for_each(|word| write!(f, " {word}"))
+    }
+}
+
+macro_rules! subcommands {
+    ($($name:ident = $code:literal, [$($word:literal),*];)*) => {
+        /// A subcommand that messages can suggest.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum Subcommand {
+            $(#[doc = concat!("The command with the code `", $code, "`.")] $name,)*
+        }
+
+        impl Subcommand {
+            /// All subcommands that messages can suggest.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Returns the stable code. Codes are added, and never changed.
+            #[must_use]
+            pub const fn code(self) -> &'static str {
+                match self {
+                    $(Self::$name => $code,)*
+                }
+            }
+
+            const fn words(self) -> &'static [&'static str] {
+                match self {
+                    $(Self::$name => &[$($word),*],)*
+                }
+            }
+        }
+    };
+}
+
+subcommands! {
+    Agent = "agent", ["agent"];
+    AgentDefragment = "agent.defragment", ["agent", "defragment"];
+    AgentResume = "agent.resume", ["agent", "resume"];
+    Audit = "audit", ["audit"];
+    Completions = "completions", ["completions"];
+    ConfigCheck = "config.check", ["config", "check"];
+    ConfigExample = "config.example", ["config", "example"];
+    Copy = "copy", ["copy"];
+    Drill = "drill", ["drill"];
+    DrillHistory = "drill.history", ["drill", "history"];
+    Init = "init", ["init"];
+    Inspect = "inspect", ["inspect"];
+    KeyAdd = "key.add", ["key", "add"];
+    KeyList = "key.list", ["key", "list"];
+    KeyReplace = "key.replace", ["key", "replace"];
+    Keygen = "keygen", ["keygen"];
+    NodeAdopt = "node.adopt", ["node", "adopt"];
+    NodeRecover = "node.recover", ["node", "recover"];
+    NodeReplace = "node.replace", ["node", "replace"];
+    NodeRetry = "node.retry", ["node", "retry"];
+    Open = "open", ["open"];
+    Prune = "prune", ["prune"];
+    Recover = "recover", ["recover"];
+    RepositoryAccept = "repository.accept", ["repository", "accept"];
+    RepositoryShow = "repository.show", ["repository", "show"];
+    RepositorySign = "repository.sign", ["repository", "sign"];
+    Restore = "restore", ["restore"];
+    SnapshotExport = "snapshot.export", ["snapshot", "export"];
+    SnapshotGet = "snapshot.get", ["snapshot", "get"];
+    SnapshotHold = "snapshot.hold", ["snapshot", "hold"];
+    SnapshotImport = "snapshot.import", ["snapshot", "import"];
+    SnapshotList = "snapshot.list", ["snapshot", "list"];
+    SnapshotSave = "snapshot.save", ["snapshot", "save"];
+    Status = "status", ["status"];
+    StreamHistory = "stream.history", ["stream", "history"];
+    Timeline = "timeline", ["timeline"];
+    Verify = "verify", ["verify"];
+    // The user's own command line with changes. Its subcommand is among the arguments.
+    Rerun = "rerun", [];
+}
+
+impl Subcommand {
+    /// Returns the command without arguments.
+    #[must_use]
+    pub fn command(self) -> SuggestedCommand {
+        SuggestedCommand {
+            code: self.code().to_owned(),
+            program: "etcdr".to_owned(),
+            subcommand: self.words().iter().map(|word| (*word).to_owned()).collect(),
+            args: Vec::new(),
+            takes_global_flags: !matches!(self, Self::ConfigExample | Self::Keygen | Self::Rerun),
+        }
+    }
+
+    /// Returns the command with these flags and placeholders.
+    #[must_use]
+    pub fn args(self, args: impl IntoIterator<Item = &'static str>) -> SuggestedCommand {
+        self.command().args(args)
+    }
+}
+
+/// Quotes a word for a POSIX shell, unless the shell would read it unchanged.
+#[must_use]
+pub fn quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+]".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
