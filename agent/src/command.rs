@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::Level;
-use etcdr_schemas::{Progress, SnapshotId};
+use etcdr_schemas::{Notice, Progress, SnapshotId};
 use tokio::sync::oneshot;
 
 use crate::Error;
@@ -22,6 +22,8 @@ pub enum Command {
         progress: Arc<dyn Progress>,
         /// The manifests (two where there is no majority) and warnings.
         reply: Reply<(Vec<Manifest>, Vec<String>)>,
+        /// Receives the warnings with their codes, before `reply` is sent.
+        notices: oneshot::Sender<Vec<Notice>>,
     },
     /// Verifies a snapshot.
     Verify {

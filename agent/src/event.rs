@@ -17,7 +17,7 @@ use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{CertificateStatus, Level, PruneReport, Verdict};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{ClusterId, MemberId, MessagePart, Quorum, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, MemberId, MessagePart, Notice, Quorum, Revision, SnapshotId};
 
 /// Something that happened.
 #[derive(Debug, Clone)]
@@ -104,6 +104,8 @@ pub enum Event {
         used: Option<Vec<String>>,
         /// How `etcdr.json` differs from what this machine knows, and what to do.
         changed: Option<String>,
+        /// The parts of `changed`; empty if it is plain text.
+        changed_parts: Vec<MessagePart>,
         /// What follows from how this machine is set up.
         note: Option<String>,
     },
@@ -115,6 +117,8 @@ pub enum Event {
     KeyFaults(Vec<KeyFault>),
     /// The newest snapshots that this machine has seen and that are not there as they were.
     SnapshotsMissing(Vec<String>),
+    /// The entries of the preceding [`Event::SnapshotsMissing`], with codes and typed commands.
+    MissingSnapshotNotices(Vec<Notice>),
     /// A task of the agent ended in a panic. It is started again.
     TaskFailed {
         /// Its name: a schedule's, or one that begins with `_`.
@@ -345,6 +349,8 @@ pub struct Captured {
     pub stages: Stages,
     /// Warnings that came with it.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
     /// What it says of the etcd clusters behind the name.
     pub lineage: LineageRemarks,
     /// Whether the cluster had no quorum.
@@ -510,3 +516,5 @@ pub struct ChangesSeen {
     /// Why they could not be copied, the last time.
     pub error: Option<String>,
 }
+
+etcdr_schemas::has_notices!(Captured { warnings: Warning });

@@ -8,7 +8,7 @@ use etcdr_operations::files::{
 };
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::Level;
-use etcdr_schemas::{ClusterName, Progress};
+use etcdr_schemas::{ClusterName, HasNotices as _, NoticeKind, Progress};
 
 use crate::failure::Result;
 use crate::options::Global;
@@ -33,7 +33,7 @@ impl<'a> Files<'a> {
 
     async fn list(global: &'a Global) -> Result<Self> {
         let repository = FileRepository::open(&global.settings, context::now()).await?;
-        repository.notes.iter().for_each(|text| note(global, text));
+        output::notices(&repository.notices(), global.quiet);
         let (scratch, progress) = (std::env::temp_dir(), progress::for_stderr(global.quiet));
         Ok(Self { repository, global, scratch, progress })
     }
@@ -61,8 +61,9 @@ impl<'a> Files<'a> {
 pub(crate) async fn fetch(global: &Global, name: &SnapshotName) -> Result<FetchedFile> {
     let files = Files::list(global).await?;
     let fetched = files.fetcher().fetch_by_name(&files.cluster().await?, name).await?;
-    fetched.passed_over.iter().for_each(|text| output::say(format!("warning: {text}")));
-    note(global, &format!("{name} is {}", fetched.file.describe()));
+    let resolved =
+        NoticeKind::ExternalResolved.with(format!("{name} is {}", fetched.file.describe()));
+    output::notices(&[fetched.notices(), vec![resolved]].concat(), global.quiet);
     Ok(fetched)
 }
 
@@ -80,11 +81,5 @@ pub(crate) fn check_level(global: &Global, level: Level) -> Result<(), Error> {
         Err(Error::NeedsManifest(format!("level {level}")))
     } else {
         Ok(())
-    }
-}
-
-fn note(global: &Global, text: &str) {
-    if !global.quiet {
-        output::say(format!("note: {text}"));
     }
 }

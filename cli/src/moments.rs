@@ -11,7 +11,7 @@ use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
-use etcdr_schemas::{ExitCode, Sha256Digest};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, Sha256Digest};
 
 use crate::failure::Result;
 use crate::options::Global;
@@ -110,7 +110,7 @@ impl MomentFlags {
     ) -> Result<Option<(BuiltMoment, Sha256Digest)>> {
         let built = self.build(global, repository, name, History::All, file).await?;
         let Some(mut built) = built else { return Ok(None) };
-        built.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+        output::notices(&built.notices(), false);
         let sha256 = built.written.seal().await?;
         Ok(Some((built, sha256)))
     }
@@ -120,9 +120,11 @@ impl MomentFlags {
 fn not_archived(global: &Global, name: &SnapshotName) {
     if !global.quiet {
         let means = if name.is_now() { "newest snapshot" } else { "snapshot at or before it" };
-        output::say(format!(
-            "note: changes are not archived here (`stream`): {name} means the {means}"
-        ));
+        output::notice(
+            &NoticeKind::PitrNotArchived.with(format!(
+                "changes are not archived here (`stream`): {name} means the {means}"
+            )),
+        );
     }
 }
 
@@ -169,28 +171,28 @@ fn say(global: &Global, name: &SnapshotName, BuiltMoment { found, written, .. }:
             if changes == 1 { "object" } else { "objects" },
         )
     };
-    output::say(format!(
-        "note: {name} is revision {}{}, from snapshot {}{from}",
+    output::notice(&NoticeKind::PitrResolved.with(format!(
+        "{name} is revision {}{}, from snapshot {}{from}",
         found.revision,
         at.unwrap_or_default(),
         found.base
-    ));
+    )));
     match found.next {
-        Some(next) if next.late => output::say(format!(
-            "note: the next change was received late, at {}: it may have been made before {name}",
+        Some(next) if next.late => output::notice(&NoticeKind::PitrNextChangeLate.with(format!(
+            "the next change was received late, at {}: it may have been made before {name}",
             time(next.at)
-        )),
-        Some(next) => output::say(format!("note: the next change came at {}", time(next.at))),
+        ))),
+        Some(next) => output::notice(
+            &NoticeKind::PitrNextChange.with(format!("the next change came at {}", time(next.at))),
+        ),
         None => {}
     }
-    output::say(match &written.proven {
-        Some(said) => format!(
-            "note: compared with what a member had said of revision {}: the HashKV is the same",
+    output::notice(&match &written.proven {
+        Some(said) => NoticeKind::PitrHashVerified.with(format!(
+            "compared with what a member had said of revision {}: the HashKV is the same",
             said.revision
-        ),
-        None => {
-            "note: its changes have the sums that were noted; no member had said its HashKV yet"
-                .to_owned()
-        }
+        )),
+        None => NoticeKind::PitrChecksumsVerified
+            .with("its changes have the sums that were noted; no member had said its HashKV yet"),
     });
 }

@@ -12,6 +12,7 @@ use etcdr_repository::StoreWait;
 use etcdr_schemas::escape::{escape, escape_all, escape_lines};
 use etcdr_schemas::report::{Named, Report};
 use etcdr_schemas::secrets::{hide, hide_in_json};
+use etcdr_schemas::{Notice, NoticeLevel};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -110,6 +111,23 @@ fn written(write: impl FnOnce(&mut io::StdoutLock<'_>) -> io::Result<()>) -> Res
 /// A remark on stderr, one line. A closed stderr is ignored: a remark must not end the work.
 pub(crate) fn say(text: impl AsRef<str>) {
     say_exactly(&prose::for_stderr(&escape(text.as_ref())));
+}
+
+/// Prints a warning or a note on stderr.
+pub(crate) fn notice(notice: &Notice) {
+    let label = match notice.level {
+        NoticeLevel::Warning => "warning",
+        NoticeLevel::Note => "note",
+    };
+    say(format!("{label}: {}", notice.text));
+}
+
+/// Prints warnings, and then notes unless `quiet` is set.
+pub(crate) fn notices(notices: &[Notice], quiet: bool) {
+    notices.iter().filter(|notice| notice.is_warning()).for_each(notice);
+    if !quiet {
+        notices.iter().filter(|notice| !notice.is_warning()).for_each(notice);
+    }
 }
 
 /// A remark for programs on stderr.

@@ -5,8 +5,9 @@ use std::ffi::OsString;
 
 use etcdr_operations::replicas;
 use etcdr_repository::SnapshotName;
-
-use etcdr_schemas::{ExitCode, Message, SnapshotId, Subcommand, SuggestedCommand, message};
+use etcdr_schemas::{
+    ExitCode, Message, NoticeKind, SnapshotId, Subcommand, SuggestedCommand, message,
+};
 
 use crate::exit::{self, CliError};
 use crate::failure::{Failure, Result};
@@ -26,10 +27,11 @@ pub(crate) async fn newest(global: &Global, name: &SnapshotName) -> Result<Globa
     let found = Box::pin(replicas::newest(&global.settings, name, context::now())).await;
     let Some(found) = found else { return Ok(global.clone()) };
     let taken = format!("{name} is taken from the repository {}", found.repository);
-    output::say(if found.first_answers {
-        format!("note: {taken}, which has the newest state")
+    output::notice(&if found.first_answers {
+        NoticeKind::ReplicaNewest.with(format!("{taken}, which has the newest state"))
     } else {
-        format!("warning: {taken}: {} cannot be read, and may have more", first.called())
+        NoticeKind::ReplicaFailover
+            .with(format!("{taken}: {} cannot be read, and may have more", first.called()))
     });
     Ok(global.of_repository(found.repository)?)
 }

@@ -1,9 +1,9 @@
 //! Finds the snapshot that was named, and says what a person must know of how it was found: that
 //! newer ones were passed over, or are gone.
 
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::trust::memory::{Memory, Missing};
 use etcdr_repository::{Repository, SnapshotName};
-use etcdr_schemas::{ExitCode, SnapshotId};
+use etcdr_schemas::{ExitCode, Notice, SnapshotId};
 
 use crate::failure::Result;
 use crate::options::Global;
@@ -14,7 +14,7 @@ pub(crate) struct ResolvedSnapshot {
     /// Which.
     pub(crate) id: SnapshotId,
     /// What needs a look; it was said already.
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Notice>,
 }
 
 impl ResolvedSnapshot {
@@ -34,15 +34,14 @@ pub(crate) async fn find(
     let listing = repository.list(cluster).await?;
     name_cache::note_snapshots(global, listing.ids.clone());
     let memory = Memory::of(&global.settings);
-    let mut warnings: Vec<String> = Vec::new();
+
     let resolved = repository.resolve_in(cluster, &listing, name, now).await;
-    for one in memory.missing(repository, cluster, &listing, now).await? {
-        warnings.push(one.to_string());
-    }
+    let missing = memory.missing(repository, cluster, &listing, now).await?;
+    let mut warnings: Vec<_> = missing.iter().map(Missing::notice).collect();
     if let Ok(resolved) = &resolved {
-        warnings.extend(resolved.remark());
+        warnings.extend(resolved.notice());
     }
-    warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+    warnings.iter().for_each(output::notice);
     let id = resolved?.id;
     if let Ok(loaded) = repository.manifest(cluster, &id).await {
         memory.note([&loaded], now);

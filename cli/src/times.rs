@@ -10,6 +10,7 @@ use chrono::{Datelike as _, SecondsFormat, SubsecRound as _};
 use clap::builder::ValueParser;
 use clap::{Arg, Command, value_parser};
 use etcdr_repository::{Error, SnapshotName, names};
+use etcdr_schemas::NoticeKind;
 use etcdr_schemas::units::{Shown, Span, Zone};
 
 use crate::{context, environment, output};
@@ -66,7 +67,10 @@ fn understood(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
         let local = Some(clock.shows(at)).filter(|local| local.naive_local() != at.naive_utc());
         let local = local.map(|local| local.format(" (here %Y-%m-%d %H:%M:%S %:z)").to_string());
         let utc = at.format("%Y-%m-%d %H:%M:%S%.f UTC");
-        output::say(format!("note: {text} means {utc}{}", local.unwrap_or_default()));
+        output::notice(
+            &NoticeKind::TimeResolved
+                .with(format!("{text} means {utc}{}", local.unwrap_or_default())),
+        );
     }
     Ok(at)
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Candidate, Listing, Repository, newest};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
-use etcdr_schemas::{ClusterId, SnapshotId};
+use etcdr_schemas::{ClusterId, Notice, NoticeKind, SnapshotId};
 
 /// A reason to look twice. None of them keeps a restore from going on: it may be the last chance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +28,17 @@ pub(crate) enum Anomaly {
         /// Its newest snapshot.
         earlier: SnapshotId,
     },
+}
+
+impl Anomaly {
+    pub(crate) fn notice(&self) -> Notice {
+        let kind = match self {
+            Self::Suspect(_) => NoticeKind::SnapshotSuspect,
+            Self::WentBack { .. } => NoticeKind::RevisionWentBack,
+            Self::BeganAnew { .. } => NoticeKind::ClusterStartedEmpty,
+        };
+        kind.with(self.to_string())
+    }
 }
 
 impl fmt::Display for Anomaly {

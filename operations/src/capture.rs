@@ -14,7 +14,9 @@ use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::Trigger;
 use etcdr_schemas::config::CaptureConfig;
 use etcdr_schemas::manifest::{self, ImageKind, Manifest, Source as ManifestSource};
-use etcdr_schemas::{ClusterName, MemberId, Progress};
+use etcdr_schemas::{
+    ClusterName, HasNotices as _, MemberId, Message, Notice, NoticeKind, Progress, message,
+};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -113,6 +115,8 @@ pub struct Saved {
     pub warnings: Vec<String>,
     /// What follows from what was asked for.
     pub notes: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
     /// How it follows the other snapshots of its name. Not among the warnings: an agent shows it as
     /// a state that lasts.
     pub succession: Succession,
@@ -122,17 +126,44 @@ pub struct Saved {
     pub stages: Stages,
 }
 
+etcdr_schemas::has_notices!(Saved { warnings: Warning, notes: Note });
+
 impl Saved {
+    /// Creates the result for a stored snapshot, without notices or timings.
+    #[must_use]
+    pub fn new(manifest: Manifest, succession: Succession) -> Self {
+        Self {
+            manifest,
+            warnings: Vec::new(),
+            notes: Vec::new(),
+            notices: Vec::new(),
+            succession,
+            without_quorum: false,
+            stages: Stages::default(),
+        }
+    }
+
     /// What is to be said of the etcd clusters behind its name.
     #[must_use]
     pub fn lineage(&self) -> LineageRemarks {
         LineageRemarks::of(&self.manifest, &self.succession)
     }
 
-    /// All that a person should check.
+    /// Returns all warnings and notes, including those of [`Self::lineage`].
+    #[must_use]
+    pub fn all_notices(&self) -> Vec<Notice> {
+        [self.notices(), self.lineage().notices()].concat()
+    }
+
+    /// Returns the text of all warnings.
+    #[deprecated(note = "use `all_notices`, which also returns the codes")]
     #[must_use]
     pub fn all_warnings(&self) -> Vec<String> {
-        self.warnings.iter().cloned().chain(self.lineage().warning).collect()
+        self.all_notices()
+            .into_iter()
+            .filter(Notice::is_warning)
+            .map(|notice| notice.text)
+            .collect()
     }
 }
 
@@ -299,14 +330,19 @@ impl Saving<'_> {
         let dissent = compared.verdict.suspect.iter().cloned();
         let suspect: Vec<_> = dissent.chain(health.suspicions(facts.revision)).collect();
         let unasked: Vec<_> = health.unasked.iter().chain(&compared.verdict.unasked).collect();
-        let sentences = unasked.iter().map(|failed| failed.sentence());
-        let mut warnings: Vec<String> = health.warnings.iter().cloned().chain(sentences).collect();
+        let mut warnings = health.warnings.clone();
+        warnings.extend(
+            unasked.iter().map(|failed| NoticeKind::EtcdQueryFailed.with(failed.sentence())),
+        );
         let SaveRequest { cluster, files, seal, .. } = self.request;
         let (files, unsaved) =
             host_files::store(self.repository, cluster, &id, files, seal.recipients.as_ref()).await;
         warnings.extend(unsaved);
         let recorded = bounded(&warnings);
-        warnings.splice(0..0, suspect.clone());
+        warnings.splice(
+            0..0,
+            suspect.iter().map(|reason| NoticeKind::SnapshotSuspect.with(reason.clone())),
+        );
         let (status, in_use) = (source.status(), source.status().map(|one| one.db_size_in_use));
         let (hash_kv, agreement) = compared.clone().record(id, started_at, in_use);
         let manifest = Manifest {
@@ -348,7 +384,8 @@ impl Saving<'_> {
             stages.stream = held;
         }
         let without_quorum = health.lost().is_some();
-        Ok(Saved { manifest, warnings, notes: Vec::new(), succession, without_quorum, stages })
+        Ok(Saved { without_quorum, stages, ..Saved::new(manifest, succession) }
+            .with_notices(warnings))
     }
 
     /// Makes the snapshot exist. When the time is over, the request may still reach the store:
@@ -416,7 +453,11 @@ pub struct LineageRemarks {
     pub warning: Option<String>,
     /// Expected after a restore, and said once.
     pub note: Option<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
 }
+
+etcdr_schemas::has_notices!(LineageRemarks { warning: Warning, note: Note });
 
 impl LineageRemarks {
     /// Of a snapshot that was just written.
@@ -426,28 +467,29 @@ impl LineageRemarks {
         let own = manifest.cluster_id.map_or("?".to_owned(), |id| id.to_string());
         match succession {
             Succession::Same => Self::default(),
-            Succession::Switched { from } => Self {
-                note: Some(format!(
+            Succession::Switched { from } => {
+                Self::default().with_notices([NoticeKind::ClusterSwitched.with(format!(
                     "{name} is etcd cluster {own} from now on; until now it was {from}. After a \
                      restore this is expected. Otherwise two clusters save under one name: give \
                      each its own --cluster."
-                )),
-                ..Self::default()
-            },
+                ))])
+            }
             Succession::Interleaved { clusters } => {
                 let others = clusters.iter().filter(|id| Some(**id) != manifest.cluster_id);
                 let others: Vec<_> = others.map(ToString::to_string).collect();
-                Self {
-                    warning: Some(format!(
+                Self::default().with_notices([NoticeKind::ClusterInterleaved.with(message![
+                    format!(
                         "more than one etcd cluster saves under the name {name}: {own} (this one) \
                          and {}. If etcd has begun with nothing after a loss, restore the other \
-                         one: now@{}. If both are alive, give each its own --cluster, or `cluster` \
-                         in its configuration. Until then `latest` is refused: say latest@{own}.",
+                         one: now@{}. If both are alive, give each its own --cluster, or ",
                         others.join(", "),
                         others.first().map_or("ID", String::as_str)
-                    )),
-                    ..Self::default()
-                }
+                    ),
+                    Message::code("cluster"),
+                    " in its configuration. Until then ",
+                    Message::code("latest"),
+                    format!(" is refused: say latest@{own}.")
+                ])])
             }
         }
     }
@@ -459,9 +501,9 @@ impl LineageRemarks {
 const MAX_WARNINGS: (usize, usize) = (32, 500);
 
 /// Warnings as a manifest records them: a bounded number, each of bounded length.
-fn bounded(warnings: &[String]) -> Vec<String> {
+fn bounded(warnings: &[Notice]) -> Vec<String> {
     let (most, characters) = MAX_WARNINGS;
-    let cut = |text: &String| text.chars().take(characters).collect();
+    let cut = |warning: &Notice| warning.text.chars().take(characters).collect();
     warnings.iter().take(most).map(cut).collect()
 }
 

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::Taken;
+use etcdr_schemas::HasNotices as _;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind, RepositoryStatus};
 use etcdr_schemas::units::Span;
@@ -80,7 +81,8 @@ async fn survey_one(settings: &Settings, cached: bool, now: DateTime<Utc>) -> Su
         Ok((found, notes)) => {
             survey.clusters = with_vanished(found, survey.clusters, now);
             survey.keys = keys;
-            (survey.repository.listed_at, survey.repository.notes) = (Some(now), notes);
+            survey.repository.listed_at = Some(now);
+            survey.repository.set_notices(notes);
             if let Some(Err(error)) = file.map(|file| state::write(&file, &survey)) {
                 tracing::debug!(%error, "the clusters cannot be remembered");
             }

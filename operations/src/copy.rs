@@ -16,7 +16,10 @@ use etcdr_repository::{
 };
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopyTotals};
 use etcdr_schemas::repository::CopyRecord;
-use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Hold, Progress, SnapshotId};
+use etcdr_schemas::{
+    ClusterName, Diagnose as _, ExitCode, HasNotices as _, Hold, Notice, NoticeKind, Progress,
+    SnapshotId,
+};
 
 pub use changes::{CopiedUntil, CopyChanges};
 pub use etcdr_repository::Turn;
@@ -92,11 +95,13 @@ impl CopyRequest<'_> {
         &self,
         survey: &Survey,
         snapshots: Vec<CopiedSnapshot>,
-        mut warnings: Vec<String>,
+        mut warnings: Vec<Notice>,
         dry_run: bool,
     ) -> CopyReport {
         let unusable = survey.unusable().iter();
-        warnings.extend(unusable.map(|one| format!("{} is not copied: {}", one.key, one.reason)));
+        warnings.extend(unusable.map(|one| {
+            NoticeKind::ManifestUnusable.with(format!("{} is not copied: {}", one.key, one.reason))
+        }));
         let mut totals = CopyTotals { there: survey.there(), ..CopyTotals::default() };
         for row in &snapshots {
             let count = match row.outcome {
@@ -120,15 +125,17 @@ impl CopyRequest<'_> {
             snapshots,
             totals,
             changes: None,
-            warnings,
+            warnings: Vec::new(),
+            notices: Vec::new(),
         }
+        .with_notices(warnings)
     }
 }
 
 /// One run.
 struct Copying<'a> {
     request: &'a CopyRequest<'a>,
-    warnings: Vec<String>,
+    warnings: Vec<Notice>,
 }
 
 impl Copying<'_> {
@@ -186,10 +193,10 @@ impl Copying<'_> {
             } else {
                 "cannot be written"
             };
-            self.warnings.push(format!(
+            self.warnings.push(NoticeKind::CopyDeletionLogIncomplete.with(format!(
                 "the ledger of the copies {why}: an audit there will miss snapshots that were not \
                  copied"
-            ));
+            )));
         }
         Ok(())
     }
@@ -239,11 +246,11 @@ impl Copying<'_> {
             return Err(Error::UnsignedCopy { location: to.location().to_string() });
         }
         if unsigned && !survey.inventory().objects.signatures.is_empty() {
-            self.warnings.push(format!(
+            self.warnings.push(NoticeKind::CopyUnsigned.with(format!(
                 "the snapshots are signed, and that they were copied to {} is not: whoever uses a \
                  public key refuses the copies. Run this once with --signing-key",
                 to.location()
-            ));
+            )));
         }
         Ok(())
     }

@@ -91,10 +91,15 @@ impl Examination<'_> {
         let found = host_files::collect(&paths);
         if !encrypted {
             let next = "Make a repository with --recipient, or leave `files` out.";
-            self.note("files", Checked::Failed, host_files::NOT_ENCRYPTED, Some(next.into()));
+            self.note(
+                "files",
+                Checked::Failed,
+                host_files::not_encrypted().text,
+                Some(next.into()),
+            );
         } else if let Some(warning) = found.warnings.first() {
             let next = "Let etcdr read it; in a container, mount it.";
-            self.note("files", Checked::Warning, warning, Some(next.into()));
+            self.note("files", Checked::Warning, &warning.text, Some(next.into()));
         } else {
             self.passed("files", format!("{} are saved with each snapshot", found.files.len()));
         }
@@ -107,7 +112,7 @@ impl Examination<'_> {
             (config.repository.signing_key.is_some(), config.repository.public_key.is_some());
         match key_pairs::signing(self.settings) {
             Some(fault) if signs => {
-                self.note(NAME, Checked::Failed, &fault.text, Some(fault.advice()))
+                self.note(NAME, Checked::Failed, &fault.text, Some(fault.advice()));
             }
             Some(fault) if key_pairs::saves(config) => {
                 self.note(NAME, Checked::Warning, &fault.text, Some(fault.advice()));

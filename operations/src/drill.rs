@@ -46,7 +46,7 @@ use std::time::Duration;
 use etcdr_schemas::report::{
     DefectOutcome, DrillCheck, DrillOutcome, DrillReport, DrillRun, DrillVerdict, PlantedDefect,
 };
-use etcdr_schemas::{DrillId, ExitCode, Message, MessagePart};
+use etcdr_schemas::{DrillId, ExitCode, HasNotices as _, Message, MessagePart, Notice};
 
 pub use crate::Error;
 use crate::files::FileRepository;
@@ -74,6 +74,8 @@ pub struct Drilled {
     pub next_parts: Vec<MessagePart>,
     /// What `restore` would have warned of.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
     /// The sandboxes, where they were to stay.
     pub kept: Vec<PathBuf>,
 }
@@ -141,6 +143,7 @@ fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
         next: None,
         next_parts: Vec::new(),
         warnings: Vec::new(),
+        notices: Vec::new(),
         kept: Vec::new(),
     };
     for one in all {
@@ -153,7 +156,7 @@ fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
             drilled.next = next;
             drilled.next_parts = next_parts.unwrap_or_default();
         }
-        drilled.warnings.extend(one.warnings);
+        drilled.add_notices(one.warnings);
         drilled.kept.extend(one.kept);
         report.scenarios.push(one.run);
     }
@@ -230,3 +233,5 @@ fn judge(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, String) {
 fn no_drill(error: Error) -> Error {
     Error::NoDrill(Box::new(error))
 }
+
+etcdr_schemas::has_notices!(Drilled { warnings: Warning });

@@ -4,7 +4,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, PublicKey, Repository, newest};
 use etcdr_schemas::report::{DoubtfulReport, DrillHistory, DrillReport, DrillVerdict};
-use etcdr_schemas::{ClusterName, DrillId};
+use etcdr_schemas::{ClusterName, DrillId, HasNotices as _, Notice, NoticeKind};
 use futures_util::{StreamExt as _, stream};
 
 use crate::reports::{self, Distrust, KeptReport, Origin};
@@ -51,6 +51,8 @@ pub struct Concluded {
     pub report: DrillReport,
     /// What went wrong after the drill: its verdict stands all the same.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
 }
 
 /// Ends a drill: tells the webhook what is to be told, signs the report, and keeps it where
@@ -63,11 +65,17 @@ pub async fn conclude(
 ) -> Concluded {
     let mut warnings = Vec::new();
     let told = told(settings, repository, &report).await.unwrap_or_else(|error| {
-        warnings.push(format!("earlier reports of drills could not be read: {error}"));
+        warnings.push(
+            NoticeKind::DrillHistoryUnreadable
+                .with(format!("earlier reports of drills could not be read: {error}")),
+        );
         None
     });
     report.notified = notify::tell(settings, &report, told, random).await.unwrap_or_else(|error| {
-        warnings.push(format!("the webhook did not take the message: {error}"));
+        warnings.push(
+            NoticeKind::DrillWebhookFailed
+                .with(format!("the webhook did not take the message: {error}")),
+        );
         told
     });
     let kept = async {
@@ -75,9 +83,12 @@ pub async fn conclude(
         Ok::<_, Error>(reports::write(repository, report.clone(), key.as_ref()).await?)
     };
     if let Err(error) = kept.await {
-        warnings.push(format!("the report could not be kept in the repository: {error}"));
+        warnings.push(
+            NoticeKind::DrillReportNotStored
+                .with(format!("the report could not be kept in the repository: {error}")),
+        );
     }
-    Concluded { report, warnings }
+    Concluded { report, warnings: Vec::new(), notices: Vec::new() }.with_notices(warnings)
 }
 
 /// What the webhook was told last, as the newest report says that is to be believed.
@@ -196,3 +207,5 @@ fn implausible(
 fn later(time: DateTime<Utc>, by: chrono::Duration) -> DateTime<Utc> {
     time.checked_add_signed(by).unwrap_or(time)
 }
+
+etcdr_schemas::has_notices!(Concluded { warnings: Warning });

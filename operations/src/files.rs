@@ -15,7 +15,7 @@ use etcdr_repository::unpack::{Folder, Head, ListedFile};
 use etcdr_repository::{SnapshotName, StoreFault};
 use etcdr_schemas::config::FILES;
 use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};
-use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_schemas::{ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId};
 use futures_util::future::try_join_all;
 
 pub use crate::Error;
@@ -45,6 +45,8 @@ pub struct FileRepository {
     pub objects: u64,
     /// What was not looked at, and why.
     pub notes: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
 }
 
 /// The snapshot files of one cluster.
@@ -80,12 +82,24 @@ impl FileRepository {
         let objects = listing.objects;
         let cut = if listing.is_cut_short() { objects } else { 0 };
         let notes = [
-            (cut, "objects were listed, and the rest was not: name a folder further down"),
-            (listing.left_out, "older objects were not looked into, because there are so many"),
-            (listing.inaccessible, "objects or folders have an unusable name, or may not be read"),
+            (
+                NoticeKind::ExternalListingTruncated,
+                cut,
+                "objects were listed, and the rest was not: name a folder further down",
+            ),
+            (
+                NoticeKind::ExternalNotExamined,
+                listing.left_out,
+                "older objects were not looked into, because there are so many",
+            ),
+            (
+                NoticeKind::ExternalInaccessible,
+                listing.inaccessible,
+                "objects or folders have an unusable name, or may not be read",
+            ),
         ];
-        let notes = notes.iter().filter(|(count, _)| *count > 0);
-        let notes = notes.map(|(count, what)| format!("{count} {what}")).collect();
+        let notes = notes.iter().filter(|(_, count, _)| *count > 0);
+        let notes = notes.map(|(kind, count, what)| kind.with(format!("{count} {what}")));
         let mut listed: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for file in listing.into_files() {
             listed.entry(names::cluster(&file.name)).or_default().push(file);
@@ -94,7 +108,8 @@ impl FileRepository {
             let taken = |file: &ListedFile| identify::taken(file, None, now).map(|(at, _)| at);
             files.sort_by_cached_key(|file| Reverse((taken(file), file.modified)));
         }
-        Ok(Self { folder, listed, now, objects, notes })
+        Ok(Self { folder, listed, now, objects, notes: Vec::new(), notices: Vec::new() }
+            .with_notices(notes))
     }
 
     /// Its URL, without secrets.
@@ -271,3 +286,5 @@ impl FoundFile {
         }
     }
 }
+
+etcdr_schemas::has_notices!(FileRepository { notes: Note });

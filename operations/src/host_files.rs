@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use etcdr_repository::{FileContent, HostFile, Recipients, Repository};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::manifest::FilesArchive;
-use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, SnapshotId, message};
 use tokio::task::spawn_blocking;
 
 use crate::kubeadm::{API_SERVER, StaticPod};
@@ -21,14 +21,18 @@ const MAX_BYTES: u64 = 4 << 20;
 const MAX_ENTRIES: usize = 1000;
 
 /// Why a repository without recipients gets no files.
-pub(crate) const NOT_ENCRYPTED: &str =
-    "`files` are not saved: they hold the keys of the cluster, and the repository is not encrypted";
+pub(crate) fn not_encrypted() -> Notice {
+    NoticeKind::FilesUnencrypted.with(message![
+        Message::code("files"),
+        " are not saved: they hold the keys of the cluster, and the repository is not encrypted"
+    ])
+}
 
 /// The files that could be read, and a warning for each other one.
 #[derive(Debug, Default)]
 pub(crate) struct Collected {
     pub(crate) files: BTreeMap<PathBuf, HostFile>,
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Notice>,
     bytes: u64,
     entries: usize,
 }
@@ -52,7 +56,11 @@ impl Collected {
     fn add(&mut self, path: &Path, metadata: io::Result<fs::Metadata>) {
         self.entries += 1;
         if let Err(error) = metadata.and_then(|metadata| self.read(path, &metadata)) {
-            self.warnings.push(format!("{} is not saved (`files`): {error}", path.display()));
+            self.warnings.push(NoticeKind::FilesSkipped.with(message![
+                format!("{} is not saved (", path.display()),
+                Message::code("files"),
+                format!("): {error}")
+            ]));
         }
     }
 
@@ -105,12 +113,17 @@ pub(crate) async fn store(
     id: &SnapshotId,
     paths: &[PathBuf],
     recipients: Option<&Recipients>,
-) -> (Option<FilesArchive>, Vec<String>) {
+) -> (Option<FilesArchive>, Vec<Notice>) {
     if paths.is_empty() {
         return (None, Vec::new());
     }
-    let Some(recipients) = recipients else { return (None, vec![NOT_ENCRYPTED.to_owned()]) };
-    let failed = |error: &dyn std::error::Error| vec![format!("`files` are not saved: {error}")];
+    let Some(recipients) = recipients else { return (None, vec![not_encrypted()]) };
+    let failed = |error: &dyn std::error::Error| {
+        vec![
+            NoticeKind::FilesNotSaved
+                .with(message![Message::code("files"), format!(" are not saved: {error}")]),
+        ]
+    };
     let paths = paths.to_vec();
     let Collected { files, warnings, .. } = match spawn_blocking(move || collect(&paths)).await {
         Ok(collected) if collected.files.is_empty() => return (None, collected.warnings),
@@ -183,7 +196,7 @@ mod tests {
             plant(&bad);
             fs::write(&good, "key").unwrap();
             let found = collect(&[bad, good.clone()]);
-            assert!(found.warnings.iter().any(|warning| warning.contains(reason)), "{reason}");
+            assert!(found.warnings.iter().any(|warning| warning.text.contains(reason)), "{reason}");
             assert_eq!(found.files.into_keys().collect::<Vec<_>>(), [good]);
         }
     }

@@ -11,12 +11,15 @@ use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::facts::{ImageFacts, Membership};
 use etcdr_restore_engine::stream::{Form, as_snapshot_file};
 use etcdr_schemas::manifest::{self, Image, ImageKind, Manifest, Source};
-use etcdr_schemas::{ClusterId, ClusterName, Progress, SnapshotId};
+use etcdr_schemas::{
+    ClusterId, ClusterName, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId, Subcommand,
+    message,
+};
 use futures_util::stream;
 use tokio::sync::mpsc;
 
+use crate::capture::Saved;
 use crate::capture::ingest::{self, Ingested, Target};
-use crate::capture::{Saved, Stages};
 use crate::{Clock, Error};
 
 /// What to import, and how.
@@ -117,8 +120,8 @@ pub async fn import(
     let notes = notes(&manifest, request.taken_at, &origin);
     let Committed { manifest, succession } =
         repository.commit(manifest, request.signing_key.as_ref()).await?;
-    let (warnings, stages) = (warnings(form, &manifest.id), Stages::default());
-    Ok(Saved { manifest, warnings, notes, succession, without_quorum: false, stages })
+    let warnings = warnings(form, &manifest.id);
+    Ok(Saved::new(manifest, succession).with_notices(warnings).with_notices(notes))
 }
 
 /// The manifest of a file, as far as its bytes tell.
@@ -202,44 +205,48 @@ async fn origin(
     Origin { cluster_id: found.or(computed), current }
 }
 
-fn notes(manifest: &Manifest, taken_at: TakenAt, origin: &Origin) -> Vec<String> {
+fn notes(manifest: &Manifest, taken_at: TakenAt, origin: &Origin) -> Vec<Notice> {
     let counts = |time: DateTime<Utc>, whose: &str| {
-        format!(
-            "it counts as taken at {}{whose}; the retention goes by that time, and `etcdr \
-             snapshot hold` keeps it whatever the rules say",
-            time.format("%Y-%m-%d %H:%M:%S UTC")
-        )
+        let time = time.format("%Y-%m-%d %H:%M:%S UTC");
+        NoticeKind::ImportTakenAt.with(message![
+            format!("it counts as taken at {time}{whose}; the retention goes by that time, and "),
+            Subcommand::SnapshotHold,
+            " keeps it whatever the rules say"
+        ])
     };
     let mut notes = vec![match taken_at {
         TakenAt::Said(time) => counts(time, ""),
         TakenAt::FileTime(time) => {
             counts(time, ", the time of the file (--taken-at TIME says otherwise)")
         }
-        TakenAt::Unknown => "nobody knows when it was taken, so it never counts as the newest \
-                             snapshot; if you know, import it with --taken-at TIME"
-            .to_owned(),
+        TakenAt::Unknown => NoticeKind::ImportTimeUnknown.with(
+            "nobody knows when it was taken, so it never counts as the newest snapshot; if you \
+             know, import it with --taken-at TIME",
+        ),
     }];
     match (origin.cluster_id, origin.current) {
-        (Some(own), Some(current)) if own != current => notes.push(format!(
-            "it is of etcd cluster {own}, and {} is {current} now: `latest` does not choose it",
-            manifest.cluster
-        )),
-        (None, Some(current)) => notes.push(format!(
+        (Some(own), Some(current)) if own != current => {
+            notes.push(NoticeKind::ImportOtherCluster.with(format!(
+                "it is of etcd cluster {own}, and {} is {current} now: `latest` does not choose it",
+                manifest.cluster
+            )));
+        }
+        (None, Some(current)) => notes.push(NoticeKind::ImportClusterUnknown.with(format!(
             "the image does not show whether it is of etcd cluster {current}, which {} is now: \
              `latest` does not choose it",
             manifest.cluster
-        )),
+        ))),
         _ => {}
     }
     notes
 }
 
-fn warnings(form: Option<Form>, id: &SnapshotId) -> Vec<String> {
+fn warnings(form: Option<Form>, id: &SnapshotId) -> Vec<Notice> {
     match form {
-        Some(Form::RawDatabase) => vec![format!(
-            "the file is a raw database: no digest covered it before the import; check it with \
-             `etcdr verify {id} --level structure`"
-        )],
+        Some(Form::RawDatabase) => vec![NoticeKind::ImportRawDatabase.with(message![
+            "the file is a raw database: no digest covered it before the import; check it with ",
+            Subcommand::Verify.command().value(id).args(["--level", "structure"])
+        ])],
         _ => Vec::new(),
     }
 }

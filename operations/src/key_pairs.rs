@@ -3,9 +3,11 @@
 
 use etcdr_repository::Recipients;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::{Diagnose, ExitCode, Message, MessagePart, Subcommand, message};
+use etcdr_schemas::{
+    Diagnose, ExitCode, Message, MessagePart, Notice, NoticeKind, Subcommand, message,
+};
 
-use crate::settings::{Error, Settings};
+use crate::settings::Settings;
 
 /// Keys that do not belong together.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +32,17 @@ impl KeyFault {
     #[must_use]
     pub fn advice(&self) -> Message {
         Message::from_fields(&self.next, &self.next_parts)
+    }
+
+    /// Returns the fault and its advice as a notice for a command that saves.
+    #[must_use]
+    pub fn notice(&self) -> Notice {
+        let kind = match self.pair {
+            KeyPair::Signing => NoticeKind::KeysSigningMismatch,
+            // The matching identity may be on another host.
+            KeyPair::Encryption => NoticeKind::KeysIdentityMismatch,
+        };
+        kind.with(message![format!("{}. ", self.text), self.advice()])
     }
 }
 

@@ -9,7 +9,9 @@ use etcdr_repository::{
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
-use etcdr_schemas::{ClusterName, RaftIndex, Revision, SnapshotId};
+use etcdr_schemas::{
+    ClusterName, HasNotices as _, Notice, NoticeKind, RaftIndex, Revision, SnapshotId,
+};
 
 use crate::trust::memory::{Memory, Missing};
 use crate::{audit, drill_reports};
@@ -30,6 +32,8 @@ pub struct Listed {
     pub list: SnapshotList,
     /// Why something is not in it: holds, or what audits found.
     pub notes: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
     /// Snapshots that this machine has seen, and that are gone.
     pub missing: Vec<Missing>,
 }
@@ -102,13 +106,13 @@ pub async fn snapshots(
     };
     let listing = inventory.objects.listing();
     let missing = memory.missing(repository, cluster, &listing, now).await?;
-    Ok(Listed { list, notes, missing })
+    Ok(Listed { list, notes: Vec::new(), notices: Vec::new(), missing }.with_notices(notes))
 }
 
 /// What was read; nothing, and a note, where it cannot be.
-fn or_note<T: Default>(read: Result<T, Error>, what: &str, notes: &mut Vec<String>) -> T {
+fn or_note<T: Default>(read: Result<T, Error>, what: &str, notes: &mut Vec<Notice>) -> T {
     read.unwrap_or_else(|error| {
-        notes.push(format!("{what} cannot be read: {error}"));
+        notes.push(NoticeKind::MetadataUnreadable.with(format!("{what} cannot be read: {error}")));
         T::default()
     })
 }
@@ -211,3 +215,5 @@ impl Row {
         }
     }
 }
+
+etcdr_schemas::has_notices!(Listed { notes: Note });

@@ -26,7 +26,7 @@ use etcdr_schemas::report::{
     PrunedSnapshot,
 };
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_schemas::{ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId};
 use futures_util::{StreamExt, stream};
 
 pub use crate::Error;
@@ -122,13 +122,13 @@ pub async fn run(
     // Images go last, and only when they are old: a manifest without its image would be a damaged
     // snapshot, and a young image may belong to a save that has not committed yet.
     let swept = swept_before.and(repository.sweep(cluster, &inventory, options).await?);
-    warnings.extend(unsure(&swept));
+    warnings.extend(unsure(&swept).into_iter().map(|text| NoticeKind::PruneObjectsKept.with(text)));
     let totals = totals(&snapshots, &swept);
     if !dry_run && totals.withheld > 0 && totals.deleted == 0 && totals.swept == 0 {
         warnings.push(withheld(totals.withheld));
     }
     if !dry_run && totals.deleted > 0 && repository.deletes_unsigned() {
-        warnings.push(UNSIGNED.to_owned());
+        warnings.push(NoticeKind::PruneUnsigned.with(UNSIGNED));
     }
     let unusable = inventory.unusable.into_iter().chain(swept.unusable).collect();
     Ok(PruneReport {
@@ -142,15 +142,17 @@ pub async fn run(
         swept: swept.objects,
         totals,
         stream,
-        warnings,
-    })
+        warnings: Vec::new(),
+        notices: Vec::new(),
+    }
+    .with_notices(warnings))
 }
 
-fn withheld(count: u64) -> String {
-    format!(
+fn withheld(count: u64) -> Notice {
+    NoticeKind::PruneDeletionDenied.with(format!(
         "the store let nothing be deleted: {count} objects are locked, or these credentials may \
          not delete, or may not write under pruned/ and deleted/"
-    )
+    ))
 }
 
 /// What becomes of each snapshot. The rules do not judge one whose place another one has taken.
@@ -213,7 +215,7 @@ pub async fn delete(
                      delete, or may not write under pruned/ and deleted/"
                 }
             };
-            warnings.push(format!("{id} stays: {why}"));
+            warnings.push(NoticeKind::DeleteKept.with(format!("{id} stays: {why}")));
         }
         let detail = ASKED.to_owned();
         snapshots.push(PrunedSnapshot {
@@ -226,17 +228,24 @@ pub async fn delete(
     }
     let deleted = |row: &PrunedSnapshot| row.outcome == Some(PruneOutcome::Deleted);
     if snapshots.iter().any(deleted) && repository.deletes_unsigned() {
-        warnings.push(UNSIGNED.to_owned());
+        warnings.push(NoticeKind::PruneUnsigned.with(UNSIGNED));
     }
     let left = repository.list(cluster).await?.ids.len() as u64;
-    Ok(DeleteReport { cluster: cluster.clone(), snapshots, left, warnings })
+    Ok(DeleteReport {
+        cluster: cluster.clone(),
+        snapshots,
+        left,
+        warnings: Vec::new(),
+        notices: Vec::new(),
+    }
+    .with_notices(warnings))
 }
 
-fn vanished_hold(id: &SnapshotId) -> String {
-    format!(
+fn vanished_hold(id: &SnapshotId) -> Notice {
+    NoticeKind::HoldMissing.with(format!(
         "the hold of {id} is gone, and was not ended on this machine: the snapshot stays this \
          time. Hold it again if nobody meant to end it"
-    )
+    ))
 }
 
 /// What is known before the decision.
@@ -244,7 +253,7 @@ struct PruneInput {
     inventory: Inventory,
     holds: BTreeMap<SnapshotId, HoldState>,
     candidates: Vec<Candidate>,
-    warnings: Vec<String>,
+    warnings: Vec<Notice>,
 }
 
 async fn read_input(
@@ -260,7 +269,10 @@ async fn read_input(
     let mut warnings = Vec::new();
     for (id, hold) in &holds {
         if let HoldState::Unreadable(why) = hold {
-            warnings.push(format!("the hold of {id} cannot be read, and holds: {why}"));
+            warnings.push(
+                NoticeKind::HoldUnreadable
+                    .with(format!("the hold of {id} cannot be read, and holds: {why}")),
+            );
         }
     }
     let proofs = audit::proofs(repository, cluster, &inventory.objects, now).await?;

@@ -21,7 +21,9 @@ use etcdr_restore_engine::restore::{Remarks, SourceBytes};
 use etcdr_restore_engine::stream::{Checked, Expected, Source};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt};
-use etcdr_schemas::{ClusterName, Progress, Revision, SnapshotId};
+use etcdr_schemas::{
+    ClusterName, HasNotices as _, Notice, NoticeKind, Progress, Revision, SnapshotId,
+};
 use tokio::task::spawn_blocking;
 
 use crate::Clock;
@@ -30,7 +32,7 @@ use crate::anomalies::{self, Anomaly};
 use crate::archive::accounts::older_accounts;
 use crate::archive::{Finder, FoundMoment, LastChange, MomentName, WrittenMoment};
 use crate::stop::{StopFlag, Stoppable};
-use crate::trust::memory::Memory;
+use crate::trust::memory::{Memory, Missing};
 
 pub use file::{open_fetched, open_file, open_file_with};
 pub use source::{BuildOptions, Fallback, Restorable, open};
@@ -47,8 +49,7 @@ pub struct Opened {
     bytes: SourceBytes<Chunks>,
     highest_seen: Option<Revision>,
     taken_at: Option<DateTime<Utc>>,
-    warnings: Vec<String>,
-    notes: Vec<String>,
+    notices: Vec<Notice>,
 }
 
 /// A restore that is decided, and whose source is ready to be read.
@@ -79,24 +80,24 @@ pub async fn open_snapshot(
 ) -> Result<Opened, Error> {
     let listing = repository.list(cluster).await?;
     let missing = memory.missing(repository, cluster, &listing, now).await?;
-    let mut warnings: Vec<String> = missing.iter().map(ToString::to_string).collect();
+    let mut notices: Vec<_> = missing.iter().map(Missing::notice).collect();
     let resolved = repository.resolve_in(cluster, &listing, name, now).await?;
-    warnings.extend(resolved.remark());
+    notices.extend(resolved.notice());
     let loaded = repository.manifest(cluster, &resolved.id).await?;
     memory.note([&loaded], now);
     let opened = open_image(repository, &loaded.manifest, identities).await?;
     let anomalies = anomalies::of(repository, &listing, &loaded.manifest, now).await;
-    warnings.extend(anomalies.iter().map(ToString::to_string));
+    notices.extend(anomalies.iter().map(Anomaly::notice));
     // What is wrong with the changes is no reason to refuse a snapshot.
     let finder = Finder::new(repository, cluster, identities, now);
     if anomalies.is_empty() && name.is_latest() {
         let newest = finder.find(MomentName::Now, None).await.ok().flatten();
-        warnings.extend(newest.and_then(|newest| newest.set_back_warning()));
+        notices.extend(newest.and_then(|newest| newest.set_back_warning()));
     }
     // Of all snapshots, not of this one only: clients may have seen the newest of these revisions,
     // and the new cluster has to begin above it.
     let highest = repository.highest_revision(cluster, &listing).await?;
-    warnings.extend(unproven(&highest));
+    notices.extend(unproven(&highest));
     let last = finder.last_change().await.unwrap_or_default();
     let highest_seen = highest.revision.max(last.map(|last| last.revision));
     let later = last.filter(|last| {
@@ -104,29 +105,29 @@ pub async fn open_snapshot(
             && Some(last.cluster_id) == loaded.manifest.cluster_id
             && last.revision > resolved.id.revision()
     });
-    let notes = later.iter().map(newer_changes).collect();
-    Ok(Opened { highest_seen, warnings, notes, ..opened })
+    notices.extend(later.iter().map(newer_changes));
+    Ok(Opened { highest_seen, notices, ..opened })
 }
 
-fn newer_changes(last: &LastChange) -> String {
+fn newer_changes(last: &LastChange) -> Notice {
     let at = last.at.format("%Y-%m-%d %H:%M:%S UTC");
-    format!(
+    NoticeKind::RestoreLaterChanges.with(format!(
         "Later changes are archived, up to revision {} of {at}. `now` in the place of `latest` \
          restores them, too.",
         last.revision
-    )
+    ))
 }
 
 /// That revisions are listed which nothing bears out.
-fn unproven(highest: &Highest) -> Option<String> {
+fn unproven(highest: &Highest) -> Option<Notice> {
     let count = highest.passed_over;
     let rest = if highest.cut_short { " at least" } else { "" };
     (count > 0).then(|| {
-        format!(
+        NoticeKind::RestoreUntrustedRevisions.with(format!(
             "{count} snapshots{rest} are listed with a higher revision than can be believed: their \
              manifests cannot be used. They do not count for the raise of the revision; \
              --bump-revision N says another one"
-        )
+        ))
     })
 }
 
@@ -179,8 +180,7 @@ pub async fn open_image(
         source,
         bytes: SourceBytes::Chunks(Box::new(image.chunks())),
         highest_seen: None,
-        warnings: Vec::new(),
-        notes: Vec::new(),
+        notices: Vec::new(),
         taken_at: match manifest.kind {
             ImageKind::Full => Some(manifest.started_at),
             ImageKind::Imported => manifest.taken_at,
@@ -205,11 +205,14 @@ pub async fn open_moment(
     let base = repository.manifest(cluster, &moment.base).await?.manifest;
     let anomalies = anomalies::of(repository, &listing, &base, now).await;
     let began_anew = anomalies.iter().filter(|one| matches!(one, Anomaly::BeganAnew { .. }));
-    let began_anew = began_anew.map(ToString::to_string);
+    let began_anew = began_anew.map(Anomaly::notice);
     let suspect = base.suspect.iter();
-    let suspect = suspect
-        .map(|why| format!("snapshot {}, which it is built from, is suspect: {why}", base.id));
-    let accounts = older_accounts(moment, written)?;
+    let suspect = suspect.map(|why| {
+        NoticeKind::SnapshotSuspect
+            .with(format!("snapshot {}, which it is built from, is suspect: {why}", base.id))
+    });
+    let accounts =
+        older_accounts(moment, written)?.map(|text| NoticeKind::RestoreOlderAuth.with(text));
     let (label, path) = (format!("@r{}", moment.revision), written.path());
     let expected = Expected {
         size: written.size,
@@ -223,8 +226,7 @@ pub async fn open_moment(
         bytes,
         // Clients may have seen everything that the archive has.
         highest_seen: highest.revision.max(Some(moment.newest)),
-        warnings: began_anew.chain(suspect).chain(accounts).chain(unproven(&highest)).collect(),
-        notes: Vec::new(),
+        notices: began_anew.chain(suspect).chain(accounts).chain(unproven(&highest)).collect(),
         taken_at: moment.at,
     })
 }
@@ -243,14 +245,21 @@ impl Opened {
         &self.source
     }
 
-    /// Adds something that a person must know, to plan and receipt.
-    pub fn warn(&mut self, warning: String) {
-        self.warnings.push(warning);
+    /// Adds warnings and notes to the plan and the receipt.
+    pub fn add_notices(&mut self, notices: impl IntoIterator<Item = Notice>) {
+        self.notices.extend(notices);
     }
 
-    /// Adds something that follows from what was asked for.
+    /// Adds a warning without a specific code.
+    #[deprecated(note = "use `add_notices`")]
+    pub fn warn(&mut self, warning: String) {
+        self.add_notices([NoticeKind::WarningUnclassified.with(warning)]);
+    }
+
+    /// Adds a note without a specific code.
+    #[deprecated(note = "use `add_notices`")]
     pub fn note(&mut self, note: String) {
-        self.notes.push(note);
+        self.add_notices([NoticeKind::NoteUnclassified.with(note)]);
     }
 
     /// Decides what will be done. Nothing is written, and the targets are not read. What the
@@ -260,14 +269,14 @@ impl Opened {
     /// # Errors
     /// [`Error::Engine`] for options that contradict one another or do not fit this source.
     pub fn plan(self, mut options: RestoreOptions) -> Result<Planned, Error> {
-        let Self { source, bytes, highest_seen, taken_at, mut warnings, notes } = self;
+        let Self { source, bytes, highest_seen, taken_at, mut notices } = self;
         let mut believed = |whose: &str, seen: &Revision| {
             let usable = seen.0 < MOST_BELIEVED;
             if !usable {
-                warnings.push(format!(
+                notices.push(NoticeKind::RestoreImplausibleRevision.with(format!(
                     "{whose} says revision {seen}, which no etcd reaches: it does not count for \
                      the raise of the revision"
-                ));
+                )));
             }
             usable
         };
@@ -278,8 +287,7 @@ impl Opened {
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
         let mut plan = plan::plan(RestoreRequest { source, options })?;
         // First: they say whether this is the snapshot that was meant.
-        plan.report.warnings.splice(0..0, warnings);
-        plan.report.notes.splice(0..0, notes);
+        plan.report.prepend_notices(notices);
         Ok(Planned { plan, bytes })
     }
 }

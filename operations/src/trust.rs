@@ -10,6 +10,7 @@ use std::io;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{InfoSignature, Recipients, Repository, SigningKey};
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
 
 use crate::Error;
 use crate::settings::Settings;
@@ -38,7 +39,11 @@ pub struct Chosen {
     pub warning: Option<String>,
     /// What follows from how this machine is set up.
     pub note: Option<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
 }
+
+etcdr_schemas::has_notices!(Chosen { warning: Warning, note: Note });
 
 /// Decides whom new images of a repository are encrypted to, and remembers it.
 ///
@@ -97,7 +102,7 @@ pub struct Weighed {
     /// What follows.
     pub decision: Decision,
     /// Why the list needs a look, where this machine knows nothing of the repository.
-    distrust: Option<String>,
+    distrust: Option<Notice>,
     folder: Option<StateFolder>,
     configured: Option<Recipients>,
 }
@@ -237,68 +242,79 @@ impl Weighed {
         let warning = decision.change.as_ref().map(|change| self.warning(change));
         let warning = warning.or_else(|| self.distrust.clone());
         let (anchor, change) = (decision.anchor, decision.change.clone());
-        Ok(Chosen { recipients, anchor, change, warning, note })
+        let chosen =
+            Chosen { recipients, anchor, change, warning: None, note: None, notices: Vec::new() };
+        Ok(chosen.with_notices(warning).with_notices(note))
     }
 
-    fn warning(&self, change: &Change) -> String {
+    fn warning(&self, change: &Change) -> Notice {
         let used = match self.decision.recipients.as_slice() {
             [] => "new snapshots stay unencrypted, as this machine knows the repository".to_owned(),
             list => format!("new snapshots stay encrypted to {} only", list.join(", ")),
         };
         let next = if change.is_of_content() {
-            format!(
-                "If the change is yours, accept it on this machine: `{}`. If not, find out who can \
-             write to the store.",
-                accepting(&self.listed, change)
-            )
+            message![
+                "If the change is yours, accept it on this machine: ",
+                accepting(&self.listed, change),
+                ". If not, find out who can write to the store."
+            ]
         } else {
-            "Find out who changed it; `etcdr repository sign` signs it again.".to_owned()
+            message!["Find out who changed it; ", Subcommand::RepositorySign, " signs it again."]
         };
-        format!(
-            "etcdr.json of the repository is not what this machine knows: {change}. {used}. {next}"
-        )
+        NoticeKind::RepositoryChanged.with(message![
+            format!(
+                "etcdr.json of the repository is not what this machine knows: {change}. {used}. "
+            ),
+            next
+        ])
     }
 
     /// What follows from how this machine is set up; silent where nothing does.
-    fn note(&self, written: Option<&io::Result<()>>, plain: bool) -> Option<String> {
+    fn note(&self, written: Option<&io::Result<()>>, plain: bool) -> Option<Notice> {
         let file = self.folder.as_ref().map(|folder| folder.pin_file().display().to_string());
         let file = file.unwrap_or_default();
         match (&self.kept, self.decision.anchor, written) {
             (_, Anchor::Configuration, _) => None,
-            (_, _, Some(Err(error))) => Some(format!(
+            (_, _, Some(Err(error))) => Some(NoticeKind::StateNotWritten.with(format!(
                 "cannot remember whom this repository's images are encrypted to: {error}. A change \
                  of etcdr.json goes unnoticed here; repository.recipients does without"
-            )),
-            (Kept::Unreadable(why), ..) => Some(format!(
+            ))),
+            (Kept::Unreadable(why), ..) => Some(NoticeKind::StateUnreadable.with(format!(
                 "what this machine knew of the repository cannot be read ({why}): a change of \
                  etcdr.json goes unnoticed here. Delete that file to begin anew, or set \
                  repository.recipients"
-            )),
-            (Kept::Nowhere, Anchor::Nothing, _) if !plain => Some(
-                "nothing but etcdr.json in the store says whom images are encrypted to, and this \
-                 machine has no folder to remember it in: set repository.recipients (or \
-                 agent.state_dir)"
-                    .to_owned(),
-            ),
-            (Kept::Nothing, Anchor::FirstUse, Some(Ok(()))) if !plain => Some(format!(
-                "first use of this repository here: images are encrypted to {} from now on ({file} \
-                 remembers it). Compare this with your recipient.txt",
-                self.decision.recipients.join(", ")
-            )),
+            ))),
+            (Kept::Nowhere, Anchor::Nothing, _) if !plain => {
+                Some(NoticeKind::StateNoDirectory.with(
+                    "nothing but etcdr.json in the store says whom images are encrypted to, and \
+                     this machine has no folder to remember it in: set repository.recipients (or \
+                     agent.state_dir)",
+                ))
+            }
+            (Kept::Nothing, Anchor::FirstUse, Some(Ok(()))) if !plain => {
+                let recipients = self.decision.recipients.join(", ");
+                Some(NoticeKind::RepositoryFirstUse.with(format!(
+                    "first use of this repository here: images are encrypted to {recipients} from \
+                     now on ({file} remembers it). Compare this with your recipient.txt"
+                )))
+            }
             _ => None,
         }
     }
 }
 
 /// The command that accepts what `etcdr.json` says now, by name.
-fn accepting(listed: &Listed, change: &Change) -> String {
-    let mut command = "etcdr repository accept".to_owned();
-    match listed.recipients.as_slice() {
-        [] => command.push_str(" --no-encryption"),
-        list => list.iter().for_each(|one| command.push_str(&format!(" --recipient '{one}'"))),
+fn accepting(listed: &Listed, change: &Change) -> SuggestedCommand {
+    let mut command = Subcommand::RepositoryAccept.command();
+    if listed.recipients.is_empty() {
+        command = command.args(["--no-encryption"]);
+    }
+    for recipient in &listed.recipients {
+        let quoted = format!("'{}'", recipient.replace('\'', r"'\''"));
+        command.args.extend(["--recipient".to_owned(), quoted]);
     }
     if let Some(id) = &change.repository_id {
-        command.push_str(&format!(" --repository-id {id}"));
+        command = command.args(["--repository-id"]).value(id);
     }
     command
 }

@@ -4,7 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
-use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
+use etcdr_schemas::{
+    ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
+};
 
 use crate::catalog::{Listing, Recent, RecentSnapshot};
 use crate::error::{Error, Result};
@@ -286,17 +288,27 @@ pub struct Resolved {
 impl Resolved {
     /// What a person must know of how it was found.
     #[must_use]
-    pub fn remark(&self) -> Option<String> {
+    pub fn notice(&self) -> Option<Notice> {
         let first = self.passed_over.first()?;
         let more = match self.passed_over.len() {
             1 => String::new(),
             count => format!(" and {} more", count - 1),
         };
-        Some(format!(
-            "passed over {first}{more}: listed as newer, and the public key does not vouch for the \
-             manifest. Find out who wrote it (`etcdr audit`); {} is the newest that it vouches for",
-            self.id
-        ))
+        Some(NoticeKind::SnapshotUntrustedSkipped.with(message![
+            format!(
+                "passed over {first}{more}: listed as newer, and the public key does not vouch for \
+                 the manifest. Find out who wrote it ("
+            ),
+            Subcommand::Audit,
+            format!("); {} is the newest that it vouches for", self.id)
+        ]))
+    }
+
+    /// Returns the text of [`Self::notice`].
+    #[deprecated(note = "use `notice`, which also returns the code")]
+    #[must_use]
+    pub fn remark(&self) -> Option<String> {
+        self.notice().map(|notice| notice.text)
     }
 }
 

@@ -9,7 +9,9 @@ use std::path::{Component, Path, PathBuf};
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{History, PlannedBump, PlannedMember, PlannedRebuild, RestorePlan};
-use etcdr_schemas::{EtcdVersion, Revision, Sha256Digest, TargetVersion};
+use etcdr_schemas::{
+    EtcdVersion, HasNotices as _, Notice, NoticeKind, Revision, Sha256Digest, TargetVersion,
+};
 use serde::Serialize;
 
 use crate::error::{Error, Result};
@@ -193,6 +195,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         bytes_per_member,
         warnings: Vec::new(),
         notes: Vec::new(),
+        notices: Vec::new(),
         rebuild,
         checklist: checklist.unwrap_or_default(),
         comparison: None,
@@ -200,10 +203,9 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         join_commands: commands::joins(&cluster, &source.members),
     };
     report.steps = steps(&report, &source, &options);
-    report.warnings = cluster.warnings();
-    report.warnings.extend(source.warnings(options.keep_alarms));
-    report.notes = source.notes(options.skip_hash_check);
-    report.notes.extend(notes(&report, &cluster, source.expected.is_none()));
+    report.add_notices([cluster.notices(), source.warnings(options.keep_alarms)].concat());
+    report.add_notices(source.notes(options.skip_hash_check));
+    report.add_notices(notes(&report, &cluster, source.expected.is_none()));
     if let Some(target) = options.targets.first() {
         let asked = commands::Asked {
             command: &options.command,
@@ -348,35 +350,33 @@ fn steps(report: &RestorePlan, source: &Source, options: &RestoreOptions) -> Vec
 }
 
 /// Consequences of the request that the user may not expect.
-fn notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) -> Vec<String> {
+fn notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) -> Vec<Notice> {
     let mut notes = Vec::new();
     if report.bump.is_none() {
-        notes.push(
+        notes.push(NoticeKind::RestoreRevisionNotBumped.with(
             "The revision is not raised: clients that saw later revisions of the lost cluster may \
-             wait for them in silence. Restart them all, Kubernetes' control plane included."
-                .to_owned(),
-        );
+             wait for them in silence. Restart them all, Kubernetes' control plane included.",
+        ));
     }
     notes.extend(report.rebuild.iter().flat_map(selection::notes));
     if cluster.token() == STOCK_TOKEN {
-        notes.push(
+        notes.push(NoticeKind::RestoreDefaultToken.with(
             "The token is etcd's default: a cluster that was restored with it before, from this \
              snapshot and with these flags, has the same ids, and its members may be taken for \
-             peers of this one. Use a fresh token."
-                .to_owned(),
-        );
+             peers of this one. Use a fresh token.",
+        ));
     }
     let mut elsewhere: Vec<_> =
         report.members.iter().filter(|m| m.data_dir.is_none()).map(|m| m.name.as_str()).collect();
     elsewhere.sort_unstable();
     if !elsewhere.is_empty() {
-        notes.push(format!(
+        notes.push(NoticeKind::RestoreOtherMembers.with(format!(
             "This run does not write {}: write each on its own machine with its command below. \
              With another snapshot, token, revision or flag, a member gets other ids, and the \
              others do not let it in.{}",
             elsewhere.join(", "),
             if from_file { " Copy the file to the same path there first." } else { "" }
-        ));
+        )));
     }
     notes
 }
@@ -399,42 +399,42 @@ impl Source {
     }
 
     /// Consequences of the form of the source.
-    fn notes(&self, skip_hash_check: bool) -> Vec<String> {
+    fn notes(&self, skip_hash_check: bool) -> Vec<Notice> {
         let mut notes = Vec::new();
         if self.form == Form::RawDatabase && self.expected.is_none() {
-            notes.push(
+            notes.push(NoticeKind::RestoreRawDatabase.with(
                 "The source is a raw database: no digest covers it, only the structural check \
-                 does. A copy of a running member's file may be torn."
-                    .to_owned(),
-            );
+                 does. A copy of a running member's file may be torn.",
+            ));
         } else if skip_hash_check {
-            notes.push("etcd's digest is not checked, as asked for.".to_owned());
+            notes.push(
+                NoticeKind::RestoreHashCheckSkipped
+                    .with("etcd's digest is not checked, as asked for."),
+            );
         }
         notes
     }
 
     /// What is wrong with the source.
-    fn warnings(&self, keep_alarms: bool) -> Vec<String> {
+    fn warnings(&self, keep_alarms: bool) -> Vec<Notice> {
         let mut warnings = Vec::new();
         if self.alarms.iter().any(|alarm| alarm == "CORRUPT") {
-            warnings.push(
+            warnings.push(NoticeKind::RestoreCorruptAlarm.with(
                 "A CORRUPT alarm is in the snapshot: members of the source disagreed, and this \
-                 copy may be the wrong one. Compare with a snapshot from before the alarm."
-                    .to_owned(),
-            );
+                 copy may be the wrong one. Compare with a snapshot from before the alarm.",
+            ));
         }
         if keep_alarms && !self.alarms.is_empty() {
-            warnings.push(format!(
+            warnings.push(NoticeKind::RestoreAlarmsKept.with(format!(
                 "Alarms stay raised, as asked for ({}): the restored cluster refuses writes until \
                  `etcdctl alarm disarm`.",
                 self.alarms.join(", ")
-            ));
+            )));
         } else if self.alarms.iter().any(|alarm| alarm == "NOSPACE") {
-            warnings.push(
+            warnings.push(NoticeKind::RestoreNospaceAlarm.with(
                 "A NOSPACE alarm is in the snapshot and is cleared: start the members with a \
-                 larger --quota-backend-bytes, or compact and defragment at once."
-                    .to_owned(),
-            );
+                 larger --quota-backend-bytes, or compact and defragment at once.",
+            ));
         }
         warnings
     }

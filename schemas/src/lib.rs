@@ -13,6 +13,7 @@
 //! - [`config`]: the file of the agent and the command line, from YAML to checked values.
 //! - [`report`]: the JSON result of every command, and the [`report::Finding`]s of checks.
 //! - [`mod@message`]: text for the user with typed commands in it.
+//! - [`notice`]: warnings and notes with stable codes.
 //! - [`zone`]: time zones.
 //! - [`mod@escape`]: text of anybody's, made safe for a terminal.
 //! - [`secrets`]: the one filter that texts pass before they are shown, stored or sent.
@@ -68,6 +69,7 @@ pub mod ledger;
 pub mod level;
 pub mod manifest;
 pub mod node_phase;
+pub mod notice;
 pub mod pause;
 pub mod quorum;
 pub mod recovery;
@@ -96,6 +98,7 @@ pub use io::ReadAt;
 pub use io::{Hidden, Progress};
 pub use message::{Message, MessagePart, Subcommand, SuggestedCommand};
 pub use node_phase::NodePhase;
+pub use notice::{HasNotices, Notice, NoticeKind, NoticeLevel};
 pub use quorum::Quorum;
 pub use revision::Revision;
 pub use units::Zone;

@@ -12,6 +12,7 @@ use crate::claim::Trigger;
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, ClusterName, MemberId, RaftIndex, SnapshotId, Term};
 use crate::revision::Revision;
+use crate::{Notice, NoticeKind};
 
 /// The manifest format that this version writes and the only one that it reads.
 pub const FORMAT: u32 = 1;
@@ -444,4 +445,16 @@ pub struct UnaskedQuestion {
     pub member_id: Option<MemberId>,
     /// Why there is no answer.
     pub reason: String,
+}
+
+impl Manifest {
+    /// Returns `suspect` and `warnings` as notices. A manifest stores them without codes.
+    #[must_use]
+    pub fn notices(&self) -> Vec<Notice> {
+        let suspect =
+            self.suspect.iter().map(|text| NoticeKind::SnapshotSuspect.with(text.clone()));
+        let warnings =
+            self.warnings.iter().map(|text| NoticeKind::ManifestWarning.with(text.clone()));
+        suspect.chain(warnings).collect()
+    }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
 use etcdr_schemas::report::{Level, Named as _};
-use etcdr_schemas::{Progress, SnapshotId};
+use etcdr_schemas::{Notice, Progress, SnapshotId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -44,10 +44,11 @@ impl Api for Admin {
     ) -> Answer<Response<Self::SaveSnapshotStream>> {
         let (relay, state) = Relay::new();
         let progress: Arc<dyn Progress> = Arc::new(relay);
-        let answer = send(self, |reply| Command::Save { progress, reply }).await?;
+        let (notices, typed) = oneshot::channel();
+        let answer = send(self, |reply| Command::Save { progress, reply, notices }).await?;
         // One message is on its way, the next waits for it.
         let (sender, receiver) = mpsc::channel(2);
-        tokio::spawn(stream_progress(sender, state, answer, self.signs));
+        tokio::spawn(stream_progress(sender, state, answer, typed, self.signs));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
@@ -144,6 +145,7 @@ async fn stream_progress(
     sender: SaveSender,
     state: watch::Receiver<pb::SaveProgress>,
     mut answer: oneshot::Receiver<Saved>,
+    mut notices: oneshot::Receiver<Vec<Notice>>,
     signed: bool,
 ) {
     let mut ticks = interval(PROGRESS_INTERVAL);
@@ -152,7 +154,10 @@ async fn stream_progress(
     let end = loop {
         tokio::select! {
             biased;
-            saved = &mut answer => break result(saved, signed),
+            saved = &mut answer => {
+                let notices = notices.try_recv().unwrap_or_default();
+                break result(saved, &notices, signed);
+            }
             () = sender.closed() => return,
             _ = ticks.tick() => {
                 let now = state.borrow().clone();
@@ -169,6 +174,7 @@ async fn stream_progress(
 
 fn result(
     saved: Result<Saved, oneshot::error::RecvError>,
+    notices: &[Notice],
     signed: bool,
 ) -> Answer<pb::SaveSnapshotResponse> {
     let (manifests, warnings) = done(saved)?;
@@ -177,7 +183,7 @@ fn result(
         Ok(pb::SavedSnapshot { id, manifest_json: json(manifest)?, signed })
     });
     let snapshots = snapshots.collect::<Answer<_>>()?;
-    let result = pb::SaveResult { snapshots, warnings };
+    let result = pb::SaveResult { snapshots, warnings, notices_json: json(&notices)? };
     Ok(pb::SaveSnapshotResponse { step: Some(pb::save_snapshot_response::Step::Result(result)) })
 }
 

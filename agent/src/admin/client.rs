@@ -8,7 +8,7 @@ use std::time::Duration;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
 use etcdr_schemas::report::{Level, Report, StatusReport};
-use etcdr_schemas::{Progress, SnapshotId};
+use etcdr_schemas::{Notice, Progress, SnapshotId};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::{TcpStream, UnixStream};
@@ -56,6 +56,8 @@ pub struct RemoteSaved {
     pub snapshots: Vec<(Manifest, bool)>,
     /// Things that need a look.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
 }
 
 impl Client {
@@ -115,6 +117,8 @@ impl Client {
         Ok(RemoteSaved {
             snapshots: snapshots.collect::<Result<_, _>>()?,
             warnings: result.warnings,
+            // An older agent sends no codes.
+            notices: serde_json::from_str(&result.notices_json).unwrap_or_default(),
         })
     }
 
@@ -311,3 +315,5 @@ fn patient(endpoint: Endpoint) -> Endpoint {
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(DIAL_TIMEOUT)
 }
+
+etcdr_schemas::has_notices!(RemoteSaved { warnings: Warning });

@@ -12,7 +12,7 @@ use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::report::{Level, Verdict};
-use etcdr_schemas::{Diagnose as _, Hidden, Progress, SnapshotId};
+use etcdr_schemas::{Diagnose as _, HasNotices as _, Hidden, NoticeLevel, Progress, SnapshotId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -361,11 +361,12 @@ async fn once(
     let whose = trigger.schedule.clone();
     shared.emit(&Event::CaptureBegan { schedule: whose.clone() });
     let Destination { repository, further } = target;
-    let (recipients, warning) = if further.is_some() {
-        (shared.first_store.recipients(&settings)?, None)
+    let (recipients, warnings) = if further.is_some() {
+        (shared.first_store.recipients(&settings)?, Vec::new())
     } else {
         let chosen = trust::recipients(shared, &settings, repository).await?;
-        (chosen.recipients, chosen.warning)
+        let warnings = chosen.notices_at(NoticeLevel::Warning);
+        (chosen.recipients, warnings)
     };
     let (nonce, version) = ((shared.random)(), &shared.tool_version);
     let request = SaveRequest {
@@ -384,7 +385,7 @@ async fn once(
     follow_up(shared, repository, &saved).await;
     // The page has a condition of its own for it; who asked for the snapshot hears of it, too.
     if let Some(first) = saved.first_mut() {
-        first.warnings.extend(warning);
+        first.add_notices(warnings);
     }
     Ok(saved)
 }
@@ -395,15 +396,18 @@ fn emit_saved(shared: &Shared, schedule: &Option<String>, saved: &Saved, failed_
         let revision = hash_kv.revision;
         shared.emit(&Event::Dissent { members, revision });
     }
-    shared.emit(&Event::Captured(Box::new(Captured {
+    let captured = Captured {
         schedule: schedule.clone(),
         manifest: saved.manifest.clone(),
         stages: saved.stages,
-        warnings: saved.warnings.clone(),
+        warnings: Vec::new(),
+        notices: Vec::new(),
         lineage: saved.lineage(),
         without_quorum: saved.without_quorum,
         failed_over,
-    })));
+    };
+    let captured = captured.with_notices(saved.notices_at(NoticeLevel::Warning));
+    shared.emit(&Event::Captured(Box::new(captured)));
 }
 
 /// Verification beyond the read-back, and the dead man's switch, which hears of good snapshots

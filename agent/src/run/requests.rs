@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use etcdr_operations::capture::Saved;
+use etcdr_schemas::Notice;
 use etcdr_schemas::report::Verdict;
 use tokio::task::JoinSet;
 
@@ -24,14 +25,17 @@ pub(super) fn spawn(requests: &mut JoinSet<()>, shared: &Arc<Shared>, command: C
 async fn serve(shared: &Arc<Shared>, command: Command) {
     // An answer that nobody waits for any more is dropped.
     match command {
-        Command::Save { progress, reply } => {
+        Command::Save { progress, reply, notices } => {
             let result = capturing::on_demand(shared, &progress).await;
             if let Err(error) = &result {
                 shared.capture_failed(None, error, false);
             }
             shared.stored.notify_one();
             let result = result.map(|saved| {
-                let warnings = saved.iter().flat_map(Saved::all_warnings).collect();
+                let typed: Vec<_> =
+                    saved.iter().flat_map(Saved::all_notices).filter(Notice::is_warning).collect();
+                let warnings = typed.iter().map(|notice| notice.text.clone()).collect();
+                drop(notices.send(typed));
                 (saved.into_iter().map(|saved| saved.manifest).collect(), warnings)
             });
             drop(reply.send(result));

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::key_pairs;
 use etcdr_operations::settings::{Error as SettingsError, Settings};
-use etcdr_operations::trust::memory::{Fault, Memory};
+use etcdr_operations::trust::memory::{Fault, Memory, Missing};
 use etcdr_operations::trust::{self, Chosen};
 use etcdr_repository::{Error as RepositoryError, Listing, Recent, Repository};
-use etcdr_schemas::SnapshotId;
 use etcdr_schemas::repository::AgentRecipients;
+use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeKind, NoticeLevel, SnapshotId};
 
 use super::Shared;
 use crate::Error;
@@ -67,13 +67,15 @@ pub(super) async fn compare(
             // What is only not listed yet is looked at again soon.
             let missing = missing.iter().filter(|one| one.fault != Fault::Unlisted);
             let imageless = without_image.iter().map(|id| {
-                format!(
+                NoticeKind::SnapshotDataMissing.with(format!(
                     "{id} cannot be restored: its image is gone or has another size. If that was \
                      meant, delete it by name"
-                )
+                ))
             });
-            let missing = missing.map(ToString::to_string).chain(imageless).collect();
-            shared.emit(&Event::SnapshotsMissing(missing));
+            let notices: Vec<_> = missing.map(Missing::notice).chain(imageless).collect();
+            let texts = notices.iter().map(|notice| notice.text.clone()).collect();
+            shared.emit(&Event::SnapshotsMissing(texts));
+            shared.emit(&Event::MissingSnapshotNotices(notices));
         }
         Err(error) => tracing::debug!(%error, "cannot find out whether snapshots are missing"),
     }
@@ -142,16 +144,19 @@ fn without_agent(
 /// A store that does not answer has events of its own.
 fn report(shared: &Shared, chosen: &Result<Chosen, SettingsError>) {
     let (used, changed, note) = match chosen {
-        Ok(Chosen { recipients, warning, note, .. }) => {
+        Ok(chosen @ Chosen { recipients, note, .. }) => {
             let used = recipients.as_ref().map(|all| all.texts().to_vec()).unwrap_or_default();
-            (Some(used), warning.clone(), note.clone())
+            let warning = chosen.notices_at(NoticeLevel::Warning).first().map(Notice::message);
+            (Some(used), warning, note.clone())
         }
         Err(SettingsError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
-            (None, Some(error.to_string()), None)
+            (None, Some(error.to_string().into()), None)
         }
         Err(_) => return,
     };
-    shared.emit(&Event::Recipients { used, changed, note });
+    let (changed, changed_parts) = changed.map(Message::into_fields).unzip();
+    let changed_parts = changed_parts.unwrap_or_default();
+    shared.emit(&Event::Recipients { used, changed, changed_parts, note });
 }
 
 #[cfg(test)]

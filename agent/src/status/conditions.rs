@@ -439,6 +439,18 @@ impl Conditions {
         }
     }
 
+    /// Replaces the text of an active condition, without counting it again.
+    pub(super) fn set_text(
+        &mut self,
+        kind: &'static ConditionKind,
+        subject: String,
+        text: Message,
+    ) {
+        if let Some(held) = self.0.get_mut(&(kind.code, subject)) {
+            held.text = text.truncated(MAX_TEXT);
+        }
+    }
+
     /// Whether any condition of a kind lasts.
     pub(super) fn has(&self, kind: &'static ConditionKind) -> bool {
         self.0.keys().any(|(code, _)| *code == kind.code)

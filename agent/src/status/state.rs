@@ -12,7 +12,10 @@ use etcdr_schemas::report::{
     CaptureStatus, CertificateStatus, FailureStatus, PruneStatus, QuotaStatus, StoredStatus,
     StreamStatus, Verdict, VerifyStatus,
 };
-use etcdr_schemas::{ClusterId, MemberId, Message, Quorum, Revision, SnapshotId};
+use etcdr_schemas::{
+    ClusterId, HasNotices as _, MemberId, Message, NoticeKind, NoticeLevel, Quorum, Revision,
+    SnapshotId,
+};
 
 mod etcd;
 mod store;
@@ -204,7 +207,7 @@ impl State {
                 conditions.clear_all(&kinds::NOT_DRILLED);
             }
             Event::DrillFailed { error } => {
-                conditions.raise(&kinds::NOT_DRILLED, "", error, now);
+                conditions.raise(&kinds::NOT_DRILLED, "", error.clone(), now);
             }
             Event::Copies(seen) => {
                 self.copies.insert(seen.repository.clone(), seen.clone());
@@ -263,8 +266,8 @@ impl State {
         self.history.captured(captured, now);
         self.own_cluster = captured.manifest.cluster_id.or(self.own_cluster);
         self.compared_at = captured.manifest.last_full().map(|last| last.at).max(self.compared_at);
-        if let Some(warning) = &captured.lineage.warning {
-            self.conditions.raise(&kinds::TWO_CLUSTERS, "", warning, now);
+        if let Some(warning) = captured.lineage.notices_at(NoticeLevel::Warning).first() {
+            self.conditions.raise(&kinds::TWO_CLUSTERS, "", warning.message(), now);
         }
         if !captured.failed_over {
             self.write_error = None;
@@ -286,10 +289,18 @@ impl State {
         }
         self.remarked = Some(manifest.id);
         let unasked = !manifest.unasked.is_empty();
-        let remarks = captured.warnings.iter().filter(|text| !manifest.suspect.contains(text));
-        for text in remarks.take(5) {
+        let notices = captured.notices();
+        for notice in
+            notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect)).take(5)
+        {
             let cause = unasked.then_some(Cause::NoQuorum);
-            self.conditions.raise_by(&kinds::CAPTURE_WARNING, text, text, cause, now);
+            self.conditions.raise_by(
+                &kinds::CAPTURE_WARNING,
+                &notice.text,
+                notice.message(),
+                cause,
+                now,
+            );
         }
         if let Some(hash_kv) = manifest.compared() {
             self.dissenting =

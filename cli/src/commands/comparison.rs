@@ -8,7 +8,7 @@ use etcdr_operations::get::KeySource;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::{Comparison, KindChanges};
-use etcdr_schemas::{Revision, SnapshotId, escape};
+use etcdr_schemas::{NoticeKind, Revision, SnapshotId, escape};
 
 use super::inspect::PlainFile;
 use super::objects::NameOrFile;
@@ -33,7 +33,10 @@ pub(super) async fn compare(
     }
     let compared = Box::pin(try_compare(global, source, selection)).await;
     if let (Err(error), false) = (&compared, global.quiet) {
-        output::say(format!("note: not compared with the newest state: {error}"));
+        output::notice(
+            &NoticeKind::RestoreNotCompared
+                .with(format!("not compared with the newest state: {error}")),
+        );
     }
     compared.ok()
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 use etcdr_restore_engine::outfile;
-use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use super::Cli;
 use crate::exit::CliError;
@@ -43,9 +43,9 @@ impl Args {
         output::lines(&[path.display().to_string()])?;
         if self.shell == Shell::Zsh {
             let folder = path.parent().unwrap_or(Path::new("")).display();
-            output::say(format!(
-                "note: zsh looks there after `fpath+=({folder})` in ~/.zshrc, before `compinit`"
-            ));
+            output::notice(&NoticeKind::CompletionsZshPath.with(format!(
+                "zsh looks there after `fpath+=({folder})` in ~/.zshrc, before `compinit`"
+            )));
         }
         Ok(ExitCode::Done)
     }

@@ -3,9 +3,9 @@
 mod example;
 
 use etcdr_operations::doctor;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::{Config, Typed};
 use etcdr_schemas::report::{Checked, ConfigCheckReport};
+use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::config;
 use crate::context;
@@ -58,10 +58,10 @@ fn say_what_commands_use(global: &Global) {
     let mut over = Layers::default();
     global.layer(&mut over);
     for Typed { flag, key, value } in over.values {
-        output::say(format!(
-            "note: {flag}, or its environment variable, is given: commands use {value} as `{key}`; \
-             an agent uses what is in the file"
-        ));
+        output::notice(&NoticeKind::ConfigOverridden.with(format!(
+            "{flag}, or its environment variable, is given: commands use {value} as `{key}`; an \
+             agent uses what is in the file"
+        )));
     }
 }
 

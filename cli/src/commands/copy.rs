@@ -12,7 +12,7 @@ use etcdr_operations::{key_pairs, trust};
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopySet};
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ExitCode, SnapshotId};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, NoticeLevel, SnapshotId};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
@@ -191,8 +191,11 @@ impl Args {
         }
         let chosen = trust::recipients(target, to, context::now()).await?;
         let (mut report, failure) = request.run(chosen.recipients.as_ref(), &context::now).await?;
-        report.warnings.extend(chosen.warning);
-        report.warnings.extend(key_pairs::signing(target).map(|fault| fault.text));
+        report.add_notices(chosen.notices_at(NoticeLevel::Warning));
+        report.add_notices(
+            key_pairs::signing(target)
+                .map(|fault| NoticeKind::KeysSigningMismatch.with(fault.text)),
+        );
         Ok(Done { report, warned: false, failure: failure.map(Into::into) })
     }
 
@@ -243,9 +246,7 @@ async fn refuse_itself(global: &Global, from: &Source<'_>, to: &Repository) -> R
 
 /// Says the warnings, and gives the exit code.
 fn conclude(Done { report, warned, .. }: &Done) -> ExitCode {
-    for warning in &report.warnings {
-        output::say(format!("warning: {warning}"));
-    }
+    output::notices(&report.notices(), false);
     let any = |outcome| report.snapshots.iter().any(|row| row.outcome == outcome);
     let damaged_changes = report.changes.iter().any(|changes| !changes.damaged.is_empty());
     let apart = report.changes.iter().any(|changes| !changes.apart.is_empty());

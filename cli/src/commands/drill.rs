@@ -14,7 +14,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::DrillsConfig;
 use etcdr_schemas::report::{DefectOutcome, DrillDefects, DrillScenario};
 use etcdr_schemas::units::{Size, UnitError};
-use etcdr_schemas::{ExitCode, Hidden, TargetVersion};
+use etcdr_schemas::{ExitCode, HasNotices as _, Hidden, TargetVersion};
 
 use self::reports::ReportFlags;
 use crate::failure::{Failure, Result};
@@ -391,8 +391,8 @@ async fn plant(
 
 /// What is done with every drill that is over.
 fn finish(global: &Global, drilled: Drilled) -> Result<ExitCode> {
-    let Drilled { report, code, next, warnings, kept } = drilled;
-    warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+    output::notices(&drilled.notices(), false);
+    let Drilled { report, code, next, kept, .. } = drilled;
     output::print(global.output, report, show::human)?;
     if let Some(next) = next {
         output::say(format!(" next: {}", exit::capital(&next)));

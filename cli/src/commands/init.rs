@@ -8,7 +8,7 @@ use etcdr_operations::settings::Error;
 use etcdr_operations::{alias, trust};
 use etcdr_repository::{Error as RepositoryError, Recipients, Repository, WriteCondition};
 use etcdr_schemas::report::InitReport;
-use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::{Context as _, Result};
@@ -22,9 +22,14 @@ const SINGLE_WRITER: &str = "this store does not keep the condition of a write t
      write into this repository: one agent, or one job.";
 
 /// What an operator's key means that has not signed.
-const UNSIGNED: &str = "repository.operator_key is set, and that key has not signed whom \
-     snapshots are encrypted to: other machines do not believe it. `etcdr repository sign \
-     --signing-key FILE` signs it.";
+fn unsigned_advice() -> Message {
+    message![
+        "repository.operator_key is set, and that key has not signed whom snapshots are encrypted \
+         to: other machines do not believe it. ",
+        Subcommand::RepositorySign.args(["--signing-key", "FILE"]),
+        " signs it."
+    ]
+}
 
 /// Make a repository
 ///
@@ -108,7 +113,10 @@ impl Args {
             signed.context("the repository is made, and not signed: `etcdr repository sign`")?;
         }
         if let Err(error) = trust::pin_new(settings, &repository, signing_key.is_some(), now) {
-            output::say(format!("note: this machine cannot remember the recipients: {error}"));
+            output::notice(
+                &NoticeKind::StateNotWritten
+                    .with(format!("this machine cannot remember the recipients: {error}")),
+            );
         }
         let info = repository.info();
         let report = InitReport {
@@ -119,21 +127,21 @@ impl Args {
         };
         let mut warnings = Vec::new();
         if unsigned {
-            warnings.push(UNSIGNED.to_owned());
+            warnings.push(NoticeKind::InitUnsigned.with(unsigned_advice()));
         }
         if repository.write_condition() == WriteCondition::NotKept {
-            warnings.push(SINGLE_WRITER.to_owned());
+            warnings.push(NoticeKind::StoreUnconditional.with(SINGLE_WRITER));
         }
         if let Some(other) = alias::enclosing(settings, settings.config.repository.called()).await {
-            warnings.push(format!(
+            warnings.push(NoticeKind::InitNested.with(format!(
                 "it lies inside the repository {other}: both are lost together. Copies belong on \
                  another disk, or in another bucket."
-            ));
+            )));
         }
         output::print(global.output, report, |report| {
             format!("repository {} made at {}", report.repository_id, report.repository)
         })?;
-        warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+        warnings.iter().for_each(output::notice);
         Ok(if warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings })
     }
 }

@@ -10,7 +10,7 @@ use etcdr_repository::{SnapshotName, unpack};
 use etcdr_restore_engine::Error::{Page, Read};
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::report::{History, Level, UnreadRevisions};
-use etcdr_schemas::{ExitCode, Hidden, Progress, Subcommand, message};
+use etcdr_schemas::{ExitCode, HasNotices as _, Hidden, NoticeKind, Progress, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
@@ -142,7 +142,7 @@ impl OpenedKeys {
                 let Some(found) = moment.find(global, &finder, name).await? else {
                     return Err(error);
                 };
-                output::say(format!("warning: {error:#}"));
+                output::notice(&NoticeKind::GetCorruptBase.with(format!("{error:#}")));
                 let source = KeySource::moment(&finder, &found).await?;
                 Ok(Self { source, label: format!("@r{}", found.revision), code: ExitCode::Damaged })
             }
@@ -152,7 +152,7 @@ impl OpenedKeys {
 
     /// The file of the moment can be read as long as it is open.
     fn built(built: &BuiltMoment) -> Result<Self> {
-        built.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+        output::notices(&built.notices(), false);
         let source = KeySource::file(&built.written.path())?;
         Ok(Self {
             source,
@@ -173,7 +173,7 @@ async fn check(path: &Path, name: &str) -> Result<()> {
     let hidden: Arc<dyn Progress> = Arc::new(Hidden);
     let report = verify::file(path, unpack::open(path)?, Level::Content, &hidden).await?;
     for finding in &report.findings {
-        output::say(format!("note: {}", finding.message));
+        output::notice(&NoticeKind::GetFinding.with(finding.message.clone()));
     }
     if report.ok {
         return Ok(());
@@ -191,10 +191,10 @@ async fn check(path: &Path, name: &str) -> Result<()> {
 pub(super) fn say_unread(unread: &[UnreadRevisions], code: ExitCode) -> ExitCode {
     for UnreadRevisions { first, last } in unread {
         let last = last.map_or("its end".to_owned(), |last| format!("@r{last}"));
-        output::say(format!(
-            "warning: the snapshot is damaged from @r{first} to {last}: a key that was written \
-             then is missing, or is given as it was before"
-        ));
+        output::notice(&NoticeKind::GetUnreadableRevisions.with(format!(
+            "the snapshot is damaged from @r{first} to {last}: a key that was written then is \
+             missing, or is given as it was before"
+        )));
     }
     if unread.is_empty() { code } else { ExitCode::Damaged }
 }

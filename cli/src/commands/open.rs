@@ -11,8 +11,8 @@ use etcdr_operations::restore::{self, BuildOptions, Opened};
 use etcdr_operations::stop::{Interrupted, StopFlag};
 use etcdr_repository::unpack;
 use etcdr_restore_engine::quote;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{History, OpenReport};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use super::objects::{self, NameOrFile};
 use crate::exit::CliError;
@@ -88,10 +88,11 @@ impl Args {
             running = open::open(source, &request, &caller) => running?,
         };
         drop(written);
-        running.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+        output::notices(&running.notices(), false);
         if !self.socket && !global.quiet {
-            output::say(
-                "note: every user of this machine can reach this etcd; not so with --socket",
+            output::notice(
+                &NoticeKind::OpenLocalAccess
+                    .with("every user of this machine can reach this etcd; not so with --socket"),
             );
         }
         output::print(global.output, running.report.clone(), human)?;

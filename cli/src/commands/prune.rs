@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Work, archive};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{
     PruneAction, PruneOutcome, PruneReport, PruneRule, PruneTotals, PrunedSnapshot,
 };
 use etcdr_schemas::units::{Size, Span};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::{Failure, Result};
 use crate::layers::Layers;
@@ -155,11 +155,11 @@ async fn prune(
         .await
         .map_err(Failure::after(Work::Delete))?;
     for unusable in &report.unusable {
-        output::say(format!("warning: {}: {}", unusable.key, unusable.reason));
+        output::notice(
+            &NoticeKind::ManifestUnusable.with(format!("{}: {}", unusable.key, unusable.reason)),
+        );
     }
-    for warning in &report.warnings {
-        output::say(format!("warning: {warning}"));
-    }
+    output::notices(&report.notices(), false);
     let good = report.unusable.is_empty() && report.warnings.is_empty();
     output::print(global.output, report, human)?;
     Ok(if good { ExitCode::Done } else { ExitCode::Warnings })

@@ -13,7 +13,7 @@ use etcdr_restore_engine::plan::{DEFAULT_BUMP_MARGIN, Selection};
 use etcdr_restore_engine::quote;
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::report::{Comparison, Instead, RecoverMoment, RecoverReport};
-use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use super::agent::machine_name;
 use super::comparison;
@@ -127,10 +127,10 @@ impl TypedFlags {
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         for host in &self.give_up {
-            output::say(format!(
-                "warning: fence {host}: keep it off the network, and remove etcd.yaml and \
+            output::notice(&NoticeKind::RecoverFenceHost.with(format!(
+                "fence {host}: keep it off the network, and remove etcd.yaml and \
                  kube-apiserver.yaml from its manifests before its kubelet starts again"
-            ));
+            )));
         }
         let name = self.to.clone().map_or_else(|| "now".parse(), Ok)?;
         let global = &replicas::newest(global, &name).await?;
@@ -306,7 +306,10 @@ impl Args {
                 steps.over("API server and etcd were stopped");
                 let declared = members.declare_stopped(&global.settings, context::now()).await;
                 if let Err(error) = &declared {
-                    output::say(format!("note: that is not in the repository: {error}"));
+                    output::notice(
+                        &NoticeKind::RecoverStopNotRecorded
+                            .with(format!("that is not in the repository: {error}")),
+                    );
                 }
                 let flag = if declared.unwrap_or(false) { "" } else { " --others-stopped" };
                 steps.next = vec![
@@ -316,7 +319,10 @@ impl Args {
             }
             Action::Resume => {
                 if let Err(error) = members.withdraw(&global.settings).await {
-                    output::say(format!("warning: this host may still count as stopped: {error}"));
+                    output::notice(
+                        &NoticeKind::RecoverResumeNotRecorded
+                            .with(format!("this host may still count as stopped: {error}")),
+                    );
                 }
                 recovery.resume(host, members)?;
                 steps.over("the manifests were put back: the data was not replaced");
@@ -352,7 +358,10 @@ impl Args {
         }
         let declared = members.declared(&global.settings, context::now()).await;
         if let Err(error) = &declared {
-            output::say(format!("warning: cannot read which hosts have stopped: {error}"));
+            output::notice(
+                &NoticeKind::RecoverStopsUnreadable
+                    .with(format!("cannot read which hosts have stopped: {error}")),
+            );
         }
         let declared = declared.unwrap_or_default();
         Ok(members.check_stopped(|member| {
@@ -383,10 +392,10 @@ impl Args {
         if saves {
             match steps.save(host).await {
                 Ok(()) => steps.over("what etcd has was saved"),
-                Err(error) => output::say(format!(
-                    "warning: what etcd has now cannot be saved, and stays in the directory that \
-                     is moved aside: {error:#}"
-                )),
+                Err(error) => output::notice(&NoticeKind::RecoverSaveFailed.with(format!(
+                    "what etcd has now cannot be saved, and stays in the directory that is moved \
+                     aside: {error:#}"
+                ))),
             }
         }
         steps.verify(host, &mut origin, survey.free).await?;

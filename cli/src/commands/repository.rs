@@ -4,13 +4,15 @@
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::trust::memory::{Memory, Missing};
 use etcdr_operations::trust::recipients::{Anchor, Kept};
 use etcdr_operations::trust::{self, Accepted, NotAccepted};
 use etcdr_repository::{Error as RepositoryError, InfoSignature, Recipients, Repository};
 use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
 use etcdr_schemas::repository::CopyRecord;
-use etcdr_schemas::{ExitCode, SnapshotId, Subcommand, message};
+use etcdr_schemas::{
+    ExitCode, HasNotices as _, NoticeKind, NoticeLevel, SnapshotId, Subcommand, message,
+};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -137,7 +139,7 @@ async fn show(global: &Global, repository: &Repository, now: DateTime<Utc>) -> R
         cluster_id: one.cluster_id,
         id: one.id,
     });
-    let missing = missing.iter().map(ToString::to_string);
+    let missing = missing.iter().map(Missing::notice);
     let report = RepositoryStateReport {
         repository: weighed.listed.url.clone(),
         repository_id: weighed.listed.repository_id.clone(),
@@ -159,12 +161,13 @@ async fn show(global: &Global, repository: &Repository, now: DateTime<Utc>) -> R
         used: weighed.decision.recipients.clone(),
         known,
         newest: newest.collect(),
-        warnings: chosen.warning.into_iter().chain(missing).collect(),
-    };
-    report.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
-    if let Some(note) = chosen.note.filter(|_| !global.quiet) {
-        output::say(format!("note: {note}"));
+        warnings: Vec::new(),
+        notices: Vec::new(),
     }
+    .with_notices(chosen.notices_at(NoticeLevel::Warning))
+    .with_notices(missing);
+    output::notices(&report.notices(), global.quiet);
+    output::notices(&chosen.notices_at(NoticeLevel::Note), global.quiet);
     let code = if report.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings };
     output::print(global.output, report, human)?;
     Ok(code)
@@ -265,10 +268,10 @@ async fn adopt(global: &Global, former: &str, now: DateTime<Utc>) -> Result<()> 
     let key = global.settings.signing_key()?;
     match repository.record_copy(&record, key.as_ref()).await {
         Ok(_) => {}
-        Err(error) => output::say(format!(
-            "warning: snapshots that were saved under the former id {former} are refused, because \
-             the record of it could not be written: {error}"
-        )),
+        Err(error) => output::notice(&NoticeKind::RepositoryFormerIdNotRecorded.with(format!(
+            "snapshots that were saved under the former id {former} are refused, because the \
+             record of it could not be written: {error}"
+        ))),
     }
     Ok(())
 }

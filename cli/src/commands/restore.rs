@@ -17,7 +17,7 @@ use etcdr_repository::{SnapshotName, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
 use etcdr_schemas::report::{History, RestorePlan};
-use etcdr_schemas::{ExitCode, Revision, TargetVersion};
+use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, Revision, TargetVersion};
 use tokio::time::Instant;
 
 use super::comparison;
@@ -116,9 +116,9 @@ impl Args {
         };
         let global = &replicas::newest(global, name).await?;
         let (snapshot_only, scratch) = (self.moment.snapshot_only, std::env::temp_dir());
-        let mut source = Fallback { name: name.clone(), warnings: Vec::new(), snapshot_only };
+        let mut source = Fallback::new(name.clone(), snapshot_only);
         loop {
-            let done = self.restore(global, Some(&source.name), &source.warnings, &stop).await;
+            let done = self.restore(global, Some(&source.name), &source.notices(), &stop).await;
             let Err(failure) = done else { return done };
             if let Some(error) = failure.downcast_ref().filter(|_| self.fallback)
                 && source.step_back(&global.settings, error, &scratch, context::now()).await?
@@ -134,19 +134,19 @@ impl Args {
         &self,
         global: &Global,
         name: Option<&SnapshotName>,
-        passed_over: &[String],
+        passed_over: &[Notice],
         stop: &StopFlag,
     ) -> Result<ExitCode> {
         let progress = progress::for_stderr(global.quiet);
         let (mut opened, written) = self.open(global, name).await?;
-        passed_over.iter().for_each(|warning| opened.warn(warning.clone()));
+        opened.add_notices(passed_over.to_vec());
         let command = command::typed(self.file.as_deref(), opened.source(), global)?;
         let history = if written.is_some() { self.history_of_moment() } else { History::All };
         let members = self.targets.resolve(&opened.source().members, self.replace)?;
-        members.note.iter().for_each(|note| opened.note(note.clone()));
+        opened.add_notices(members.note.clone());
         let reached = self.replace.then(|| restore::highest_replaced(&members.targets)).flatten();
         let lower = self.lower(opened.source().facts.revision, reached);
-        lower.into_iter().for_each(|note| opened.note(note));
+        opened.add_notices(lower);
         let planned = opened.plan(self.wanted(command, history, members, reached)?)?;
         if self.like_etcdutl && planned.is_carried_out() {
             let done = |plan: &RestorePlan| format!("restored before: {}", plan.source);
@@ -161,27 +161,22 @@ impl Args {
             let source = moment.as_ref().unwrap_or(&report.source);
             report.comparison =
                 comparison::compare(global, source, self.content.selection(history)).await;
-            let (warnings, notes) = (report.warnings.clone(), report.notes.clone());
+            let notices = report.notices();
             output::print(global.output, report, render::plan)?;
             // Last, where they are not scrolled away by the steps.
-            say(global.quiet, &warnings, &notes);
+            output::notices(&notices, global.quiet);
             // A plan that would be refused is still shown, and the command fails.
-            let remarks = preflight?;
-            say(global.quiet, &remarks.warnings, &remarks.notes);
-            let warned = !warnings.is_empty() || !remarks.warnings.is_empty();
+            let remarks = preflight?.notices();
+            output::notices(&remarks, global.quiet);
+            let warned = notices.iter().chain(&remarks).any(Notice::is_warning);
             return Ok(if warned { ExitCode::Warnings } else { ExitCode::Done });
         }
-        let report = planned.report();
-        say(global.quiet, &report.warnings, &report.notes);
-        let (warned, noted) = (report.warnings.len(), report.notes.len());
+        let printed = planned.report().notices();
+        output::notices(&printed, global.quiet);
         let receipt = planned.carry_out(Arc::new(context::now), progress, stop).await?;
-        let (warnings, notes) = (&receipt.plan.warnings, &receipt.plan.notes);
-        say(
-            global.quiet,
-            warnings.get(warned..).unwrap_or_default(),
-            notes.get(noted..).unwrap_or_default(),
-        );
-        let warned = !warnings.is_empty() && !self.like_etcdutl;
+        let notices = receipt.plan.notices();
+        output::notices(notices.get(printed.len()..).unwrap_or_default(), global.quiet);
+        let warned = notices.iter().any(Notice::is_warning) && !self.like_etcdutl;
         if self.like_etcdutl && !global.quiet {
             let members = receipt.plan.members.iter();
             members.for_each(|member| {
@@ -193,18 +188,18 @@ impl Args {
     }
 
     /// That a revision which was asked for is not above that of the replaced directory.
-    fn lower(&self, source: Revision, reached: Option<Revision>) -> Option<String> {
+    fn lower(&self, source: Revision, reached: Option<Revision>) -> Option<Notice> {
         let new = match self.bump_revision {
             Bump::Auto { .. } => return None,
             Bump::By(by) => source.0.saturating_add(by),
             Bump::None => source.0,
         };
         let reached = reached.filter(|reached| reached.0 >= new)?;
-        Some(format!(
+        Some(NoticeKind::RestoreRevisionBelowReplaced.with(format!(
             "The replaced directory had reached revision {reached}, and the new cluster begins at \
              {new}: clients that live through that wait in silence. Without --bump-revision, it \
              begins above."
-        ))
+        )))
     }
 
     /// Between two snapshots there may be more changes than fit into etcd's quota, and what is
@@ -243,9 +238,9 @@ impl Args {
         let (opened, built) = self.moment.open(global, name, build, self.skip_hash_check).await?;
         if built.is_some() && self.dry_run && !global.quiet {
             let seconds = began.elapsed().as_secs_f64();
-            output::say(format!(
-                "note: its database was built in {seconds:.1} s; a restore builds it again"
-            ));
+            output::notice(&NoticeKind::RestoreBuildTime.with(format!(
+                "its database was built in {seconds:.1} s; a restore builds it again"
+            )));
         }
         Ok((opened, built))
     }
@@ -285,11 +280,4 @@ fn file_for(data_dir: Option<&Path>) -> Result<OutFile, archive::Error> {
     }
     let beside = if there == data_dir { there.parent() } else { Some(there) };
     Ok(moments::file_in(beside.unwrap_or(there))?.with_write_behind()?)
-}
-
-fn say(quiet: bool, warnings: &[String], notes: &[String]) {
-    warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
-    if !quiet {
-        notes.iter().for_each(|note| output::say(format!("note: {note}")));
-    }
 }

@@ -8,8 +8,8 @@ use etcdr_agent::admin::{Client, Credentials};
 use etcdr_agent::pages::format::{proven, relative, span};
 use etcdr_agent::status::health;
 use etcdr_operations::stop::StopFlag;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus};
+use etcdr_schemas::{ExitCode, NoticeKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -147,8 +147,11 @@ async fn say_without_agent(global: &Global) {
         return;
     }
     match without_agent::notes(global).await {
-        Ok(notes) => notes.iter().for_each(|note| output::say(format!("note: {note}"))),
-        Err(error) => output::say(format!("note: the repository gives no answer: {error:#}")),
+        Ok(notes) => notes.iter().for_each(output::notice),
+        Err(error) => output::notice(
+            &NoticeKind::StatusRepositoryUnreachable
+                .with(format!("the repository gives no answer: {error:#}")),
+        ),
     }
 }
 

@@ -5,8 +5,8 @@ use etcdr_operations::archive::{self, Error, MomentName, SurveyedHistory};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::Identities;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{StreamPart, StreamReport};
+use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
 use crate::layers::Layers;
@@ -59,7 +59,7 @@ async fn status(global: &Global) -> Result<ExitCode> {
     let report = StreamReport { cluster: cluster.clone(), at: context::now(), parts, hashed };
     let memory = Memory::of(&global.settings);
     let gone = memory.missing_changes(&repository, cluster, report.at).await?;
-    let say_gone = || gone.iter().for_each(|gone| output::say(format!("warning: {gone}")));
+    let say_gone = || gone.iter().for_each(|gone| output::notice(&gone.notice()));
     if report.parts.is_empty() {
         // The name may be a slip of the pen.
         repository.require_cluster(cluster).await?;
@@ -75,7 +75,10 @@ async fn status(global: &Global) -> Result<ExitCode> {
         // That was said.
         Err(Error::Gone { .. }) => Ok(ExitCode::Warnings),
         Err(error) => {
-            output::say(format!("warning: the newest moment cannot be restored: {error}"));
+            output::notice(
+                &NoticeKind::ArchiveNotRestorable
+                    .with(format!("the newest moment cannot be restored: {error}")),
+            );
             Ok(ExitCode::Warnings)
         }
         Ok(_) if !gone.is_empty() => Ok(ExitCode::Warnings),

@@ -4,8 +4,8 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{archive, drill_reports, list};
 use etcdr_repository::Repository;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{PeriodKind, SnapshotSummary, TimelinePeriod, TimelineReport};
+use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
 use crate::options::Global;
@@ -26,7 +26,10 @@ impl Args {
         let most = drill_reports::MOST;
         match drill_reports::of_cluster(&global.settings, &repository, cluster, most, now).await {
             Ok(drills) => archive::note_drills(&mut periods, &drills.history),
-            Err(error) => output::say(format!("note: what drills proved is not known: {error}")),
+            Err(error) => output::notice(
+                &NoticeKind::MetadataUnreadable
+                    .with(format!("what drills proved is not known: {error}")),
+            ),
         }
         let code = if periods.is_empty() { ExitCode::Warnings } else { ExitCode::Done };
         let report = TimelineReport { cluster: cluster.clone(), at: now, periods };

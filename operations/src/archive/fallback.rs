@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
-use etcdr_schemas::{ClusterId, Progress};
+use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress};
 
 use super::finder::Finder;
 use super::moment::{FoundMoment, MomentName};
@@ -28,6 +28,18 @@ pub struct BuiltMoment {
     pub written: WrittenMoment,
     /// What is damaged, and was not used; and whether the cluster was set back.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
+}
+
+etcdr_schemas::has_notices!(BuiltMoment { warnings: Warning });
+
+impl BuiltMoment {
+    /// Creates the result, with a warning if the cluster was rolled back.
+    pub(crate) fn new(found: FoundMoment, written: WrittenMoment) -> Self {
+        let rollback = found.set_back_warning();
+        Self { found, written, warnings: Vec::new(), notices: Vec::new() }.with_notices(rollback)
+    }
 }
 
 impl Finder<'_> {
@@ -56,8 +68,9 @@ impl Finder<'_> {
                 Err(error) => error,
                 Ok(done) => {
                     return Ok(done.map(|(found, written)| {
-                        passed_over.extend(found.set_back_warning());
-                        BuiltMoment { found, written, warnings: passed_over }
+                        let mut built = BuiltMoment::new(found, written);
+                        built.prepend_notices(passed_over);
+                        built
                     }));
                 }
             };
@@ -74,11 +87,17 @@ impl Finder<'_> {
                     if differs && std::mem::replace(&mut differed, true) {
                         return Err(first.unwrap_or(error));
                     }
-                    passed_over.push(format!("another snapshot than {base} is used: {error}"));
+                    passed_over.push(
+                        NoticeKind::ArchiveSnapshotSkipped
+                            .with(format!("another snapshot than {base} is used: {error}")),
+                    );
                     search.known.damaged_snapshots.insert(*base);
                 }
                 Error::DamagedSegment { key, .. } => {
-                    passed_over.push(format!("other segments than {key} are used: {error}"));
+                    passed_over.push(
+                        NoticeKind::ArchiveSegmentSkipped
+                            .with(format!("other segments than {key} are used: {error}")),
+                    );
                     search.known.damaged_segments.insert(key.clone());
                 }
                 Error::NotCovered { before: reached, .. } => {

@@ -5,7 +5,7 @@ use std::fmt;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{ListedSegment, SnapshotName};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
-use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
 use crate::import::TakenAt;
 
@@ -136,14 +136,14 @@ impl FoundMoment {
 
     /// Says that the cluster was set back, where it was: the newest moment may not be what somebody
     /// wants who has lost it.
-    pub(crate) fn set_back_warning(&self) -> Option<String> {
+    pub(crate) fn set_back_warning(&self) -> Option<Notice> {
         let lost = self.set_back?;
-        Some(format!(
+        Some(NoticeKind::RevisionWentBack.with(format!(
             "the cluster was set back: it was at revision {} before. If that state is lost and \
              meant, name it: `{}`",
             lost.revision,
             lost.name(self.history.cluster_id)
-        ))
+        )))
     }
 }
 

@@ -3,7 +3,7 @@
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Status};
 use etcdr_schemas::manifest::{Alarm, Member};
-use etcdr_schemas::{MemberId, Quorum, Revision};
+use etcdr_schemas::{MemberId, Notice, NoticeKind, Quorum, Revision};
 use futures_util::future::join_all;
 
 use super::question::{NoAnswer, PATIENCE, Question, ask};
@@ -32,7 +32,7 @@ pub(crate) struct Health {
     /// Whether the source has answered nothing at all.
     pub(crate) silent: bool,
     /// What etcd reports of itself.
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Notice>,
 }
 
 /// A member that answered, and the connection to it.
@@ -103,11 +103,19 @@ pub(crate) async fn examine(source: &Source) -> Health {
     let mut warnings = Vec::new();
     let raised = alarms.unwrap_or_else(|| status.map(reported_alarms).unwrap_or_default());
     for alarm in &raised {
-        warnings.push(format!("member {} has alarm {}", alarm.member_id, alarm.kind));
+        warnings.push(
+            NoticeKind::EtcdAlarm
+                .with(format!("member {} has alarm {}", alarm.member_id, alarm.kind)),
+        );
     }
     let reports = status.map_or(&[][..], |status| &status.errors);
     let own = |error: &&String| !error.contains(ALARM) && !error.contains("no leader");
-    warnings.extend(reports.iter().filter(own).map(|error| format!("etcd reports: {error}")));
+    warnings.extend(
+        reports
+            .iter()
+            .filter(own)
+            .map(|error| NoticeKind::MemberErrors.with(format!("etcd reports: {error}"))),
+    );
     Health {
         revision: newest(read, &others),
         members,

@@ -5,7 +5,7 @@ use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{Clusters, Overview, Proof, Recent, layout};
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind};
-use etcdr_schemas::{ClusterId, ClusterName, Diagnose as _};
+use etcdr_schemas::{ClusterId, ClusterName, Diagnose as _, HasNotices as _, Notice, NoticeKind};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::proofs::{ProofReader, Proofs};
@@ -25,7 +25,7 @@ const COMPARED: usize = 7;
 pub(super) async fn all(
     settings: &Settings,
     now: DateTime<Utc>,
-) -> Result<(Vec<ClusterStatus>, Vec<String>), Error> {
+) -> Result<(Vec<ClusterStatus>, Vec<Notice>), Error> {
     let files = if settings.config.repository.has_files() {
         Some(FileRepository::open(settings, now).await?)
     } else {
@@ -34,11 +34,14 @@ pub(super) async fn all(
     let (repository, keys) =
         (settings.open_reports_or_empty().await?, settings.drill_public_keys()?);
     let (mut clusters, mut notes) = match &files {
-        Some(files) => (files.clusters().await?, files.notes.clone()),
+        Some(files) => (files.clusters().await?, files.notices()),
         None => (repository.clusters().await?, Vec::new()),
     };
     if clusters.len() > MAX_CLUSTERS {
-        notes.push(format!("only the first {MAX_CLUSTERS} of {} clusters", clusters.len()));
+        notes.push(
+            NoticeKind::ClustersTruncated
+                .with(format!("only the first {MAX_CLUSTERS} of {} clusters", clusters.len())),
+        );
         clusters.truncate(MAX_CLUSTERS);
     }
     if clusters.is_empty() {

@@ -7,7 +7,9 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{LoadedManifest, Recipients, Repository, unpack};
 use etcdr_schemas::diagnose::carry;
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopyTotals, FileState};
-use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, SnapshotId};
+use etcdr_schemas::{
+    ClusterName, Diagnose as _, ExitCode, HasNotices as _, NoticeKind, SnapshotId,
+};
 
 use super::Wanted;
 use crate::files::{self, ClusterFiles, Fetcher, FoundFile};
@@ -147,8 +149,14 @@ impl CopyFiles<'_> {
             snapshots,
             totals,
             changes: None,
-            warnings: older.iter().map(|count| format!("{count} older files are left")).collect(),
+            warnings: Vec::new(),
+            notices: Vec::new(),
         }
+        .with_notices(
+            older.map(|count| {
+                NoticeKind::CopyOlderFiles.with(format!("{count} older files are left"))
+            }),
+        )
     }
 }
 

@@ -8,9 +8,9 @@ use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::buckets;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::stream::{Form, Source};
-use etcdr_schemas::SnapshotId;
 use etcdr_schemas::manifest::{Codec, Image, Manifest};
 use etcdr_schemas::report::{DrillScenario, DrillStage, DrilledSnapshot};
+use etcdr_schemas::{HasNotices as _, Notice, SnapshotId};
 
 use super::abort::{Abort, Blame};
 use super::estimate::{Machine, Needs};
@@ -70,7 +70,8 @@ impl Rehearsal<'_> {
         let Manifest { id, revision, db_size, .. } = manifest;
         let known = drilled(&fetched.file);
         self.seen.snapshot = Some(DrilledSnapshot { id, revision, db_size, ..known });
-        self.seen.warnings.extend(fetched.passed_over.iter().chain(&repository.notes).cloned());
+        self.seen.warnings.extend(fetched.notices());
+        self.seen.warnings.extend(repository.notices().into_iter().map(Notice::into_warning));
         self.checks.holds(names::OPENED, true, OPENS, fetched.file.describe());
         self.fetched = Some(fetched);
         Ok((manifest, opened))

@@ -16,8 +16,8 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, Target};
 use etcdr_restore_engine::replay::lease_row;
-use etcdr_schemas::Message;
 use etcdr_schemas::report::OpenReport;
+use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeLevel};
 use tokio::task::spawn_blocking;
 
 use super::boot::{patience, quota_flag};
@@ -58,6 +58,8 @@ pub struct Running {
     pub report: OpenReport,
     /// What a person must know.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
     api_server: Option<ApiServer>,
     etcd: LocalCluster,
     _sandbox: Sandbox,
@@ -82,7 +84,7 @@ pub async fn open(
     let data_dir = sandbox.path().join(MEMBER);
     let planned = source.plan(restore_options(&data_dir, caller)?)?;
     let (clock, progress) = (Arc::clone(&caller.clock), Arc::clone(&caller.progress));
-    let mut plan = planned.carry_out(clock, progress, &caller.stop).await?.plan;
+    let plan = planned.carry_out(clock, progress, &caller.stop).await?.plan;
     let db = database(&data_dir);
     let size = spawn_blocking(move || prepare(&db)).await.map_err(Error::from)??;
     let options = ClusterOptions {
@@ -94,17 +96,26 @@ pub async fn open(
     };
     let etcd = LocalCluster::start(&binary, &[MemberSpec::new(MEMBER, data_dir)], &options).await?;
     let endpoint = etcd.connect_options(0)?.endpoint;
+    let mut warnings = plan.notices_at(NoticeLevel::Warning);
     let mut api_server = None;
     if let Some(wanted) = &request.api_server {
         let copy = copy::Store::isolate(etcd.client(0).await?, &wanted.encryption).await?;
-        plan.warnings.extend(copy.unreadable_secrets().await?);
+        warnings.extend(copy.unreadable_secrets().await?);
         let mut started = ApiServer::start(wanted, &endpoint, copy.prefix, sandbox.path(), caller)?;
-        plan.warnings.extend(started.let_reader_in(&copy).await?);
+        warnings.extend(started.let_reader_in(&copy).await?);
         api_server = Some(started);
     }
     let kubeconfig = api_server.as_ref().map(ApiServer::write_kubeconfig).transpose()?;
     let report = OpenReport { source: plan.source, revision: plan.revision, endpoint, kubeconfig };
-    Ok(Running { report, warnings: plan.warnings, api_server, etcd, _sandbox: sandbox })
+    Ok(Running {
+        report,
+        warnings: Vec::new(),
+        notices: Vec::new(),
+        api_server,
+        etcd,
+        _sandbox: sandbox,
+    }
+    .with_notices(warnings))
 }
 
 impl Running {
@@ -152,3 +163,5 @@ impl Error {
         Self::Unfit { what: what.into(), next, next_parts }
     }
 }
+
+etcdr_schemas::has_notices!(Running { warnings: Warning });

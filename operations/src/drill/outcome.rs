@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use etcdr_schemas::report::{
     DrillCheck, DrillOutcome, DrillRun, DrillScenario, DrillVerdict, DrilledSnapshot,
 };
-use etcdr_schemas::{ExitCode, Message};
+use etcdr_schemas::{ExitCode, Message, Notice};
 
 use super::abort::Abort;
 use super::checklist::Checklist;
@@ -31,7 +31,7 @@ pub(super) struct Judged {
     pub(super) run: DrillRun,
     pub(super) code: ExitCode,
     pub(super) next: Option<Message>,
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<Notice>,
     pub(super) kept: Option<PathBuf>,
 }
 

@@ -11,7 +11,7 @@ use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, Target};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{DrillRpo, DrilledSnapshot, RestoreReceipt};
-use etcdr_schemas::{Progress, TargetVersion};
+use etcdr_schemas::{Notice, Progress, TargetVersion};
 use tokio::task::spawn_blocking;
 
 use super::abort::Abort;
@@ -64,7 +64,7 @@ pub(super) struct Observations {
     pub(super) rpo: Option<DrillRpo>,
     pub(super) commands: Vec<String>,
     /// What `restore` would have warned of.
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<Notice>,
 }
 
 /// A cluster on disk that no etcd has opened yet.

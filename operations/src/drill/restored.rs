@@ -10,7 +10,7 @@ use etcdr_restore_engine::check::Records;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot};
-use etcdr_schemas::{Diagnose, ExitCode, SnapshotId, TargetVersion};
+use etcdr_schemas::{Diagnose, ExitCode, HasNotices as _, NoticeLevel, SnapshotId, TargetVersion};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
@@ -88,7 +88,7 @@ impl Rehearsal<'_> {
         let progress = self.steps.of_restore(self.progress());
         let receipt = planned.carry_out(clock, progress, &self.caller.stop).await;
         let receipt = receipt.map_err(|error| self.not_restored(&error))?;
-        self.seen.warnings.extend(receipt.plan.warnings.iter().cloned());
+        self.seen.warnings.extend(receipt.plan.notices_at(NoticeLevel::Warning));
         if self.fetched.take().is_some() {
             self.note_digest(form);
         } else if written.is_none() {

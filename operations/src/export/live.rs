@@ -9,7 +9,7 @@ use bytes::Bytes;
 use etcdr_node::{ConnectOptions, SnapshotStream};
 use etcdr_restore_engine::stream::{ScannedSnapshot, SnapshotScanner};
 use etcdr_schemas::diagnose::carry;
-use etcdr_schemas::{ClusterId, MemberId, Progress};
+use etcdr_schemas::{ClusterId, HasNotices as _, MemberId, Notice, NoticeKind, Progress};
 use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -48,6 +48,8 @@ pub struct SavedLive {
     pub server_version: Option<String>,
     /// What a person should check.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
 }
 
 /// Writes the snapshot of one healthy member. etcd's digest and the pages that lead to the revision
@@ -83,14 +85,17 @@ pub async fn live(
     let server_version = sent?;
     let scanned = written?;
     let suspicions = health.suspicions(scanned.facts.revision);
-    Ok(SavedLive {
+    let suspicions = suspicions.into_iter().map(|reason| NoticeKind::SnapshotSuspect.with(reason));
+    let saved = SavedLive {
         endpoint: source.client.endpoint().to_owned(),
         member_id: source.member(),
         cluster_id: source.status().map(|status| status.cluster_id),
         server_version,
-        warnings: suspicions.into_iter().chain(health.warnings).collect(),
+        warnings: Vec::new(),
+        notices: Vec::new(),
         scanned,
-    })
+    };
+    Ok(saved.with_notices(suspicions.chain(health.warnings)))
 }
 
 /// A chunk, or the end that etcd announced: a sender that is merely gone has not said it.
@@ -144,6 +149,8 @@ impl Iterator for Passing {
         }
     }
 }
+
+etcdr_schemas::has_notices!(SavedLive { warnings: Warning });
 
 #[cfg(test)]
 mod tests {

@@ -10,7 +10,9 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::diagnose::uncarry;
 use etcdr_schemas::report::{FileState, VerifyReport};
-use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Progress};
+use etcdr_schemas::{
+    ClusterName, Diagnose as _, ExitCode, HasNotices as _, Notice, NoticeKind, Progress,
+};
 use futures_util::StreamExt as _;
 
 use super::identify::state_of_short;
@@ -39,9 +41,13 @@ pub struct FetchedFile {
     pub file: FoundFile,
     /// Newer files that were passed over because they are not complete, as sentences.
     pub passed_over: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
     /// Absent for a plain file on a disk, which is read where it is.
     temporary: Option<OutFile>,
 }
+
+etcdr_schemas::has_notices!(FetchedFile { passed_over: Warning });
 
 impl FetchedFile {
     /// Where its bytes can be read as long as this exists.
@@ -112,8 +118,9 @@ impl Fetcher<'_> {
                 Ok(fetched) if name.is_latest() || name.is_now() => {
                     let newer = all.files.iter().take_while(is_other).take(RECENT);
                     let why = newer.filter_map(|one| one.check().err());
-                    let passed_over = why.map(|error| error.to_string()).collect();
-                    return Ok(FetchedFile { passed_over, ..fetched });
+                    let passed_over =
+                        why.map(|error| NoticeKind::ExternalSkipped.with(error.to_string()));
+                    return Ok(fetched.with_notices(passed_over));
                 }
                 other => return other,
             }
@@ -155,7 +162,12 @@ impl Fetcher<'_> {
             Some(_) => None,
             None => Some(self.download(file).await?),
         };
-        let stored = FetchedFile { file: file.clone(), passed_over: Vec::new(), temporary };
+        let stored = FetchedFile {
+            file: file.clone(),
+            passed_over: Vec::new(),
+            notices: Vec::new(),
+            temporary,
+        };
         let (out, settings) = (self.temporary(file, "plain"), self.settings.clone());
         let stop = StopOnDrop::default();
         let flag = stop.0.clone();

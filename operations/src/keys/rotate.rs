@@ -19,7 +19,10 @@ use etcdr_schemas::manifest::{FilesArchive, Manifest};
 use etcdr_schemas::report::{
     KeyRotateReport, PruneOutcome, RotateOutcome, RotatedChanges, RotatedSnapshot,
 };
-use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Progress, Sha256Digest, SnapshotId};
+use etcdr_schemas::{
+    ClusterName, Diagnose as _, ExitCode, HasNotices as _, NoticeKind, Progress, Sha256Digest,
+    SnapshotId,
+};
 use serde_json::Map;
 
 use super::survey::Survey;
@@ -137,6 +140,7 @@ impl RotateRequest<'_> {
             current: 0,
             changes: RotatedChanges::default(),
             warnings: Vec::new(),
+            notices: Vec::new(),
         }
     }
 
@@ -201,7 +205,9 @@ fn note(report: &mut KeyRotateReport, cluster: &ClusterName, survey: &Survey) {
     }));
     report.current = report.current.saturating_add(survey.current);
     let unusable = survey.inventory.unusable.iter();
-    report.warnings.extend(unusable.map(|one| format!("{} stays: {}", one.key, one.reason)));
+    report.add_notices(unusable.map(|one| {
+        NoticeKind::ManifestUnusable.with(format!("{} stays: {}", one.key, one.reason))
+    }));
 }
 
 /// What an error says of one snapshot or segment; a store that fails is no fault of it.

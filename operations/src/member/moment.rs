@@ -90,7 +90,7 @@ impl Folding<'_> {
         let path = self.room.join(format!(".etcdr-moment-{:08x}", self.nonce));
         let file = || Ok(OutFile::create(&path)?);
         let built = finder.build(name, Some(lost), History::All, &file, &self.progress).await?;
-        let Some(BuiltMoment { found, mut written, warnings }) = built else { return Ok(None) };
+        let Some(BuiltMoment { found, mut written, warnings, .. }) = built else { return Ok(None) };
         for why in warnings {
             tracing::warn!(why, "the moment that is restored needs a look");
         }

@@ -17,7 +17,10 @@ use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
 use etcdr_schemas::manifest::{ImageKind, Member};
 use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT, RecoveryPlan};
 use etcdr_schemas::report::History;
-use etcdr_schemas::{ClusterId, ClusterName, Hidden, MemberId, SnapshotId};
+use etcdr_schemas::{
+    ClusterId, ClusterName, HasNotices as _, Hidden, MemberId, Notice, NoticeKind, NoticeLevel,
+    SnapshotId,
+};
 use futures_util::future::join_all;
 
 use super::etcd_settings::EtcdSettings;
@@ -37,6 +40,8 @@ pub struct Proposal {
     pub plan: RecoveryPlan,
     /// What the restore would warn of.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
     /// Why changes that are archived after the snapshot are left out, where they are.
     pub left_out: Option<Error>,
 }
@@ -108,8 +113,11 @@ impl Proposing<'_> {
         let mut proposal = self.plan(kept, given_up).await?;
         let restored = proposal.plan.snapshot.revision();
         let newer = survivors.iter().filter(|survivor| survivor.revision > restored);
-        let lost = newer.map(|one| format!("{one}, and revision {restored} is restored"));
-        proposal.warnings.splice(0..0, lost);
+        let lost = newer.map(|one| {
+            NoticeKind::NodeNewerSurvivor
+                .with(format!("{one}, and revision {restored} is restored"))
+        });
+        proposal.prepend_notices(lost);
         Ok(proposal)
     }
 
@@ -158,7 +166,8 @@ impl Proposing<'_> {
             given_up,
             planned_at: self.now,
         };
-        Ok(Proposal { plan, warnings: report.warnings, left_out })
+        Ok(Proposal { plan, warnings: Vec::new(), notices: Vec::new(), left_out }
+            .with_notices(report.notices_at(NoticeLevel::Warning)))
     }
 
     /// The snapshot that somebody has named, or that of the moment.
@@ -316,6 +325,8 @@ fn put_in_place(beside: &Path, etcd: &EtcdSettings) -> io::Result<()> {
     // The receipt of the restore may be in it; nobody needs it here.
     remove(beside)
 }
+
+etcdr_schemas::has_notices!(Proposal { warnings: Warning });
 
 #[cfg(test)]
 mod tests {

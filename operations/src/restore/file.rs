@@ -8,7 +8,7 @@ use etcdr_restore_engine::check::data_dir;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::{self as engine, SourceBytes};
 use etcdr_restore_engine::stream::Source;
-use etcdr_schemas::SnapshotId;
+use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use super::{Chunks, Error, Opened};
@@ -39,9 +39,15 @@ pub async fn open_file_with(
     let inspect = move || inspect_file(label, &inspected, skip_hash_check, &keys);
     let source = spawn_blocking(inspect).await??;
     let bytes = SourceBytes::Chunks(Box::new(unpack::open_with(&path, &identities)?) as Chunks);
-    let notes = if path.ends_with("snap/db") { only_in_log(&path) } else { None };
-    let (warnings, notes) = (Vec::new(), notes.into_iter().collect());
-    Ok(Opened { source, bytes, highest_seen: None, taken_at: None, warnings, notes })
+    let note = if path.ends_with("snap/db") { only_in_log(&path) } else { None };
+
+    Ok(Opened {
+        source,
+        bytes,
+        highest_seen: None,
+        taken_at: None,
+        notices: note.into_iter().collect(),
+    })
 }
 
 /// Opens a file of a repository of files, under its id. It can be read also when `fetched` is gone.
@@ -71,15 +77,15 @@ fn database_of(path: PathBuf) -> Result<PathBuf, Error> {
 }
 
 /// That the log of a member has changes which its database does not have.
-fn only_in_log(database: &Path) -> Option<String> {
+fn only_in_log(database: &Path) -> Option<Notice> {
     let count = engine::requests_after(database);
     (count > 0).then(|| {
-        format!(
+        NoticeKind::RestoreChangesOnlyInWal.with(format!(
             "The last {count} requests are only in the log beside {}, and are not restored: etcd \
              was killed before it wrote them to its database. Start and stop etcd on a copy of the \
              whole data directory, and they are in the copy's database.",
             database.display()
-        )
+        ))
     })
 }
 

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::report::History;
-use etcdr_schemas::{Diagnose as _, ExitCode, Hidden, Progress, SnapshotId};
+use etcdr_schemas::{
+    Diagnose as _, ExitCode, HasNotices as _, Hidden, Notice, NoticeKind, Progress, SnapshotId,
+};
 
 use super::{Opened, before, open_moment, open_snapshot};
 use crate::Error;
@@ -60,14 +62,13 @@ pub async fn open(
                 None => return snapshot(name).await,
             }
         }
-        Restorable::Moment(found, BuildOptions { history, file, progress }) => BuiltMoment {
-            written: finder.write(found, history, file()?, Arc::clone(progress)).await?,
-            warnings: found.set_back_warning().into_iter().collect(),
-            found: found.clone(),
-        },
+        Restorable::Moment(found, BuildOptions { history, file, progress }) => {
+            let written = finder.write(found, history, file()?, Arc::clone(progress)).await?;
+            BuiltMoment::new(found.clone(), written)
+        }
     };
     let mut opened = open_moment(repository, cluster, &built.written, &built.found, now).await?;
-    opened.warnings.extend_from_slice(&built.warnings);
+    opened.notices.extend(built.notices());
     Ok((opened, Some(built)))
 }
 
@@ -78,11 +79,21 @@ pub struct Fallback {
     pub name: SnapshotName,
     /// What was passed over, and why.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
     /// Whether archived changes are left out.
     pub snapshot_only: bool,
 }
 
+etcdr_schemas::has_notices!(Fallback { warnings: Warning });
+
 impl Fallback {
+    /// Starts with the snapshot or recovery point that the user named.
+    #[must_use]
+    pub const fn new(name: SnapshotName, snapshot_only: bool) -> Self {
+        Self { name, warnings: Vec::new(), notices: Vec::new(), snapshot_only }
+    }
+
     /// Goes back to the newest state that `error` leaves. `false` where there is none.
     ///
     /// # Errors
@@ -139,8 +150,11 @@ impl Fallback {
 
     fn pass_changes(&mut self, what: &str, name: &str, error: &Error) -> Result<bool, Error> {
         self.name = name.parse()?;
-        self.warnings =
-            vec![format!("{what} is restored instead: what changed after it is lost. {error}")];
+        self.set_notices(vec![
+            NoticeKind::FallbackEarlierRevision.with(format!(
+                "{what} is restored instead: what changed after it is lost. {error}"
+            )),
+        ]);
         Ok(true)
     }
 
@@ -152,10 +166,10 @@ impl Fallback {
     ) -> Result<bool, Error> {
         let Some(before) = before else { return Ok(false) };
         self.name = before.to_string().parse()?;
-        self.warnings.push(format!(
+        self.add_notice(NoticeKind::FallbackEarlierSnapshot.with(format!(
             "{id} is damaged, and {before} is restored instead: what changed between them is \
              lost. {error}"
-        ));
+        )));
         Ok(true)
     }
 }

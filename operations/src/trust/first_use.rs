@@ -4,14 +4,19 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error, InfoSignature, Recent, Repository, newest};
-use etcdr_schemas::ClusterName;
 use etcdr_schemas::manifest::Encryption;
+use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Subcommand, message};
 
 use super::recipients::Listed;
 
-const NONE_USABLE: &str = "none of the newest snapshots can be used here: etcdr.json may be that \
-     of another repository, put into this one. Look at `etcdr snapshot list`, and find out who can \
-     write to the store";
+fn none_usable() -> Message {
+    message![
+        "none of the newest snapshots can be used here: etcdr.json may be that of another \
+         repository, put into this one. Look at ",
+        Subcommand::SnapshotList,
+        ", and find out who can write to the store"
+    ]
+}
 
 /// Why the list needs a look, as a sentence.
 ///
@@ -23,7 +28,7 @@ pub(super) async fn distrust(
     listed: &Listed,
     signature: &InfoSignature,
     now: DateTime<Utc>,
-) -> Result<Option<String>, Error> {
+) -> Result<Option<Notice>, Error> {
     let listing = repository.list(cluster).await?;
     let mut recent = Recent::of(repository, cluster, &listing, now);
     recent.until_usable().await?;
@@ -33,7 +38,7 @@ pub(super) async fn distrust(
     let Some(newest) = loaded.map(|one| &one.manifest).find(|one| Some(one.id) == newest) else {
         // Their own `etcdr.json` would make some of them usable. One that is only dated ahead is.
         let strange = all.is_empty() && !recent.snapshots().is_empty();
-        return Ok(strange.then(|| NONE_USABLE.to_owned()));
+        return Ok(strange.then(|| NoticeKind::RepositoryNoUsableSnapshot.with(none_usable())));
     };
     if matches!(signature, InfoSignature::Good { signed_at } if *signed_at > newest.finished_at) {
         return Ok(None);
@@ -52,13 +57,13 @@ pub(super) async fn distrust(
         list => list.join(", ").chars().take(400).collect(),
     };
     Ok((sorted(readers) != sorted(&listed.recipients)).then(|| {
-        format!(
+        NoticeKind::RepositoryRecipientsDiffer.with(format!(
             "etcdr.json of the repository names {}, and the newest snapshot {} is encrypted to {}. \
              This machine does not know which is right: if the list was not changed on purpose, \
              somebody else may read what is saved now. Set repository.recipients",
             named(&listed.recipients),
             newest.id,
             named(readers)
-        )
+        ))
     }))
 }

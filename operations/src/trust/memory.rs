@@ -10,7 +10,9 @@ use etcdr_repository::{
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ClusterId, ClusterName, Sha256Digest, SnapshotId};
+use etcdr_schemas::{
+    ClusterId, ClusterName, Notice, NoticeKind, Sha256Digest, SnapshotId, Subcommand, message,
+};
 
 use crate::settings::Settings;
 use crate::state::{SeenSnapshot, StateFolder};
@@ -52,6 +54,14 @@ pub enum Fault {
 
 impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.notice().text)
+    }
+}
+
+impl Missing {
+    /// Returns the warning about this snapshot.
+    #[must_use]
+    pub fn notice(&self) -> Notice {
         let what = match self.fault {
             Fault::Gone => "is gone",
             Fault::Changed => "has another manifest than it had",
@@ -60,22 +70,25 @@ impl fmt::Display for Missing {
                 "is in the store, and the store's listing does not show it yet: run the command \
                  again in a minute"
             }
-            Fault::Changes(gone) => return gone.fmt(f),
+            Fault::Changes(gone) => return gone.notice(),
         };
-        write!(f, "{}, the newest snapshot that this machine has seen, {what}", self.id)?;
+        let problem =
+            format!("{}, the newest snapshot that this machine has seen, {what}", self.id);
         if self.fault == Fault::Unlisted {
-            return Ok(());
+            return NoticeKind::SnapshotUnlisted.with(problem);
         }
-        match self.now {
-            Some(now) => write!(f, "; the newest now is {now}, which is older"),
-            None => f.write_str("; there is none of its etcd cluster any more"),
-        }?;
-        write!(
-            f,
-            ". If that was meant, accept it on this machine: `etcdr repository accept --missing \
-             {}`. If not, bring it back (versioning of the store), and find out who can delete",
-            self.id
-        )
+
+        let newest = match self.now {
+            Some(now) => format!("; the newest now is {now}, which is older"),
+            None => "; there is none of its etcd cluster any more".to_owned(),
+        };
+        NoticeKind::SnapshotsMissing.with(message![
+            problem,
+            newest,
+            ". If that was meant, accept it on this machine: ",
+            Subcommand::RepositoryAccept.args(["--missing"]).value(self.id),
+            ". If not, bring it back (versioning of the store), and find out who can delete"
+        ])
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use etcdr_schemas::pb::disk::ConfState;
-use etcdr_schemas::{ClusterId, MemberId, Sha256Digest};
+use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Sha256Digest};
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
@@ -359,24 +359,31 @@ impl NewCluster {
 
     /// Warnings about what is allowed but looks like a mistake.
     #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn notices(&self) -> Vec<Notice> {
         let mut warnings = Vec::new();
         let count = self.members.len();
         if count.is_multiple_of(2) {
-            warnings.push(format!(
+            warnings.push(NoticeKind::RestoreEvenMembers.with(format!(
                 "{count} members survive the loss of no more members than {} do: an odd number is \
                  better",
                 count - 1
-            ));
+            )));
         }
         for member in self.members.iter().filter(|member| member.peer_urls.len() > 1) {
-            warnings.push(format!(
+            warnings.push(NoticeKind::RestoreSeveralPeerUrls.with(format!(
                 "member {} has {} peer URLs; if two members were meant, give them two names",
                 member.name,
                 member.peer_urls.len()
-            ));
+            )));
         }
         warnings
+    }
+
+    /// Returns the text of each warning.
+    #[deprecated(note = "use `notices`, which also returns the codes")]
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        self.notices().into_iter().map(|notice| notice.text).collect()
     }
 }
 
@@ -491,9 +498,14 @@ mod tests {
 
     #[test]
     fn odd_but_legal_membership_is_warned_about() {
-        assert!(cluster("a=http://a:1", "t").warnings().is_empty());
-        assert!(cluster("a=http://a:1,b=http://b:1", "t").warnings()[0].contains("odd number"));
-        assert!(cluster("a=http://a:1,a=http://b:1", "t").warnings()[0].contains("2 peer URLs"));
+        assert!(cluster("a=http://a:1", "t").notices().is_empty());
+        assert!(
+            cluster("a=http://a:1,b=http://b:1", "t").notices()[0]
+                .is(NoticeKind::RestoreEvenMembers)
+        );
+        assert!(
+            cluster("a=http://a:1,a=http://b:1", "t").notices()[0].text.contains("2 peer URLs")
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use etcdr_schemas::report::{History, PlannedExpiry, PlannedRebuild};
+use etcdr_schemas::{Notice, NoticeKind};
 
 use crate::error::{Error, Result, quote};
 use crate::kubernetes;
@@ -184,7 +185,7 @@ pub(super) fn flags(planned: &PlannedRebuild) -> String {
 }
 
 /// Consequences of leaving something out.
-pub(super) fn notes(planned: &PlannedRebuild) -> Vec<String> {
+pub(super) fn notes(planned: &PlannedRebuild) -> Vec<Notice> {
     let mut notes = Vec::new();
     let filtered = !planned.only_prefixes.is_empty()
         || !planned.exclude_prefixes.is_empty()
@@ -195,25 +196,23 @@ pub(super) fn notes(planned: &PlannedRebuild) -> Vec<String> {
         History::All => None,
     };
     notes.extend(what.map(|what| {
-        format!(
+        NoticeKind::RestoreHashChanges.with(format!(
             "{what}: HashKV will not be the one that the source's members gave. The receipt has \
              the new one, and all restored members must have that."
-        )
+        ))
     }));
     if planned.drop_leases {
-        notes.push(
+        notes.push(NoticeKind::RestoreLeasesDropped.with(
             "No key expires any more: whatever relied on a lease to go, such as a lock, a leader's \
              mark or an event of Kubernetes, stays until somebody deletes it. Entries of \
-             Kubernetes' API servers are left out."
-                .to_owned(),
-        );
+             Kubernetes' API servers are left out.",
+        ));
     }
     if planned.drop_auth {
-        notes.push(
+        notes.push(NoticeKind::RestoreAuthDropped.with(
             "Authentication is off: whoever reaches the client port can read and write everything. \
-             Add users and `etcdctl auth enable` before clients are let in."
-                .to_owned(),
-        );
+             Add users and `etcdctl auth enable` before clients are let in.",
+        ));
     }
     notes
 }

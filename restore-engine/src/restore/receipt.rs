@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_schemas::escape;
 use etcdr_schemas::report::{MemberCommand, MovedAside, Named, RestoreReceipt};
+use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use super::build::Built;
 use super::staged_dir::undo_commands;
@@ -40,11 +41,14 @@ pub(super) fn write(disk: &Disk, plan: &Plan, done: Finished) -> RestoreReceipt 
         let [json_path, text_path] = receipt_paths(&target.data_dir);
         for (path, bytes) in [(json_path, json.as_slice()), (text_path, text.as_bytes())] {
             if let Err(error) = put(disk, &path, bytes, &plan.stamp()) {
-                failed.push(format!("the receipt could not be written: {error}"));
+                failed.push(
+                    NoticeKind::RestoreReceiptNotWritten
+                        .with(format!("the receipt could not be written: {error}")),
+                );
             }
         }
     }
-    receipt.plan.warnings.extend(failed);
+    receipt.plan.add_notices(failed);
     receipt
 }
 
@@ -60,9 +64,10 @@ fn compose(plan: &Plan, done: Finished) -> RestoreReceipt {
     let mut report = plan.report.clone();
     let built = done.built;
     let found = built.proof.findings.iter();
-    report.warnings.extend(found.map(|f| format!("{} at {}: {}", f.code, f.place, f.message)));
-    report.warnings.extend(done.remarks.warnings);
-    report.notes.extend(done.remarks.notes);
+    report.add_notices(found.map(|f| {
+        NoticeKind::RestoreFinding.with(format!("{} at {}: {}", f.code, f.place, f.message))
+    }));
+    report.add_notices(done.remarks.notices());
     if built.kubernetes.is_some() {
         let keeps_leases = report.rebuild.as_ref().is_none_or(|rebuild| !rebuild.drop_leases);
         let facts = built.kubernetes.as_ref();

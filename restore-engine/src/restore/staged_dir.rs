@@ -10,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use etcdr_schemas::escape;
 use etcdr_schemas::report::MovedAside;
+use etcdr_schemas::{Notice, NoticeKind};
 
 use super::targets::{Place, SNAP, TargetState, entries, stays};
 use crate::disk::durable::{Disk, MOVED, aside_name, aside_name_in, parent, sibling};
@@ -278,7 +279,7 @@ pub(super) struct NewTree<'a> {
 
 /// Gives what is built for a place the attributes of what is there. Returns a warning for what the
 /// system does not permit.
-pub(super) fn take_over_owner(disk: &Disk, tree: &NewTree<'_>) -> Result<Option<String>> {
+pub(super) fn take_over_owner(disk: &Disk, tree: &NewTree<'_>) -> Result<Option<Notice>> {
     let Some(model) = tree.model else { return Ok(None) };
     let mut denied = Denied { names: Vec::new() };
     let place = tree.place;
@@ -303,7 +304,7 @@ struct Denied {
 }
 
 impl Denied {
-    fn warning(self, path: &Path, wanted: &Attributes) -> Result<Option<String>> {
+    fn warning(self, path: &Path, wanted: &Attributes) -> Result<Option<Notice>> {
         let Self { mut names } = self;
         names.sort();
         names.dedup();
@@ -313,13 +314,13 @@ impl Denied {
         let at = quote(&path.display().to_string());
         let label = names.iter().any(|name| name == crate::disk::local::SELINUX);
         let relabel = if label { format!(" and: restorecon -R {at}") } else { String::new() };
-        Ok(Some(format!(
+        Ok(Some(NoticeKind::RestoreAttributesNotKept.with(format!(
             "The new files in {} could not get the {} of the old ones. Before etcd starts, say as \
              root: chown -R {} {at}{relabel}",
             path.display(),
             names.join(", "),
             wanted.owner
-        )))
+        ))))
     }
 }
 

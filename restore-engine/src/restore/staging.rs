@@ -11,6 +11,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use etcdr_schemas::HasNotices as _;
 use etcdr_schemas::report::MovedAside;
 
 use super::staged_dir::{self, Cleared, Exchange, RenameLog, Stage, StagedDir};
@@ -190,7 +191,7 @@ impl Staging {
     /// place.
     pub(super) fn install(mut self, plan: &Plan) -> Result<Installed> {
         for dir in &self.dirs {
-            self.remarks.warnings.extend(staged_dir::take_over_owner(&self.disk, &dir.new_tree())?);
+            self.remarks.add_notices(staged_dir::take_over_owner(&self.disk, &dir.new_tree())?);
             // Everything is on disk before the first rename: a file system may write a rename back
             // before the content that it names.
             sync_tree(&self.disk, &dir.stage.root)?;

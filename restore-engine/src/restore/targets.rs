@@ -7,6 +7,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind};
+
 use crate::disk::durable::{MOVED, STAGE, parent};
 use crate::disk::local::{
     Attributes, LocalFile, Lock, Mount, Owner, has_label, is_locked_for_writing, mount_of,
@@ -492,6 +494,8 @@ pub struct Remarks {
     pub warnings: Vec<String>,
     /// What is carried over, and what follows from what was found.
     pub notes: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
 }
 
 /// The log inside, when nothing shows that the old one was inside too.
@@ -501,28 +505,28 @@ const LOG_INSIDE: &str = "The log is written inside the data directory. If etcd'
 
 fn remark_on_target(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) -> Result<()> {
     for place in &occupancy.places {
-        remarks.notes.extend(stays_in_place(place));
-        remarks.notes.extend(kept(place)?);
+        remarks.add_notices(stays_in_place(place));
+        remarks.add_notices(kept(place)?);
     }
     remark_on_log(occupancy, target, remarks);
     Ok(())
 }
 
 /// A directory below the data directory that is filled where it is.
-fn stays_in_place(place: &Place) -> Option<String> {
+fn stays_in_place(place: &Place) -> Option<Notice> {
     let inside = place.inside.as_ref()?;
     let below = !inside.as_os_str().is_empty() && place.state == TargetState::OccupiedInPlace;
     below.then(|| {
-        format!(
+        NoticeKind::RestoreDirectoryInPlace.with(format!(
             "{} stays where it is, because it or a directory in it is a mount point or a symbolic \
              link. Its old content is moved to a directory in it.",
             place.path.display()
-        )
+        ))
     })
 }
 
 /// Owner, mode and attributes, where they are not those of any new directory.
-fn kept(place: &Place) -> Result<Option<String>> {
+fn kept(place: &Place) -> Result<Option<Notice>> {
     if place.state == TargetState::Absent {
         return Ok(None);
     }
@@ -532,11 +536,11 @@ fn kept(place: &Place) -> Result<Option<String>> {
     }
     let names: Vec<_> = extended.iter().map(|(name, _)| name.to_string_lossy()).collect();
     let names = if names.is_empty() { String::new() } else { format!(", {}", names.join(", ")) };
-    Ok(Some(format!(
+    Ok(Some(NoticeKind::RestoreAttributesKept.with(format!(
         "{} keeps its attributes (owner {owner}, mode {mode:o}{names}), and the new files in it \
          get its owner.",
         place.path.display()
-    )))
+    ))))
 }
 
 fn remark_on_log(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) {
@@ -547,28 +551,34 @@ fn remark_on_log(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) 
     match (&target.wal_dir, &occupancy.log) {
         (None, _) if was_inside => {}
         (None, _) => {
-            if !remarks.notes.iter().any(|note| note == LOG_INSIDE) {
-                remarks.notes.push(LOG_INSIDE.to_owned());
+            if !remarks.notices.iter().any(|notice| notice.is(NoticeKind::RestoreWalInside)) {
+                remarks.add_notice(NoticeKind::RestoreWalInside.with(LOG_INSIDE));
             }
         }
-        (Some(_), Some(_)) if orphan => remarks.warnings.push(format!(
-            "The old log of {} is elsewhere, and etcd would replay it over the restored data: take \
-             --wal-dir and ETCD_WAL_DIR out of etcd's start command, or let them name {}.",
-            data_dir.display(),
-            data_dir.join(occupancy.log.as_deref().unwrap_or(Path::new(WAL))).display()
-        )),
-        (Some(wal), None) if orphan && segments(wal).is_empty() => remarks.warnings.push(format!(
-            "The old log of {} was not found, neither inside nor in {}. If etcd's start command \
-             names another --wal-dir or ETCD_WAL_DIR, change it: etcd would replay the old log \
-             over the restored data.",
-            data_dir.display(),
-            wal.display()
-        )),
-        (Some(wal), None) if was_inside => remarks.notes.push(format!(
-            "The old log is in {}, the new one in {}: etcd's start command needs --wal-dir.",
-            inside.display(),
-            wal.display()
-        )),
+        (Some(_), Some(_)) if orphan => {
+            remarks.add_notice(NoticeKind::RestoreOldWalElsewhere.with(format!(
+                "The old log of {} is elsewhere, and etcd would replay it over the restored data: \
+                 take --wal-dir and ETCD_WAL_DIR out of etcd's start command, or let them name {}.",
+                data_dir.display(),
+                data_dir.join(occupancy.log.as_deref().unwrap_or(Path::new(WAL))).display()
+            )));
+        }
+        (Some(wal), None) if orphan && segments(wal).is_empty() => {
+            remarks.add_notice(NoticeKind::RestoreOldWalNotFound.with(format!(
+                "The old log of {} was not found, neither inside nor in {}. If etcd's start \
+                 command names another --wal-dir or ETCD_WAL_DIR, change it: etcd would replay the \
+                 old log over the restored data.",
+                data_dir.display(),
+                wal.display()
+            )));
+        }
+        (Some(wal), None) if was_inside => {
+            remarks.add_notice(NoticeKind::RestoreWalMoved.with(format!(
+                "The old log is in {}, the new one in {}: etcd's start command needs --wal-dir.",
+                inside.display(),
+                wal.display()
+            )));
+        }
         (Some(_), _) => {}
     }
 }
@@ -588,9 +598,11 @@ fn remark_on_owner(plan: &Plan, found: &[Occupancy], remarks: &mut Remarks) {
     } else {
         String::new()
     };
-    remarks.notes.push(format!(
+    remarks.add_notice(NoticeKind::RestoreOwner.with(format!(
         "The new files belong to {} (user:group). If etcd runs as another user, for example etcd, \
          say before it starts: `chown -R etcd:etcd {all}`{relabel}",
         Owner::own()
-    ));
+    )));
 }
+
+etcdr_schemas::has_notices!(Remarks { warnings: Warning, notes: Note });

@@ -44,6 +44,9 @@ pub struct SaveResult {
     /// Things that need a look.
     #[prost(string, repeated, tag = "2")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The warnings with their codes as JSON, like `notices` of etcdr/snapshot/v1.
+    #[prost(string, tag = "3")]
+    pub notices_json: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SavedSnapshot {

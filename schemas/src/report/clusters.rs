@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{AuditVerdict, CopyReport, DrillReport, DrillVerdict};
+use crate::Notice;
 use crate::ids::ClusterName;
 
 /// `etcdr status --all-clusters`, and `/status.json` of an agent without etcd.
@@ -33,6 +34,9 @@ pub struct RepositoryStatus {
     /// What was not looked at, and why.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// How the backups of one cluster are.
@@ -178,3 +182,5 @@ pub struct ClusterFailure {
     /// What happened.
     pub error: String,
 }
+
+crate::has_notices!(RepositoryStatus { notes: Note });

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Notice;
 use crate::ids::{ClusterName, SnapshotId};
 use crate::stream::HistoryId;
 
@@ -26,6 +27,9 @@ pub struct CopyReport {
     pub changes: Option<CopiedChanges>,
     /// Things that need a look.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// One snapshot, and what became of it.
@@ -95,3 +99,5 @@ pub struct CopiedChanges {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub apart: Vec<HistoryId>,
 }
+
+crate::has_notices!(CopyReport { warnings: Warning });

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Notice;
 use crate::ids::{ClusterName, SnapshotId};
 
 /// `etcdr key list`.
@@ -71,6 +72,9 @@ pub struct KeyRotateReport {
     pub changes: RotatedChanges,
     /// Things that need a look.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// A snapshot that was encrypted to others.
@@ -141,3 +145,5 @@ pub struct KeyChangeReport {
     /// Whether nothing was written.
     pub dry_run: bool,
 }
+
+crate::has_notices!(KeyRotateReport { warnings: Warning });

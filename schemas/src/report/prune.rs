@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{PrunedStream, Unusable};
+use crate::Notice;
 use crate::config::Retention;
 use crate::hold::Hold;
 use crate::ids::{ClusterName, SnapshotId};
@@ -36,6 +37,9 @@ pub struct PruneReport {
     pub stream: Option<PrunedStream>,
     /// Things that need a look.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// One snapshot and what is decided about it.
@@ -200,6 +204,9 @@ pub struct DeleteReport {
     pub left: u64,
     /// Things that need a look.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// `etcdr snapshot hold`.
@@ -215,3 +222,7 @@ pub struct HoldReport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold: Option<Hold>,
 }
+
+crate::has_notices!(PruneReport { warnings: Warning });
+
+crate::has_notices!(DeleteReport { warnings: Warning });

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::objects::Comparison;
 use super::{EncryptionKey, OfflineHash};
+use crate::Notice;
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, MemberId};
 use crate::revision::Revision;
@@ -44,6 +45,9 @@ pub struct RestorePlan {
     /// What follows from what was asked for.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
     /// How the database is written anew; absent when its pages are taken as they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebuild: Option<PlannedRebuild>,
@@ -345,3 +349,5 @@ pub struct RecoverStep {
     /// How long it took.
     pub milliseconds: u64,
 }
+
+crate::has_notices!(RestorePlan { warnings: Warning, notes: Note });

@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Notice;
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, ClusterName, MemberId, RaftIndex, SnapshotId};
 use crate::manifest::Manifest;
@@ -22,6 +23,9 @@ pub struct SnapshotReport {
     /// What follows from what was asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
     /// Why it is held; absent when it is not, or when that was not looked at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<String>,
@@ -197,6 +201,9 @@ pub struct SavedFileReport {
     pub cluster_id: Option<ClusterId>,
     /// Things that need a look.
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// `etcdr snapshot status`: the numbers of `etcdutl snapshot status`.
@@ -229,6 +236,9 @@ pub struct FileList {
     pub objects: u64,
     /// What was not looked at, and why.
     pub notes: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// A file that is a snapshot, or is named like one.
@@ -296,3 +306,9 @@ pub enum FileState {
     /// It is no whole snapshot.
     Damaged,
 }
+
+crate::has_notices!(SnapshotReport { warnings: Warning, notes: Note });
+
+crate::has_notices!(SavedFileReport { warnings: Warning });
+
+crate::has_notices!(FileList { notes: Note });

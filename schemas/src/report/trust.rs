@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Notice;
 use crate::ids::{ClusterId, ClusterName, SnapshotId};
 
 /// `etcdr repository show`, `sign` and `accept`.
@@ -31,6 +32,9 @@ pub struct RepositoryStateReport {
     /// What needs a look.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// What a machine knows of a repository.
@@ -55,3 +59,5 @@ pub struct SeenNewest {
     /// The snapshot.
     pub id: SnapshotId,
 }
+
+crate::has_notices!(RepositoryStateReport { warnings: Warning });

@@ -234,22 +234,29 @@ impl State {
     /// Events that say what the repository is to this machine.
     pub(super) fn trust(&mut self, event: &Event, now: DateTime<Utc>) {
         match event {
-            Event::Recipients { used, changed, .. } => {
+            Event::Recipients { used, changed, changed_parts, .. } => {
                 self.recipients.own.clone_from(used);
-                self.recipients_changed(changed.as_deref(), now);
+                let changed =
+                    changed.as_ref().map(|text| Message::from_fields(text, changed_parts));
+                self.recipients_changed(changed, now);
             }
             Event::OtherRecipients(others) => self.other_recipients(others, now),
             Event::WithoutAgent(members) => self.without_agent(members, now),
             Event::KeyFaults(faults) => self.key_faults(faults, now),
             Event::SnapshotsMissing(missing) => self.missing(missing, now),
+            Event::MissingSnapshotNotices(notices) => {
+                for notice in notices {
+                    self.conditions.set_text(&kinds::MISSING, cut(&notice.text), notice.message());
+                }
+            }
             _ => {}
         }
     }
 
-    fn recipients_changed(&mut self, changed: Option<&str>, now: DateTime<Utc>) {
+    fn recipients_changed(&mut self, changed: Option<Message>, now: DateTime<Utc>) {
         match changed {
             None => self.conditions.clear_all(&kinds::RECIPIENTS),
-            Some(changed) => self.conditions.raise(&kinds::RECIPIENTS, "", cut(changed), now),
+            Some(changed) => self.conditions.raise(&kinds::RECIPIENTS, "", changed, now),
         }
     }
 
@@ -297,7 +304,7 @@ impl State {
         let shown = missing.get(..MAX_MISSING).unwrap_or(missing);
         self.conditions.retain(&kinds::MISSING, |one| shown.iter().any(|text| cut(text) == one));
         for text in shown {
-            self.conditions.raise(&kinds::MISSING, cut(text), text, now);
+            self.conditions.raise(&kinds::MISSING, cut(text), text.clone(), now);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use etcdr_operations::stop::StopFlag;
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_schemas::ExitCode;
+use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::{Context as _, Result};
 use crate::{context, output};
@@ -44,9 +44,11 @@ impl Args {
                 written?;
                 return Ok(ExitCode::Done);
             }
-            let now = written.err().map(|error| format!("warning: {error:#}"));
+            let now = written
+                .err()
+                .map(|error| NoticeKind::AgentHostToolsFailed.with(format!("{error:#}")));
             if let Some(warning) = now.as_ref().filter(|_| now != last_logged) {
-                output::say(warning);
+                output::notice(warning);
             }
             last_logged = now;
             tokio::select! {

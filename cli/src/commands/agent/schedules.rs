@@ -1,7 +1,7 @@
 //! `etcdr agent pause` and `resume`: of one agent, or of all that save the cluster.
 
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{ScheduleStatus, StatusReport};
+use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
 
 use super::AgentAddress;
 use crate::exit::CliError;
@@ -44,28 +44,37 @@ impl Args {
         if changed.is_empty() {
             let which = name.as_deref().unwrap_or("every schedule");
             let state = already(pause, all);
-            let why = rests.map(|rests| format!("; {rests}")).unwrap_or_default();
-            output::say(format!("warning: nothing was changed: {which} {state}{why}"));
+            let why = rests.map(|rests| message!["; ", rests]).unwrap_or_default();
+            let text = message![format!("nothing was changed: {which} {state}"), why];
+            output::notice(&NoticeKind::CommandNoChange.with(text));
             return Ok(ExitCode::Warnings);
         }
         output::lines(&changed)?;
         if let Some(rests) = rests {
-            output::say(format!("warning: {rests}"));
+            output::notice(&NoticeKind::ScheduleStillPaused.with(rests));
             return Ok(ExitCode::Warnings);
         }
         if pause && !global.quiet {
-            output::say(if all { FOR_ALL } else { ONLY_THIS_ONE });
+            output::notice(&if all {
+                NoticeKind::SchedulePausedForAll.with(for_all())
+            } else {
+                NoticeKind::SchedulePaused.with(ONLY_THIS_ONE)
+            });
         }
         Ok(ExitCode::Done)
     }
 }
 
-const ONLY_THIS_ONE: &str = "note: this agent pauses; the agents beside the other members go on, \
-     and take the ticks of these schedules. --all pauses for all agents";
+const ONLY_THIS_ONE: &str = " this agent pauses; the agents beside the other members go on, and \
+    take the ticks of these schedules. --all pauses for all agents";
 
-const FOR_ALL: &str = "note: no agent of this cluster begins a snapshot for these schedules any \
-     more, until `etcdr agent resume --all`. A snapshot that is being taken is finished. The other \
-     agents show this within a minute";
+fn for_all() -> Message {
+    message![
+        " no agent of this cluster begins a snapshot for these schedules any more, until ",
+        Subcommand::AgentResume.args(["--all"]),
+        ". A snapshot that is being taken is finished. The other agents show this within a minute"
+    ]
+}
 
 const fn already(pause: bool, all: bool) -> &'static str {
     match (pause, all) {
@@ -77,7 +86,7 @@ const fn already(pause: bool, all: bool) -> &'static str {
 }
 
 /// What a resume of one kind leaves: a pause of the other kind.
-fn still_paused(status: &StatusReport, name: Option<&str>, all: bool) -> Option<String> {
+fn still_paused(status: &StatusReport, name: Option<&str>, all: bool) -> Option<Message> {
     let rests = |one: &&ScheduleStatus| {
         let other = if all { one.paused } else { one.paused_for_all.is_some() };
         other && name.is_none_or(|name| name == one.name)
@@ -86,9 +95,12 @@ fn still_paused(status: &StatusReport, name: Option<&str>, all: bool) -> Option<
         status.schedules.iter().filter(rests).map(|one| one.name.as_str()).collect();
     let names = Some(names.join(", ")).filter(|names| !names.is_empty())?;
     Some(if all {
-        format!("{names} is paused at this agent: `etcdr agent resume`")
+        message![format!("{names} is paused at this agent: "), Subcommand::AgentResume]
     } else {
-        format!("{names} is paused for all agents: `etcdr agent resume --all`")
+        message![
+            format!("{names} is paused for all agents: "),
+            Subcommand::AgentResume.args(["--all"])
+        ]
     })
 }
 

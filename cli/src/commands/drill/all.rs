@@ -3,8 +3,8 @@
 use etcdr_operations::drill::{self, Caller, DrillRequest};
 use etcdr_operations::drill_reports;
 use etcdr_operations::stop::StopFlag;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{DrillReport, DrillSet, DrillVerdict};
+use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use super::{Args, reports};
 use crate::failure::Result;
@@ -56,7 +56,9 @@ async fn one(
         }
     }
     let drilled = drill::run(settings, request, caller).await?;
-    drilled.warnings.iter().for_each(|text| output::say(format!("warning: {cluster}: {text}")));
+    for notice in drilled.notices() {
+        output::notice(&notice.prefixed(format!("{cluster}: ")));
+    }
     if let Some(next) = &drilled.next {
         output::say(format!(" next: {cluster}: {}", exit::capital(next)));
     }

@@ -7,7 +7,7 @@ use etcdr_agent::pages::format::{moment, seconds};
 use etcdr_operations::drill_reports::{self, KeptDrills};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillSummary, DrillVerdict};
-use etcdr_schemas::{ClusterName, ExitCode, Subcommand, message};
+use etcdr_schemas::{ClusterName, ExitCode, HasNotices as _, NoticeKind, Subcommand, message};
 
 use super::show;
 use crate::exit::CliError;
@@ -61,14 +61,17 @@ impl ReportFlags {
         let repository = match global.open_reports().await {
             Ok(repository) => repository,
             Err(error) => {
-                output::say(format!("warning: the report could not be kept: {error:#}"));
+                output::notice(
+                    &NoticeKind::DrillReportNotStored
+                        .with(format!("the report could not be kept: {error:#}")),
+                );
                 return report;
             }
         };
         let random = || context::random().map_or(0, u32::from_le_bytes);
         let settings = &global.settings;
         let concluded = drill_reports::conclude(settings, &repository, report, &random).await;
-        concluded.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+        output::notices(&concluded.notices(), false);
         concluded.report
     }
 
@@ -121,10 +124,10 @@ fn put(file: &Path, bytes: &[u8]) -> Result<()> {
 
 fn warn(history: &DrillHistory) {
     for one in &history.doubtful {
-        output::say(format!(
-            "warning: the report of drill {} is not believed: {}",
-            one.drill, one.reason
-        ));
+        output::notice(
+            &NoticeKind::DrillReportUntrusted
+                .with(format!("the report of drill {} is not believed: {}", one.drill, one.reason)),
+        );
     }
 }
 

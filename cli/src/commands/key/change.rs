@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use etcdr_operations::keys::KeyChange;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::KeyChangeReport;
+use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
 use crate::layers::Layers;
@@ -55,17 +55,17 @@ async fn carry_out(global: &Global, change: &KeyChange, dry_run: bool) -> Result
     let report = change.carry_out(settings, &repository, context::now(), dry_run).await?;
     let configured = !settings.config.repository.recipients.is_empty();
     if configured {
-        output::say(
-            "warning: this machine encrypts to repository.recipients of its configuration, \
-             whatever etcdr.json says: change it there, too",
-        );
+        output::notice(&NoticeKind::KeysConfiguredRecipients.with(
+            "this machine encrypts to repository.recipients of its configuration, whatever \
+             etcdr.json says: change it there, too",
+        ));
     }
     let accepted = dry_run || report.accepted_here || configured;
     if !accepted {
-        output::say(
-            "warning: this machine has no folder to remember the list in: set agent.state_dir, or \
+        output::notice(&NoticeKind::KeysChangeNotSaved.with(
+            "this machine has no folder to remember the list in: set agent.state_dir, or \
              repository.recipients",
-        );
+        ));
     }
     output::print(global.output, report, human)?;
     Ok(if accepted && !configured { ExitCode::Done } else { ExitCode::Warnings })

@@ -7,7 +7,7 @@ use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Work, trust};
 use etcdr_repository::Recipients;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};
-use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
@@ -66,7 +66,7 @@ impl Args {
         let recipients = match self.to.as_slice() {
             [] => {
                 let chosen = trust::recipients(settings, &repository, context::now()).await?;
-                chosen.warning.iter().for_each(|text| output::say(format!("warning: {text}")));
+                chosen.notices_at(NoticeLevel::Warning).iter().for_each(output::notice);
                 chosen.recipients.ok_or_else(|| {
                     let what = "the snapshots of this repository are not encrypted";
                     CliError::usage(
@@ -112,9 +112,7 @@ impl Args {
 }
 
 fn finish(global: &Global, report: KeyRotateReport) -> Result<ExitCode> {
-    for warning in &report.warnings {
-        output::say(format!("warning: {warning}"));
-    }
+    output::notices(&report.notices(), false);
     let any = |outcome| report.snapshots.iter().any(|row| row.outcome == outcome);
     let code = match () {
         () if any(RotateOutcome::Damaged) => ExitCode::Damaged,

@@ -13,7 +13,7 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
-use etcdr_schemas::{ExitCode, NodePhase};
+use etcdr_schemas::{ExitCode, HasNotices as _, NodePhase, NoticeKind};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -245,19 +245,22 @@ async fn recover(
         let what = (&global.cluster, &plan);
         Prepared::new(&repository, what, &etcd, &identities, &memory, context::now()).await?;
     }
-    output::say("warning: another plan was confirmed before, and counts");
+    output::notice(
+        &NoticeKind::NodeOtherPlan.with("another plan was confirmed before, and counts"),
+    );
     Ok(ExitCode::Warnings)
 }
 
 /// Shows what all nodes would restore.
-fn show(Proposal { plan, warnings, left_out }: &Proposal) -> Result<()> {
+fn show(proposal: &Proposal) -> Result<()> {
+    let Proposal { plan, left_out, .. } = proposal;
     if let Some(error) = left_out {
-        output::say(format!(
-            "warning: changes are archived after snapshot {}, and cannot be restored: {error}",
+        output::notice(&NoticeKind::NodeChangesExcluded.with(format!(
+            "changes are archived after snapshot {}, and cannot be restored: {error}",
             plan.snapshot
-        ));
+        )));
     }
-    warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+    output::notices(&proposal.notices(), false);
     let names: Vec<_> = plan.members.iter().map(|member| member.name.clone()).collect();
     let mut lines = vec![
         format!("lost cluster   {}", plan.lost),

@@ -7,6 +7,7 @@ use etcdr_restore_engine::facts::FormerMember;
 use etcdr_restore_engine::membership::{self, InitialCluster};
 use etcdr_restore_engine::plan::Target;
 use etcdr_restore_engine::restore::old_member;
+use etcdr_schemas::{Notice, NoticeKind};
 
 use crate::commands::agent::machine_name;
 use crate::context::{self, absolute};
@@ -62,7 +63,7 @@ pub(super) struct Members {
     pub(super) cluster: InitialCluster,
     pub(super) targets: Vec<Target>,
     /// Where names and URLs are from that were not typed.
-    pub(super) note: Option<String>,
+    pub(super) note: Option<Notice>,
 }
 
 impl TargetFlags {
@@ -123,20 +124,27 @@ impl TargetFlags {
     }
 
     /// Where name and peer URL are from, as far as nobody typed them.
-    fn note(&self, name: &str, urls: &[String], whose: Option<&str>, only: bool) -> Option<String> {
+    fn note(&self, name: &str, urls: &[String], whose: Option<&str>, only: bool) -> Option<Notice> {
         let (named, urls) = (self.name.is_some() || only, urls.join(","));
         let placed = self.initial_cluster.is_some() || self.initial_advertise_peer_urls.is_some();
         match (whose, named, placed) {
             (_, true, true) | (None, _, true) => None,
-            (Some(whose), true, false) => Some(format!("The peer URL is that of {whose}: {urls}.")),
-            (Some(whose), false, true) => Some(format!("The name is that of {whose}: {name}.")),
-            (Some(whose), false, false) => {
-                Some(format!("Name and peer URL are those of {whose}: {name}, {urls}."))
-            }
-            (None, _, false) => Some(format!(
+            (Some(whose), true, false) => Some(
+                NoticeKind::RestoreMemberInferred
+                    .with(format!("The peer URL is that of {whose}: {urls}.")),
+            ),
+            (Some(whose), false, true) => Some(
+                NoticeKind::RestoreMemberInferred
+                    .with(format!("The name is that of {whose}: {name}.")),
+            ),
+            (Some(whose), false, false) => Some(
+                NoticeKind::RestoreMemberInferred
+                    .with(format!("Name and peer URL are those of {whose}: {name}, {urls}.")),
+            ),
+            (None, _, false) => Some(NoticeKind::RestoreLocalPeerUrl.with(format!(
                 "The peer URL of {name} is {urls}: no other machine can join. If one shall, say \
                  --initial-advertise-peer-urls URL."
-            )),
+            ))),
         }
     }
 

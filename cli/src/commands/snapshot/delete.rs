@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Work, prune};
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{DeleteReport, PruneOutcome};
+use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use crate::commands::prune::verdict;
 use crate::exit::CliError;
@@ -66,9 +66,7 @@ impl Args {
             .map_err(Failure::after(Work::Delete))?;
         // Its own deletions are no loss.
         Memory::of(&global.settings).forget(&ids);
-        for warning in &report.warnings {
-            output::say(format!("warning: {warning}"));
-        }
+        output::notices(&report.notices(), false);
         let deleted = |outcome: Option<PruneOutcome>| outcome == Some(PruneOutcome::Deleted);
         if report.snapshots.iter().any(|row| deleted(row.outcome)) && !global.quiet {
             output::say(format!(

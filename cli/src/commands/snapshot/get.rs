@@ -5,7 +5,7 @@ use std::io::{IsTerminal as _, Write as _, stdout};
 use etcdr_operations::get::{self, Values, Version};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
-use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::commands::objects::{self, ObjectFlags, OpenedKeys};
 use crate::exit::CliError;
@@ -75,7 +75,9 @@ fn write(key: &str, Version { at, value, lease, .. }: &Version, quiet: bool) -> 
     if !quiet {
         let size = output::bytes(value.len() as u64);
         let lease = if *lease != 0 { ", with a lease that is not put back" } else { "" };
-        output::say(format!("note: {key} of revision {}: {size}{lease}", at.main));
+        output::notice(
+            &NoticeKind::GetKey.with(format!("{key} of revision {}: {size}{lease}", at.main)),
+        );
     }
     let mut out = output::stdout();
     out.write_all(value)?;

@@ -7,7 +7,7 @@ use etcdr_repository::{HoldState, Repository, SnapshotName};
 use etcdr_schemas::hold::StreamHold;
 use etcdr_schemas::report::HoldReport;
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ExitCode, Hold, SnapshotId};
+use etcdr_schemas::{ExitCode, Hold, NoticeKind, SnapshotId};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -120,7 +120,7 @@ impl Args {
             [] => format!("it is held otherwise: release {}", names(held.iter())),
             several => format!("say whose with --by: {}", names(several.iter().copied())),
         };
-        output::say(format!("warning: nothing was changed: {why}"));
+        output::notice(&NoticeKind::CommandNoChange.with(format!("nothing was changed: {why}")));
         let still = match held.first() {
             Some(one) => repository.hold_of(cluster, &one.snapshot, now).await?,
             None => None,

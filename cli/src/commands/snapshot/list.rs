@@ -3,8 +3,8 @@
 use etcdr_operations::list::{self, Listed};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{clusters, verify};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary};
+use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 
 use crate::failure::Result;
 use crate::files::Files;
@@ -36,21 +36,23 @@ impl Args {
         }
         let (memory, now) = (Memory::of(&global.settings), context::now());
         let (cluster, keys) = (&global.cluster, global.settings.drill_public_keys()?);
-        let Listed { mut list, notes, missing } =
-            list::snapshots(&repository, cluster, &memory, &keys, now).await?;
+        let listed = list::snapshots(&repository, cluster, &memory, &keys, now).await?;
+        let notes = listed.notices();
+        let Listed { mut list, missing, .. } = listed;
         name_cache::note_snapshots(global, list.snapshots.iter().map(|one| one.id).collect());
         let good = verify::found_good(&global.settings);
         for one in &mut list.snapshots {
             one.verified |= good.contains(&one.id);
         }
-        missing.iter().for_each(|one| output::say(format!("warning: {one}")));
+        missing.iter().for_each(|snapshot| output::notice(&snapshot.notice()));
         for unusable in &list.unusable {
-            output::say(format!("warning: {}: {}", unusable.key, unusable.reason));
+            output::notice(
+                &NoticeKind::ManifestUnusable
+                    .with(format!("{}: {}", unusable.key, unusable.reason)),
+            );
         }
-        notes.iter().for_each(|note| output::say(format!("note: {note}")));
-        if !global.quiet {
-            remarks_on(&list).iter().for_each(|note| output::say(format!("note: {note}")));
-        }
+        notes.iter().for_each(output::notice);
+        output::notices(&remarks_on(&list), global.quiet);
         if list.snapshots.is_empty() && !global.quiet {
             let (cluster, location) = (&list.cluster, repository.location());
             output::say(format!("no snapshots of cluster {cluster} in {location}"));
@@ -63,23 +65,27 @@ impl Args {
 }
 
 /// What a row cannot say.
-fn remarks_on(list: &SnapshotList) -> Vec<String> {
+fn remarks_on(list: &SnapshotList) -> Vec<Notice> {
     let mut notes = Vec::new();
     let current = list.cluster_id.filter(|current| list.live_clusters.contains(current));
     if let Some(current) = current {
-        notes.push(format!(
+        notes.push(NoticeKind::ListLatestAmbiguous.with(format!(
             "more than one etcd cluster saves under this name: `latest` is refused, and latest@ID \
              (such as latest@{current}) chooses"
-        ));
+        )));
     } else if list.snapshots.iter().any(|one| one.other_cluster) {
         let current = list.cluster_id.map_or("?".to_owned(), |id| id.to_string());
-        notes.push(format!(
+        notes.push(NoticeKind::ListOtherCluster.with(format!(
             "`latest` is of etcd cluster {current}; rows \"of ID\" are of another one, whose \
              newest is latest@ID"
-        ));
+        )));
     }
     for one in list.snapshots.iter().filter(|one| one.damaged.is_some()).take(5) {
-        notes.push(format!("{}: {}", one.id, one.damaged.as_deref().unwrap_or_default()));
+        notes.push(NoticeKind::ListCorrupt.with(format!(
+            "{}: {}",
+            one.id,
+            one.damaged.as_deref().unwrap_or_default()
+        )));
     }
     notes
 }
@@ -137,25 +143,29 @@ async fn list_files(global: &Global, files: &Files<'_>) -> Result<ExitCode> {
     let mut code = ExitCode::Done;
     for file in all.complete() {
         if let Err(error) = file.check() {
-            output::say(format!("warning: {error}"));
+            output::notice(&NoticeKind::ExternalUnusable.with(error.to_string()));
             code = ExitCode::Warnings;
         }
     }
     let (repository, objects) = (files.repository.url(), files.repository.objects);
     let mut notes = Vec::new();
     if all.files.is_empty() {
-        notes.push(format!("none of the {objects} objects in {repository} is a snapshot"));
+        notes.push(
+            NoticeKind::ExternalNone
+                .with(format!("none of the {objects} objects in {repository} is a snapshot")),
+        );
     } else if all.older > 0 {
-        notes.push(format!("{} older files are not listed", all.older));
+        notes.push(
+            NoticeKind::ExternalNotListed.with(format!("{} older files are not listed", all.older)),
+        );
     }
-    if !global.quiet {
-        notes.iter().for_each(|note| output::say(format!("note: {note}")));
-    }
-    notes.extend(files.repository.notes.iter().cloned());
+    output::notices(&notes, global.quiet);
+    notes.extend(files.repository.notices());
     let (cluster, files) = (all.cluster, all.files.into_iter().map(|file| file.facts).collect());
     output::print(
         global.output,
-        FileList { repository, cluster, files, objects, notes },
+        FileList { repository, cluster, files, objects, notes: Vec::new(), notices: Vec::new() }
+            .with_notices(notes),
         |list| {
             let columns = [
                 ("ID", 0),

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use etcdr_operations::capture::{self, Always, SaveRequest, Saved, Stages, Tries};
-use etcdr_operations::key_pairs::{self, KeyPair};
+use etcdr_operations::capture::{self, Always, SaveRequest, Saved, Tries};
+use etcdr_operations::key_pairs;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::trust::{self, Chosen};
 use etcdr_operations::{Error, Work};
@@ -15,7 +15,7 @@ use etcdr_repository::{Recipients, Repository, Succession};
 use etcdr_schemas::manifest::{AgreementKind, Manifest};
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
 use etcdr_schemas::units::{Size, Span, UnitError};
-use etcdr_schemas::{Diagnose as _, ExitCode};
+use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, Notice, NoticeKind};
 use tokio::task::JoinSet;
 
 use crate::commands::status::AgentFiles;
@@ -149,7 +149,8 @@ impl Args {
         };
         let mut saved = saved;
         if !signed && let Some(first) = saved.first_mut() {
-            first.notes.extend(unlike_others(&repository, &first.manifest).await);
+            let unsigned = unlike_others(&repository, &first.manifest).await;
+            first.add_notices(unsigned);
         }
         finish_all(global, saved, signed)
     }
@@ -157,15 +158,14 @@ impl Args {
 
 /// That the snapshot before one is signed, and this one is not. Where that cannot be known, it is
 /// not said.
-async fn unlike_others(repository: &Repository, manifest: &Manifest) -> Option<String> {
+async fn unlike_others(repository: &Repository, manifest: &Manifest) -> Option<Notice> {
     let listing = repository.list(&manifest.cluster).await.ok()?;
     let before = listing.ids.iter().filter(|id| **id < manifest.id).max()?;
     listing.shown.get(before)?.signature.as_ref()?;
-    Some(
+    Some(NoticeKind::SnapshotUnsigned.with(
         "this snapshot is not signed, and the one before it is: whoever checks signatures refuses \
-         it. Use --signing-key FILE, or let an agent take it: --agent"
-            .to_owned(),
-    )
+         it. Use --signing-key FILE, or let an agent take it: --agent",
+    ))
 }
 
 /// How members are compared.
@@ -229,16 +229,9 @@ pub(in crate::commands) async fn save_once(
 /// restored.
 pub(super) async fn remark(global: &Global, saved: Option<&mut Saved>, chosen: Chosen) {
     let Some(saved) = saved else { return };
-    for fault in key_pairs::faults(&global.settings, chosen.recipients.as_ref()).await {
-        let text = format!("{}. {}", fault.text, fault.next);
-        match fault.pair {
-            KeyPair::Signing => saved.warnings.push(text),
-            // The right identity may well be elsewhere.
-            KeyPair::Encryption => saved.notes.push(text),
-        }
-    }
-    saved.warnings.extend(chosen.warning);
-    saved.notes.extend(chosen.note);
+    let faults = key_pairs::faults(&global.settings, chosen.recipients.as_ref()).await;
+    saved.add_notices(faults.iter().map(key_pairs::KeyFault::notice));
+    saved.add_notices(chosen.notices());
 }
 
 fn request(
@@ -259,12 +252,12 @@ fn request(
 fn finish_all(global: &Global, saved: Vec<Saved>, signed: bool) -> Result<ExitCode> {
     let mut saved = saved.into_iter();
     let mut first = saved.next().context("a save made no snapshot and no error")?;
-    first.warnings.extend(saved.map(|other| {
-        format!(
+    first.add_notices(saved.map(|other| {
+        NoticeKind::SnapshotNoMajority.with(format!(
             "there is no majority: {} holds the data of member {}",
             other.manifest.id,
             other.manifest.source.member_id.map_or("?".to_owned(), |id| id.to_string())
-        )
+        ))
     }));
     finish(global, first, signed)
 }
@@ -282,18 +275,9 @@ async fn by_agent(address: &str, files: &AgentFiles, global: &Global) -> Result<
     let progress = progress::for_stderr(global.quiet);
     let saved = client.save(progress.as_ref()).await?;
     let signed = saved.snapshots.iter().any(|(_, signed)| *signed);
-    let mut warnings = Some(saved.warnings);
+    let mut warnings = saved.notices();
     let all = saved.snapshots.into_iter().map(|(manifest, _)| {
-        let warnings = warnings.take().unwrap_or_default();
-        let (notes, succession) = (Vec::new(), Succession::Same);
-        Saved {
-            manifest,
-            warnings,
-            notes,
-            succession,
-            without_quorum: false,
-            stages: Stages::default(),
-        }
+        Saved::new(manifest, Succession::Same).with_notices(std::mem::take(&mut warnings))
     });
     finish_all(global, all.collect(), signed)
 }
@@ -310,19 +294,22 @@ pub(super) fn finish(global: &Global, saved: Saved, signed: bool) -> Result<Exit
             output::bytes(manifest.image.stored_size),
         ));
     }
-    let warnings = saved.all_warnings();
-    for warning in &warnings {
-        output::say(format!("warning: {warning}"));
-    }
-    let notes: Vec<_> = saved.notes.iter().cloned().chain(saved.lineage().note).collect();
-    if !global.quiet {
-        notes.iter().for_each(|note| output::say(format!("note: {note}")));
-    }
-    let code = if warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings };
+    let notices = saved.all_notices();
+    output::notices(&notices, global.quiet);
+    let code =
+        if notices.iter().any(Notice::is_warning) { ExitCode::Warnings } else { ExitCode::Done };
     // Only the secret key is known here: whether the signature is good, the public key shows.
     let signature = if signed { SignatureState::NotChecked } else { SignatureState::Unsigned };
     let manifest = saved.manifest;
-    let report = SnapshotReport { manifest, signature, warnings, notes, held: None };
+    let report = SnapshotReport {
+        manifest,
+        signature,
+        warnings: Vec::new(),
+        notes: Vec::new(),
+        notices: Vec::new(),
+        held: None,
+    }
+    .with_notices(notices);
     output::print(global.output, report, |report| report.manifest.id.to_string())?;
     Ok(code)
 }

@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 use chrono::{DateTime, Utc};
 use etcdr_agent::pages::format::span;
 use etcdr_repository::{HoldState, LoadedManifest, SnapshotName};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::manifest::{Agreement, AgreementKind, Encryption, ImageKind, Manifest};
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
+use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use crate::failure::Result;
 use crate::options::Global;
@@ -27,10 +27,18 @@ impl Args {
         let id = resolve::find(global, &repository, &self.name).await?.id;
         let LoadedManifest { manifest, signature, .. } =
             repository.manifest(&global.cluster, &id).await?;
-        let warnings = [&manifest.suspect[..], &manifest.warnings].concat();
+        let warnings = manifest.notices();
         let hold = repository.hold_of(&global.cluster, &id, context::now()).await?;
         let held = hold.as_ref().and_then(HoldState::holding);
-        let report = SnapshotReport { manifest, signature, warnings, notes: Vec::new(), held };
+        let report = SnapshotReport {
+            manifest,
+            signature,
+            warnings: Vec::new(),
+            notes: Vec::new(),
+            notices: Vec::new(),
+            held,
+        }
+        .with_notices(warnings);
         output::print(global.output, report, human)?;
         Ok(ExitCode::Done)
     }

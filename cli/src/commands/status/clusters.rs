@@ -6,9 +6,9 @@ use chrono::{DateTime, Utc};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use etcdr_agent::format::{clusters_summary, problem, relative, span};
 use etcdr_operations::clusters;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind};
 use etcdr_schemas::units::Span;
+use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::Result;
 use crate::options::{Global, duration};
@@ -67,7 +67,10 @@ impl ClustersFlags {
         for one in &mut report.repositories {
             if let Some(at) = one.listed_at.filter(|at| *at < began) {
                 let anew = if one.error.is_none() { "; --refresh lists it anew" } else { "" };
-                one.notes.push(format!("shown as it was listed {}{anew}", relative(at, began)));
+                one.add_notice(
+                    NoticeKind::ClustersCached
+                        .with(format!("shown as it was listed {}{anew}", relative(at, began))),
+                );
             }
         }
         let code = match () {

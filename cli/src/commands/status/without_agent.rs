@@ -3,6 +3,7 @@
 
 use etcdr_agent::pages::format::{moment, relative};
 use etcdr_schemas::manifest::Encryption;
+use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
 use crate::commands::timeline::periods;
 use crate::context;
@@ -10,21 +11,25 @@ use crate::failure::Result;
 use crate::options::Global;
 
 /// Asks the repository itself.
-pub(super) async fn notes(global: &Global) -> Result<Vec<String>> {
+pub(super) async fn notes(global: &Global) -> Result<Vec<Notice>> {
     let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
     let (periods, snapshots) = periods(global, &repository).await?;
     let Some(until) = periods.last().map(|last| last.to) else {
-        return Ok(vec![format!("nothing of cluster {cluster} can be restored")]);
+        return Ok(vec![
+            NoticeKind::StatusNoRecoveryPoint
+                .with(format!("nothing of cluster {cluster} can be restored")),
+        ]);
     };
     let (place, at) = (repository.location(), moment(until));
-    let mut notes = vec![format!(
-        "{place} has cluster {cluster} up to {at}, {}: `etcdr restore now` brings that back",
-        relative(until, now)
-    )];
+    let mut notes = vec![NoticeKind::StatusLatestRecoveryPoint.with(message![
+        format!("{place} has cluster {cluster} up to {at}, {}: ", relative(until, now)),
+        Subcommand::Restore.args(["now"]),
+        " brings that back"
+    ])];
     if let Some(newest) = snapshots.first() {
         let image = repository.manifest(cluster, &newest.id).await?.manifest.image;
         if let Some(Encryption::Age { recipients }) = image.codec.encryption {
-            notes.extend(key(&recipients));
+            notes.extend(key(&recipients).map(|text| NoticeKind::StatusIdentityNeeded.with(text)));
         }
     }
     Ok(notes)

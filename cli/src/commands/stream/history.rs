@@ -8,9 +8,10 @@ use etcdr_operations::archive::{Finder, HistoryQuestion, key_history};
 use etcdr_operations::get::{self, Found, KeySource, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::Selector;
-use etcdr_restore_engine::quote;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
-use etcdr_schemas::{ClusterId, ExitCode, Revision};
+use etcdr_schemas::{
+    ClusterId, ExitCode, Notice, NoticeKind, Revision, Subcommand, SuggestedCommand, message,
+};
 
 use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
@@ -65,15 +66,18 @@ impl Args {
             report = key_history(&finder, question.clone()).await?;
         }
         let note = if report.changes.is_empty() {
-            why_none(&finder, question, saved).await?
+            let reason = why_none(&finder, question, saved).await?;
+            reason.map(|text| NoticeKind::HistoryEmpty.with(text))
         } else {
             before_deletion(&report, &question.selector)
         };
         let damaged = report.damaged.clone();
         output::print(global.output, report, human)?;
-        damaged.iter().for_each(|damage| output::say(format!("warning: {damage}")));
+        for damage in &damaged {
+            output::notice(&NoticeKind::HistoryCorruptSegment.with(damage.clone()));
+        }
         if let Some(note) = note.filter(|_| !global.quiet) {
-            output::say(format!("note: {note}"));
+            output::notice(&note);
         }
         Ok(if damaged.is_empty() { ExitCode::Done } else { ExitCode::Damaged })
     }
@@ -164,22 +168,25 @@ pub(in crate::commands) fn last_deletions(
 }
 
 /// How to read what was there before it was deleted.
-fn before_deletion(report: &KeyHistoryReport, selector: &Selector) -> Option<String> {
+fn before_deletion(report: &KeyHistoryReport, selector: &Selector) -> Option<Notice> {
     let several = !selector.is_single();
     let Deletions { cluster_id, before, keys, .. } = last_deletions(report, several)?;
     // The same revision can be there in two clusters.
     let other = Some(cluster_id).filter(|id| report.newest != Some(*id));
     let other = other.map(|id| format!("@{id}")).unwrap_or_default();
-    let key = selector.words().iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ");
-    let flag = if selector.prefix { " --prefix" } else { "" };
+    let command = Subcommand::SnapshotGet.command().value(format!("@r{before}{other}"));
+    let command = selector.words().iter().fold(command, SuggestedCommand::value);
+    let command = command.args(selector.prefix.then_some("--prefix"));
     let what = match (several, keys.len()) {
         (false, _) => "it was deleted".to_owned(),
         (true, 1) => "the last deletion".to_owned(),
         (true, count) => format!("the last {count} deletions"),
     };
-    Some(format!(
-        "`etcdr snapshot get @r{before}{other} {key}{flag}` shows what was there before {what}"
-    ))
+    Some(NoticeKind::HistoryBeforeDeletion.with(message![
+        command,
+        " shows what was there before ",
+        what
+    ]))
 }
 
 /// Where the harm of a deletion and those after it began: Kubernetes marks an object first, and a
@@ -285,7 +292,7 @@ mod tests {
                 newest: Some(ClusterId(1)),
             };
             let selector = Selector { keys: vec!["a".into()], prefix, ..Selector::default() };
-            let note = before_deletion(&report, &selector).unwrap();
+            let note = before_deletion(&report, &selector).unwrap().text;
             assert!(note.contains(&format!("get @r{expected} ")), "{rows:?}: {note}");
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use etcdr_node::{OwnProgram, Surroundings, free_urls};
 use etcdr_restore_engine::outfile::write_new;
+use etcdr_schemas::{Notice, NoticeKind};
 use reqwest::{Method, StatusCode};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -96,7 +97,7 @@ impl ApiServer {
     pub(super) async fn let_reader_in(
         &mut self,
         store: &Store<'_>,
-    ) -> Result<Option<String>, Error> {
+    ) -> Result<Option<Notice>, Error> {
         // Informers never finish where Secrets cannot be decrypted; all else can be read then.
         self.until(Method::GET, "/readyz?exclude=informer-sync", |code, _| code.is_success())
             .await?;
@@ -104,7 +105,10 @@ impl ApiServer {
             format!("/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/{READER}");
         let knows = |code: StatusCode, _: &str| code.is_success() || code == StatusCode::NOT_FOUND;
         if !self.until(Method::GET, &policy, knows).await?.is_success() {
-            return Ok(Some("`kubectl diff` needs an API server of 1.30 or later".to_owned()));
+            return Ok(Some(
+                NoticeKind::OpenDiffUnsupported
+                    .with("`kubectl diff` needs an API server of 1.30 or later"),
+            ));
         }
         store.put_role(true).await?;
         // A patch that changes nothing, should it come before the policy.

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::{DEFINITIONS, ObjectKind, PREFIXES, has_service};
 use etcdr_schemas::pb::etcd as pb;
+use etcdr_schemas::{Notice, NoticeKind};
 use serde_json::{Value, json};
 
 use super::Error;
@@ -59,13 +60,13 @@ impl<'a> Store<'a> {
     }
 
     /// A warning, where the first Secrets show that the API server cannot list them.
-    pub(super) async fn unreadable_secrets(&self) -> Result<Option<String>, Error> {
+    pub(super) async fn unreadable_secrets(&self) -> Result<Option<Notice>, Error> {
         let secrets = self.page("secrets/", &[]).await?;
         let unreadable =
             secrets.iter().any(|one| self.encryption.open(&one.key, &one.value).is_none());
         let warning = "Secrets are encrypted at rest, and cannot be read without their keys: \
                        --encryption-config FILE";
-        Ok(unreadable.then(|| warning.to_owned()))
+        Ok(unreadable.then(|| NoticeKind::OpenSecretsEncrypted.with(warning)))
     }
 
     /// `kubectl diff` is a dry run of a write, and RBAC cannot tell the two apart: so `dry_runs`

@@ -8,7 +8,9 @@ use std::fmt;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error, Identities, Ledger, ListedSegment, Repository};
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
-use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
+use etcdr_schemas::{
+    ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
+};
 
 use super::Memory;
 use crate::state::{SeenChanges, StateFolder};
@@ -31,18 +33,25 @@ pub struct MissingChanges {
 
 impl fmt::Display for MissingChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { base, first, last, .. } = self;
-        write!(
-            f,
-            "archived changes are gone from the repository: revisions {first} to {last}, after \
-             snapshot {base}. If that was meant, accept it on this machine: `etcdr repository \
-             accept --missing {base}`. If not, bring them back (versioning of the store), and find \
-             out who can delete"
-        )
+        f.write_str(&self.notice().text)
     }
 }
 
 impl MissingChanges {
+    /// Returns the warning about these changes.
+    #[must_use]
+    pub fn notice(&self) -> Notice {
+        let Self { base, first, last, .. } = self;
+        NoticeKind::ArchiveChangesMissing.with(message![
+            format!(
+                "archived changes are gone from the repository: revisions {first} to {last}, after \
+                 snapshot {base}. If that was meant, accept it on this machine: "
+            ),
+            Subcommand::RepositoryAccept.args(["--missing"]).value(base),
+            ". If not, bring them back (versioning of the store), and find out who can delete"
+        ])
+    }
+
     /// Whether a state of an etcd cluster came after them: the newest one is not lost then.
     #[must_use]
     pub fn is_before(

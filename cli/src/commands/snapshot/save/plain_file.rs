@@ -7,8 +7,8 @@ use clap::parser::ValueSource;
 use etcdr_operations::Work;
 use etcdr_operations::capture::Pace;
 use etcdr_operations::export::{self, Destination, LiveRequest};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::SavedFileReport;
+use etcdr_schemas::{ExitCode, HasNotices as _};
 use tokio::task::JoinSet;
 
 use crate::exit::CliError;
@@ -70,7 +70,8 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
     let saved =
         work.join_next().await.context("the capture ended early")?.map_err(Failure::other)?;
     let saved = saved.map_err(Failure::after(Work::Save))?;
-    saved.warnings.iter().for_each(|warning| output::say(format!("warning: {warning}")));
+    let warnings = saved.notices();
+    warnings.iter().for_each(output::notice);
     // The file is whole, and scripts for etcdctl take anything but 0 for a failure.
     if to_stdout {
         // stdout carries the snapshot: the report would end up in it.
@@ -85,8 +86,10 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
         endpoint: saved.endpoint,
         member_id: saved.member_id,
         cluster_id: saved.cluster_id,
-        warnings: saved.warnings,
-    };
+        warnings: Vec::new(),
+        notices: Vec::new(),
+    }
+    .with_notices(warnings);
     if !global.quiet && global.output == OutputFormat::Table {
         let SavedFileReport { size, revision, sha256, .. } = &report;
         output::say(format!("{size} bytes, revision {revision}, sha256 {sha256}"));

@@ -1,0 +1,190 @@
+//! Warnings and notes as typed values with stable codes.
+//!
+//! Create a [`Notice`] where the condition is detected, with [`NoticeKind::with`], and pass it on
+//! as a value. Decide by its code or level, never by its text.
+//!
+//! Reports and some public structs also expose the texts in fields such as `warnings` and `notes`.
+//! They implement [`HasNotices`], which derives those fields from the notices. A type without such
+//! fields only needs a `Vec<Notice>`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::message::{Message, MessagePart};
+
+mod kinds;
+
+pub use kinds::NoticeKind;
+
+/// A warning or a note.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Notice {
+    /// Stable code such as `snapshot.suspect`.
+    pub code: String,
+    /// Whether it is a warning or a note.
+    pub level: NoticeLevel,
+    /// The message for the user. Its wording may change.
+    pub text: String,
+    /// The parts of `text`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub text_parts: Vec<MessagePart>,
+}
+
+/// The level of a notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum NoticeLevel {
+    /// A condition that needs attention.
+    Warning,
+    /// Information that does not affect the exit code.
+    Note,
+}
+
+impl NoticeKind {
+    /// Creates a notice of this kind.
+    pub fn with(self, message: impl Into<Message>) -> Notice {
+        let (text, text_parts) = message.into().into_fields();
+        Notice { code: self.code().to_owned(), level: self.level(), text, text_parts }
+    }
+}
+
+impl Notice {
+    /// Returns whether the notice is of this kind.
+    #[must_use]
+    pub fn is(&self, kind: NoticeKind) -> bool {
+        self.code == kind.code()
+    }
+
+    /// Returns whether the notice is a warning.
+    #[must_use]
+    pub fn is_warning(&self) -> bool {
+        self.level == NoticeLevel::Warning
+    }
+
+    /// Returns `text` with typed commands.
+    #[must_use]
+    pub fn message(&self) -> Message {
+        Message::from_fields(&self.text, &self.text_parts)
+    }
+
+    /// Raises the level to a warning.
+    #[must_use]
+    pub fn into_warning(self) -> Self {
+        Self { level: NoticeLevel::Warning, ..self }
+    }
+
+    /// Puts `prefix` before the text.
+    #[must_use]
+    pub fn prefixed(self, prefix: impl Into<Message>) -> Self {
+        let (text, text_parts) = prefix.into().then(self.message()).into_fields();
+        Self { text, text_parts, ..self }
+    }
+}
+
+/// A type that has a `notices` field, and also exposes the texts in string fields.
+///
+/// Change these fields only through this trait: every method that writes derives the string fields
+/// from the notices. Implement it with [`has_notices!`](crate::has_notices!).
+pub trait HasNotices: Sized {
+    /// Returns one notice for each entry of the string fields, in the order they were added. An
+    /// entry without a typed counterpart, as in the JSON of an older version, is unclassified.
+    fn notices(&self) -> Vec<Notice>;
+
+    /// Replaces all notices. A notice is dropped if the type has no string field for it.
+    fn set_notices(&mut self, notices: Vec<Notice>);
+
+    /// Returns the notices of one level.
+    fn notices_at(&self, level: NoticeLevel) -> Vec<Notice> {
+        self.notices().into_iter().filter(|notice| notice.level == level).collect()
+    }
+
+    /// Appends a notice.
+    fn add_notice(&mut self, notice: Notice) {
+        self.add_notices([notice]);
+    }
+
+    /// Appends notices.
+    fn add_notices(&mut self, notices: impl IntoIterator<Item = Notice>) {
+        self.set_notices(self.notices().into_iter().chain(notices).collect());
+    }
+
+    /// Inserts notices before the existing ones.
+    fn prepend_notices(&mut self, notices: impl IntoIterator<Item = Notice>) {
+        self.set_notices(notices.into_iter().chain(self.notices()).collect());
+    }
+
+    /// Returns `self` with these notices appended.
+    #[must_use]
+    fn with_notices(mut self, notices: impl IntoIterator<Item = Notice>) -> Self {
+        self.add_notices(notices);
+        self
+    }
+}
+
+/// Implements [`HasNotices`], given the string field for each level:
+/// `has_notices!(Report { warnings: Warning, notes: Note })`.
+#[macro_export]
+macro_rules! has_notices {
+    ($type:ty { $($field:ident: $level:ident),+ }) => {
+        impl $crate::HasNotices for $type {
+            fn notices(&self) -> Vec<$crate::Notice> {
+                let fields = [$(($crate::NoticeLevel::$level, self.$field.as_slice())),+];
+                $crate::notice::reconcile(&self.notices, &fields)
+            }
+
+            fn set_notices(&mut self, notices: Vec<$crate::Notice>) {
+                $(self.$field = $crate::notice::TextField::from_notices(
+                    &notices,
+                    $crate::NoticeLevel::$level,
+                );)+
+                self.notices = notices;
+                self.notices = $crate::HasNotices::notices(self);
+            }
+        }
+    };
+}
+
+/// A string field that [`has_notices!`](crate::has_notices!) can derive from notices.
+#[doc(hidden)]
+pub trait TextField {
+    fn from_notices(notices: &[Notice], level: NoticeLevel) -> Self;
+}
+
+impl TextField for Vec<String> {
+    fn from_notices(notices: &[Notice], level: NoticeLevel) -> Self {
+        let matching = notices.iter().filter(|notice| notice.level == level);
+        matching.map(|notice| notice.text.clone()).collect()
+    }
+}
+
+impl TextField for Option<String> {
+    fn from_notices(notices: &[Notice], level: NoticeLevel) -> Self {
+        Vec::from_notices(notices, level).into_iter().next()
+    }
+}
+
+/// Returns exactly one notice for each string of `fields`, with its code from `typed` if present.
+#[doc(hidden)]
+#[must_use]
+pub fn reconcile(typed: &[Notice], fields: &[(NoticeLevel, &[String])]) -> Vec<Notice> {
+    let mut pending: Vec<_> =
+        fields.iter().map(|(level, texts)| (*level, texts.iter().peekable())).collect();
+    let mut notices = Vec::new();
+
+    for notice in typed {
+        if let Some((_, texts)) = pending.iter_mut().find(|(level, _)| *level == notice.level)
+            && texts.next_if_eq(&&notice.text).is_some()
+        {
+            notices.push(notice.clone());
+        }
+    }
+
+    for (level, texts) in pending {
+        let kind = match level {
+            NoticeLevel::Warning => NoticeKind::WarningUnclassified,
+            NoticeLevel::Note => NoticeKind::NoteUnclassified,
+        };
+        notices.extend(texts.map(|text| kind.with(text.clone())));
+    }
+    notices
+}

@@ -1,0 +1,336 @@
+//! The table of all warnings and notes.
+
+use super::NoticeLevel;
+
+macro_rules! notice_kinds {
+    ($(#[doc = $description:literal] $name:ident = $code:literal, $level:ident;)*) => {
+        /// A kind of warning or note.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum NoticeKind {
+            $(#[doc = $description] $name,)*
+        }
+
+        impl NoticeKind {
+            /// All kinds, sorted by code.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Returns the stable code. Codes are added, and never changed.
+            #[must_use]
+            pub const fn code(self) -> &'static str {
+                match self {
+                    $(Self::$name => $code,)*
+                }
+            }
+
+            /// Returns the level that a notice of this kind is created with.
+            #[must_use]
+            pub const fn level(self) -> NoticeLevel {
+                match self {
+                    $(Self::$name => NoticeLevel::$level,)*
+                }
+            }
+
+            /// Returns the description for the reference documentation.
+            #[must_use]
+            pub const fn description(self) -> &'static str {
+                match self {
+                    $(Self::$name => $description.trim_ascii(),)*
+                }
+            }
+        }
+    };
+}
+
+notice_kinds! {
+    /// The tools could not be installed on the host.
+    AgentHostToolsFailed = "agent.host_tools_failed", Warning;
+    /// Archived changes that this host has seen are missing.
+    ArchiveChangesMissing = "archive.changes_missing", Warning;
+    /// The latest recovery point cannot be restored.
+    ArchiveNotRestorable = "archive.not_restorable", Warning;
+    /// A corrupt segment of the change archive was skipped.
+    ArchiveSegmentSkipped = "archive.segment_skipped", Warning;
+    /// A corrupt base snapshot was skipped.
+    ArchiveSnapshotSkipped = "archive.snapshot_skipped", Warning;
+    /// More than one etcd cluster saves under the same name.
+    ClusterInterleaved = "cluster.interleaved", Warning;
+    /// The etcd cluster was not restored from its predecessor.
+    ClusterStartedEmpty = "cluster.started_empty", Warning;
+    /// The cluster name now belongs to another etcd cluster.
+    ClusterSwitched = "cluster.switched", Note;
+    /// The listing comes from the local cache.
+    ClustersCached = "clusters.cached", Note;
+    /// Only the first clusters of the repository are shown.
+    ClustersTruncated = "clusters.truncated", Note;
+    /// The requested state already applied, so nothing was changed.
+    CommandNoChange = "command.no_change", Warning;
+    /// zsh needs the directory in `fpath`.
+    CompletionsZshPath = "completions.zsh_path", Note;
+    /// A flag or environment variable overrides a setting.
+    ConfigOverridden = "config.overridden", Note;
+    /// The deletion log of the destination is unsigned or could not be written.
+    CopyDeletionLogIncomplete = "copy.deletion_log_incomplete", Warning;
+    /// Older external snapshots were not copied.
+    CopyOlderFiles = "copy.older_files", Warning;
+    /// The record of the copy is not signed.
+    CopyUnsigned = "copy.unsigned", Warning;
+    /// A snapshot was not deleted.
+    DeleteKept = "delete.kept", Warning;
+    /// Earlier drill reports could not be read.
+    DrillHistoryUnreadable = "drill.history_unreadable", Warning;
+    /// The drill report could not be stored.
+    DrillReportNotStored = "drill.report_not_stored", Warning;
+    /// A drill report is not trusted.
+    DrillReportUntrusted = "drill.report_untrusted", Warning;
+    /// The webhook request failed.
+    DrillWebhookFailed = "drill.webhook_failed", Warning;
+    /// A member has an active alarm.
+    EtcdAlarm = "etcd.alarm", Warning;
+    /// A request to etcd that the snapshot does not depend on failed.
+    EtcdQueryFailed = "etcd.query_failed", Warning;
+    /// Objects have unusable names or cannot be read.
+    ExternalInaccessible = "external.inaccessible", Note;
+    /// The listing of external snapshots was truncated.
+    ExternalListingTruncated = "external.listing_truncated", Note;
+    /// No object in the location is a snapshot.
+    ExternalNone = "external.none", Note;
+    /// Older objects were not examined.
+    ExternalNotExamined = "external.not_examined", Note;
+    /// Older external snapshots are not listed.
+    ExternalNotListed = "external.not_listed", Note;
+    /// The external snapshot that a name refers to.
+    ExternalResolved = "external.resolved", Note;
+    /// A newer external snapshot was skipped because it is unusable.
+    ExternalSkipped = "external.skipped", Warning;
+    /// An external snapshot is unusable.
+    ExternalUnusable = "external.unusable", Warning;
+    /// An earlier recovery point is restored than requested.
+    FallbackEarlierRevision = "fallback.earlier_revision", Warning;
+    /// An earlier snapshot is restored because the requested one is corrupt.
+    FallbackEarlierSnapshot = "fallback.earlier_snapshot", Warning;
+    /// Host files could not be stored.
+    FilesNotSaved = "files.not_saved", Warning;
+    /// A host file could not be read.
+    FilesSkipped = "files.skipped", Warning;
+    /// Host files are not saved because the repository is not encrypted.
+    FilesUnencrypted = "files.unencrypted", Warning;
+    /// Keys are read from a corrupt base snapshot.
+    GetCorruptBase = "get.corrupt_base", Warning;
+    /// The check of the snapshot file has a finding.
+    GetFinding = "get.finding", Note;
+    /// The revision and size of the printed value.
+    GetKey = "get.key", Note;
+    /// A range of revisions cannot be read.
+    GetUnreadableRevisions = "get.unreadable_revisions", Warning;
+    /// The command that shows the keys before their deletion.
+    HistoryBeforeDeletion = "history.before_deletion", Note;
+    /// A segment of the change archive is corrupt.
+    HistoryCorruptSegment = "history.corrupt_segment", Warning;
+    /// The reason why no change was found.
+    HistoryEmpty = "history.empty", Note;
+    /// A hold disappeared without being released on this host.
+    HoldMissing = "hold.missing", Warning;
+    /// A hold cannot be read, and still applies.
+    HoldUnreadable = "hold.unreadable", Warning;
+    /// The etcd cluster of an imported snapshot is unknown.
+    ImportClusterUnknown = "import.cluster_unknown", Note;
+    /// The imported snapshot belongs to another etcd cluster.
+    ImportOtherCluster = "import.other_cluster", Note;
+    /// The imported file is a raw database without a checksum.
+    ImportRawDatabase = "import.raw_database", Warning;
+    /// The time that an imported snapshot counts as taken at.
+    ImportTakenAt = "import.taken_at", Note;
+    /// The time of an imported snapshot is unknown.
+    ImportTimeUnknown = "import.time_unknown", Note;
+    /// The repository is inside another repository.
+    InitNested = "init.nested", Warning;
+    /// The operator key has not signed the recipients.
+    InitUnsigned = "init.unsigned", Warning;
+    /// This host has no state directory for the changed recipients.
+    KeysChangeNotSaved = "keys.change_not_saved", Warning;
+    /// `repository.recipients` overrides the changed recipients on this host.
+    KeysConfiguredRecipients = "keys.configured_recipients", Warning;
+    /// No configured identity can decrypt the snapshot.
+    KeysIdentityMismatch = "keys.identity_mismatch", Note;
+    /// The signing key is missing or does not match the public key.
+    KeysSigningMismatch = "keys.signing_mismatch", Warning;
+    /// The reason why a listed snapshot is marked as damaged.
+    ListCorrupt = "list.corrupt", Note;
+    /// `latest` is ambiguous because several etcd clusters use the name.
+    ListLatestAmbiguous = "list.latest_ambiguous", Note;
+    /// Some snapshots belong to another etcd cluster.
+    ListOtherCluster = "list.other_cluster", Note;
+    /// A manifest or another object is unusable.
+    ManifestUnusable = "manifest.unusable", Warning;
+    /// A warning that was recorded when the snapshot was taken.
+    ManifestWarning = "manifest.warning", Warning;
+    /// A member reports errors.
+    MemberErrors = "member.errors", Warning;
+    /// Audit reports, drill reports or holds cannot be read.
+    MetadataUnreadable = "metadata.unreadable", Note;
+    /// Archived changes after the snapshot cannot be restored.
+    NodeChangesExcluded = "node.changes_excluded", Warning;
+    /// A surviving member has a higher revision than the recovery point.
+    NodeNewerSurvivor = "node.newer_survivor", Warning;
+    /// Another recovery plan was already confirmed.
+    NodeOtherPlan = "node.other_plan", Warning;
+    /// A note that was recorded without a code, for example by an older version.
+    NoteUnclassified = "note.unclassified", Note;
+    /// The API server is too old for `kubectl diff`.
+    OpenDiffUnsupported = "open.diff_unsupported", Warning;
+    /// Every local user can connect to the temporary etcd.
+    OpenLocalAccess = "open.local_access", Note;
+    /// Secrets cannot be read without their encryption-at-rest keys.
+    OpenSecretsEncrypted = "open.secrets_encrypted", Warning;
+    /// The segment checksums match; no HashKV was recorded.
+    PitrChecksumsVerified = "pitr.checksums_verified", Note;
+    /// The HashKV matches that of a member.
+    PitrHashVerified = "pitr.hash_verified", Note;
+    /// The time of the next change.
+    PitrNextChange = "pitr.next_change", Note;
+    /// The next change was received late.
+    PitrNextChangeLate = "pitr.next_change_late", Note;
+    /// No changes are archived, so the name refers to a snapshot.
+    PitrNotArchived = "pitr.not_archived", Note;
+    /// The revision and base snapshot of the recovery point.
+    PitrResolved = "pitr.resolved", Note;
+    /// The storage backend denied all deletions.
+    PruneDeletionDenied = "prune.deletion_denied", Warning;
+    /// Objects were kept because they may belong to a snapshot.
+    PruneObjectsKept = "prune.objects_kept", Warning;
+    /// The deletion log is not signed.
+    PruneUnsigned = "prune.unsigned", Warning;
+    /// An abandoned host must stay off the network.
+    RecoverFenceHost = "recover.fence_host", Warning;
+    /// This host may still be recorded as stopped.
+    RecoverResumeNotRecorded = "recover.resume_not_recorded", Warning;
+    /// The current data could not be saved before the restore.
+    RecoverSaveFailed = "recover.save_failed", Warning;
+    /// The stop of this host could not be recorded in the repository.
+    RecoverStopNotRecorded = "recover.stop_not_recorded", Note;
+    /// The list of stopped hosts cannot be read.
+    RecoverStopsUnreadable = "recover.stops_unreadable", Warning;
+    /// The primary repository cannot be read, so a replica is used.
+    ReplicaFailover = "replica.failover", Warning;
+    /// The recovery point is read from the repository with the newest state.
+    ReplicaNewest = "replica.newest", Note;
+    /// `etcdr.json` differs from the local state.
+    RepositoryChanged = "repository.changed", Warning;
+    /// This host uses the repository for the first time.
+    RepositoryFirstUse = "repository.first_use", Note;
+    /// Snapshots with the former repository ID are rejected.
+    RepositoryFormerIdNotRecorded = "repository.former_id_not_recorded", Warning;
+    /// None of the newest snapshots is usable on first use of the repository.
+    RepositoryNoUsableSnapshot = "repository.no_usable_snapshot", Warning;
+    /// The newest snapshot has other recipients than `etcdr.json`.
+    RepositoryRecipientsDiffer = "repository.recipients_differ", Warning;
+    /// Alarms stay active in the restored cluster.
+    RestoreAlarmsKept = "restore.alarms_kept", Warning;
+    /// A directory keeps its owner, mode and attributes.
+    RestoreAttributesKept = "restore.attributes_kept", Note;
+    /// The new files could not get the owner or attributes of the old ones.
+    RestoreAttributesNotKept = "restore.attributes_not_kept", Warning;
+    /// Authentication is disabled in the restored cluster.
+    RestoreAuthDropped = "restore.auth_dropped", Note;
+    /// The time that the dry run took to build the database.
+    RestoreBuildTime = "restore.build_time", Note;
+    /// The WAL of the source has changes that its database lacks.
+    RestoreChangesOnlyInWal = "restore.changes_only_in_wal", Note;
+    /// The snapshot contains a CORRUPT alarm.
+    RestoreCorruptAlarm = "restore.corrupt_alarm", Warning;
+    /// The cluster token is etcd's default.
+    RestoreDefaultToken = "restore.default_token", Note;
+    /// A mount point or symbolic link is filled in place.
+    RestoreDirectoryInPlace = "restore.directory_in_place", Note;
+    /// The new cluster has an even number of members.
+    RestoreEvenMembers = "restore.even_members", Warning;
+    /// The check of the restored database has a finding.
+    RestoreFinding = "restore.finding", Warning;
+    /// Keys or revisions are excluded, so HashKV differs from the source.
+    RestoreHashChanges = "restore.hash_changes", Note;
+    /// The checksum of the source is not verified.
+    RestoreHashCheckSkipped = "restore.hash_check_skipped", Note;
+    /// An implausibly high revision is ignored for the bump.
+    RestoreImplausibleRevision = "restore.implausible_revision", Warning;
+    /// The change archive has changes after the snapshot.
+    RestoreLaterChanges = "restore.later_changes", Note;
+    /// Leases are dropped, so no key expires.
+    RestoreLeasesDropped = "restore.leases_dropped", Note;
+    /// The default peer URL is not reachable from other hosts.
+    RestoreLocalPeerUrl = "restore.local_peer_url", Note;
+    /// The member name or peer URL was inferred.
+    RestoreMemberInferred = "restore.member_inferred", Note;
+    /// The snapshot contains a NOSPACE alarm, which is cleared.
+    RestoreNospaceAlarm = "restore.nospace_alarm", Warning;
+    /// The source could not be compared with the newest state.
+    RestoreNotCompared = "restore.not_compared", Note;
+    /// The old WAL is in another directory, and etcd could replay it.
+    RestoreOldWalElsewhere = "restore.old_wal_elsewhere", Warning;
+    /// The old WAL was not found, and etcd could replay it.
+    RestoreOldWalNotFound = "restore.old_wal_not_found", Warning;
+    /// Users and roles are older than the recovery point.
+    RestoreOlderAuth = "restore.older_auth", Warning;
+    /// Other members must be restored on their own hosts.
+    RestoreOtherMembers = "restore.other_members", Note;
+    /// The new files belong to the current user.
+    RestoreOwner = "restore.owner", Note;
+    /// The source is a raw database without a checksum.
+    RestoreRawDatabase = "restore.raw_database", Note;
+    /// The receipt could not be written.
+    RestoreReceiptNotWritten = "restore.receipt_not_written", Warning;
+    /// The new revision is not above that of the replaced data directory.
+    RestoreRevisionBelowReplaced = "restore.revision_below_replaced", Note;
+    /// The revision is not bumped.
+    RestoreRevisionNotBumped = "restore.revision_not_bumped", Note;
+    /// A member has more than one peer URL.
+    RestoreSeveralPeerUrls = "restore.several_peer_urls", Warning;
+    /// Higher revisions of unusable manifests are ignored for the bump.
+    RestoreUntrustedRevisions = "restore.untrusted_revisions", Warning;
+    /// The WAL is written inside the data directory.
+    RestoreWalInside = "restore.wal_inside", Note;
+    /// The WAL moves out of the data directory.
+    RestoreWalMoved = "restore.wal_moved", Note;
+    /// The revision of the etcd cluster was rolled back.
+    RevisionWentBack = "revision.went_back", Warning;
+    /// The schedules are paused for this agent only.
+    SchedulePaused = "schedule.paused", Note;
+    /// The schedules are paused for all agents.
+    SchedulePausedForAll = "schedule.paused_for_all", Note;
+    /// Another pause still applies to the schedule.
+    ScheduleStillPaused = "schedule.still_paused", Warning;
+    /// The data of a snapshot is missing or has the wrong size.
+    SnapshotDataMissing = "snapshot.data_missing", Warning;
+    /// The members have different data, and each version was saved.
+    SnapshotNoMajority = "snapshot.no_majority", Warning;
+    /// The snapshot may be inconsistent or outdated.
+    SnapshotSuspect = "snapshot.suspect", Warning;
+    /// The storage backend does not list a snapshot yet.
+    SnapshotUnlisted = "snapshot.unlisted", Warning;
+    /// The snapshot is not signed, but the previous one is.
+    SnapshotUnsigned = "snapshot.unsigned", Note;
+    /// Newer snapshots were skipped because their signatures are not trusted.
+    SnapshotUntrustedSkipped = "snapshot.untrusted_skipped", Warning;
+    /// A snapshot that this host has seen is missing or was changed.
+    SnapshotsMissing = "snapshots.missing", Warning;
+    /// This host has no state directory.
+    StateNoDirectory = "state.no_directory", Note;
+    /// The recipients could not be saved in the local state.
+    StateNotWritten = "state.not_written", Note;
+    /// The local state cannot be read.
+    StateUnreadable = "state.unreadable", Note;
+    /// The identity that a restore needs.
+    StatusIdentityNeeded = "status.identity_needed", Note;
+    /// The latest recovery point in the repository.
+    StatusLatestRecoveryPoint = "status.latest_recovery_point", Note;
+    /// The repository has no recovery point for the cluster.
+    StatusNoRecoveryPoint = "status.no_recovery_point", Note;
+    /// The repository cannot be read.
+    StatusRepositoryUnreachable = "status.repository_unreachable", Note;
+    /// The storage backend does not support conditional writes.
+    StoreUnconditional = "store.unconditional", Warning;
+    /// The UTC time that an argument refers to.
+    TimeResolved = "time.resolved", Note;
+    /// A warning that was recorded without a code, for example by an older version.
+    WarningUnclassified = "warning.unclassified", Warning;
+}
