@@ -26,6 +26,9 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// Result of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// The `operation` of an [`Error::Store`] for a failed write. It also appears in the message.
+pub(crate) const WRITE: &str = "write";
+
 /// Everything that can go wrong with a repository.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -320,6 +323,8 @@ pub enum Error {
         key: String,
         /// What is wrong.
         reason: String,
+        /// Whether a compressed file or an archive ends before its last byte.
+        truncated: bool,
     },
     /// A manifest that cannot be used.
     #[error("{key}: {source}")]
@@ -336,6 +341,8 @@ pub enum Error {
         path: String,
         /// What is wrong with it.
         reason: String,
+        /// Whether the end of the archive is missing or corrupt.
+        truncated: bool,
     },
 
     /// The caller's own stage refused the bytes.
@@ -382,7 +389,7 @@ impl Error {
     }
 
     pub(crate) fn damaged(key: impl std::fmt::Display, reason: impl Into<String>) -> Self {
-        Self::Damaged { key: key.to_string(), reason: reason.into() }
+        Self::Damaged { key: key.to_string(), reason: reason.into(), truncated: false }
     }
 
     /// The store's fault, where it is one.
@@ -399,7 +406,7 @@ impl Error {
     /// nothing of that.
     #[must_use]
     pub fn is_refused_write(&self) -> bool {
-        matches!(self, Self::Store { operation: "write", fault, .. } if !fault.passes())
+        matches!(self, Self::Store { operation: WRITE, fault, .. } if !fault.passes())
     }
 
     /// Takes this crate's error back out of an `io::Error`; any other one means damaged data.
@@ -513,6 +520,26 @@ fn recipients() -> Message {
 
 const AGAIN: &str = "Run the command again.";
 
+fn missing_recipient_advice() -> Message {
+    message![
+        "Name one with --recipient (",
+        Subcommand::Keygen.args(["--dir", "DIR"]),
+        " makes a pair), or say --no-encryption."
+    ]
+}
+
+fn key_file_advice() -> Message {
+    message![
+        "Give the file that ",
+        Subcommand::Keygen.args(["--dir", "DIR"]),
+        ", age-keygen or minisign wrote."
+    ]
+}
+
+fn changed_report_advice() -> Message {
+    message!["Find out who changed it. ", Subcommand::Audit, " looks at everything again."]
+}
+
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         use ExitCode::{Claimed, Damaged, Failed, Key, NotCovered, RepositoryMissing, Usage};
@@ -528,14 +555,7 @@ impl Diagnose for Error {
             | Self::Manifest { source: ManifestError::UnknownFormat(_), .. } => {
                 permanent(Failed, NEWER)
             }
-            Self::NoRecipients => permanent(
-                Usage,
-                message![
-                    "Name one with --recipient (",
-                    Subcommand::Keygen.args(["--dir", "DIR"]),
-                    " makes a pair), or say --no-encryption."
-                ],
-            ),
+            Self::NoRecipients => permanent(Usage, missing_recipient_advice()),
             Self::BadRecipient { .. } => permanent(Usage, give_recipient()),
             Self::BadName { .. } => permanent(Usage, NAMES),
             Self::UnknownSnapshot { .. } | Self::AmbiguousSnapshot { .. } => {
@@ -551,25 +571,11 @@ impl Diagnose for Error {
                 permanent(Claimed, "Look at what the other process wrote before trying again.")
             }
             Self::NoIdentity { .. } | Self::WrongIdentity { .. } => permanent(Key, GIVE_IDENTITY),
-            Self::BadKey { .. } => permanent(
-                Key,
-                message![
-                    "Give the file that ",
-                    Subcommand::Keygen.args(["--dir", "DIR"]),
-                    ", age-keygen or minisign wrote."
-                ],
-            ),
+            Self::BadKey { .. } => permanent(Key, key_file_advice()),
             Self::UntrustedRecipients { .. } => permanent(Key, say_recipients()),
             Self::Unsigned { .. } | Self::BadSignature { .. } => permanent(Key, WHO_WROTE),
             Self::Encrypt { .. } => permanent(Key, recipients()),
-            Self::BadReportSignature { .. } => permanent(
-                Damaged,
-                message![
-                    "Find out who changed it. ",
-                    Subcommand::Audit,
-                    " looks at everything again."
-                ],
-            ),
+            Self::BadReportSignature { .. } => permanent(Damaged, changed_report_advice()),
             Self::ImageMissing { .. } | Self::Manifest { .. } => {
                 permanent(Damaged, another_snapshot())
             }

@@ -9,6 +9,7 @@ use object_store::path::Path;
 use tokio::runtime::Handle;
 
 use crate::catalog::Recent;
+use crate::error::WRITE;
 use crate::error::{Error, Result, StoreFault};
 use crate::image::opened::StoredBytes;
 use crate::image::seal::Tap;
@@ -207,7 +208,7 @@ impl Repository {
     /// the error is another one.
     async fn taken_back(&self, place: &Path, id: SnapshotId, error: Error) -> Error {
         let refused = match &error {
-            Error::Store { operation, .. } => *operation == "write" && error.is_permanent(),
+            Error::Store { operation, .. } => *operation == WRITE && error.is_permanent(),
             _ => matches!(error, Error::AlreadyExists { .. }),
         };
         if refused {

@@ -115,21 +115,21 @@ fn failed(path: &Path, error: io::Error) -> Error {
     match uncarry(error) {
         Ok(ours) => ours,
         Err(source) if source.raw_os_error().is_some() => Error::File { path, source },
-        Err(source) if is_too_much(&source) => Error::Archive { path, reason: source.to_string() },
+        Err(source) if is_too_much(&source) => {
+            Error::Archive { path, reason: source.to_string(), truncated: false }
+        }
         Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => {
-            Error::damaged(&path, format!("it cannot be unpacked: {ENDS_EARLY} ({source})"))
+            let reason = format!("it cannot be unpacked: it ends early ({source})");
+            Error::Damaged { key: path, reason, truncated: true }
         }
         Err(source) => Error::damaged(&path, format!("it cannot be unpacked: {source}")),
     }
 }
 
-const ENDS_EARLY: &str = "it ends early";
-
 /// Whether an error says that the end of a packed file is missing.
 #[must_use]
 pub fn ends_early(error: &Error) -> bool {
-    matches!(error, Error::Damaged { reason, .. } | Error::Archive { reason, .. }
-        if reason.contains(ENDS_EARLY))
+    matches!(error, Error::Damaged { truncated: true, .. } | Error::Archive { truncated: true, .. })
 }
 
 fn is_too_much(error: &io::Error) -> bool {
@@ -152,7 +152,11 @@ impl Input<'_> {
     }
 
     fn refused(&self, reason: impl Into<String>) -> Error {
-        Error::Archive { path: self.path.display().to_string(), reason: reason.into() }
+        Error::Archive {
+            path: self.path.display().to_string(),
+            reason: reason.into(),
+            truncated: false,
+        }
     }
 
     /// Unwraps layers until none is left.
@@ -233,9 +237,11 @@ enum Unwrapped {
 /// handed out.
 fn zip(source: &Input<'_>, file: File) -> Result<PlainChunks> {
     let candidates = zip_entries(&file).map_err(|error| match error {
-        ZipError::InvalidArchive(_) => {
-            source.refused(format!("{ENDS_EARLY}, or its directory is damaged ({error})"))
-        }
+        ZipError::InvalidArchive(_) => Error::Archive {
+            path: source.path.display().to_string(),
+            reason: format!("it ends early, or its directory is damaged ({error})"),
+            truncated: true,
+        },
         _ => source.refused(error.to_string()),
     })?;
     let choice = choose_entry(candidates).map_err(|error| source.refused(error.to_string()))?;

@@ -245,7 +245,7 @@ pub async fn confirmed(
     lost: ClusterId,
 ) -> Result<Option<RecoveryPlan>, Error> {
     repository.recovery_plan(cluster, lost).await.map_err(|error| match error {
-        etcdr_repository::Error::Damaged { key, reason } => Error::NoPlan { key, reason },
+        etcdr_repository::Error::Damaged { key, reason, .. } => Error::NoPlan { key, reason },
         other => other.into(),
     })
 }

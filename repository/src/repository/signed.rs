@@ -10,6 +10,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
 
 use super::Repository;
+use crate::error::WRITE;
 use crate::error::{Error, Result, StoreFault};
 use crate::keys::Recipients;
 use crate::layout;
@@ -174,7 +175,7 @@ async fn is_kept(
     retried(patience, || async {
         let options = PutOptions::from(PutMode::Create);
         let again = store.put_opts(key, PutPayload::from(json.clone()), options);
-        match in_time(patience, "write", key, again).await {
+        match in_time(patience, WRITE, key, again).await {
             Ok(_) => Ok(false),
             // Exists, or a store that lets nobody write over anything.
             Err(error) if error.store_fault().is_some_and(StoreFault::is_withheld) => Ok(true),

@@ -12,6 +12,7 @@ use object_store::{
 };
 use tokio::time::Instant;
 
+use crate::error::WRITE;
 use crate::error::{Error, Result, StoreFault};
 use crate::store::retry::{Patience, in_time, retried};
 
@@ -208,7 +209,7 @@ impl Writer<'_> {
     async fn put(&self) -> Result<Proven> {
         let acknowledged = retried(self.patience, || async {
             let put = self.store.put(self.key, PutPayload::from(self.bytes.clone()));
-            in_time(self.patience, "write", self.key, put).await.map(drop)
+            in_time(self.patience, WRITE, self.key, put).await.map(drop)
         });
         acknowledged.await?;
         self.read_back().await
@@ -229,7 +230,7 @@ impl Writer<'_> {
             Some(Found::Others) => "it gives other bytes back",
             None => "it has no such object",
         };
-        Err(not_as_written("write", self.key, what))
+        Err(not_as_written(WRITE, self.key, what))
     }
 
     /// `None` when the store has acknowledged it, and nobody has looked yet.
@@ -237,7 +238,7 @@ impl Writer<'_> {
         let options = PutOptions::from(mode.clone());
         let payload = PutPayload::from(self.bytes.clone());
         let put = self.store.put_opts(self.key, payload, options);
-        let Err(error) = in_time(self.patience, "write", self.key, put).await else {
+        let Err(error) = in_time(self.patience, WRITE, self.key, put).await else {
             return Ok(None);
         };
         let exists = error.store_fault() == Some(StoreFault::Exists);
@@ -292,7 +293,7 @@ fn not_as_written(operation: &'static str, key: &Path, what: &'static str) -> Er
 
 fn conflict(key: &Path) -> Error {
     let source = "<Code>OperationAborted</Code>".into();
-    Error::store("write", key, object_store::Error::Generic { store: "etcdr", source })
+    Error::store(WRITE, key, object_store::Error::Generic { store: "etcdr", source })
 }
 
 // Bounds of one listing: a store whose listing never ends must not keep anybody for ever.

@@ -149,7 +149,9 @@ fn of_engine(error: EngineError, key: &str) -> RepositoryError {
     };
     match carried {
         Some(error) => error,
-        None if is_damage => RepositoryError::Damaged { key: key.to_owned(), reason },
+        None if is_damage => {
+            RepositoryError::Damaged { key: key.to_owned(), reason, truncated: false }
+        }
         None => RepositoryError::Worker(reason),
     }
 }
