@@ -147,7 +147,7 @@ fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
         kept: Vec::new(),
     };
     for one in all {
-        let worse = one.run.verdict > report.verdict || report.summary.is_empty();
+        let worse = one.run.verdict > report.verdict || report.scenarios.is_empty();
         if worse {
             report.verdict = one.run.verdict;
             report.summary = format!("{}: {}", report.cluster, one.run.summary);

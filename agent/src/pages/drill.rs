@@ -32,7 +32,7 @@ pub fn render_drill(report: &DrillReport, history: &DrillHistory, now: DateTime<
         facts(&mut html, report, &proven);
     }
     for run in report.scenarios.iter().take(MAX_RUNS) {
-        rehearsed(&mut html, run, !report.summary.ends_with(&run.summary));
+        rehearsed(&mut html, run, report.deciding_run() != Some(run));
     }
     draw_history(&mut html, report, history, now);
     footer(&mut html, report, now);

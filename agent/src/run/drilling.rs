@@ -9,6 +9,8 @@ use chrono::{DateTime, Utc};
 use etcdr_node::{OwnProgram, Surroundings};
 use etcdr_operations::settings::Settings;
 use etcdr_repository::{Repository, Slot};
+use etcdr_schemas::escape;
+use etcdr_schemas::report::ErrorReport;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -30,7 +32,8 @@ const GIVES_WAY: usize = 3;
 pub struct DrillProgram {
     /// The program.
     pub program: PathBuf,
-    /// Its arguments; the name of the agent is added.
+    /// Its arguments; the name of the agent is added. Include `--output json`, so that the agent
+    /// can read the error of a failed drill.
     pub args: Vec<String>,
     /// Its environment, and what makes it end with us.
     pub surroundings: Surroundings,
@@ -179,8 +182,10 @@ pub(crate) fn judge(code: Option<i32>, stderr: &str) -> Result<(), Error> {
     if matches!(code, Some(0 | 3 | 20)) {
         return Ok(());
     }
-    let reason = stderr.lines().find_map(|line| line.strip_prefix("error: "));
-    let reason = reason.unwrap_or("its report may say why").chars().take(500).collect();
+    let report =
+        stderr.lines().rev().find_map(|line| serde_json::from_str::<ErrorReport>(line).ok());
+    let reason = report.map(|report| escape(&report.error).into_owned());
+    let reason = reason.as_deref().unwrap_or("its report may say why").chars().take(500).collect();
     Err(Error::DrillEnded { reason })
 }
 
@@ -194,7 +199,8 @@ mod tests {
             assert!(judge(Some(code), "error: x").is_ok(), "{code}");
         }
         for code in [Some(1), Some(10), Some(12), Some(64), Some(130), None] {
-            let error = judge(code, "planting\nerror: no etcd\n next: x").unwrap_err();
+            let report = r#"{"error":"no etcd","safe":"","next":"","exit_code":1}"#;
+            let error = judge(code, &format!("error: a log line\n{report}")).unwrap_err();
             assert!(error.to_string().contains("no etcd"), "{error}");
         }
     }

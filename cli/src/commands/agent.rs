@@ -214,7 +214,9 @@ fn drills(config: &Path) -> Result<DrillProgram> {
     let environment = std::env::vars_os().filter(|(name, _)| !over(name)).collect();
     Ok(DrillProgram {
         program: "/proc/self/exe".into(),
-        args: ["drill", "--quiet", "--config", &config].map(str::to_owned).to_vec(),
+        args: ["drill", "--quiet", "--output", "json", "--config", &config]
+            .map(str::to_owned)
+            .to_vec(),
         surroundings: Surroundings {
             environment,
             starter: Some(child::starter()),

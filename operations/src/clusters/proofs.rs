@@ -128,7 +128,7 @@ impl Proofs {
         }
         let Some(drill) = &self.drill else { return };
         (status.drilled_at, status.drill) = (Some(drill.started_at), Some(drill.verdict));
-        let outcome = drill.summary.split_once(": ").map_or("", |(_cluster, rest)| rest);
+        let outcome = drill.deciding_run().map_or(&drill.summary, |run| &run.summary);
         match drill.verdict {
             DrillVerdict::BackupBad => status.add(ProblemKind::Damaged, outcome),
             DrillVerdict::NotCarriedOut => {

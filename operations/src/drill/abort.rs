@@ -98,6 +98,7 @@ impl Abort {
                 .into_iter()
                 .filter(|text| !text.is_empty())
                 .reduce(|next, detail| format!("{next}\n{detail}")),
+            skipped: (self.blame == Blame::Surroundings).then_some(false),
         }
     }
 

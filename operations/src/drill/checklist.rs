@@ -60,7 +60,8 @@ impl Checklist {
         found: String,
         note: Option<String>,
     ) {
-        self.0.push(DrillCheck { name: name.to_owned(), outcome, expected, found, note });
+        let skipped = (outcome == DrillOutcome::Unchecked).then_some(true);
+        self.0.push(DrillCheck { name: name.to_owned(), outcome, expected, found, note, skipped });
     }
 
     pub(super) fn verdict(&self) -> DrillVerdict {

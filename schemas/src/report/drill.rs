@@ -125,6 +125,22 @@ pub struct DrillCheck {
     /// What a person must know besides: why it was not checked, or where to look.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// For an unchecked check: `true` if there was nothing to compare with, `false` if an error
+    /// prevented it. Optional.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<bool>,
+}
+
+impl DrillCheck {
+    /// Returns whether the check was skipped because there was nothing to compare with.
+    #[must_use]
+    pub fn is_skipped(&self) -> bool {
+        // Stored reports without `skipped` have this value. It is part of their format.
+        const LEGACY_FOUND: &str = "not compared";
+
+        self.outcome == DrillOutcome::Unchecked
+            && self.skipped.unwrap_or(self.found == LEGACY_FOUND)
+    }
 }
 
 /// What came out of one comparison.

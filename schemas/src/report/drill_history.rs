@@ -156,6 +156,12 @@ impl DrillReport {
         self.scenarios.iter().filter(|_| !bad).find_map(DrillRun::proven)
     }
 
+    /// Returns the scenario that determines the verdict and the summary of the drill.
+    #[must_use]
+    pub fn deciding_run(&self) -> Option<&DrillRun> {
+        self.scenarios.iter().find(|run| run.verdict == self.verdict)
+    }
+
     /// The drill in a few words.
     #[must_use]
     pub fn summarised(&self) -> DrillSummary {

@@ -96,9 +96,7 @@ fn table(checks: &[DrillCheck]) -> String {
         // What passed needs no second number.
         let text = match check.outcome {
             DrillOutcome::Passed => check.found.clone(),
-            DrillOutcome::Unchecked if check.found == "not compared" => {
-                check.note.clone().unwrap_or_default()
-            }
+            _ if check.is_skipped() => check.note.clone().unwrap_or_default(),
             _ => format!("{}; expected: {}", check.found, check.expected),
         };
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
