@@ -222,7 +222,7 @@ pub async fn delete(
             id: *id,
             stored_size: inventory.entries.get(id).map_or(0, |known| known.stored_size),
             action: PruneAction::Delete,
-            reasons: vec![PruneReason { rule: PruneRule::Asked, detail }],
+            reasons: vec![PruneReason::new(PruneRule::Asked, detail)],
             outcome: Some(outcome),
         });
     }

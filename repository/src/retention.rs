@@ -147,7 +147,7 @@ pub fn replaced(
             (PruneAction::Delete, PruneRule::Replaced, detail)
         }
     };
-    Verdict { candidate: *old, action, reasons: vec![PruneReason { rule, detail }] }
+    Verdict { candidate: *old, action, reasons: vec![PruneReason::new(rule, detail)] }
 }
 
 /// Says of which etcd cluster a snapshot is a newest one, where there are several.
@@ -157,6 +157,8 @@ fn name_cluster(reasons: Option<&mut Vec<PruneReason>>, cluster_id: Option<Clust
         cluster_id.map_or("an unknown etcd cluster".to_owned(), |id| format!("etcd cluster {id}"));
     for reason in reasons.into_iter().flatten() {
         if !matches!(reason.rule, Future | Held | NoRule) {
+            reason.cluster_id = cluster_id;
+            reason.rule_detail = cluster_id.map(|_| reason.detail.clone());
             reason.detail.push_str(&format!(" of {of}"));
         }
     }
@@ -191,7 +193,7 @@ type Reasons = BTreeMap<SnapshotId, Vec<PruneReason>>;
 fn add(reasons: &mut Reasons, id: SnapshotId, rule: PruneRule, detail: String) {
     let list = reasons.entry(id).or_default();
     if list.iter().all(|reason| reason.rule != rule) {
-        list.push(PruneReason { rule, detail });
+        list.push(PruneReason::new(rule, detail));
     }
 }
 
@@ -311,15 +313,15 @@ fn judge(
     if oversize.contains(&candidate.id) {
         let size = policy.retention.max_total_size.unwrap_or_default();
         let detail = format!("all images together are larger than {size}");
-        found = vec![PruneReason { rule: PruneRule::MaxTotalSize, detail }];
+        found = vec![PruneReason::new(PruneRule::MaxTotalSize, detail)];
         action = PruneAction::Delete;
     } else if found.is_empty() {
         let detail = "no rule keeps it".to_owned();
-        found.push(PruneReason { rule: PruneRule::Unneeded, detail });
+        found.push(PruneReason::new(PruneRule::Unneeded, detail));
         action = PruneAction::Delete;
     }
     if let Some(detail) = holds.get(&candidate.id).and_then(HoldState::expired) {
-        found.push(PruneReason { rule: PruneRule::HoldExpired, detail });
+        found.push(PruneReason::new(PruneRule::HoldExpired, detail));
     }
     Verdict { candidate, action, reasons: found }
 }

@@ -203,13 +203,15 @@ fn human(report: &PruneReport) -> String {
 
 /// All reasons. Where each ends with the same cluster, that is said once.
 fn why(row: &PrunedSnapshot) -> String {
-    let reasons: Vec<&str> = row.reasons.iter().map(|reason| reason.detail.as_str()).collect();
-    let of = reasons.first().and_then(|first| first.get(first.rfind(" of etcd cluster ")?..));
-    let short = |of: &str| -> Option<String> {
-        let cut: Option<Vec<_>> = reasons.iter().map(|reason| reason.strip_suffix(of)).collect();
-        Some(format!("{} ({})", cut?.join("; "), of.trim_start_matches(" of ")))
-    };
-    of.and_then(short).unwrap_or_else(|| reasons.join("; "))
+    let cluster_id = row.reasons.first().and_then(|reason| reason.cluster_id);
+    let rules: Option<Vec<_>> =
+        row.reasons.iter().map(|reason| reason.rule_detail.as_deref()).collect();
+    if let Some((cluster_id, rules)) = cluster_id.zip(rules) {
+        return format!("{} (etcd cluster {cluster_id})", rules.join("; "));
+    }
+
+    let details: Vec<&str> = row.reasons.iter().map(|reason| reason.detail.as_str()).collect();
+    details.join("; ")
 }
 
 /// What is decided, or what came of it.

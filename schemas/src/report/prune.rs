@@ -8,6 +8,7 @@ use super::{PrunedStream, Unusable};
 use crate::Notice;
 use crate::config::Retention;
 use crate::hold::Hold;
+use crate::ids::ClusterId;
 use crate::ids::{ClusterName, SnapshotId};
 use crate::units::Span;
 
@@ -90,6 +91,20 @@ pub struct PruneReason {
     pub rule: PruneRule,
     /// The rule in words, e.g. `newest of day 2026-11-22`.
     pub detail: String,
+    /// The etcd cluster that the rule was applied to, if the repository has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<ClusterId>,
+    /// `detail` without the name of that cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rule_detail: Option<String>,
+}
+
+impl PruneReason {
+    /// Creates a reason that does not name an etcd cluster.
+    #[must_use]
+    pub const fn new(rule: PruneRule, detail: String) -> Self {
+        Self { rule, detail, cluster_id: None, rule_detail: None }
+    }
 }
 
 /// A rule that keeps or deletes a snapshot.
