@@ -64,6 +64,9 @@ pub const OBJECT_DAMAGED: FindingKind = damaged("object.damaged");
 pub const CONTENT_DAMAGED: FindingKind = damaged("content.damaged");
 /// The database in it cannot be read.
 pub const STRUCTURE_DAMAGED: FindingKind = damaged("structure.damaged");
+/// The findings whose advice is [`use_another`].
+pub const DAMAGED_KINDS: [FindingKind; 4] =
+    [MANIFEST_DAMAGED, OBJECT_DAMAGED, CONTENT_DAMAGED, STRUCTURE_DAMAGED];
 /// A manifest that this one follows is gone or was exchanged; this snapshot may still be sound.
 pub const CHAIN_BROKEN: FindingKind = FindingKind {
     code: "manifest.chain.broken",
@@ -269,7 +272,7 @@ async fn object_level(
         Err(error) => run.note_error(OBJECT_DAMAGED, Level::Object, &image.key, error)?,
     }
     match repository.sealed_host_files(manifest).await {
-        Err(RepositoryError::Damaged { key, reason }) => {
+        Err(RepositoryError::Damaged { key, reason, .. }) => {
             run.report.findings.push(FILES_UNUSABLE.at(key, reason));
         }
         other => drop(other?),

@@ -175,7 +175,7 @@ impl Args {
                 output::say(advice.to_string());
             }
             output::say(" safe: Looking changed nothing; other snapshots are not affected.");
-            output::say(format!(" next: {}", verify::USE_ANOTHER));
+            output::say(format!(" next: {}", verify::use_another()));
         }
         output::print(global.output, report, |report| human(report, from))?;
         Ok(code)
@@ -305,7 +305,8 @@ fn say_findings(findings: &[Finding]) {
         }
         // What the whole report ends with is not said twice.
         let is_last = findings.peek().is_none_or(|next| next.code != finding.code);
-        if is_last && finding.advice != verify::USE_ANOTHER {
+        let has_general_advice = verify::DAMAGED_KINDS.iter().any(|kind| kind.code == code);
+        if is_last && !has_general_advice {
             output::say(format!("    {}", finding.advice));
         }
     }
@@ -316,12 +317,13 @@ fn human(report: &VerifyReport, from: Level) -> String {
     // Each level is looked at when those before it have passed.
     let mut failed = false;
     let levels = Level::ALL.iter().filter(asked).map(|level| {
-        let state = match report.passed.contains(level) {
+        let passed = report.passed.contains(level);
+        let state = match passed {
             true => "ok",
             false if failed => "not reached",
             false => "FAILED",
         };
-        failed |= state == "FAILED";
+        failed |= !passed;
         format!("{:<10} {state}", level.name())
     });
     let verdict = if report.ok { "good" } else { "DAMAGED" };

@@ -3,6 +3,8 @@
 
 use std::fmt::Write as _;
 
+use etcdr_operations::verify;
+use etcdr_schemas::Message;
 use etcdr_schemas::report::inspect::{
     BucketFacts, DigestState, Form, KeyFacts, MetaPage, PrefixFacts, Prefixes, Recovery, Space,
 };
@@ -14,17 +16,16 @@ use crate::output::{bytes, table};
 const PREFIX: usize = 48;
 
 /// What to do about damage.
-pub(super) fn next(report: &InspectReport) -> String {
+pub(super) fn next(report: &InspectReport) -> Message {
     let other = report.recovery.as_ref().and_then(|left| left.other_meta.as_ref());
     match other.filter(|other| other.sound) {
         Some(other) => format!(
             "Meta page {} (transaction {}) leads to a sound tree: look with --meta {}. To restore, \
              use another snapshot.",
             other.page, other.txid, other.page
-        ),
-        None => {
-            "Take a new snapshot now. To restore, use another one: `etcdr snapshot list`.".into()
-        }
+        )
+        .into(),
+        None => verify::use_another(),
     }
 }
 
