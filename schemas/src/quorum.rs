@@ -16,20 +16,29 @@ pub struct Quorum {
     pub voters: u64,
 }
 
+impl Quorum {
+    /// Returns how many members respond, such as `2 of 3 members answer`, if they are known.
+    #[must_use]
+    pub fn responding(&self) -> Option<String> {
+        let Self { answering, voters, .. } = *self;
+        let verb = if answering == 1 { "answers" } else { "answer" };
+        (voters > 0).then(|| format!("{answering} of {voters} members {verb}"))
+    }
+}
+
 /// `no quorum: 1 of 3 members answers`, or how many of them there are where it is held.
 impl fmt::Display for Quorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { held, answering, voters } = *self;
-        if voters == 0 {
+        let Some(responding) = self.responding() else {
             return f.write_str(if held {
                 "quorum, of members that are not known"
             } else {
                 "no quorum: the member that answers knows no leader"
             });
-        }
-        let verb = if answering == 1 { "answers" } else { "answer" };
+        };
         let lost = if held { "quorum" } else { "no quorum" };
-        write!(f, "{lost}: {answering} of {voters} members {verb}")?;
+        write!(f, "{lost}: {responding}")?;
         if !held && answering.saturating_mul(2) > voters {
             f.write_str(", and none of them knows a leader")
         } else {

@@ -5,7 +5,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::report::{PeriodKind, StatusReport, StreamLag, StreamStatus, TimelinePeriod};
 
 use super::format::{grouped, moment, seconds, span};
-use super::headline::is_said;
+
 use super::html::{Html, Window, line, round};
 
 /// The time that is shown.
@@ -19,7 +19,7 @@ pub(super) fn section(html: &mut Html, report: &StatusReport) {
     match (&stream.error, stream.until) {
         (Some(error), _) => {
             html.raw("<span class=\"bad\"><span class=\"pill\">Not archived</span></span>");
-            if !is_said(report, error) {
+            if !report.has_warning(&["stream.late", "store.failed", "member.own_down"]) {
                 html.put("<span>", error, "</span>");
             }
         }

@@ -93,8 +93,11 @@ fn ready(html: &mut Html, report: &StatusReport) {
         });
     } else {
         html.raw("<span class=\"bad\"><span class=\"pill\">Cannot save</span></span>");
-        for reason in report.not_ready.iter().filter(|reason| !is_said(report, reason)) {
-            html.put("<span>", reason, "</span>");
+        for (index, reason) in report.not_ready.iter().enumerate() {
+            let code = report.not_ready_codes.get(index);
+            if !code.is_some_and(|code| report.has_warning(&[code])) {
+                html.put("<span>", reason, "</span>");
+            }
         }
     }
     if let Some(capture) = &report.capture {
@@ -122,20 +125,13 @@ fn drilled(html: &mut Html, drills: &DrillStatus, now: DateTime<Utc>) {
     html.raw("</div>");
 }
 
-/// Whether a warning says the reason of this error. One error is shown in one place.
-pub(super) fn is_said(report: &StatusReport, error: &str) -> bool {
-    let reason = error.split_once(": ").map_or(error, |(_, reason)| reason);
-    report.warnings.iter().any(|one| one.text.contains(reason))
-}
-
 /// Everything that needs a look, but for what the card says.
 pub(super) fn warnings(html: &mut Html, report: &StatusReport, health: &Health) {
-    let on_card = |one: &StatusWarning| {
-        health.level >= HealthLevel::Urgent
-            && health.code.as_ref() == Some(&one.code)
-            && health.text == one.text
+    let others = if health.level >= HealthLevel::Urgent {
+        report.warnings_besides(health)
+    } else {
+        report.warnings.iter().collect()
     };
-    let others: Vec<_> = report.warnings.iter().filter(|one| !on_card(one)).collect();
     if others.is_empty() {
         return;
     }

@@ -3,7 +3,7 @@
 use etcdr_schemas::report::{CopyStatus, MemberStatus, StatusReport};
 
 use super::format::{bytes, moment, relative, span};
-use super::headline::{self, is_said};
+use super::headline;
 use super::html::Html;
 use super::{changes, chart};
 use crate::status::health;
@@ -145,7 +145,7 @@ fn verified(html: &mut Html, report: &StatusReport) {
                     card(html, "Last verify", "good", "Sound", &more);
                 }
                 Some(failure) => {
-                    let more = unsaid(report, failure, &when);
+                    let more = error_detail(report, &["verify.failed"], failure, &when);
                     card(html, "Last verify", "bad", "Damaged", &more);
                 }
             }
@@ -153,9 +153,9 @@ fn verified(html: &mut Html, report: &StatusReport) {
     }
 }
 
-/// An error, where no warning says it, and when it was.
-fn unsaid(report: &StatusReport, error: &str, when: &str) -> String {
-    if is_said(report, error) { when.to_owned() } else { format!("{error} ({when})") }
+/// Returns the time of an error, and the error unless a warning with one of `codes` reports it.
+fn error_detail(report: &StatusReport, codes: &[&str], error: &str, when: &str) -> String {
+    if report.has_warning(codes) { when.to_owned() } else { format!("{error} ({when})") }
 }
 
 fn pruned(html: &mut Html, report: &StatusReport) {
@@ -164,7 +164,8 @@ fn pruned(html: &mut Html, report: &StatusReport) {
     };
     let when = relative(seen.at, report.at);
     if let Some(error) = &seen.error {
-        return card(html, "Last prune", "bad", "Failed", &unsaid(report, error, &when));
+        let more = error_detail(report, &["prune.failed", "store.failed"], error, &when);
+        return card(html, "Last prune", "bad", "Failed", &more);
     }
     let main = format!("{} deleted", seen.deleted);
     let mut more = format!("{} kept, {when}", seen.kept);
@@ -236,7 +237,8 @@ fn member(html: &mut Html, one: &MemberStatus, report: &StatusReport) {
     let revision = one.revision.map_or("–".to_owned(), |revision| revision.to_string());
     html.put("</td><td class=\"num wide\">", revision, "</td></tr>");
     // In a row of its own, it has the whole width.
-    for error in one.errors.iter().filter(|error| !is_said(report, error)).take(3) {
+    for error in one.errors.iter().filter(|error| !reports_member_error(report, one, error)).take(3)
+    {
         html.put("<tr class=\"more\"><td colspan=\"5\" class=\"soft\">", error, "</td></tr>");
     }
 }
@@ -319,7 +321,7 @@ fn copies(html: &mut Html, report: &StatusReport) {
             html.put("<br><span class=\"soft\">changes up to ", until, "</span>");
         }
         html.raw("</td></tr>");
-        if let Some(error) = one.error.as_ref().filter(|error| !is_said(report, error)) {
+        if let Some(error) = one.error.as_ref().filter(|_| !reports_late_copy(report, one)) {
             html.put("<tr class=\"more\"><td colspan=\"3\" class=\"soft\">", error, "</td></tr>");
         }
     }
@@ -357,4 +359,22 @@ const fn copy_state(one: &CopyStatus) -> (&'static str, &'static str) {
         one if one.missing > 0 => ("near", "Copying"),
         _ => ("good", "Up to date"),
     }
+}
+
+/// Returns whether a warning already reports this error of a member.
+fn reports_member_error(report: &StatusReport, member: &MemberStatus, error: &str) -> bool {
+    if member.answered {
+        // etcd lists its alarms among the errors, and that warning excludes them.
+        return report.has_warning(&["member.errors"]) && !error.contains("alarm:");
+    }
+
+    let all_down = report.members.iter().all(|other| !other.answered);
+    report.has_warning(&[if member.own || all_down { "member.own_down" } else { "member.down" }])
+}
+
+/// Returns whether a warning already reports why this replica is behind.
+fn reports_late_copy(report: &StatusReport, copy: &CopyStatus) -> bool {
+    let changes_lag = copy.changes_until.and_then(|until| (report.at - until).to_std().ok());
+    let lag_seconds = copy.lag_seconds.max(changes_lag.unwrap_or_default().as_secs());
+    lag_seconds > copy.within_seconds && report.has_warning(&["copies.late"])
 }

@@ -13,7 +13,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, message};
 
-use super::conditions::{COPIES_LATE, DAMAGED, MAX_SHOWN, OVER_AGE, WENT_BACK};
+use super::conditions::{COPIES_LATE, DAMAGED, MAX_SHOWN, OVER_AGE, OWN_MEMBER, STORE, WENT_BACK};
 use super::health::{health, state_of};
 use super::state::State;
 use super::{About, Limits};
@@ -25,7 +25,7 @@ pub(super) fn report(
     alive: bool,
     now: DateTime<Utc>,
 ) -> StatusReport {
-    let not_ready = not_ready(state, alive, now);
+    let reasons = not_ready(state, alive, now);
     let found = state.history.newest(state.own_cluster);
     let newest = newest(state, found, now);
     let over_age = over_age(about, state, found, &newest, now);
@@ -50,8 +50,9 @@ pub(super) fn report(
         at: now,
         health: None,
         alive,
-        ready: not_ready.is_empty(),
-        not_ready,
+        ready: reasons.is_empty(),
+        not_ready_codes: reasons.iter().map(|(code, _)| (*code).to_owned()).collect(),
+        not_ready: reasons.into_iter().map(|(_, text)| text).collect(),
         newest,
         stored: state.stored.clone(),
         timeline: state.history.entries().to_vec(),
@@ -81,30 +82,36 @@ pub(super) fn report(
     StatusReport { health: Some(health(&report, about.admin.as_deref())), ..report }
 }
 
-/// Reasons why nothing can be saved now.
-fn not_ready(state: &State, alive: bool, now: DateTime<Utc>) -> Vec<String> {
+/// The code and the text of a reason why the agent is not ready.
+type Reason = (&'static str, String);
+
+/// Reasons why nothing can be saved now. A reason that a warning also reports has its code.
+fn not_ready(state: &State, alive: bool, now: DateTime<Utc>) -> Vec<Reason> {
     let Limits { member_timeout, store_timeout, .. } = state.limits;
     let mut reasons = Vec::new();
     if !alive {
-        reasons.push("the agent's loop hangs".to_owned());
+        reasons.push(("agent.hung", "the agent's loop hangs".to_owned()));
     }
     if state.stopping {
-        reasons.push("the agent is stopping".to_owned());
+        reasons.push(("agent.stopping", "the agent is stopping".to_owned()));
     }
     reasons.extend(no_member(state, member_timeout, now));
     if let Some(since) = state.store_waits_since {
         let why = state.store_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-        reasons.push(format!("waiting for the store since {}{why}", clock(since)));
+        reasons.push((STORE.code, format!("waiting for the store since {}{why}", clock(since))));
     } else if let Some(error) = state.write_error.as_ref().filter(|_| state.store_error.is_none()) {
-        reasons.push(format!("the store takes no snapshots: {error}"));
+        reasons.push((STORE.code, format!("the store takes no snapshots: {error}")));
     }
     let waits = state.store_waits_since.is_some();
     match (&state.store_error, state.store_at) {
         _ if waits => {}
-        (Some(error), _) => reasons.push(format!("the store failed: {error}")),
-        (None, None) => reasons.push("the store has not answered yet".to_owned()),
+        (Some(error), _) => reasons.push((STORE.code, format!("the store failed: {error}"))),
+        (None, None) => {
+            reasons.push(("store.pending", "the store has not answered yet".to_owned()));
+        }
         (None, Some(at)) if since(at, now) > store_timeout => {
-            reasons.push(format!("the store has not answered since {}", clock(at)));
+            reasons
+                .push(("store.stale", format!("the store has not answered since {}", clock(at))));
         }
         _ => {}
     }
@@ -112,23 +119,24 @@ fn not_ready(state: &State, alive: bool, now: DateTime<Utc>) -> Vec<String> {
 }
 
 /// Why no member can be saved from. While the one beside this agent is silent, another one is.
-fn no_member(state: &State, timeout: Duration, now: DateTime<Utc>) -> Option<String> {
+fn no_member(state: &State, timeout: Duration, now: DateTime<Utc>) -> Option<Reason> {
     let answers = |one: &MemberSeen| one.state.is_ok();
     let Some(at) = state.members_at else {
-        return Some("its etcd member has not answered yet".to_owned());
+        return Some(("member.pending", "its etcd member has not answered yet".to_owned()));
     };
     if since(at, now) > timeout {
-        return Some(format!("etcd was last asked at {}", clock(at)));
+        return Some(("member.stale", format!("etcd was last asked at {}", clock(at))));
     }
     if state.members.iter().any(answers) {
         return None;
     }
     let own = state.members.iter().find(|one| one.own);
     let error = own.and_then(|own| own.state.as_ref().err()).map_or("not seen", String::as_str);
-    Some(match state.members.len() {
+    let text = match state.members.len() {
         0 | 1 => format!("its etcd member does not answer: {error}"),
         _ => format!("no etcd member answers; the one beside it: {error}"),
-    })
+    };
+    Some((OWN_MEMBER.code, text))
 }
 
 fn newest(state: &State, found: Option<Candidate>, now: DateTime<Utc>) -> NewestStatus {

@@ -201,8 +201,8 @@ fn whole(report: &StatusReport) -> String {
     };
     lines.push(prose::hanging(&format!("can save           {ready}"), HANG));
     if let Some(quorum) = &report.quorum {
-        let text = quorum.to_string();
-        let text = text.split_once(": ").filter(|_| quorum.held).map_or(&*text, |(_, text)| text);
+        let text =
+            quorum.responding().filter(|_| quorum.held).unwrap_or_else(|| quorum.to_string());
         lines.push(format!("quorum             {text}"));
     }
     if let Some(stored) = &report.stored {

@@ -55,6 +55,9 @@ pub struct StatusReport {
     pub ready: bool,
     /// Why it cannot, as sentences; empty when it can.
     pub not_ready: Vec<String>,
+    /// The stable code of each entry of `not_ready`, in the same order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_ready_codes: Vec<String>,
     /// The newest snapshot that a restore would take, and its age against the target.
     pub newest: NewestStatus,
     /// What the repository holds of the cluster; `None` before it was listed.
@@ -398,5 +401,23 @@ impl StatusWarning {
     #[must_use]
     pub fn advice(&self) -> Message {
         Message::from_fields(&self.next, &self.next_parts)
+    }
+}
+
+impl StatusReport {
+    /// Returns whether a warning has one of these codes.
+    #[must_use]
+    pub fn has_warning(&self, codes: &[&str]) -> bool {
+        self.warnings.iter().any(|warning| codes.contains(&warning.code.as_str()))
+    }
+
+    /// Returns the warnings except for the one that `health` is based on.
+    #[must_use]
+    pub fn warnings_besides(&self, health: &Health) -> Vec<&StatusWarning> {
+        // Of several warnings with the same code, the first is the worst.
+        let worst =
+            self.warnings.iter().position(|warning| health.code.as_ref() == Some(&warning.code));
+        let others = self.warnings.iter().enumerate().filter(|(index, _)| Some(*index) != worst);
+        others.map(|(_, warning)| warning).collect()
     }
 }

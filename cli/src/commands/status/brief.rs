@@ -63,9 +63,7 @@ fn member(one: &MemberStatus) -> String {
 
 /// What needs a look besides the worst, the least first.
 pub(super) fn others<'a>(report: &'a StatusReport, health: &Health) -> Vec<&'a StatusWarning> {
-    let worst =
-        |one: &&StatusWarning| health.code.as_ref() == Some(&one.code) && one.text == health.text;
-    report.warnings.iter().rev().filter(|one| !worst(one)).collect()
+    report.warnings_besides(health).into_iter().rev().collect()
 }
 
 pub(super) fn labelled(one: &StatusWarning) -> String {

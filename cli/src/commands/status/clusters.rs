@@ -117,9 +117,9 @@ pub(super) fn human(report: &ClustersReport) -> String {
 
 fn row(one: &ClusterStatus, now: DateTime<Utc>) -> [String; 8] {
     let when = |at: Option<DateTime<Utc>>| at.map_or("never".to_owned(), |at| relative(at, now));
-    let mut remarks: Vec<_> =
-        one.problems.iter().map(|it| problem(it.kind).to_uppercase()).collect();
-    remarks.dedup();
+    let mut kinds: Vec<_> = one.problems.iter().map(|found| found.kind).collect();
+    kinds.dedup();
+    let mut remarks: Vec<_> = kinds.into_iter().map(|kind| problem(kind).to_uppercase()).collect();
     remarks.extend(one.unsigned.then(|| "unsigned".to_owned()));
     [
         one.repository.clone(),
