@@ -301,6 +301,17 @@ mod tests {
     }
 
     #[test]
+    fn every_suggested_subcommand_exists() {
+        let root = Cli::command();
+        for suggested in etcdr_schemas::Subcommand::ALL {
+            let words = suggested.command().subcommand;
+            let found = words.iter().try_fold(&root, |command, word| command.find_subcommand(word));
+            assert!(found.is_some(), "{suggested:?}");
+            assert!(words.is_empty() || words.join(".") == suggested.code(), "{suggested:?}");
+        }
+    }
+
+    #[test]
     fn the_examples_of_the_help_can_be_typed() {
         fn examples(command: &clap::Command) -> Vec<String> {
             let own = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();

@@ -11,7 +11,7 @@ use etcdr_agent::admin::{
 use etcdr_agent::command::Command;
 use etcdr_schemas::config::AdminConfig;
 use etcdr_schemas::report::Level;
-use etcdr_schemas::{Diagnose as _, ExitCode, Progress, SnapshotId};
+use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind, Progress, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 
@@ -33,7 +33,8 @@ impl RepositoryAccess for Books {
 async fn play(mut commands: mpsc::Receiver<Command>) {
     while let Some(command) = commands.recv().await {
         match command {
-            Command::Save { progress, reply } => {
+            Command::Save { progress, reply, notices } => {
+                drop(notices.send(vec![NoticeKind::EtcdAlarm.with("look at this")]));
                 progress.begin("saving", Some(100));
                 progress.advance(40);
                 tokio::time::sleep(Duration::from_millis(600)).await;
@@ -128,6 +129,7 @@ async fn every_call_is_answered_over_a_private_socket() {
     let saved = client.save(&written).await.unwrap();
     assert_eq!(saved.snapshots[0].0.id, id(before(0)));
     assert!(saved.snapshots[0].1 && saved.warnings == ["look at this"]);
+    assert_eq!(saved.notices(), [NoticeKind::EtcdAlarm.with("look at this")]);
     assert_eq!(written.0.lock().unwrap()[..2], ["saving Some(100)", "40"]);
     let (ids, total) = client.list(0).await.unwrap();
     assert_eq!((ids.len(), total), (1000, 1500));

@@ -6,11 +6,12 @@ use etcdr_agent::event::{ArchiveSeen, Event, MemberSeen};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
 use etcdr_operations::archive::Archived;
+use etcdr_operations::key_pairs::{KeyFault, KeyPair};
 use etcdr_schemas::report::{
     CertificateStatus, HealthLevel as Level, HealthState as State, Level as Depth, StatusReport,
     Verdict,
 };
-use etcdr_schemas::{ClusterId, Quorum, Revision};
+use etcdr_schemas::{ClusterId, NoticeKind, Quorum, Revision, Subcommand, message};
 
 use crate::samples::{
     before, captured, catalog, copies, failed, fresh, healthy, id, members, noon, schedule, seen,
@@ -35,7 +36,7 @@ fn quorum(held: bool, answering: u64) -> Event {
 fn gone() -> Event {
     let error = "the bucket of s3://backups/etcd does not exist".to_owned();
     let next = "Check the bucket's name, the region and the endpoint.".to_owned();
-    Event::StoreFailed { error, next, write: false, gone: true }
+    Event::StoreFailed { error, next, next_parts: Vec::new(), write: false, gone: true }
 }
 
 fn certificate(days: i64) -> Event {
@@ -228,6 +229,47 @@ fn one_error_is_said_once() {
         let (shown, _) = text.split_once("Timeline").expect("the timeline");
         assert_eq!(shown.matches(error).count(), 1, "{story}: {shown}");
     }
+}
+
+#[test]
+fn the_wording_of_a_warning_changes_neither_the_command_nor_the_markup() {
+    let cases = [
+        (message!["Run ", Subcommand::Audit, "."], Some("etcdr audit")),
+        (message!["A ` and `etcdr prune` come before ", Subcommand::Audit], Some("etcdr audit")),
+        (message!["The name `etcdr prune` is taken."], None),
+    ];
+
+    for (advice, expected) in cases {
+        let status = healthy();
+        let (next, next_parts) = advice.into_fields();
+        let fault = KeyFault {
+            pair: KeyPair::Signing,
+            text: "The key `etcdr prune` is wrong".to_owned(),
+            next,
+            next_parts,
+        };
+        status.apply(&Event::KeyFaults(vec![fault]), noon());
+
+        let report = status.report(noon());
+        let page = pages::render(&report);
+        let health = report.health.unwrap();
+        assert_eq!(health.command.as_deref(), expected);
+        assert_eq!(health.suggested_command.map(|command| command.to_string()), health.command);
+        assert_eq!(page.contains("<code>etcdr audit</code>"), expected.is_some());
+        assert!(!page.contains("<code>etcdr prune"), "{page}");
+    }
+}
+
+#[test]
+fn the_warning_about_a_missing_snapshot_keeps_its_typed_command() {
+    let status = healthy();
+    let notice = NoticeKind::SnapshotsMissing.with(message!["Run ", Subcommand::RepositoryAccept]);
+
+    status.apply(&Event::SnapshotsMissing(vec![notice.text.clone()]), noon());
+    status.apply(&Event::MissingSnapshotNotices(vec![notice.clone()]), noon());
+
+    let warning = &status.report(noon()).warnings[0];
+    assert_eq!((warning.message(), warning.count), (notice.message(), 1));
 }
 
 #[test]

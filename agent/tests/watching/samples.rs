@@ -13,7 +13,9 @@ use etcdr_repository::{Candidate, Clusters, ImageBytes, Proof, Taken};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
 use etcdr_schemas::report::{Level, Verdict};
-use etcdr_schemas::{ClusterId, MemberId, Quorum, Revision, SnapshotId};
+use etcdr_schemas::{
+    ClusterId, HasNotices as _, MemberId, NoticeKind, Quorum, Revision, SnapshotId,
+};
 use serde_json::json;
 
 pub fn noon() -> DateTime<Utc> {
@@ -75,15 +77,18 @@ pub fn captured(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str]) -> 
         read_back: Duration::from_secs(1),
         commit: Duration::from_millis(60),
     };
-    Event::Captured(Box::new(Captured {
+    let captured = Captured {
         schedule: schedule.map(str::to_owned),
         manifest: manifest(at, suspect),
         stages,
-        warnings: suspect.iter().map(|text| (*text).to_owned()).collect(),
+        warnings: Vec::new(),
+        notices: Vec::new(),
         lineage: LineageRemarks::default(),
         without_quorum: suspect.iter().any(|text| text.starts_with("no quorum")),
         failed_over: false,
-    }))
+    };
+    let warnings = suspect.iter().map(|text| NoticeKind::SnapshotSuspect.with((*text).to_owned()));
+    Event::Captured(Box::new(captured.with_notices(warnings)))
 }
 
 pub fn failed(schedule: &str, error: &str, again: bool) -> Event {
@@ -93,7 +98,7 @@ pub fn failed(schedule: &str, error: &str, again: bool) -> Event {
 
 pub fn store_failed(error: &str, write: bool) -> Event {
     let next = "Check what the credentials may do.".to_owned();
-    Event::StoreFailed { error: error.to_owned(), next, write, gone: false }
+    Event::StoreFailed { error: error.to_owned(), next, next_parts: Vec::new(), write, gone: false }
 }
 
 pub fn seen(at: DateTime<Utc>, suspect: bool) -> SnapshotSeen {
@@ -121,6 +126,7 @@ pub fn copies(newest: i64, waits: Option<i64>, error: Option<&str>) -> Event {
     let failure = error.map(|error| CopyFailure {
         error: error.to_owned(),
         next: "Look at that store.".to_owned(),
+        next_parts: Vec::new(),
     });
     Event::Copies(CopiesSeen {
         repository: "second".to_owned(),

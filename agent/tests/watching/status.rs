@@ -429,10 +429,11 @@ fn conditions_end_when_events_say_so() {
             "repository.changed",
             Event::Recipients {
                 used: None,
+                changed_parts: Vec::new(),
                 changed: Some("it adds the recipient x".into()),
                 note: None,
             },
-            Event::Recipients { used: None, changed: None, note: None },
+            Event::Recipients { used: None, changed_parts: Vec::new(), changed: None, note: None },
         ),
         (
             "snapshots.missing",

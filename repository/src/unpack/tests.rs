@@ -194,6 +194,18 @@ fn names_that_climb_are_only_names() {
 }
 
 #[test]
+fn truncation_is_not_inferred_from_the_text_of_an_error() {
+    let dir = Dir::new();
+    let payload = payload();
+    for file in [gzip(&payload), zip_of(&[("snapshot.db", &payload)])] {
+        let error = dir.read(&file[..file.len() / 2]).unwrap_err();
+        assert!(ends_early(&error), "{error}");
+    }
+
+    assert!(!ends_early(&Error::damaged("a.zip", "the entry `it ends early` is corrupt")));
+}
+
+#[test]
 fn cut_files_are_errors_wherever_they_are_cut() {
     let dir = Dir::new();
     let data = &payload()[..100_000];
