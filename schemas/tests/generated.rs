@@ -5,6 +5,7 @@
 use std::fs;
 use std::path::Path;
 
+use etcdr_schemas::NoticeKind;
 use etcdr_schemas::claim::ClaimRecord;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::hold::Hold;
@@ -122,6 +123,23 @@ fn json_schemas_match_their_types() {
     report_schema::<report::CopyReport>();
     report_schema::<report::VersionReport>();
     report_schema::<report::ErrorReport>();
+}
+
+#[test]
+fn the_reference_lists_every_notice_code() {
+    const PATH: &str = "../docs/cli.md";
+    const HEADER: &str = "| code | level | meaning |\n|---|---|---|\n";
+
+    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(PATH)).unwrap();
+    let (before, table) = page.split_once(HEADER).unwrap();
+    let after: String =
+        table.split_inclusive('\n').skip_while(|line| line.starts_with('|')).collect();
+
+    let rows = NoticeKind::ALL.iter().map(|kind| {
+        let level = serde_json::to_value(kind.level()).unwrap();
+        format!("| `{}` | {} | {} |\n", kind.code(), level.as_str().unwrap(), kind.description())
+    });
+    check(PATH, &format!("{before}{HEADER}{}{after}", rows.collect::<String>()));
 }
 
 /// A chart is a folder of its own when it is packed, and can name no file outside of it.
