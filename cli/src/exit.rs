@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::error::Error;
 use std::ffi::OsString;
-
 use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 

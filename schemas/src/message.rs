@@ -22,8 +22,8 @@ pub use command::{Subcommand, SuggestedCommand, quote};
 /// ```
 /// use etcdr_schemas::{Subcommand, message};
 ///
-/// let advice = message!["Run ", Subcommand::Audit.args(["--all"]), "."];
-/// assert_eq!(advice.to_string(), "Run `etcdr audit --all`.");
+/// let advice = message!["Run ", Subcommand::Audit.args(["--all-clusters"]), "."];
+/// assert_eq!(advice.to_string(), "Run `etcdr audit --all-clusters`.");
 /// ```
 #[macro_export]
 macro_rules! message {

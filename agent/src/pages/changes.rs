@@ -5,7 +5,6 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::report::{PeriodKind, StatusReport, StreamLag, StreamStatus, TimelinePeriod};
 
 use super::format::{grouped, moment, seconds, span};
-
 use super::html::{Html, Window, line, round};
 
 /// The time that is shown.

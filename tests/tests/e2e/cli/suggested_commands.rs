@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use etcdr_schemas::Subcommand;
 use etcdr_tests::backup::{Backup, etcdr, files_under};
 use etcdr_tests::certs::Certs;
 use etcdr_tests::etcd::{Cluster, Extra, free_port};
@@ -392,24 +393,67 @@ fn advice_names_the_repository_that_the_command_worked_on() {
     typed(line, &place);
 }
 
+/// Returns the text of each source file of the product, without its test module.
+fn product_sources() -> Vec<String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut texts = Vec::new();
+    for part in ["agent", "cli", "node", "operations", "repository", "restore-engine", "schemas"] {
+        let sources = root.join(part).join("src");
+        for file in files_under(&sources).iter().filter(|file| file.ends_with(".rs")) {
+            let text = std::fs::read_to_string(sources.join(file)).unwrap();
+            texts.push(text.split("#[cfg(test)]").next().unwrap_or_default().to_owned());
+        }
+    }
+    texts
+}
+
+/// Returns the flags among the string literals of the method calls that `code` starts with.
+fn flags_in_call_chain(code: &str) -> Vec<&str> {
+    let mut depth = 0;
+    let end = code.find(|c| {
+        depth += i32::from(c == '(') - i32::from(c == ')');
+        depth < 0 || depth == 0 && matches!(c, ',' | ';' | ']' | '}')
+    });
+    let literals = code[..end.unwrap_or(code.len())].split('"').skip(1).step_by(2);
+    literals.filter(|literal| literal.starts_with("--")).collect()
+}
+
+#[test]
+fn typed_commands_have_only_flags_that_exist() {
+    let place = Backup::without_repository();
+    let sources = product_sources().concat();
+    let mut checked = 0;
+
+    // A rerun has no subcommand of its own.
+    for subcommand in Subcommand::ALL.iter().filter(|known| **known != Subcommand::Rerun) {
+        let words = subcommand.command().subcommand;
+        let args: Vec<_> = words.iter().map(String::as_str).chain(["--help"]).collect();
+        let help = place.run(&args).ok().stdout_text();
+        let documented: BTreeSet<_> =
+            help.split(|c: char| !c.is_alphanumeric() && c != '-').collect();
+
+        let name = format!("Subcommand::{subcommand:?}");
+        let chains = sources.split(&name).skip(1).filter(|rest| rest.trim_start().starts_with('.'));
+        for flag in chains.flat_map(flags_in_call_chain) {
+            assert!(documented.contains(flag), "{words:?} has no flag {flag}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 30, "only {checked} flags were found in the sources");
+}
+
 /// All sentences of the sources with a command of ours between backticks: each is a command that
 /// exists, with flags that exist.
 #[test]
 fn commands_in_sentences_exist() {
     let place = Backup::without_repository();
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut found = BTreeSet::new();
-    for part in ["agent", "cli", "node", "operations", "repository", "restore-engine", "schemas"] {
-        let sources = root.join(part).join("src");
-        for file in files_under(&sources).iter().filter(|file| file.ends_with(".rs")) {
-            let text = std::fs::read_to_string(sources.join(file)).unwrap();
-            let text = text.split("#[cfg(test)]").next().unwrap_or_default();
-            // A string that goes on in the next line has a backslash before it.
-            let text = text.replace("\\\n", "").replace("///", "").replace("//!", "");
-            let spans = text.split('`').skip(1).filter(|span| span.starts_with("etcdr "));
-            let short = spans.filter(|span| span.len() < 200 && !span.contains('"'));
-            found.extend(short.map(|span| span.split_whitespace().collect::<Vec<_>>().join(" ")));
-        }
+    for text in product_sources() {
+        // A string that goes on in the next line has a backslash before it.
+        let text = text.replace("\\\n", "").replace("///", "").replace("//!", "");
+        let spans = text.split('`').skip(1).filter(|span| span.starts_with("etcdr "));
+        let short = spans.filter(|span| span.len() < 200 && !span.contains('"'));
+        found.extend(short.map(|span| span.split_whitespace().collect::<Vec<_>>().join(" ")));
     }
     assert!(found.len() > 20, "{found:?}");
     let recipient = place.recipient();
