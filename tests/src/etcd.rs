@@ -184,6 +184,8 @@ impl Cluster {
         etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         // A test cluster has nothing to lose, and elections need not be patient on one machine.
         etcd.arg("--unsafe-no-fsync");
+        // At the default cost, one login takes over a second on a busy host.
+        etcd.arg("--bcrypt-cost=4");
         if self.members.len() == 1 {
             etcd.args(["--heartbeat-interval", "20", "--election-timeout", "200"]);
         }

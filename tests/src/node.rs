@@ -70,6 +70,7 @@ impl Node {
                     "initial-advertise-peer-urls": peer,
                     "initial-cluster": initial,
                     "unsafe-no-fsync": true,
+                    "bcrypt-cost": 4,
                 },
             },
         });
