@@ -31,8 +31,9 @@ pub(crate) struct Target {
 
 /// A test for each body: its module, how to repair its checksums, and the inputs of one round.
 macro_rules! targets {
-    ($($name:ident: $fix:expr, $inputs:literal;)*) => { $(
+    ($($(#[$attribute:meta])* $name:ident: $fix:expr, $inputs:literal;)*) => { $(
         #[test]
+        $(#[$attribute])*
         fn $name() {
             let name = stringify!($name);
             let target =
@@ -78,7 +79,7 @@ fn watch(target: Target) {
     let mut child = std::process::Command::new("/bin/sh")
         .args(["-c", &script])
         .arg(test)
-        .args([target.name, "--exact", "--nocapture", "--test-threads", "1"])
+        .args([target.name, "--exact", "--include-ignored", "--nocapture", "--test-threads", "1"])
         .env(CHILD, "all")
         .stdout(Stdio::null())
         .spawn()

@@ -127,6 +127,7 @@ impl Bench {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exhaustive loop"]
 async fn a_store_that_goes_away_at_any_moment_costs_no_snapshot() {
     for (how, step) in [(How::Broken, 2), (How::Lost, 5)] {
         let (mut at, mut failed) = (0, 0);

@@ -113,6 +113,7 @@ async fn repository(store: Arc<dyn ObjectStore>, keys: &Keys, id: char) -> Repos
 }
 
 #[tokio::test]
+#[ignore = "extended: slow"]
 async fn what_etcd_can_hold_is_archived_and_read_again() {
     let mib = |count: usize| count << 20;
     let many = || (0..400_000).map(|number| deletion(format!("/events/{number:030}").as_bytes()));

@@ -30,6 +30,7 @@ use support::{Keys, init, noise, save, text};
 targets! {
     archive: archive::fix, 2000;
     image: image::fix, 1000;
+    #[ignore = "extended: slow"]
     names: nothing_to_fix, 10_000;
     segment: segment::fix, 2000;
 }

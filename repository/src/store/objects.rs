@@ -380,6 +380,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "extended: slow"]
     fn an_endless_listing_ends_and_a_good_one_is_not_disturbed() {
         let (at, what) = ends(0..).unwrap();
         assert_eq!(at, MAX_ENTRIES + 1, "{what}");

@@ -257,6 +257,7 @@ fn a_bomb_costs_only_what_is_taken_of_it() {
 
 /// A tar in layers that each are a fraction of the next: 2 KB that were read for 13 seconds.
 #[test]
+#[ignore = "extended: slow"]
 fn what_a_file_unpacks_to_is_bounded_by_its_size() {
     let dir = Dir::new();
     let zeros = |size: u64| {

@@ -414,6 +414,7 @@ async fn an_upload_whose_abort_is_refused_is_ended_when_the_store_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: slow"]
 async fn an_s3_server_that_stumbles_is_asked_again_and_one_that_refuses_is_named() {
     let keys = Keys::new();
     let place = TestStore::s3().await;

@@ -100,6 +100,7 @@ async fn a_copy_is_the_snapshot_byte_by_byte_and_opens_with_its_keys() {
 }
 
 #[tokio::test]
+#[ignore = "extended: exhaustive loop"]
 async fn a_target_that_fails_anywhere_lists_whole_copies_or_none() {
     let keys = Keys::new();
     let from = crate::support::init(Arc::new(InMemory::new()), &keys).await;

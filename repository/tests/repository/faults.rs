@@ -72,6 +72,7 @@ impl Bench {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exhaustive loop"]
 async fn a_store_that_fails_at_any_operation_leaves_no_false_snapshot() {
     let bench = Bench::new().await;
     let mut hour = 0;

@@ -507,6 +507,7 @@ async fn prune(repository: &Repository) -> etcdr_repository::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exhaustive loop"]
 async fn a_prune_that_dies_at_any_operation_leaves_whole_snapshots_and_the_next_one_ends_it() {
     let keys = Keys::new();
     let expected = with(&[of(&id(1), true), of(&id(3), true)], &[]);

@@ -134,6 +134,7 @@ async fn tried(scheme: &str, name: &str, value: &str, alone: bool) -> Error {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exhaustive loop"]
 async fn no_value_of_any_variable_is_a_panic() {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));

@@ -497,6 +497,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "extended: exhaustive loop"]
     fn every_truncation_is_refused() {
         let file = snapshot(5);
         for length in (0..file.len()).filter(|length| *length != 5 * 4096) {

@@ -241,6 +241,7 @@ fn real(name: &str) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn every_flipped_byte_is_found_or_harmless_or_the_digests_business() {
     let own = everything(false);
     let files = [
@@ -277,6 +278,7 @@ fn every_flipped_byte_is_found_or_harmless_or_the_digests_business() {
 }
 
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn the_digest_finds_every_flipped_byte() {
     let file = golden("history-3.4.23.db");
     for at in 0..file.len() {

@@ -313,6 +313,7 @@ fn every_layout_is_refused_untouched_or_keeps_its_shape() {
 
 /// Stopped between any two steps, the old files are somewhere, and after an error where they were.
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn nothing_old_is_lost_at_any_step_whatever_the_layout() {
     let layouts: [Arrange; 3] = [
         |old| old.link("m/member/wal", "disk/wal"),

@@ -317,6 +317,7 @@ proptest! {
     })]
 
     #[test]
+    #[ignore = "extended: exhaustive loop"]
     fn a_rebuilt_store_is_the_model_without_what_was_left_out(
         transactions in transactions(),
         selection in selection(),
@@ -415,6 +416,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "extended: exhaustive loop"]
     fn a_rebuild_that_leaves_nothing_out_has_the_rows_of_a_plain_restore(
         transactions in transactions(),
         compact in proptest::option::of((0usize..1000, any::<bool>())),

@@ -511,6 +511,7 @@ fn kill_everywhere(make: impl Fn(&Path) -> Plan, members: &[&str], file: &[u8]) 
 }
 
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn a_kill_at_any_step_leaves_the_target_absent_or_complete() {
     let file = snapshot();
     kill_everywhere(|dir| one(&file, dir.join("m")), &["m"], &file);
@@ -525,6 +526,7 @@ fn a_kill_at_any_step_leaves_the_target_absent_or_complete() {
 }
 
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn a_kill_at_any_step_of_a_rebuild_leaves_the_target_absent_or_complete() {
     let file = snapshot();
     let one = |dir: &Path| rebuilt(ONE, &file, vec![target("m", dir.join("m"))]);
@@ -598,6 +600,7 @@ fn a_cluster_in_a_new_directory_appears_at_once() {
 /// Stopped before any step: what was there is in its place, or aside with its record beside it. A
 /// file system that can exchange two directories never shows a hole.
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn what_was_there_survives_a_kill_and_an_error_at_any_step() {
     let file = snapshot();
     for (dies, exchanges) in [(true, true), (false, true), (true, false), (false, false)] {

@@ -64,8 +64,8 @@ fn remembered(node: &Node) -> u64 {
     u64::from_str_radix(&text, 16).unwrap()
 }
 
-/// Waits until the member has applied the cluster version, which the leader sets some time after its
-/// election.
+/// Waits until the member has applied the cluster version, which the leader sets some time after
+/// its election.
 #[track_caller]
 fn wait_for_cluster_version(node: &Node, minor: &str) {
     let port = node.client.rsplit(':').next().unwrap().parse().unwrap();

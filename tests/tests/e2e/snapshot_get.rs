@@ -129,7 +129,6 @@ fn one_key_of_a_large_snapshot_is_found_by_its_index() {
         (&["/noise/79"], noise(79)),
     ] {
         let (got, bytes) = get(&defragmented, words);
-        eprintln!("BYTES {words:?} {} {}", bytes >> 20, get(&fragmented, words).1 >> 20);
         assert!(got.ok().stdout == value && bytes <= 32 << 20, "{words:?}: {bytes}");
         assert!(get(&fragmented, words).0.ok().stdout == value, "{words:?}");
     }

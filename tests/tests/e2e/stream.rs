@@ -70,8 +70,8 @@ pub(crate) fn archived(cluster: &Cluster, agents: &[Agent]) -> i64 {
     revision
 }
 
-/// Waits until the agent has completed a round of archiving that started after this call. By then it
-/// knows of any earlier compaction.
+/// Waits until the agent has completed a round of archiving that started after this call. By then
+/// it knows of any earlier compaction.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 #[track_caller]
 pub(crate) fn wait_for_next_flush(agent: &Agent) {

@@ -176,6 +176,7 @@ impl ReadAt for Sparse {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn pages_larger_than_etcd_writes_are_not_read() {
     let victim = Victim::new();
     let (leaf, pages) = (victim.leaf(), 1u64 << 20);

@@ -35,6 +35,7 @@ fn scan(file: &[u8], size: usize) -> Result<()> {
 }
 
 #[test]
+#[ignore = "extended: exhaustive loop"]
 fn every_flipped_byte_gets_an_answer() {
     let file = golden("busy-3.5.30.db");
     let used = file.len() - Sha256Digest::LEN;

@@ -155,6 +155,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
+    #[ignore = "extended: exhaustive loop"]
     fn rows_come_back_and_facts_agree(
         all in proptest::collection::btree_map(
             proptest::collection::vec(any::<u8>(), 1..40),

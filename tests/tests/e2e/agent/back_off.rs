@@ -16,10 +16,10 @@ const GIVES_WAY: &str = "the capture gives way to etcd";
 mod timing {
     use super::*;
 
-    /// Goal: the stream pauses while the cluster cannot answer reads, and the snapshot is finished when
-    /// it can. Method: the two members that the agent is not beside are stopped while its own one
-    /// streams; without them no linearizable read is answered. The metrics cannot be read, so that such
-    /// reads are what counts.
+    /// Goal: the stream pauses while the cluster cannot answer reads, and the snapshot is finished
+    /// when it can. Method: the two members that the agent is not beside are stopped while its own
+    /// one streams; without them no linearizable read is answered. The metrics cannot be read, so
+    /// that such reads are what counts.
     #[test]
     #[ignore = "extended: slow"]
     fn a_capture_gives_way_while_etcd_does_not_answer_and_is_finished_afterwards() {

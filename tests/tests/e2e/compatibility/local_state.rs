@@ -1,4 +1,4 @@
-//! The state directory of an earlier build still protects its repository, and its spool is uploaded.
+//! The state directory of an earlier build is still used, including its spool.
 
 use std::collections::BTreeMap;
 use std::fs;
