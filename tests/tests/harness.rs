@@ -1,4 +1,5 @@
 //! The harness itself: it finds the versions it must, its oracle sees differences, its proxy cuts.
+#![allow(clippy::unwrap_used, reason = "all of it is tests, helpers too")]
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

@@ -1,5 +1,6 @@
 //! The node crate against real etcd of every version: each way in, each way to be refused, and the
 //! bytes of a snapshot against those that etcdctl saves.
+#![allow(clippy::unwrap_used, reason = "all of it is tests, helpers too")]
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -98,7 +99,6 @@ async fn every_question_has_etcds_answer(version: &EtcdVersion) {
 }
 test_each_version!(every_question_has_etcds_answer);
 
-#[expect(clippy::unwrap_used, reason = "a part of a test")]
 /// Defragmentation, a compaction that only is agreed on, and what the metrics say of both.
 async fn looked_after(client: &Client, cluster: &LocalCluster) {
     let options = cluster.connect_options(0).unwrap();
