@@ -211,7 +211,7 @@ fn whatever_is_worth_a_warning_a_restore_that_succeeded_ends_with_0() {
     // As user etcd on a mounted volume: the receipt has no place beside it.
     let script = format!(
         "mkdir -p root/data && mount -t tmpfs none root && mkdir root/data &&
-         mount -t tmpfs none root/data && mount -o remount,ro root || exit 99
+         mount -t tmpfs none root/data && mount -o remount,bind,ro root || exit 99
          \"$1\" snapshot restore {file} --data-dir root/data || exit 98
          \"$1\" snapshot restore {file} --data-dir root/data || exit 97
          ls root/data/member/snap/db"

@@ -83,6 +83,17 @@ pub(crate) fn wait_for_next_flush(agent: &Agent) {
     until("the next flush", || complete_until() > Some(now), || agent.said());
 }
 
+/// Returns whether a cluster that is compacted up to its current revision can still hash it, and
+/// records a skip if not. etcd 3.4.23 cannot, so a snapshot taken then has a warning.
+fn can_hash_compacted_revision(cluster: &Cluster) -> bool {
+    let revision = cluster.revision().to_string();
+    let output = cluster.ctl_at(cluster.endpoint(), &["endpoint", "hashkv", "--rev", &revision]);
+    if output.code != 0 {
+        etcdr_tests::skip::record_unless_ci("this etcd cannot hash its compact revision");
+    }
+    output.code == 0
+}
+
 /// The name of a second that begins after all that was done, and ends before what comes next.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 pub(crate) fn in_a_second() -> String {
@@ -203,6 +214,9 @@ fn a_moment_is_exact_or_refused_with_the_nearest() {
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
     cluster.ctl(&["put", "/a", "old"]);
     cluster.ctl(&["compaction", "2"]);
+    if !can_hash_compacted_revision(&cluster) {
+        return;
+    }
     place.watch(&cluster);
     place.save();
     // Without a stream, the snapshot before it is meant, and that is said.

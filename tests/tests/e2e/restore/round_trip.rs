@@ -141,7 +141,8 @@ fn members_restored_one_by_one_form_one_cluster_when_they_share_a_token() {
     }
     let restored = boot(version, members);
     assert_eq!(restored.revision(), source.load.revision + 500);
-    let hashes = restored.hash_kv(restored.revision());
+    // 0 means the current revision, which older etcd rejects by number once it is compacted.
+    let hashes = restored.hash_kv(0);
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
     source.state.assert_same(&State::of(&restored));
 }

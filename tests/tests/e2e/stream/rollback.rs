@@ -338,6 +338,9 @@ fn a_repository_that_keeps_changes_longer_keeps_those_that_the_first_one_deletes
     copy();
     // Later snapshots have nothing of it.
     cluster.ctl(&["compaction", &old.to_string()]);
+    if !super::can_hash_compacted_revision(&cluster) {
+        return;
+    }
     for days in [30, 60] {
         Later::new(&place, days).save(&place);
     }
