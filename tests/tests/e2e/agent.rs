@@ -11,6 +11,7 @@ mod inconsistent_member;
 mod maintenance;
 mod network_partitions;
 mod pause;
+mod pod_commands;
 mod quorum_loss;
 mod scheduled_drills;
 mod scheduling;

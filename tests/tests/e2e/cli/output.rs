@@ -242,3 +242,10 @@ fn the_version_says_what_is_understood() {
     assert_eq!(commit.is_null(), date.is_null(), "{report}");
     assert!(commit.as_str().is_none_or(|hash| hash.len() >= 40), "{report}");
 }
+
+#[test]
+fn config_schema_prints_the_committed_schema() {
+    let committed = include_str!("../../../../schemas/json/config.v1.json");
+    let printed = Backup::without_repository().run(&["config", "schema"]).ok().json();
+    assert_eq!(printed, serde_json::from_str::<serde_json::Value>(committed).unwrap());
+}

@@ -4,13 +4,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use etcdr_tests::backup::Backup;
+use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::until;
 use etcdr_tests::node::Node;
+use etcdr_tests::process::{Running, command};
 use etcdr_tests::skip;
 use etcdr_tests::versions;
 use serde_json::json;
 
-use super::{remembered, serves, three, voters};
+use super::{ctl, one, remembered, serves, three, voters};
 
 /// Up to 3.5.19, etcd did not write into its database that a learner votes now. 3.6 reads only
 /// that.
@@ -73,4 +75,51 @@ fn a_lost_promotion_is_said_and_keeps_the_node_from_going_on_to_3_6() {
     let inspected = place.run(&["inspect", &dir]);
     assert!(!inspected.stdout_text().contains("is still a learner"), "{inspected:?}");
     nodes[1..].iter_mut().for_each(Node::stop);
+}
+
+#[test]
+fn adopt_accepts_the_data_of_another_member() {
+    let place = Backup::new();
+    let mut node = one(&place, versions::newest());
+    let member = remembered(&node);
+    node.stop();
+
+    let file = node.state("member.json");
+    let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    record["member_id"] = json!("1");
+    fs::write(file, record.to_string()).unwrap();
+    node.start(&place);
+    node.is("waiting", "data of member");
+
+    node.ask(&place, &["adopt"]).ok();
+    serves(versions::newest(), &node);
+    assert_eq!(remembered(&node), member);
+}
+
+#[test]
+fn promote_makes_a_learner_a_voting_member() {
+    let place = Backup::new();
+    let version = versions::newest();
+    let node = one(&place, version);
+
+    let peer = format!("http://127.0.0.1:{}", free_port());
+    let client = format!("http://127.0.0.1:{}", free_port());
+    ctl(version, &node, &["member", "add", "b", "--learner", "--peer-urls", &peer]).ok();
+    let existing = node.config["node"]["flags"]["initial-cluster"].as_str().unwrap();
+    let mut etcd = command(version.tool("etcd"));
+    etcd.args([
+        "--name=b",
+        "--data-dir",
+        &place.path("b.etcd"),
+        "--initial-cluster-state=existing",
+    ]);
+    etcd.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+    etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+    etcd.args(["--initial-cluster", &format!("{existing},b={peer}")]);
+    let learner = Running::start(&mut etcd, &place.dir().join("b.log"));
+    assert_eq!(voters(version, &node).len(), 1);
+
+    // etcd rejects the promotion until the learner has caught up.
+    until("it is promoted", || node.ask(&place, &["promote"]).code == 0, || learner.log());
+    until("it votes", || voters(version, &node).len() == 2, || learner.log());
 }

@@ -105,7 +105,6 @@ fn all_lose_their_data_and_return_in_any_order() {
 /// What is archived after the snapshot is restored, too; where it is damaged or gone, the snapshot
 /// is offered, and a person decides.
 #[test]
-#[ignore = "extended: slow"]
 fn the_newest_archived_moment_is_restored_and_not_the_snapshot_before_it() {
     let (mut place, version) = (Backup::new(), versions::newest());
     let stream = json!({"enabled": true, "interval": "1s", "prove": "2s"});
