@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use etcdr_tests::backup::Backup;
 use etcdr_tests::etcd::Cluster;
@@ -13,6 +14,9 @@ use etcdr_tests::s3::S3;
 use etcdr_tests::workload::write_bulk;
 use etcdr_tests::{namespaces, versions};
 use serde_json::json;
+
+/// Long enough for a busy host to write the snapshot to the spool.
+const MAX_HOLD: Duration = Duration::from_secs(10);
 
 /// Starts the agent with 64 MiB mounted at `small/`, of which 1 MiB is free.
 fn start_with_full_disk(agent: &mut Agent, place: &Backup) {
@@ -33,69 +37,70 @@ mod timing {
             return;
         }
         let s3 = S3::start();
-        let block_uploads = |blocked| s3.quirks.blocks_images.store(blocked, Ordering::Relaxed);
         let place = Backup::at(&s3.url(), &s3.env(&s3.address));
         let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
         write_bulk(&cluster, 81, 48);
-        let mut agent = Agent::new(&place, "spooled", cluster.endpoint(), "@every 2s");
+
+        let mut agent = Agent::new(&place, "spooled", cluster.endpoint(), "@yearly");
         let small = place.path("small");
+        agent.config["schedules"] = json!([]);
         agent.config["capture"] = json!({
             "retries": 0, "max_hold": "90s", "back_off": {"enabled": false},
             "spool": {"directory": small, "max_size": "60MiB"},
         });
         agent.config["agent"]["takeover"] = "20s".into();
         agent.write();
-        block_uploads(true);
         start_with_full_disk(&mut agent, &place);
-        let times = |agent: &Agent, what: &str| agent.said().matches(what).count();
+        let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();
+        until("it is ready", || agent.get("/readyz").0 == 200, || agent.said());
 
-        // Full, and etcd may wait: the snapshot is taken all the same, and is whole.
-        agent.says("the spool takes no more: etcd has to wait for the store");
-        block_uploads(false);
-        until("a snapshot", || !place.ids().is_empty(), || agent.said());
+        // Requests a snapshot, blocks its upload while `wait` runs, and returns the exit code.
+        let save_blocked = |wait: &dyn Fn()| {
+            s3.quirks.blocked_images.store(0, Ordering::Relaxed);
+            s3.quirks.blocks_images.store(true, Ordering::Relaxed);
+            let mut saving = place.spawn(&["snapshot", "save", "--agent", &socket]);
+            let is_blocked = || s3.quirks.blocked_images.load(Ordering::Relaxed) > 0;
+            until("the upload is blocked", is_blocked, || saving.log());
+            wait();
+            s3.quirks.blocks_images.store(false, Ordering::Relaxed);
+            saving.wait()
+        };
+
+        // The disk is full, and etcd may wait: the snapshot is still taken, and is intact.
+        let code = save_blocked(&|| agent.says("the spool takes no more: etcd has to wait"));
+        assert_eq!(code, 0, "{}", agent.said());
         assert!(agent.said().contains("No space left on device"), "{}", agent.said());
-        let first = place.ids().pop().unwrap();
-        place.run(&["verify", &first, "--level", "content"]).ok();
+        place.run(&["verify", "latest", "--level", "content"]).ok();
 
-        // Full, and etcd may not wait for so long: nothing is recorded.
-        agent.config["capture"]["max_hold"] = "2s".into();
+        // The disk is full, and the upload is blocked for longer than etcd may wait.
+        agent.config["capture"]["max_hold"] = format!("{}s", MAX_HOLD.as_secs()).into();
         agent.write();
         agent.process().signal("HUP");
         agent.says("the configuration was read again");
-        // A snapshot that is under way keeps the old limit. The next but one cannot have it.
-        let started = || cluster.metric(0, "grpc_server_started_total", &["\"Snapshot\""]);
-        let started_before = started();
-        until("the new limit applies", || started() >= started_before + 2.0, || agent.said());
-        let given_up_before = times(&agent, "the longest that it may be");
-        block_uploads(true);
-        let given_up = |agent: &Agent| times(agent, "the longest that it may be") - given_up_before;
-        until("it is given up", || given_up(&agent) > 0, || agent.said());
         let recorded = place.ids();
-        until("and again", || given_up(&agent) > 1, || agent.said());
+        for attempt in 1..=2 {
+            let code = save_blocked(&|| std::thread::sleep(MAX_HOLD + Duration::from_secs(1)));
+            assert_eq!(code, 1, "{}", agent.said());
+            let given_up = || agent.said().matches("the longest that it may be").count();
+            until("it is logged", || given_up() >= attempt, || agent.said());
+        }
         assert_eq!(place.ids(), recorded, "{}", agent.said());
         let manifests = s3.objects().into_iter().filter(|key| key.contains("/manifests/"));
         assert_eq!(manifests.count(), recorded.len());
         assert_eq!(agent.get("/livez").0, 200, "{}", agent.said());
 
-        // Room is made: the spool is used, and the same limit is enough.
+        // With free space, etcd finishes within the same limit while the upload is blocked.
         let filler = format!("/proc/{}/root{small}/filler", agent.process().id());
         assert!(!Path::new(&small).join("filler").exists(), "it is the agent's own file system");
-        let sent_before = cluster.snapshots_sent();
         std::fs::remove_file(filler).unwrap();
-        until(
-            "etcd sends a whole snapshot",
-            || cluster.snapshots_sent() > sent_before,
-            || agent.said(),
-        );
-        block_uploads(false);
-        until("a snapshot", || place.ids().len() > recorded.len(), || agent.said());
-        agent.config["schedules"] = json!([]);
-        agent.write();
-        for id in place.ids() {
-            place.run(&["verify", &id, "--level", "content"]).ok();
-        }
-        // The abandoned upload has left nothing in the store.
-        until("nothing is left of uploads", || s3.unfinished().is_empty(), || agent.said());
+        let sent_before = cluster.snapshots_sent();
+        let is_sent = || cluster.snapshots_sent() > sent_before;
+        let code = save_blocked(&|| until("etcd finishes", is_sent, || agent.said()));
+        assert_eq!(code, 0, "{}", agent.said());
+        assert_eq!(place.ids().len(), recorded.len() + 1);
+        place.run(&["verify", "latest", "--level", "content"]).ok();
+
+        until("no partial upload is left", || s3.unfinished().is_empty(), || agent.said());
         assert!(agent.process().alive(), "{}", agent.said());
     }
 }
