@@ -324,6 +324,8 @@ fn every_page_is_checked_where_that_is_asked_for_and_there_is_time() {
     for n in 0..300 {
         ctl(version, &node, &["put", &format!("k{n:03}"), &value]).ok();
     }
+    // Otherwise the leaf chosen below may be a free page, whose corruption is harmless.
+    ctl(version, &node, &["--command-timeout=60s", "defrag"]).ok();
     remembered(&node);
     node.stop();
     // The number of a leaf in the middle of the tree.
