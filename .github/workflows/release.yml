@@ -45,6 +45,7 @@ jobs:
         with:
           name: x86_64
           path: dist
+      - run: git config --global --add safe.directory "$PWD"
       - run: chmod +x dist/etcdr-x86_64-linux
       - run: ETCDR_BIN="$PWD/dist/etcdr-x86_64-linux" .ci/run
   publish:

@@ -19,5 +19,6 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v6
+      - run: git config --global --add safe.directory "$PWD"
       # make setup, make lint, make test, make test-extended
       - run: .ci/run
