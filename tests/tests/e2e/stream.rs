@@ -24,6 +24,10 @@ use serde_json::{Value, json};
 
 use crate::hash_of;
 
+/// etcd fails a request after 5 s plus two election timeouts, which a very large write can exceed
+/// on a busy host.
+const LONG_REQUEST_TIMEOUT: &str = "--election-timeout=25000";
+
 /// An agent that archives every second, and takes no snapshots but those of the stream.
 pub(crate) fn streaming(place: &Backup, name: &str, endpoint: &str) -> Agent {
     let mut agent = Agent::new(place, name, endpoint, "@daily");
@@ -37,7 +41,18 @@ pub(crate) fn streaming(place: &Backup, name: &str, endpoint: &str) -> Agent {
 /// configuration.
 #[track_caller]
 pub(crate) fn archiving(place: &mut Backup, set: impl FnOnce(&mut Value)) -> (Cluster, [Agent; 1]) {
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(place.path("live")));
+    archiving_with(place, Extra::default(), set)
+}
+
+/// Like [`archiving`], with more settings for etcd.
+#[track_caller]
+fn archiving_with(
+    place: &mut Backup,
+    extra: Extra,
+    set: impl FnOnce(&mut Value),
+) -> (Cluster, [Agent; 1]) {
+    let dir = PathBuf::from(place.path("live"));
+    let cluster = Cluster::new_with(versions::newest(), 1, &dir, extra);
     cluster.ctl(&["put", "/a", "1"]);
     place.watch(&cluster);
     let mut agents = [streaming(place, "one", cluster.endpoint())];

@@ -241,7 +241,9 @@ fn changes_stay_as_long_as_the_agents_keep_them() {
 #[ignore = "extended: slow"]
 fn much_at_once_is_archived_or_in_a_snapshot() {
     let mut place = Backup::new();
-    let (cluster, mut agents) = archiving(&mut place, |_| ());
+    let server_args = vec![super::LONG_REQUEST_TIMEOUT.to_owned()];
+    let extra = etcdr_tests::etcd::Extra { server_args, ..Default::default() };
+    let (cluster, mut agents) = super::archiving_with(&mut place, extra, |_| ());
     fill(cluster.endpoint(), 200_000);
     cluster.ctl(&["del", "--prefix", "/many", "--command-timeout=60s"]);
     let deleted = archived(&cluster, &agents);

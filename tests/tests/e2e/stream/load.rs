@@ -218,9 +218,7 @@ const ANSWER: usize = 64 << 20;
 #[ignore = "extended: slow"]
 fn what_etcd_takes_is_restored_however_large_it_is() {
     let mut place = Backup::new();
-    // etcd fails a request after 5 s plus two election timeouts, which the largest of these writes
-    // can exceed on a busy host.
-    let server_args = ["--max-request-bytes=100000000", "--election-timeout=25000"];
+    let server_args = ["--max-request-bytes=100000000", super::LONG_REQUEST_TIMEOUT];
     let server_args = server_args.map(str::to_owned).to_vec();
     let extra = Extra { server_args, ..Extra::default() };
     let dir = PathBuf::from(place.path("live"));
