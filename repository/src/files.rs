@@ -1,19 +1,49 @@
 //! Small local files: keys and certificates, read whole with a limit.
 
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Read;
-use std::path::Path;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use crate::error::{Error, Result};
+
+/// The contents of the pipes that were read so far.
+static PIPES: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+
+/// Reads the first `limit` bytes of a file that holds a key or another secret.
+///
+/// A regular file is read on every call, so that a rotated key takes effect. A pipe, such as
+/// `<(command)` or `/dev/stdin`, can be read only once, so later calls return the same bytes.
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub fn read_secret_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    let read = || {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(limit).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    if path.metadata()?.is_file() {
+        return read();
+    }
+
+    // The lock is held while reading, so that two readers cannot each get a part.
+    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(bytes) = pipes.get(path) {
+        return Ok(bytes.clone());
+    }
+    let bytes = read()?;
+    pipes.insert(path.to_owned(), bytes.clone());
+    Ok(bytes)
+}
 
 /// Reads a whole file of at most `limit` bytes.
 pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>> {
     let fail = |source| Error::File { path: path.display().to_string(), source };
-    let file = File::open(path).map_err(fail)?;
-    let mut bytes = Vec::new();
-    file.take(limit.saturating_add(1)).read_to_end(&mut bytes).map_err(fail)?;
+    let bytes = read_secret_file(path, limit.saturating_add(1)).map_err(fail)?;
     if bytes.len() as u64 > limit {
-        return Err(fail(std::io::Error::other(format!("larger than {limit} bytes"))));
+        return Err(fail(io::Error::other(format!("larger than {limit} bytes"))));
     }
     Ok(bytes)
 }

@@ -252,19 +252,57 @@ impl Identities {
     /// # Errors
     /// [`Error::NoIdentity`], [`Error::WrongIdentity`], and what keeps the probe from being made.
     pub fn check_can_open(&self, recipients: &Recipients) -> Result<()> {
+        match self.open_probe(recipients) {
+            Err(Error::WrongIdentity { key, .. }) => {
+                Err(Error::WrongIdentity { key, recipients: recipients.texts().to_vec() })
+            }
+            Err(Error::NoIdentity { key, .. }) => {
+                Err(Error::NoIdentity { key, recipients: recipients.texts().to_vec() })
+            }
+            result => result,
+        }
+    }
+
+    /// Encrypts a few bytes to the recipients and decrypts them again.
+    fn open_probe(&self, recipients: &Recipients) -> Result<()> {
         const PROBE: &[u8] = b"etcdr";
         let failed = |error| Error::from_io("the probe", error);
+
         let mut sealed = Vec::new();
         let mut writer = recipients.encryptor()?.wrap_output(&mut sealed).map_err(failed)?;
         io::Write::write_all(&mut writer, PROBE).map_err(failed)?;
         writer.finish().map_err(failed)?;
-        let mut reader = self.decrypt(sealed.as_slice(), "the probe", recipients.texts())?;
+
+        let mut reader = self.decrypt(sealed.as_slice(), "the probe", &[])?;
         let mut opened = Vec::new();
         io::Read::read_to_end(&mut reader, &mut opened).map_err(failed)?;
         if opened == PROBE {
             Ok(())
         } else {
             Err(Error::damaged("the probe", "other bytes came out"))
+        }
+    }
+
+    /// Returns the error for data that no identity decrypts. If one of the identities belongs to a
+    /// recipient that the data names, the key is right and the data is corrupt.
+    fn undecryptable(&self, key: &str, recipients: &[String]) -> Error {
+        let is_ours = |text: &&String| {
+            // The list comes from the repository, and must not be able to start a plugin.
+            let is_native = matches!(
+                text.parse(),
+                Ok(ParsedRecipient::Classic(_) | ParsedRecipient::PostQuantum(_))
+            );
+            is_native && self.open_probe(&Recipients(vec![(*text).clone()])).is_ok()
+        };
+        match recipients.iter().take(MAX_RECIPIENTS).find(is_ours) {
+            Some(recipient) => {
+                let recipient = shortened(recipient);
+                Error::damaged(
+                    key,
+                    format!("the identity of its recipient {recipient} cannot decrypt it"),
+                )
+            }
+            None => Error::WrongIdentity { key: key.to_owned(), recipients: recipients.to_vec() },
         }
     }
 
@@ -301,17 +339,14 @@ impl Identities {
         key: &str,
         recipients: &[String],
     ) -> Result<age::stream::StreamReader<R>> {
-        let listed = || recipients.to_vec();
         if self.is_empty() {
-            return Err(Error::NoIdentity { key: key.to_owned(), recipients: listed() });
+            return Err(Error::NoIdentity { key: key.to_owned(), recipients: recipients.to_vec() });
         }
         let fail = |error: age::DecryptError| match error {
             age::DecryptError::Io(error) => Error::from_io(key, error),
             age::DecryptError::NoMatchingKeys
             | age::DecryptError::DecryptionFailed
-            | age::DecryptError::KeyDecryptionFailed => {
-                Error::WrongIdentity { key: key.to_owned(), recipients: listed() }
-            }
+            | age::DecryptError::KeyDecryptionFailed => self.undecryptable(key, recipients),
             age::DecryptError::PluginResolve(error) => Error::BadKey {
                 origin: "the plugin of an identity".into(),
                 reason: error.to_string(),

@@ -133,6 +133,7 @@ pub use catalog::{Listing, LoadedManifest, Shown};
 pub use chain::Chain;
 pub use claims::{Claim, Slot};
 pub use error::{BoxError, Error, Result, StoreFault};
+pub use files::read_secret_file;
 pub use holds::HoldState;
 pub use host_files::{FileContent, HostFile};
 pub use image::PlainChunks;
