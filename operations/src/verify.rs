@@ -53,7 +53,12 @@ pub fn use_another() -> Message {
 }
 
 const fn damaged(code: &'static str) -> FindingKind {
-    FindingKind { code, severity: Severity::Damage, advice: USE_ANOTHER }
+    FindingKind {
+        code,
+        severity: Severity::Damage,
+        advice: USE_ANOTHER,
+        commands: &[(Subcommand::SnapshotList, &[])],
+    }
 }
 
 /// The manifest cannot be read, or its signature is wrong.
@@ -73,6 +78,7 @@ pub const CHAIN_BROKEN: FindingKind = FindingKind {
     severity: Severity::Warning,
     advice: "Find out who deleted or changed it. The snapshot itself can be restored if its \
         levels pass.",
+    commands: &[],
 };
 
 /// The save recorded a reason not to trust it.
@@ -80,12 +86,14 @@ pub const SUSPECT: FindingKind = FindingKind {
     code: "snapshot.suspect",
     severity: Severity::Warning,
     advice: "Look at the members that disagreed, and prefer a snapshot that is not suspect.",
+    commands: &[],
 };
 /// An earlier snapshot of the same etcd cluster holds a higher revision.
 pub const REVISION_BACK: FindingKind = FindingKind {
     code: "snapshot.revision.back",
     severity: Severity::Warning,
     advice: "The cluster was rolled back in between, or two clusters of one id save under a name.",
+    commands: &[],
 };
 
 /// The list of the digests of an image's pieces is gone, or is not the one that the manifest names.
@@ -94,6 +102,7 @@ pub const PIECES_UNUSABLE: FindingKind = FindingKind {
     severity: Severity::Warning,
     advice: "The snapshot can be restored: its whole image is then checked first, which takes \
         longer. Find out who changed or deleted the list.",
+    commands: &[],
 };
 
 /// The files of the host are gone, or are not those that the manifest names.
@@ -102,6 +111,7 @@ pub const FILES_UNUSABLE: FindingKind = FindingKind {
     severity: Severity::Warning,
     advice: "etcd can be restored from the snapshot, and a new machine needs the files of another \
         one. Take a new snapshot now.",
+    commands: &[],
 };
 
 /// A page of the ledger of deleted snapshots cannot be used: what it says explains no gap.
@@ -111,6 +121,7 @@ pub const LEDGER_UNREADABLE: FindingKind = FindingKind {
     advice: "A page of a later version wants a newer etcdr. One that is not signed was written by \
         somebody without the signing key: if that was you, sign it (`minisign -S`). Otherwise find \
         out who deletes snapshots.",
+    commands: &[],
 };
 
 /// Kinds of findings that are made here, and not by the engine.

@@ -3,6 +3,7 @@
 //!
 //! One constant each, all of them in [`ALL`]: the tests plant a defect for every one.
 
+use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{FindingKind, Severity};
 
 /// What to do when an image itself is damaged.
@@ -12,9 +13,14 @@ const RESTORE_AGAIN: &str = "Do not start etcd on it: restore into a fresh direc
 const NOTHING: &str = "Nothing needs to be done.";
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $code:literal, $severity:ident, $advice:expr;)*) => {
-        $($(#[$doc])* pub const $name: FindingKind =
-            FindingKind { code: $code, severity: Severity::$severity, advice: $advice };)*
+    ($($(#[$doc:meta])* $name:ident = $code:literal, $severity:ident, $advice:expr
+        $(, [$($command:expr),*])?;)*) => {
+        $($(#[$doc])* pub const $name: FindingKind = FindingKind {
+            code: $code,
+            severity: Severity::$severity,
+            advice: $advice,
+            commands: &[$($($command),*)?],
+        };)*
 
         /// All of them.
         pub const ALL: &[FindingKind] = &[$($name),*];
@@ -29,7 +35,8 @@ kinds! {
     DIGEST_MISSING = "snapshot.digest.missing", Damage, USE_ANOTHER;
     /// A raw database has no digest.
     DIGEST_NONE = "snapshot.digest.none", Notice,
-        "Save with `etcdr snapshot save` to have a digest.";
+        "Save with `etcdr snapshot save` to have a digest.",
+        [(Subcommand::SnapshotSave, &[])];
     /// The file is cut, or too long.
     LENGTH = "snapshot.length", Damage, USE_ANOTHER;
     /// The bytes are not those that the manifest promises.

@@ -101,8 +101,7 @@ pub enum Error {
 }
 
 const NOT_ASKED: &str = "Nothing was asked of the agent.";
-const PERHAPS_GOING_ON: &str =
-    "What the agent was asked for may be going on; `etcdr status` tells.";
+const PERHAPS_GOING_ON: &str = "The agent may still be carrying out the request.";
 
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {

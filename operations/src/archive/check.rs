@@ -9,6 +9,7 @@ use std::sync::Arc;
 use chrono::TimeDelta;
 use etcdr_repository::{Error as RepositoryError, StoreFault};
 use etcdr_restore_engine::segment::Decoder;
+use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{Finding, FindingKind, Level, Severity, StreamVerifyReport};
 use etcdr_schemas::stream::{SegmentHead, StreamHash};
 use etcdr_schemas::{Diagnose as _, ExitCode, MemberId, Progress, SnapshotId};
@@ -28,26 +29,40 @@ const REPAIR: &str = "Moments behind it cannot be restored before the next snaps
      delete the damaged object from the store, and copy them here: `etcdr copy --all`.";
 
 /// A segment is not what it should be.
-pub const DAMAGED: FindingKind =
-    FindingKind { code: "stream.damaged", severity: Severity::Damage, advice: REPAIR };
+pub const DAMAGED: FindingKind = FindingKind {
+    code: "stream.damaged",
+    severity: Severity::Damage,
+    advice: REPAIR,
+    commands: &[(Subcommand::SnapshotSave, &[]), (Subcommand::Copy, &["--all"])],
+};
 /// The record of a history is missing or damaged.
 pub const LOST_RECORD: FindingKind = FindingKind {
     code: "stream.record",
     severity: Severity::Warning,
     advice: "An agent that archives writes it again within an hour. Find out who has changed it.",
+    commands: &[],
 };
 /// Revisions are archived nowhere.
-pub const HOLE: FindingKind =
-    FindingKind { code: "stream.hole", severity: Severity::Damage, advice: REPAIR };
+pub const HOLE: FindingKind = FindingKind {
+    code: "stream.hole",
+    severity: Severity::Damage,
+    advice: REPAIR,
+    commands: &[(Subcommand::SnapshotSave, &[]), (Subcommand::Copy, &["--all"])],
+};
 /// What is archived does not give what a member said that it held.
-pub const DIFFERS: FindingKind =
-    FindingKind { code: "stream.differs", severity: Severity::Damage, advice: OTHERS };
+pub const DIFFERS: FindingKind = FindingKind {
+    code: "stream.differs",
+    severity: Severity::Damage,
+    advice: OTHERS,
+    commands: &[(Subcommand::SnapshotSave, &[])],
+};
 /// Members held other data at one revision.
 pub const DISSENT: FindingKind = FindingKind {
     code: "stream.dissent",
     severity: Severity::Warning,
     advice: "Find out which member is right: `etcdr snapshot save --agreement full` compares all \
         of them. Then replace the other one.",
+    commands: &[(Subcommand::SnapshotSave, &["--agreement", "full"])],
 };
 /// Changes are gone that this machine has seen.
 pub const MISSING: FindingKind = FindingKind {
@@ -55,6 +70,7 @@ pub const MISSING: FindingKind = FindingKind {
     severity: Severity::Damage,
     advice: "Moments that they led to cannot be restored; snapshots are not affected. Find out who \
         can delete from the store.",
+    commands: &[],
 };
 /// There is no snapshot that the changes can be added to.
 pub const UNANCHORED: FindingKind = FindingKind {
@@ -62,6 +78,7 @@ pub const UNANCHORED: FindingKind = FindingKind {
     severity: Severity::Warning,
     advice: "These moments cannot be restored. Find out who deleted the snapshot before them; a \
         new one makes later moments possible.",
+    commands: &[],
 };
 /// There are newer snapshots, and no changes since.
 pub const ENDED: FindingKind = FindingKind {
@@ -69,6 +86,7 @@ pub const ENDED: FindingKind = FindingKind {
     severity: Severity::Notice,
     advice: "If changes should be archived (`stream.enabled`), find out why no agent does it: \
         `etcdr status`.",
+    commands: &[(Subcommand::Status, &[])],
 };
 
 /// All kinds that are found here.

@@ -24,18 +24,21 @@ const INCOMPLETE: FindingKind = FindingKind {
     code: "file.incomplete",
     severity: Severity::Notice,
     advice: "A later audit checks it. If it stays so, its writer has died.",
+    commands: &[],
 };
 /// A file that cannot be read here.
 const UNREADABLE: FindingKind = FindingKind {
     code: "file.unreadable",
     severity: Severity::Warning,
     advice: "This says nothing of its content. Mend what is named, and run the audit again.",
+    commands: &[],
 };
 /// Objects that were not looked at.
 const LEFT_OUT: FindingKind = FindingKind {
     code: "file.left_out",
     severity: Severity::Notice,
     advice: "If snapshots are among them, name their folder in the URL.",
+    commands: &[],
 };
 
 /// Audits the files of one cluster. `reports` keeps what audits of them find.

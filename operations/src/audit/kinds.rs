@@ -1,6 +1,7 @@
 //! The kinds of findings that an audit makes itself. What it finds inside a snapshot has the kinds
 //! of [`crate::verify`] and of the restore engine.
 
+use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{FindingKind, Severity};
 
 use crate::verify;
@@ -10,9 +11,14 @@ const USE_ANOTHER: &str =
 const FIND_WHO: &str = "Find out who changed the repository before you trust it.";
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $code:literal, $severity:ident, $advice:expr;)*) => {
-        $($(#[$doc])* pub const $name: FindingKind =
-            FindingKind { code: $code, severity: Severity::$severity, advice: $advice };)*
+    ($($(#[$doc:meta])* $name:ident = $code:literal, $severity:ident, $advice:expr
+        $(, [$($command:expr),*])?;)*) => {
+        $($(#[$doc])* pub const $name: FindingKind = FindingKind {
+            code: $code,
+            severity: Severity::$severity,
+            advice: $advice,
+            commands: &[$($($command),*)?],
+        };)*
 
         /// All of them, and those that an audit shares with a verification.
         pub const ALL: &[FindingKind] = &[
@@ -46,9 +52,11 @@ kinds! {
     STORE_UNCONDITIONAL = "store.unconditional", Notice,
         "Let one program at a time write into this repository: one agent, or one job.";
     /// A manifest without its image.
-    IMAGE_MISSING = "image.missing", Damage, USE_ANOTHER;
+    IMAGE_MISSING = "image.missing", Damage, USE_ANOTHER,
+        [(Subcommand::SnapshotList, &[])];
     /// The image has another size than its manifest says.
-    IMAGE_SIZE = "image.size", Damage, USE_ANOTHER;
+    IMAGE_SIZE = "image.size", Damage, USE_ANOTHER,
+        [(Subcommand::SnapshotList, &[])];
     /// An image without a manifest, and too old to be a save on its way.
     IMAGE_ORPHAN = "image.orphan", Warning,
         "Either a save ended before its commit, or somebody deleted the manifest. Find out which \
@@ -65,9 +73,14 @@ kinds! {
     /// What etcdr.json says is not what is known, or its signature is not good.
     REPOSITORY_CHANGED = "repository.changed", Warning,
         "New snapshots stay encrypted as before where that is known. Find out who changed \
-         etcdr.json; `etcdr repository accept` accepts a change by name.";
+         etcdr.json; `etcdr repository accept` accepts a change by name.",
+        [(Subcommand::RepositoryAccept, &[])];
     /// The newest snapshot that this machine has seen is gone, or was changed.
     SNAPSHOT_MISSING = "snapshot.missing", Warning, FIND_WHO;
+    /// Snapshots exist only in a secondary repository, so this audit does not check them.
+    ONLY_IN_SECONDARY = "snapshot.only_in_secondary", Notice,
+        "Audit that repository too, with --repository NAME. After a failover, the agents copy \
+         these snapshots back.";
     /// A manifest that was written into another repository.
     MANIFEST_REPOSITORY = "manifest.repository", Damage, FIND_WHO;
     /// A manifest of a later format.
@@ -112,7 +125,8 @@ kinds! {
         "Run an audit of level object or deeper that reaches the newest snapshots.";
     /// Snapshots that no audit has found good.
     UNVERIFIED = "snapshot.unverified", Notice,
-        "`etcdr audit --order oldest-verified --max-bytes 100GiB` reaches them in turn.";
+        "`etcdr audit --order oldest-verified --max-bytes 100GiB` reaches them in turn.",
+        [(Subcommand::Audit, &["--order", "oldest-verified", "--max-bytes", "100GiB"])];
     /// No key opens it.
     KEY = "snapshot.key", Warning, "Give the identity of one of its recipients: --identity FILE.";
     /// The check could not be made.

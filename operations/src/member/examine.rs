@@ -182,7 +182,8 @@ fn remark(found: DataDir) -> Option<Finding> {
     warning.or_else(|| {
         let first = rows.into_iter().find(|finding| finding.severity == Severity::Damage)?;
         let message = format!("its data are wrong at {}: {}", first.place, first.message);
-        Some(Finding { message, advice: COMPARE.to_owned(), ..first })
+        let commands = vec![Subcommand::NodeReplace.command()];
+        Some(Finding { message, advice: COMPARE.to_owned(), commands, ..first })
     })
 }
 

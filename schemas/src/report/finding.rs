@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::{Subcommand, SuggestedCommand};
+
 /// How bad a finding is.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
@@ -31,6 +33,9 @@ pub struct Finding {
     /// What to do about it.
     #[serde(default)]
     pub advice: String,
+    /// The `etcdr` commands that `advice` suggests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub commands: Vec<SuggestedCommand>,
 }
 
 /// A kind of finding. Each crate keeps those that it can make in tables, so that a test can ask for
@@ -43,9 +48,17 @@ pub struct FindingKind {
     pub severity: Severity,
     /// What to do about it, as a sentence.
     pub advice: &'static str,
+    /// The `etcdr` commands that `advice` suggests, each with its arguments.
+    pub commands: &'static [(Subcommand, &'static [&'static str])],
 }
 
 impl FindingKind {
+    /// Returns the commands that the advice suggests.
+    #[must_use]
+    pub fn suggested_commands(&self) -> Vec<SuggestedCommand> {
+        self.commands.iter().map(|(command, args)| command.args(args.iter().copied())).collect()
+    }
+
     /// A finding of this kind.
     #[must_use]
     pub fn at(&self, place: impl Into<String>, message: impl Into<String>) -> Finding {
@@ -55,6 +68,7 @@ impl FindingKind {
             place: place.into(),
             message: message.into(),
             advice: self.advice.to_owned(),
+            commands: self.suggested_commands(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The kinds of findings of level `semantic`.
 
+use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{FindingKind, Severity};
 
 use crate::findings::{USE_ANOTHER, kinds};
@@ -32,7 +33,8 @@ kinds! {
     GENERATION = "mvcc.generation", Damage, USE_ANOTHER;
     /// A row that a finished compaction should have removed.
     LEFTOVER = "mvcc.compaction.leftover", Warning,
-        "etcd hides it; `etcdr restore --rebuild` leaves it out.";
+        "etcd hides it; `etcdr restore --rebuild` leaves it out.",
+        [(Subcommand::Restore, &["--rebuild"])];
     /// A compaction was on its way.
     UNFINISHED = "mvcc.compaction.unfinished", Notice, "etcd finishes it at its next start.";
     /// More compactions finished than began.
@@ -62,7 +64,8 @@ kinds! {
     /// A member had no space.
     ALARM_NOSPACE = "alarm.nospace", Notice,
         "`etcdr restore` clears it; a restore with other tools gives a cluster that is read-only \
-         until `etcdctl alarm disarm`.";
+         until `etcdctl alarm disarm`.",
+        [(Subcommand::Restore, &[])];
     /// etcd itself had found damage.
     ALARM_CORRUPT = "alarm.corrupt", Warning,
         "Find out which member it names, and prefer a snapshot of another one.";
@@ -75,23 +78,30 @@ kinds! {
     AUTH_ROOT_MISSING = "auth.root.missing", Warning,
         "Nobody can administer a cluster restored from this, nor take snapshots of it.";
     /// A member's row cannot be read.
-    MEMBER_ROW = "member.row", Damage, RESTORE_IT;
+    MEMBER_ROW = "member.row", Damage, RESTORE_IT,
+        [(Subcommand::Restore, &[])];
     /// There is no member.
-    MEMBER_NONE = "member.none", Warning, RESTORE_IT;
+    MEMBER_NONE = "member.none", Warning, RESTORE_IT,
+        [(Subcommand::Restore, &[])];
     /// A row of bucket `cluster` cannot be read.
-    CLUSTER_ROW = "cluster.row", Damage, RESTORE_IT;
+    CLUSTER_ROW = "cluster.row", Damage, RESTORE_IT,
+        [(Subcommand::Restore, &[])];
     /// A downgrade was on its way.
     DOWNGRADE = "cluster.downgrade", Notice,
-        "`etcdr restore` drops it; a restore with other tools goes on with the downgrade.";
+        "`etcdr restore` drops it; a restore with other tools goes on with the downgrade.",
+        [(Subcommand::Restore, &[])];
     /// A bucket that no etcd has.
     BUCKET_UNKNOWN = "etcd.bucket.unknown", Notice, NOTHING;
     /// The raft index is missing or zero.
-    META_INDEX = "meta.consistent-index", Warning, RESTORE_IT;
+    META_INDEX = "meta.consistent-index", Warning, RESTORE_IT,
+        [(Subcommand::Restore, &[])];
     /// The raft term is zero.
-    META_TERM = "meta.term", Warning, RESTORE_IT;
+    META_TERM = "meta.term", Warning, RESTORE_IT,
+        [(Subcommand::Restore, &[])];
     /// Voters cannot be read.
     META_CONF_STATE = "meta.conf-state", Warning,
-        "No etcd reads it back; `etcdr restore` writes it anew.";
+        "No etcd reads it back; `etcdr restore` writes it anew.",
+        [(Subcommand::Restore, &[])];
     /// The storage version is none that exists.
     META_STORAGE_VERSION = "meta.storage-version", Warning,
         "Name the version of the new cluster with --target-version.";

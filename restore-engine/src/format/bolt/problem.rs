@@ -139,7 +139,7 @@ impl Problem {
             Self::FreelistOrder(_) => "A restore drops the freelist, and etcd makes a new one.",
             _ => USE_ANOTHER,
         };
-        FindingKind { code: self.code(), severity: self.severity(), advice }
+        FindingKind { code: self.code(), severity: self.severity(), advice, commands: &[] }
     }
 
     /// How bad it is. A damaged meta page that is not used, or a header that is not read, does no

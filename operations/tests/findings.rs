@@ -1,0 +1,25 @@
+//! The advice of every finding and its typed commands agree.
+
+use etcdr_operations::{archive, audit, verify};
+use etcdr_restore_engine::{findings, semantic};
+
+#[test]
+fn every_command_in_the_advice_of_a_finding_is_typed() {
+    let tables = [
+        audit::kinds::ALL,
+        &verify::KINDS,
+        &archive::check::KINDS,
+        findings::ALL,
+        semantic::kinds::ALL,
+    ];
+
+    let mut checked = 0;
+    for kind in tables.concat() {
+        let in_text: Vec<_> =
+            kind.advice.split('`').filter(|code| code.starts_with("etcdr ")).collect();
+        let typed: Vec<_> = kind.at("", "").commands.iter().map(ToString::to_string).collect();
+        assert_eq!(in_text, typed, "{}", kind.code);
+        checked += typed.len();
+    }
+    assert!(checked > 20, "only {checked} commands were compared");
+}
