@@ -68,6 +68,13 @@ pub enum Event {
         /// The snapshot.
         id: SnapshotId,
     },
+    /// A secondary repository was searched for its newest restorable snapshot.
+    NewestInSecondary {
+        /// The name of the repository.
+        repository: String,
+        /// The snapshot, if it has one of this etcd cluster.
+        snapshot: Option<Candidate>,
+    },
     /// The configuration has a further repository no more.
     CopiesForgotten {
         /// Its name.

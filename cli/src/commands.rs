@@ -266,7 +266,7 @@ impl Cli {
             Command::Copy(args) => args.run(&global).await,
             Command::Repository(command) => command.run(&global).await,
             Command::Restore(args) => args.run(&global, stop).await,
-            Command::Recover(args) => args.run(&global).await,
+            Command::Recover(args) => args.run(&global, stop).await,
             Command::Undelete(args) => args.run(&global, stop).await,
             Command::Open(args) => args.run(&global, stop).await,
             Command::Drill(args) => args.run(&global, stop).await,

@@ -3,12 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use etcdr_operations::files::{
-    ClusterFiles, Error, FetchedFile, Fetcher, FileRepository, MAX_FILES,
-};
-use etcdr_repository::SnapshotName;
+use etcdr_operations::files::{ClusterFiles, Error, Fetcher, FileRepository, MAX_FILES};
 use etcdr_schemas::report::Level;
-use etcdr_schemas::{ClusterName, HasNotices as _, NoticeKind, Progress};
+use etcdr_schemas::{ClusterName, HasNotices as _, Progress};
 
 use crate::failure::Result;
 use crate::options::Global;
@@ -28,14 +25,10 @@ impl<'a> Files<'a> {
         if !global.settings.config.repository.has_files() {
             return Ok(None);
         }
-        Self::list(global).await.map(Some)
-    }
-
-    async fn list(global: &'a Global) -> Result<Self> {
         let repository = FileRepository::open(&global.settings, context::now()).await?;
         output::notices(&repository.notices(), global.quiet);
         let (scratch, progress) = (std::env::temp_dir(), progress::for_stderr(global.quiet));
-        Ok(Self { repository, global, scratch, progress })
+        Ok(Some(Self { repository, global, scratch, progress }))
     }
 
     pub(crate) fn fetcher(&self) -> Fetcher<'_> {
@@ -55,16 +48,6 @@ impl<'a> Files<'a> {
         self.fetcher().mark_incomplete(&mut all).await;
         Ok(all)
     }
-}
-
-/// Fetches the file that a name means, and says which it is.
-pub(crate) async fn fetch(global: &Global, name: &SnapshotName) -> Result<FetchedFile> {
-    let files = Files::list(global).await?;
-    let fetched = files.fetcher().fetch_by_name(&files.cluster().await?, name).await?;
-    let resolved =
-        NoticeKind::ExternalResolved.with(format!("{name} is {}", fetched.file.describe()));
-    output::notices(&[fetched.notices(), vec![resolved]].concat(), global.quiet);
-    Ok(fetched)
 }
 
 /// The cluster that the reports of a command are kept under.

@@ -1,7 +1,7 @@
 //! Flags that several commands share, as they are typed.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -34,6 +34,10 @@ pub(crate) struct Global {
     /// The cluster to work on: that of the settings.
     #[arg(skip)]
     pub(crate) cluster: ClusterName,
+
+    /// The secondary repository that a name was found in, if the user did not choose one.
+    #[arg(skip)]
+    selected_repository: Option<String>,
 
     /// The settings of this command, from flags, environment, file and defaults.
     #[arg(skip)]
@@ -94,13 +98,21 @@ impl Global {
         other
     }
 
-    /// The same for another repository of the configuration, as if it had been typed.
-    pub(crate) fn of_repository(&self, name: String) -> Result<Self, etcdr_operations::Error> {
-        Ok(Self {
-            settings: self.settings.at(&name)?.into(),
-            repository: Some(name),
-            ..self.clone()
-        })
+    /// Switches to the secondary repository that the resolver selected, if it selected one.
+    pub(crate) fn switched_to(
+        &self,
+        secondary: Option<String>,
+    ) -> Result<Self, etcdr_operations::Error> {
+        let Some(name) = secondary else { return Ok(self.clone()) };
+        let settings = self.settings.at(&name)?.into();
+        Ok(Self { settings, selected_repository: Some(name), ..self.clone() })
+    }
+
+    /// Drops the identities that came from a pipe, which another process cannot read again.
+    pub(crate) fn without_piped_identities(&self) -> Self {
+        let mut global = self.clone();
+        global.identity.retain(|path| is_reusable(path));
+        global
     }
 
     /// These flags, for another command that works on the same. What the environment says, it says
@@ -112,8 +124,9 @@ impl Global {
         };
         let path = |path: &PathBuf| path.clone().into_os_string();
         let cluster = self.named_cluster.as_ref().map(|name| name.as_str().into());
+        let repository = self.selected_repository.as_ref().or(self.repository.as_ref());
         let flags = [
-            one("--repository", "ETCDR_REPOSITORY", self.repository.clone().map(Into::into)),
+            one("--repository", "ETCDR_REPOSITORY", repository.map(Into::into)),
             one("--config", "ETCDR_CONFIG", self.config.as_ref().map(path)),
             one("--cluster", "ETCDR_CLUSTER", cluster),
             one("--public-key", "ETCDR_PUBLIC_KEY", self.public_key.as_ref().map(path)),
@@ -135,6 +148,11 @@ impl Global {
         over.path("--public-key", "repository.public_key", self.public_key.as_deref());
         over.path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
     }
+}
+
+/// Returns whether another process finds the same key file under this path.
+pub(crate) fn is_reusable(path: &Path) -> bool {
+    path.is_file() && !path.starts_with("/dev/fd") && path != Path::new("/dev/stdin")
 }
 
 /// How results are printed.

@@ -1,39 +1,29 @@
-//! Where a snapshot is to be had when the repository that was asked cannot give it: the other
-//! repositories of the configuration are asked, and the command for them is printed.
+//! Tells the user what the other configured repositories hold, and how to use them.
 
 use std::ffi::OsString;
 
-use etcdr_operations::replicas;
+use etcdr_operations::replicas::{self, SecondarySnapshots};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{
-    ExitCode, Message, NoticeKind, SnapshotId, Subcommand, SuggestedCommand, message,
+    ClusterName, ExitCode, Message, SnapshotId, Subcommand, SuggestedCommand, message,
 };
 
 use crate::exit::{self, CliError};
-use crate::failure::{Failure, Result};
+use crate::failure::Failure;
 use crate::options::Global;
 use crate::{context, output};
 
 /// Most snapshots that one command names.
 const MAX_NAMED: usize = 20;
 
-/// The repository that a name is read from: for `now`, the one with the newest state of all that
-/// answer, unless one was typed.
-pub(crate) async fn newest(global: &Global, name: &SnapshotName) -> Result<Global> {
-    let first = &global.settings.config.repository;
-    if !name.is_now() || global.has_typed_repository() || first.has_files() {
-        return Ok(global.clone());
+/// Lists a cluster in the secondary repositories, unless the user chose one repository.
+pub(crate) async fn snapshots(global: &Global, cluster: &ClusterName) -> Vec<SecondarySnapshots> {
+    if global.has_typed_repository() || global.settings.config.repository.has_files() {
+        return Vec::new();
     }
-    let found = Box::pin(replicas::newest(&global.settings, name, context::now())).await;
-    let Some(found) = found else { return Ok(global.clone()) };
-    let taken = format!("{name} is taken from the repository {}", found.repository);
-    output::notice(&if found.first_answers {
-        NoticeKind::ReplicaNewest.with(format!("{taken}, which has the newest state"))
-    } else {
-        NoticeKind::ReplicaFailover
-            .with(format!("{taken}: {} cannot be read, and may have more", first.called()))
-    });
-    Ok(global.of_repository(found.repository)?)
+    let (found, notes) = replicas::snapshots(&global.settings, cluster, context::now()).await;
+    output::notices(&notes, global.quiet);
+    found
 }
 
 /// Adds to an error which copies hold the snapshot, and how to ask for them. Errors that another

@@ -1,50 +1,207 @@
-//! Finds the snapshot that was named, and says what a person must know of how it was found: that
-//! newer ones were passed over, or are gone.
+//! Runs the resolver for a command, and prints its warnings and notes.
 
-use etcdr_operations::trust::memory::{Memory, Missing};
-use etcdr_repository::{Repository, SnapshotName};
-use etcdr_schemas::{ExitCode, Notice, SnapshotId};
+use std::path::Path;
 
+use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
+use etcdr_operations::resolve::{
+    self, BuildOptions, DATABASE, Reference, Resolution, Resolver, Scope, Source,
+};
+use etcdr_operations::trust::memory::Memory;
+use etcdr_repository::{Identities, Repository, SnapshotName};
+use etcdr_schemas::report::History;
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, SnapshotId};
+
+use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::{context, name_cache, output};
+use crate::{context, name_cache, output, progress, replicas, times};
 
-/// A snapshot that was found.
-pub(crate) struct ResolvedSnapshot {
-    /// Which.
-    pub(crate) id: SnapshotId,
-    /// What needs a look; it was said already.
-    pub(crate) warnings: Vec<Notice>,
+/// Whether a name may refer to a point in time between two snapshots.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct MomentFlags {
+    /// Take the snapshot at or before @TIME or @rREVISION, also where the stream has that moment
+    #[arg(long)]
+    pub(crate) snapshot_only: bool,
 }
 
-impl ResolvedSnapshot {
-    /// The exit code of a command that has done its work.
+impl MomentFlags {
+    /// For commands that only work on snapshots.
+    pub(crate) const SNAPSHOT_ONLY: Self = Self { snapshot_only: true };
+}
+
+/// Parses a `NAME|FILE|DIR` argument. An existing path wins, except for a directory that is called
+/// like a relative name, such as `latest`, and is not a data directory.
+pub(crate) fn reference(argument: &Path) -> Result<Reference> {
+    let text = argument.to_string_lossy();
+    let is_relative_name = || text.parse().is_ok_and(|name: SnapshotName| name.is_relative());
+    let is_namesake = argument.is_dir() && is_relative_name() && !argument.join(DATABASE).exists();
+    if argument.exists() && !is_namesake {
+        return Ok(Reference::Path(argument.to_owned()));
+    }
+
+    if text.contains('/') {
+        let what = format!("there is no file or directory {text}");
+        return Err(CliError::usage(what, "Check the path.").into());
+    }
+    Ok(Reference::Name(times::name(&text)?))
+}
+
+/// The result of a lookup, after its notices were printed.
+pub(crate) struct Resolved<T> {
+    pub(crate) value: T,
+    /// The command's settings, switched to the repository that holds the value.
+    pub(crate) global: Global,
+    pub(crate) notices: Vec<Notice>,
+}
+
+impl<T> Resolved<T> {
+    /// Returns the exit code for a command that otherwise succeeded.
     pub(crate) fn code(&self) -> ExitCode {
-        if self.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings }
+        exit_code(&self.notices)
     }
 }
 
-/// Finds a snapshot, and says what needs a look.
-pub(crate) async fn find(
+/// Returns the exit code for a command that succeeded with these notices.
+///
+/// A failover is what a secondary repository is for, and a backup job may still be writing its
+/// file. Both are printed as warnings, but scripts rely on exit code 0 for them.
+pub(crate) fn exit_code(notices: &[Notice]) -> ExitCode {
+    let is_expected = |notice: &Notice| {
+        notice.is(NoticeKind::ReplicaFailover) || notice.is(NoticeKind::ExternalSkipped)
+    };
+    if notices.iter().any(|notice| notice.is_warning() && !is_expected(notice)) {
+        ExitCode::Warnings
+    } else {
+        ExitCode::Done
+    }
+}
+
+/// The resolver of one command.
+pub(crate) struct Lookup<'a> {
+    global: &'a Global,
+    pub(crate) resolver: Resolver<'a>,
+}
+
+impl<'a> Lookup<'a> {
+    /// For a command that only reads: it considers every repository, unless the user chose one.
+    pub(crate) fn new(global: &'a Global, flags: MomentFlags) -> Self {
+        let scope = if global.has_typed_repository() {
+            Scope::OneRepository
+        } else {
+            Scope::AllRepositories
+        };
+        let resolver = Resolver {
+            settings: &global.settings,
+            scope,
+            snapshot_only: flags.snapshot_only,
+            scratch: std::env::temp_dir(),
+            progress: progress::for_stderr(global.quiet),
+            now: context::now(),
+        };
+        Self { global, resolver }
+    }
+
+    /// For a command that modifies the repository, or has already selected one.
+    pub(crate) fn in_one_repository(global: &'a Global, flags: MomentFlags) -> Self {
+        let mut lookup = Self::new(global, flags);
+        lookup.resolver.scope = Scope::OneRepository;
+        lookup
+    }
+
+    /// Selects the repository for a name, and returns the name to resolve there.
+    pub(crate) async fn select(&self, name: &SnapshotName) -> Result<Resolved<SnapshotName>> {
+        let selection = self.resolver.select(name).await;
+        output::notices(&selection.notices, self.global.quiet);
+
+        let global = self.global.switched_to(selection.secondary)?;
+        Ok(Resolved { value: selection.name, global, notices: selection.notices })
+    }
+
+    /// Resolves a reference without building the database of a point in time.
+    pub(crate) async fn find(
+        &self,
+        reference: &Reference,
+    ) -> Result<Resolved<Source<FoundMoment>>> {
+        self.check(reference)?;
+        let resolved = self.report(reference, self.resolver.find(reference).await).await?;
+        remember_names(&resolved.global, &resolved.value);
+        Ok(resolved)
+    }
+
+    /// Resolves a reference, and builds the database of a point in time with its whole history.
+    pub(crate) async fn build(
+        &self,
+        reference: &Reference,
+        file: &MakeFile<'_>,
+    ) -> Result<Resolved<Source<BuiltMoment>>> {
+        self.check(reference)?;
+        let options =
+            BuildOptions { history: History::All, file, progress: &self.resolver.progress };
+        let resolved =
+            self.report(reference, self.resolver.build(reference, options).await).await?;
+        remember_names(&resolved.global, &resolved.value);
+        Ok(resolved)
+    }
+
+    /// Rejects a name if no repository is configured.
+    pub(crate) fn check(&self, reference: &Reference) -> Result<()> {
+        match reference {
+            Reference::Name(_) if !self.global.names_repository() => {
+                self.global.location().map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Prints the notices of a resolution. An error names the other repositories that could help.
+    pub(crate) async fn report<T>(
+        &self,
+        reference: &Reference,
+        Resolution { result, secondary, notices }: Resolution<T>,
+    ) -> Result<Resolved<T>> {
+        output::notices(&notices, self.global.quiet);
+        let global = self.global.switched_to(secondary)?;
+
+        match (result, reference) {
+            (Ok(value), _) => Ok(Resolved { value, global, notices }),
+            (Err(error), Reference::Name(name)) => {
+                Err(replicas::advised(&global, name, error.into()).await)
+            }
+            (Err(error), Reference::Path(_)) => Err(error.into()),
+        }
+    }
+}
+
+/// Finds a snapshot in a repository that the command modifies or copies from.
+pub(crate) async fn snapshot_in(
     global: &Global,
     repository: &Repository,
     name: &SnapshotName,
-) -> Result<ResolvedSnapshot> {
-    let (cluster, now) = (&global.cluster, context::now());
-    let listing = repository.list(cluster).await?;
-    name_cache::note_snapshots(global, listing.ids.clone());
-    let memory = Memory::of(&global.settings);
+) -> Result<(SnapshotId, ExitCode)> {
+    let identities = Identities::none();
+    let mut notices = Vec::new();
+    let found =
+        resolve::find_snapshot(&finder(global, repository, &identities), name, &mut notices).await;
+    output::notices(&notices, global.quiet);
 
-    let resolved = repository.resolve_in(cluster, &listing, name, now).await;
-    let missing = memory.missing(repository, cluster, &listing, now).await?;
-    let mut warnings: Vec<_> = missing.iter().map(Missing::notice).collect();
-    if let Ok(resolved) = &resolved {
-        warnings.extend(resolved.notice());
+    let snapshot = found?;
+    name_cache::note_snapshots(global, snapshot.listing.ids);
+    Ok((snapshot.id, exit_code(&notices)))
+}
+
+/// Returns a finder that checks the repository against this host's state directory.
+pub(crate) fn finder<'a>(
+    global: &'a Global,
+    repository: &'a Repository,
+    identities: &'a Identities,
+) -> Finder<'a> {
+    let finder = Finder::new(repository, &global.cluster, identities, context::now());
+    finder.with_memory(Memory::of(&global.settings))
+}
+
+/// Keeps the listed snapshot IDs for shell completion.
+fn remember_names<P>(global: &Global, source: &Source<P>) {
+    if let Source::Snapshot(_, snapshot) = source {
+        name_cache::note_snapshots(global, snapshot.listing.ids.clone());
     }
-    warnings.iter().for_each(output::notice);
-    let id = resolved?.id;
-    if let Ok(loaded) = repository.manifest(cluster, &id).await {
-        memory.note([&loaded], now);
-    }
-    Ok(ResolvedSnapshot { id, warnings })
 }

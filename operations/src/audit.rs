@@ -27,6 +27,7 @@ use etcdr_schemas::{ClusterName, Progress, SnapshotId};
 use tokio::sync::watch;
 
 pub use crate::Error;
+use crate::replicas::SecondarySnapshots;
 use crate::trust::TrustedRecipients;
 use crate::trust::memory::Memory;
 use crate::{Clock, reports};
@@ -49,6 +50,7 @@ mod history;
 pub mod kinds;
 mod manifest_facts;
 mod readers;
+mod secondaries;
 mod timeline;
 mod walk;
 
@@ -67,6 +69,8 @@ pub struct AuditRequest {
     pub recipients: TrustedRecipients,
     /// What this machine has seen.
     pub memory: Memory,
+    /// The snapshots in the secondary repositories. They count for `limits`, and are not checked.
+    pub secondaries: Vec<SecondarySnapshots>,
     /// Opens images, from level `content` on.
     pub identities: Identities,
     /// See [`crate::verify::VerifyOptions::scratch_dir`].

@@ -17,13 +17,16 @@ use etcdr_schemas::units::Span;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
+use crate::data_loss::{Backups, potential_data_loss};
 use crate::settings::Settings;
 use crate::state;
 
 mod proofs;
 mod read;
+mod secondaries;
 
 pub use proofs::mark_files;
+pub use secondaries::add_secondaries;
 
 /// Repositories that are asked at once.
 const AT_ONCE: usize = 4;
@@ -146,8 +149,9 @@ fn judge(one: &mut ClusterStatus, target: Span, proof_target: Span, now: DateTim
     let age = |at| Some(Taken::imported(at, now).age(now)?.num_seconds().unsigned_abs());
     one.target_age_seconds = target.0.as_secs();
     one.age_seconds = age(one.taken_at);
-    let archived = age(one.archived_until);
-    one.loss_seconds = one.age_seconds.map(|age| archived.map_or(age, |less| less.min(age)));
+    let backups =
+        Backups { secondary: None, snapshot_at: one.taken_at, archived_until: one.archived_until };
+    one.loss_seconds = potential_data_loss([backups], now).map(|loss| loss.period.as_secs());
     match one.age_seconds {
         Some(age) if age <= one.target_age_seconds => {}
         Some(_) => one.add(ProblemKind::Stale, format!("no snapshot is younger than {target}")),

@@ -61,6 +61,9 @@ pub enum Error {
     /// A member is needed, and the configuration says that there is none.
     #[error("this needs a live etcd, and the configuration says `etcd: none`")]
     NoEtcd,
+    /// A repository did not respond within the time allowed for comparing repositories.
+    #[error("it does not respond")]
+    NoResponse,
     /// The list of recipients is to be signed by somebody who may not.
     #[error(
         "repository.operator_key is set: nobody else may say for all machines whom snapshots are \

@@ -6,12 +6,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcdr_repository::{Identities, Repository};
+use etcdr_repository::{Identities, Repository, unpack};
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_schemas::{ClusterName, Progress, Sha256Digest, SnapshotId};
+use etcdr_restore_engine::stream::as_snapshot_file;
+use etcdr_schemas::{ClusterName, Progress, RunningSha256, Sha256Digest, SnapshotId};
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;
+use crate::files::FetchedFile;
 use crate::stop::StopFlag;
 
 pub use live::{LiveRequest, SavedLive, live};
@@ -87,20 +89,58 @@ pub async fn snapshot(
     Ok(Exported { id, size, sha256: image.plain_sha256 })
 }
 
-/// A file is written under a temporary name, synced, and renamed.
+/// Writes another tool's snapshot as a plain snapshot file, after checking its digest. A raw
+/// database gets the digest that `etcdutl snapshot restore` expects.
+///
+/// # Errors
+/// As [`snapshot`].
+pub async fn external(
+    file: FetchedFile,
+    Destination(sink): Destination,
+    stop: &StopFlag,
+) -> Result<Exported, Error> {
+    let id = file.file.facts.id;
+    let chunks = stop.guard(unpack::open(&file.path())?);
+
+    let export = move || {
+        let mut hasher = RunningSha256::new();
+        let mut size = 0;
+        sink.write_with(|out| {
+            as_snapshot_file(chunks, &mut |bytes| {
+                hasher.update(&bytes);
+                size += bytes.len() as u64;
+                out.write_all(&bytes)
+            })?;
+            Ok(out.flush()?)
+        })?;
+        Ok(Exported { id, size, sha256: hasher.finish() })
+    };
+    spawn_blocking(export).await?
+}
+
+impl Sink {
+    /// A file is written under a temporary name, synced, and renamed.
+    fn write_with<T>(
+        self,
+        write: impl FnOnce(&mut dyn Write) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut file = match self {
+            Self::Stream(mut out) => return write(&mut out),
+            Self::NewFile(path) => OutFile::create(&path)?,
+            Self::InPlaceOf(path) => OutFile::in_place_of(&path)?,
+        };
+        let result = write(&mut file)?;
+        file.commit()?;
+        Ok(result)
+    }
+}
+
 fn write(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     Destination(sink): Destination,
     progress: &dyn Progress,
 ) -> Result<u64, Error> {
-    let mut file = match sink {
-        Sink::Stream(mut out) => return Ok(copy(chunks, &mut out, progress)?),
-        Sink::NewFile(path) => OutFile::create(&path)?,
-        Sink::InPlaceOf(path) => OutFile::in_place_of(&path)?,
-    };
-    let size = copy(chunks, &mut file, progress)?;
-    file.commit()?;
-    Ok(size)
+    sink.write_with(|out| Ok(copy(chunks, out, progress)?))
 }
 
 fn copy(
@@ -119,5 +159,3 @@ fn copy(
     progress.end();
     Ok(size)
 }
-
-// Why a snapshot was not exported.

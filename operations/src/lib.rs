@@ -27,6 +27,8 @@
 //!   how the backups of all clusters are.
 //! - [`copy`] brings snapshots into another repository, byte by byte; [`replicas`] asks the other
 //!   repositories when one does not answer.
+//! - [`resolve`] turns a name or a path into restorable data, for every command that takes one.
+//!   [`data_loss`] computes what a restore would not bring back.
 //! - [`restore`] opens a source, plans, and writes data directories; [`export`] writes the plain
 //!   snapshot file, and [`mod@get`] reads the value of a key.
 //!   [`undelete`] puts objects of Kubernetes back that were deleted. [`drill`] restores into a
@@ -95,9 +97,11 @@ pub mod alias;
 mod anomalies;
 pub mod archive;
 pub mod audit;
+mod byte_size;
 pub mod capture;
 pub mod clusters;
 pub mod copy;
+pub mod data_loss;
 pub mod doctor;
 pub mod drill;
 pub mod drill_reports;
@@ -118,6 +122,7 @@ pub mod prune;
 pub mod recover;
 pub mod replicas;
 mod reports;
+pub mod resolve;
 pub mod restore;
 pub mod schedule;
 pub mod settings;

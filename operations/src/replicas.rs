@@ -1,14 +1,15 @@
-//! What the other configured repositories hold, for somebody whose repository does not answer, or
-//! whose snapshot is damaged.
+//! Looks up snapshots in the secondary repositories.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Identities, Repository, SnapshotName};
-use etcdr_schemas::{ClusterName, Revision, SnapshotId};
+use etcdr_repository::newest::WINDOW;
+use etcdr_repository::{Candidate, Identities, Recent, Repository, SnapshotName};
+use etcdr_schemas::{ClusterId, ClusterName, Notice, NoticeKind, SnapshotId};
 
 use crate::Error;
-use crate::archive::MomentName;
-use crate::archive::finder::Finder;
-use crate::settings::{LIMIT, PATIENCE, Settings, each_further};
+use crate::archive::Finder;
+use crate::resolve::{Query, Stored, select};
+use crate::settings::Settings;
+use crate::settings::secondaries::{not_considered, query_secondaries};
 
 /// What another repository holds of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,34 +30,38 @@ pub use Replica as Elsewhere;
 /// not have it, are left out.
 pub async fn look(settings: &Settings, name: &SnapshotName, now: DateTime<Utc>) -> Vec<Replica> {
     let cluster = &settings.config.cluster;
-    let found = each_further(settings, |opened| async move {
-        let listing = opened.list(cluster).await?;
-        if let Some(moment) = MomentName::of(name) {
-            let (repository, identities) = (&opened, &settings.identities()?);
-            let finder = Finder::new(repository, cluster, identities, now);
-            if let Ok(Some(_)) = finder.find(moment, name.cluster_id()).await {
-                return Ok((listing.ids.len(), name.to_string()));
-            }
-        }
-        let wanted = opened.resolve_in(cluster, &listing, name, now).await?.id;
-        // One whose manifest cannot be believed there is no help.
-        opened.manifest(cluster, &wanted).await?;
-        Ok((listing.ids.len(), wanted.to_string()))
+    let replies = query_secondaries(settings, |repository| async move {
+        let query = Query::new(name, false);
+        let identities =
+            if query.is_point_in_time() { settings.identities()? } else { Identities::none() };
+        let finder = Finder::new(&repository, cluster, &identities, now);
+        let snapshots = repository.list(cluster).await?.ids.len();
+
+        let id = match query.find(&finder, &mut Vec::new()).await {
+            Ok(Stored::PointInTime(_)) => return Ok((snapshots, name.to_string())),
+            Ok(Stored::Snapshot(snapshot)) => snapshot.id,
+            // The nearest snapshot still helps if the change archive does not cover the name.
+            Err(_) => repository.resolve(cluster, name, now).await?,
+        };
+        // A snapshot with an untrusted or corrupt manifest does not help.
+        repository.manifest(cluster, &id).await?;
+        Ok((snapshots, id.to_string()))
     });
-    let found = found.await.into_iter();
-    found
-        .map(|(repository, (snapshots, wanted))| Replica { repository, snapshots, wanted })
-        .collect()
+    let replica = |(repository, reply): (String, Result<_, Error>)| {
+        reply.ok().map(|(snapshots, wanted)| Replica { repository, snapshots, wanted })
+    };
+    replies.await.into_iter().filter_map(replica).collect()
 }
 
 /// Which of these snapshots the other configured repositories have: names, each with some of them.
 pub async fn holding(settings: &Settings, ids: &[SnapshotId]) -> Vec<(String, Vec<SnapshotId>)> {
     let cluster = &settings.config.cluster;
-    let found = each_further(settings, |opened| async move {
+    let replies = query_secondaries(settings, |opened| async move {
         let listed = opened.list(cluster).await?.ids;
         Ok(ids.iter().filter(|id| listed.contains(id)).copied().collect::<Vec<_>>())
     });
-    found.await.into_iter().filter(|(_, ids)| !ids.is_empty()).collect()
+    let found = replies.await.into_iter().filter_map(|(name, ids)| Some((name, ids.ok()?)));
+    found.filter(|(_, ids)| !ids.is_empty()).collect()
 }
 
 /// A further repository that has the newest state of all that answer.
@@ -69,81 +74,86 @@ pub struct NewestCopy {
 }
 
 /// Asks all repositories what `now` is. `None`: that of the first one counts, or its error.
+#[deprecated(note = "use `resolve::Resolver::select`")]
 pub async fn newest(
     settings: &Settings,
     name: &SnapshotName,
     now: DateTime<Utc>,
 ) -> Option<NewestCopy> {
-    settings.config.copies().next()?;
-    let cluster = &settings.config.cluster;
-    let further =
-        each_further(
-            settings,
-            |opened| async move { last_state(&opened, cluster, name, now).await },
-        );
-    let mut impatient = settings.clone();
-    impatient.config.repository.retry_for = PATIENCE;
-    let (first, further) = tokio::join!(tokio::time::timeout(LIMIT, impatient.open()), further);
-    let first = match first {
-        Ok(Ok(opened)) => match last_state(&opened, cluster, name, now).await {
-            Ok(state) => Some(state),
-            Err(Error::Repository(error)) if error.store_fault().is_some() => None,
-            Err(_) => return None,
-        },
-        _ => None,
-    };
-    let repository = newer_than(first, further)?;
-    Some(NewestCopy { repository, first_answers: first.is_some() })
+    let selection = select(settings, Query::new(name, false), now).await;
+    let is_failover = selection.notices.iter().any(|notice| notice.is(NoticeKind::ReplicaFailover));
+    Some(NewestCopy { repository: selection.secondary?, first_answers: !is_failover })
 }
 
-/// When a cluster had which revision.
-type ClusterState = (DateTime<Utc>, Revision);
+/// The snapshots of a cluster in one secondary repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SecondarySnapshots {
+    /// The name of the repository.
+    pub repository: String,
+    /// All listed snapshots.
+    pub ids: Vec<SnapshotId>,
+    /// The newest restorable snapshot.
+    pub newest: Option<Candidate>,
+}
 
-/// A later state with a lower revision is of a cluster that lost its data, or of a wrong clock; an
-/// earlier one with a higher revision is from before a restore. Neither is chosen unasked.
-fn newer_than(first: Option<ClusterState>, further: Vec<(String, ClusterState)>) -> Option<String> {
-    let (mut best, mut name) = (first, None);
-    for (repository, state) in further {
-        if best.is_none_or(|(at, revision)| state.0 >= at && state.1 > revision) {
-            (best, name) = (Some(state), Some(repository));
+/// Lists a cluster in each secondary repository. Also returns a note for each that is unreachable.
+pub async fn snapshots(
+    settings: &Settings,
+    cluster: &ClusterName,
+    now: DateTime<Utc>,
+) -> (Vec<SecondarySnapshots>, Vec<Notice>) {
+    let replies = query_secondaries(settings, |repository| async move {
+        let listing = repository.list(cluster).await?;
+        let recent = Recent::of(&repository, cluster, &listing, now);
+        let newest = first_restorable(&repository, &recent, None).await?;
+        Ok((listing.ids, newest))
+    });
+
+    let mut found = Vec::new();
+    let mut notes = Vec::new();
+    for (repository, reply) in replies.await {
+        match reply {
+            Ok((ids, newest)) => found.push(SecondarySnapshots { repository, ids, newest }),
+            Err(error) => notes.push(not_considered(&repository, &error)),
         }
     }
-    name
+    (found, notes)
 }
 
-async fn last_state(
+/// Returns the newest snapshot that is trusted, not suspect, and stored in full. With `cluster_id`,
+/// snapshots of other etcd clusters are ignored.
+///
+/// # Errors
+/// Fails if the repository cannot be read.
+pub async fn newest_restorable(
     repository: &Repository,
     cluster: &ClusterName,
-    name: &SnapshotName,
+    cluster_id: Option<ClusterId>,
     now: DateTime<Utc>,
-) -> Result<ClusterState, Error> {
-    let identities = Identities::none();
-    let finder = Finder::new(repository, cluster, &identities, now);
-    if let Some(found) = finder.find(MomentName::Now, name.cluster_id()).await? {
-        return Ok((found.at.unwrap_or(found.base.time()), found.revision));
-    }
-    let id = repository.resolve(cluster, name, now).await?;
-    repository.manifest(cluster, &id).await?;
-    Ok((id.time(), id.revision()))
+) -> Result<Option<Candidate>, Error> {
+    let listing = repository.list(cluster).await?;
+    first_restorable(repository, &Recent::of(repository, cluster, &listing, now), cluster_id).await
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+async fn first_restorable(
+    repository: &Repository,
+    recent: &Recent<'_>,
+    cluster_id: Option<ClusterId>,
+) -> Result<Option<Candidate>, Error> {
+    for id in recent.order().iter().take(WINDOW) {
+        let Some(snapshot) = recent.one(id).await? else { continue };
+        let Some(loaded) = &snapshot.loaded else { continue };
+        let candidate = snapshot.candidate;
+        let is_other_cluster = cluster_id.is_some() && candidate.cluster_id != cluster_id;
+        if is_other_cluster || !candidate.proof.is_sound() {
+            continue;
+        }
 
-    #[test]
-    fn another_repository_is_taken_only_for_a_later_and_higher_state() {
-        let state =
-            |(second, revision)| (DateTime::from_timestamp(second, 0).unwrap(), Revision(revision));
-        for (first, a, b, expected) in [
-            (Some((5, 5)), (4, 4), (5, 5), None),
-            (Some((5, 5)), (6, 5), (6, 1), None),
-            (Some((5, 5)), (4, 9), (6, 6), Some("b")),
-            (Some((5, 5)), (7, 7), (6, 6), Some("a")),
-            (None, (1, 1), (1, 1), Some("a")),
-        ] {
-            let further = vec![("a".to_owned(), state(a)), ("b".to_owned(), state(b))];
-            assert_eq!(newer_than(first.map(state), further).as_deref(), expected, "{a:?} {b:?}");
+        let manifest = &loaded.manifest;
+        let stored = repository.stored_image(&manifest.cluster, &manifest.image.key).await?;
+        if stored.is_some_and(|stored| stored.size == manifest.image.stored_size) {
+            return Ok(Some(candidate));
         }
     }
+    Ok(None)
 }

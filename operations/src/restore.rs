@@ -28,14 +28,15 @@ use tokio::task::spawn_blocking;
 
 use crate::Clock;
 pub use crate::Error;
-use crate::anomalies::{self, Anomaly};
 use crate::archive::accounts::older_accounts;
-use crate::archive::{Finder, FoundMoment, LastChange, MomentName, WrittenMoment};
+use crate::archive::{Finder, FoundMoment, LastChange, WrittenMoment};
+pub use crate::resolve::BuildOptions;
+use crate::resolve::{StoredSnapshot, base_warnings};
 use crate::stop::{StopFlag, Stoppable};
-use crate::trust::memory::{Memory, Missing};
+use crate::trust::memory::Memory;
 
 pub use file::{open_fetched, open_file, open_file_with};
-pub use source::{BuildOptions, Fallback, Restorable, open};
+pub use source::{Fallback, Restorable, open, open_source};
 
 mod file;
 mod source;
@@ -78,34 +79,29 @@ pub async fn open_snapshot(
     memory: &Memory,
     now: DateTime<Utc>,
 ) -> Result<Opened, Error> {
-    let listing = repository.list(cluster).await?;
-    let missing = memory.missing(repository, cluster, &listing, now).await?;
-    let mut notices: Vec<_> = missing.iter().map(Missing::notice).collect();
-    let resolved = repository.resolve_in(cluster, &listing, name, now).await?;
-    notices.extend(resolved.notice());
-    let loaded = repository.manifest(cluster, &resolved.id).await?;
-    memory.note([&loaded], now);
-    let opened = open_image(repository, &loaded.manifest, identities).await?;
-    let anomalies = anomalies::of(repository, &listing, &loaded.manifest, now).await;
-    notices.extend(anomalies.iter().map(Anomaly::notice));
-    // What is wrong with the changes is no reason to refuse a snapshot.
-    let finder = Finder::new(repository, cluster, identities, now);
-    if anomalies.is_empty() && name.is_latest() {
-        let newest = finder.find(MomentName::Now, None).await.ok().flatten();
-        notices.extend(newest.and_then(|newest| newest.set_back_warning()));
-    }
-    // Of all snapshots, not of this one only: clients may have seen the newest of these revisions,
-    // and the new cluster has to begin above it.
-    let highest = repository.highest_revision(cluster, &listing).await?;
-    notices.extend(unproven(&highest));
-    let last = finder.last_change().await.unwrap_or_default();
+    let finder = Finder::new(repository, cluster, identities, now).with_memory(memory.clone());
+    Ok(open(&finder, Restorable::Snapshot(name)).await?.0)
+}
+
+/// Opens a resolved snapshot, and finds the revision that the new cluster must start above.
+async fn open_stored(finder: &Finder<'_>, snapshot: &StoredSnapshot) -> Result<Opened, Error> {
+    let Finder { repository, cluster, identities, now, .. } = *finder;
+    let manifest = repository.manifest(cluster, &snapshot.id).await?.manifest;
+    let opened = open_image(repository, &manifest, identities).await?;
+
+    // Clients may have seen the revision of any snapshot, or of any archived change. A fault in
+    // the change archive is no reason to reject a snapshot.
+    let highest = repository.highest_revision(cluster, &snapshot.listing).await?;
+    let archive = Finder::new(repository, cluster, identities, now);
+    let last = archive.last_change().await.unwrap_or_default();
     let highest_seen = highest.revision.max(last.map(|last| last.revision));
+
     let later = last.filter(|last| {
-        name.is_latest()
-            && Some(last.cluster_id) == loaded.manifest.cluster_id
-            && last.revision > resolved.id.revision()
+        snapshot.is_latest
+            && Some(last.cluster_id) == manifest.cluster_id
+            && last.revision > snapshot.id.revision()
     });
-    notices.extend(later.iter().map(newer_changes));
+    let notices = unproven(&highest).into_iter().chain(later.iter().map(newer_changes)).collect();
     Ok(Opened { highest_seen, notices, ..opened })
 }
 
@@ -200,17 +196,21 @@ pub async fn open_moment(
     moment: &FoundMoment,
     now: DateTime<Utc>,
 ) -> Result<Opened, Error> {
+    let identities = Identities::none();
+    let finder = Finder::new(repository, cluster, &identities, now);
+    let warnings = base_warnings(&finder, moment).await?;
+    Ok(open_written(&finder, written, moment).await?.with_leading_notices(warnings))
+}
+
+/// Like [`open_moment`], without the warnings that the resolver returns.
+async fn open_written(
+    finder: &Finder<'_>,
+    written: &WrittenMoment,
+    moment: &FoundMoment,
+) -> Result<Opened, Error> {
+    let Finder { repository, cluster, .. } = *finder;
     let listing = repository.list(cluster).await?;
     let highest = repository.highest_revision(cluster, &listing).await?;
-    let base = repository.manifest(cluster, &moment.base).await?.manifest;
-    let anomalies = anomalies::of(repository, &listing, &base, now).await;
-    let began_anew = anomalies.iter().filter(|one| matches!(one, Anomaly::BeganAnew { .. }));
-    let began_anew = began_anew.map(Anomaly::notice);
-    let suspect = base.suspect.iter();
-    let suspect = suspect.map(|why| {
-        NoticeKind::SnapshotSuspect
-            .with(format!("snapshot {}, which it is built from, is suspect: {why}", base.id))
-    });
     let accounts =
         older_accounts(moment, written)?.map(|text| NoticeKind::RestoreOlderAuth.with(text));
     let (label, path) = (format!("@r{}", moment.revision), written.path());
@@ -226,7 +226,7 @@ pub async fn open_moment(
         bytes,
         // Clients may have seen everything that the archive has.
         highest_seen: highest.revision.max(Some(moment.newest)),
-        notices: began_anew.chain(suspect).chain(accounts).chain(unproven(&highest)).collect(),
+        notices: accounts.into_iter().chain(unproven(&highest)).collect(),
         taken_at: moment.at,
     })
 }
@@ -248,6 +248,13 @@ impl Opened {
     /// Adds warnings and notes to the plan and the receipt.
     pub fn add_notices(&mut self, notices: impl IntoIterator<Item = Notice>) {
         self.notices.extend(notices);
+    }
+
+    /// Adds warnings and notes before the others.
+    #[must_use]
+    pub fn with_leading_notices(mut self, notices: Vec<Notice>) -> Self {
+        self.notices.splice(..0, notices);
+        self
     }
 
     /// Adds a warning without a specific code.

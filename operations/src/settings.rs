@@ -3,27 +3,28 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use chrono::DateTime;
 use etcdr_node::ConnectOptions;
 use etcdr_repository::{
     Error as RepositoryError, Identities, Location, PublicKey, Recipients, Repository, SealOptions,
-    SigningKey, Spool, StoreOptions, StoreWatch,
+    SigningKey, Spool, StoreOptions, StoreWatch, read_secret_file,
 };
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::config::{Config, FILES, PRIMARY, Problem, ScheduleConfig};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
-use etcdr_schemas::units::Span;
-use futures_util::future::join_all;
 
 pub use crate::Error;
 use crate::state::StateFolder;
 
 mod credentials;
+pub(crate) mod secondaries;
+
+pub use secondaries::Unreachable;
+pub(crate) use secondaries::each_further;
 
 /// Upper bound of a file with a password, credentials or a URL.
 const MAX_SECRET: u64 = 64 << 10;
@@ -47,6 +48,8 @@ pub struct Settings {
     pub user_state: Option<PathBuf>,
     /// Whether the store was found to ignore the condition of writes, whatever the repository says.
     pub ignores_condition: bool,
+    /// The repositories that were recently unreachable.
+    pub unreachable: Unreachable,
 }
 
 /// The configuration alone: the rest may hold secrets.
@@ -396,10 +399,8 @@ fn first_line(path: &Path) -> Result<String, Error> {
 
 fn read(path: &Path) -> Result<String, Error> {
     let fail = |source| Error::Local { what: format!("cannot read {}", path.display()), source };
-    let mut text = String::new();
-    let file = std::fs::File::open(path).map_err(fail)?;
-    file.take(MAX_SECRET).read_to_string(&mut text).map_err(fail)?;
-    Ok(text)
+    let bytes = read_secret_file(path, MAX_SECRET).map_err(fail)?;
+    io::read_to_string(bytes.as_slice()).map_err(fail)
 }
 
 // Where reports of drills and audits are kept. Among other programs' files nothing is written, so
@@ -469,38 +470,6 @@ impl Settings {
 fn not_kept(why: impl Into<etcdr_repository::BoxError>) -> Error {
     let what = "this machine has no folder for reports of files".to_owned();
     Error::Local { what, source: io::Error::other(why) }
-}
-
-// The further repositories of a configuration (`repositories`), asked all at once.
-
-/// Longest time for all of them: somebody waits.
-pub(crate) const LIMIT: Duration = Duration::from_secs(20);
-/// For how long one request is tried.
-pub(crate) const PATIENCE: Span = Span::seconds(5);
-
-/// Asks all of them, and gives the name and the answer of each. Those that do not answer in time
-/// are left out.
-pub(crate) async fn each_further<T, F: Future<Output = Result<T, Error>>>(
-    settings: &Settings,
-    ask: impl Fn(Repository) -> F,
-) -> Vec<(String, T)> {
-    let ask = &ask;
-    let asked = settings.config.copies().map(|one| async move {
-        let answered = async {
-            let mut settings = settings.at(&one.name)?;
-            settings.config.repository.retry_for = PATIENCE;
-            ask(settings.open().await?).await
-        };
-        match tokio::time::timeout(LIMIT, answered).await {
-            Ok(Ok(answer)) => Some((one.name.clone(), answer)),
-            Ok(Err(error)) => {
-                tracing::info!(repository = one.name, %error, "it was asked in vain");
-                None
-            }
-            Err(_) => None,
-        }
-    });
-    join_all(asked).await.into_iter().flatten().collect()
 }
 
 #[cfg(test)]

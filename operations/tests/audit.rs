@@ -45,6 +45,7 @@ fn request(selection: Selection) -> AuditRequest {
         selection,
         resume: false,
         limits: Limits::default(),
+        secondaries: Vec::new(),
         identities: Identities::none(),
         scratch_dir: None,
         destination: Destination::Repository(None),

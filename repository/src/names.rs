@@ -51,6 +51,18 @@ impl SnapshotName {
         Self { which: Which::Latest(0), cluster_id: Some(cluster_id) }
     }
 
+    /// Returns `now`, the newest archived revision.
+    #[must_use]
+    pub const fn now() -> Self {
+        Self { which: Which::Now, cluster_id: None }
+    }
+
+    /// Returns `now@ID`, the newest archived revision of one etcd cluster.
+    #[must_use]
+    pub const fn now_of(cluster_id: ClusterId) -> Self {
+        Self { which: Which::Now, cluster_id: Some(cluster_id) }
+    }
+
     /// The newest that was begun at or before a time.
     #[must_use]
     pub const fn at(time: DateTime<Utc>) -> Self {
@@ -81,6 +93,12 @@ impl SnapshotName {
         matches!(self.which, Which::Latest(0))
     }
 
+    /// Returns whether the name depends on which snapshots exist, unlike an ID.
+    #[must_use]
+    pub const fn is_relative(&self) -> bool {
+        self.part().is_none()
+    }
+
     /// The etcd cluster that it names, where it names one.
     #[must_use]
     pub const fn cluster_id(&self) -> Option<ClusterId> {
@@ -100,6 +118,12 @@ impl SnapshotName {
             Which::Part(part) => Some(part),
             Which::Latest(_) | Which::At(_) | Which::Revision(_) | Which::Now => None,
         }
+    }
+}
+
+impl From<SnapshotId> for SnapshotName {
+    fn from(id: SnapshotId) -> Self {
+        Self { which: Which::Part(id.to_string()), cluster_id: None }
     }
 }
 
@@ -264,6 +288,23 @@ impl Repository {
         };
         Ok(Resolved { id, passed_over: passed_over(&recent, &id) })
     }
+
+    /// Returns the snapshots from `latest` to the `latest~N` of `name`, or as many as exist.
+    ///
+    /// # Errors
+    /// As [`Repository::resolve`].
+    pub async fn latest_in(
+        &self,
+        cluster: &ClusterName,
+        listing: &Listing,
+        name: &SnapshotName,
+        now: DateTime<Utc>,
+    ) -> Result<Vec<Candidate>> {
+        let mut recent = Recent::of(self, cluster, listing, now);
+        recent.until_usable().await?;
+        let cluster_id = wanted(cluster, name, &recent)?;
+        newest_first(&mut recent, name.before_latest(), cluster_id).await
+    }
 }
 
 /// Whether a name could mean an id, by what the id says.
@@ -353,18 +394,25 @@ async fn latest(
     back: usize,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>> {
+    Ok(newest_first(recent, back, cluster_id).await?.get(back).map(|snapshot| snapshot.id))
+}
+
+/// Returns the newest snapshot of one cluster and up to `back` before it.
+async fn newest_first(
+    recent: &mut Recent<'_>,
+    back: usize,
+    cluster_id: Option<ClusterId>,
+) -> Result<Vec<Candidate>> {
     loop {
         let fitting = recent.snapshots().iter().filter(|one| is_of(one, cluster_id));
         let mut all: Vec<Candidate> = fitting.map(|one| one.candidate).collect();
         newest::sort(&mut all);
-        let found = all.get(back);
-        // What is dated comes before what is not, and is read from the newest on.
-        if let Some(found) = found.filter(|one| one.taken.time().is_some()) {
-            return Ok(Some(found.id));
-        }
-        let found = found.map(|one| one.id);
-        if !recent.more().await? {
-            return Ok(found);
+        all.truncate(back.saturating_add(1));
+
+        // Manifests are read newest first, so only an undated snapshot can still be displaced.
+        let is_final = all.get(back).is_some_and(|snapshot| snapshot.taken.time().is_some());
+        if is_final || !recent.more().await? {
+            return Ok(all);
         }
     }
 }

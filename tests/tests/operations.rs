@@ -277,6 +277,7 @@ async fn a_live_member_is_saved_and_an_audit_finds_the_snapshot_good() {
         selection: audit::Selection { level: Some(Level::Semantic), ..audit::Selection::default() },
         resume: false,
         limits: Limits::default(),
+        secondaries: Vec::new(),
         identities: identities.clone(),
         scratch_dir: None,
         destination: audit::Destination::Repository(None),

@@ -65,7 +65,7 @@ fn trouble(html: &mut Html, report: &StatusReport, health: &Health) {
         html.raw("</dd>");
     }
     // What is gone with its repository can be restored no more.
-    if health.state != HealthState::RepositoryGone {
+    if health.state != HealthState::RepositoryGone || report.newest.repository.is_some() {
         html.raw("<dt>Newest restorable snapshot</dt><dd>");
         match (report.newest.age_seconds, report.newest.id) {
             (Some(age), _) => html.text(span(age)).raw(" ago"),
@@ -75,6 +75,9 @@ fn trouble(html: &mut Html, report: &StatusReport, health: &Health) {
         html.put(", target ", span(report.newest.target_age_seconds), "");
         if let Some(id) = report.newest.id {
             html.put("<br><span class=\"mono soft\">", id, "</span>");
+        }
+        if let Some(repository) = &report.newest.repository {
+            html.put("<br>in the repository ", repository, "");
         }
         html.raw("</dd>");
     }

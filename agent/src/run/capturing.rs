@@ -157,6 +157,7 @@ async fn fail_over(
             hold(shared, target, &held, schedule.name(), tick).await?
         }
     };
+    shared.report_newest_in(name, &repository).await;
     for id in ids {
         shared.emit(&Event::FailedOver { repository: name.to_owned(), id });
     }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::alias;
 use etcdr_operations::archive::Archived;
 use etcdr_operations::copy::{
     self, Attendants, Copied, CopiedUntil, CopyChanges, CopyRequest, Error as CopyError, Survey,
     Wanted,
 };
 use etcdr_operations::settings::Settings;
+use etcdr_operations::{alias, replicas};
 use etcdr_repository::{Lineage, Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::CopyConfig;
@@ -81,6 +81,19 @@ pub(super) async fn follow(shared: Arc<Shared>, name: String, mut stop: watch::R
     }
 }
 
+impl Shared {
+    /// Finds the newest restorable snapshot of a secondary repository, for the status report.
+    pub(super) async fn report_newest_in(&self, name: &str, repository: &Repository) {
+        let Lineage { name: cluster, cluster_id } = self.lineage();
+        match replicas::newest_restorable(repository, &cluster, cluster_id, (self.clock)()).await {
+            Ok(snapshot) => {
+                self.emit(&Event::NewestInSecondary { repository: name.to_owned(), snapshot });
+            }
+            Err(error) => tracing::debug!(repository = name, %error, "cannot list the snapshots"),
+        }
+    }
+}
+
 /// Looks once, says how far the copies are, and copies what is missing where this agent may.
 /// Returns whether something was copied.
 async fn pass(
@@ -108,11 +121,20 @@ async fn bring_up_to_date(
     known: &mut CopyState,
 ) -> Result<bool, Error> {
     let cluster = &settings.config.cluster;
-    let from = settings.open().await?;
+    // Its store's waits are none of the store that snapshots are saved to.
+    let quiet = Settings { watch: StoreWatch::default(), ..settings.clone() };
+    let from = match settings.open().await {
+        Ok(from) => from,
+        Err(error) => {
+            // Without the primary repository, the copies are all that can be restored.
+            if let Ok(secondary) = quiet.at(&config.name)?.open().await {
+                shared.report_newest_in(&config.name, &secondary).await;
+            }
+            return Err(error.into());
+        }
+    };
     let now = (shared.clock)();
     let looked = async {
-        // Its store's waits are none of the store that snapshots are saved to.
-        let quiet = Settings { watch: StoreWatch::default(), ..settings.clone() };
         let to = alias::open_target(&quiet, &config.name, shared.by(), now).await?;
         let survey = Survey::take(&from, &to, cluster, known.survey.take()).await?;
         Ok::<_, Error>((to, survey))
@@ -120,6 +142,8 @@ async fn bring_up_to_date(
     let (to, survey) = match looked.await {
         Ok(looked) => looked,
         Err(error) => {
+            let repository = config.name.clone();
+            shared.emit(&Event::NewestInSecondary { repository, snapshot: None });
             // What is saved meanwhile waits, and nobody can say for which of the copies.
             let listing = from.list(cluster).await?;
             let since = since(config, now);
@@ -131,6 +155,7 @@ async fn bring_up_to_date(
         }
     };
     let ids = known.note(&survey, config, now);
+    shared.report_newest_in(&config.name, &to).await;
     shared.emit(&Event::Copies(known.seen.clone()));
     let result = if ids.is_empty() || !config.copy {
         Ok(false)

@@ -1,7 +1,8 @@
 //! Decides what is the worst that is the matter. The page, `etcdr status`, its exit code and
 //! `status.json` all ask here.
 
-use chrono::{DateTime, Duration, Utc};
+use chrono::Duration;
+use etcdr_operations::data_loss::{Backups, DataLoss, potential_data_loss};
 use etcdr_schemas::report::{
     Health, HealthLevel, HealthState, NewestStatus, StatusReport, StatusWarning,
 };
@@ -132,28 +133,45 @@ fn described(state: HealthState, report: &StatusReport) -> String {
 
 /// What a restore would not bring back, if etcd were lost now.
 fn loss(state: HealthState, report: &StatusReport) -> String {
-    let archived = report.stream.as_ref().and_then(|stream| stream.until);
-    let age =
-        report.newest.age_seconds.and_then(|age| Duration::try_seconds(i64::try_from(age).ok()?));
-    let saved: Option<DateTime<Utc>> = age.and_then(|age| report.at.checked_sub_signed(age));
-    let copies = report.copies.iter().filter_map(|one| Some((one, one.newest?.time())));
-    match (state, archived.max(saved)) {
-        (HealthState::RepositoryGone, _) => match copies.max_by_key(|(_, at)| *at) {
-            Some((one, at)) => format!(
-                "what changed after {}, {}: the newest copy in {}",
-                moment(at),
-                relative(at, report.at),
-                one.repository
-            ),
-            None => "everything: no backup is left".to_owned(),
-        },
-        (_, Some(at)) => format!("what changed after {}, {}", moment(at), relative(at, report.at)),
-        (HealthState::Starting, None) => "not known yet".to_owned(),
-        (_, None) if report.newest.id.is_some() => {
+    let is_gone = report.store.as_ref().is_some_and(|store| store.gone);
+    match potential_data_loss(backups(report, is_gone), report.at) {
+        Some(DataLoss { since, secondary, .. }) => {
+            let place = secondary.map(|name| format!(": the newest copy in {name}"));
+            let (time, age) = (moment(since), relative(since, report.at));
+            format!("what changed after {time}, {age}{}", place.unwrap_or_default())
+        }
+        None if is_gone => "everything: no backup is left".to_owned(),
+        None if state == HealthState::Starting => "not known yet".to_owned(),
+        None if report.newest.id.is_some() => {
             "what changed after the newest snapshot, whose age nobody knows".to_owned()
         }
-        (_, None) => "everything: there is no snapshot to restore".to_owned(),
+        None => "everything: there is no snapshot to restore".to_owned(),
     }
+}
+
+/// Returns what each repository can restore. Copies count only if the primary repository is gone:
+/// otherwise it has them too, and its checks of them apply.
+fn backups(report: &StatusReport, is_gone: bool) -> Vec<Backups<'_>> {
+    let newest = &report.newest;
+    let age = newest.age_seconds.and_then(|age| Duration::try_seconds(i64::try_from(age).ok()?));
+    let snapshot_at = age.and_then(|age| report.at.checked_sub_signed(age));
+    let secondary = newest.repository.as_deref();
+    let in_secondary = secondary.map(|_| Backups { secondary, snapshot_at, archived_until: None });
+
+    if is_gone {
+        let copies = report.copies.iter().map(|copy| Backups {
+            secondary: Some(&copy.repository),
+            snapshot_at: copy.newest.map(|id| id.time()),
+            archived_until: copy.changes_until,
+        });
+        return in_secondary.into_iter().chain(copies).collect();
+    }
+
+    // The change archive starts from a snapshot, even if none of a known age is listed yet.
+    let archived_until = report.stream.as_ref().and_then(|stream| stream.until);
+    let snapshot_at = snapshot_at.filter(|_| secondary.is_none()).or(archived_until);
+    let primary = Backups { secondary: None, snapshot_at, archived_until };
+    [primary].into_iter().chain(in_secondary).collect()
 }
 
 /// The command to begin with, where it is another than the advice names.
@@ -166,14 +184,15 @@ fn command(
         Some(agent) => Subcommand::SnapshotSave.args(["--agent"]).value(agent),
         None => Subcommand::SnapshotSave.command(),
     };
-    let copy = report.copies.iter().find(|one| one.newest.is_some());
+    let copies = report.copies.iter().filter(|copy| copy.newest.is_some());
+    let copy = report.newest.repository.iter().chain(copies.map(|copy| &copy.repository)).next();
     Some(match state {
         // Whoever answers holds what no snapshot has.
         HealthState::NoQuorum | HealthState::NoSnapshot | HealthState::OverTarget => save(),
         HealthState::EtcdDown | HealthState::WentBack => Subcommand::Timeline.command(),
         HealthState::StoreFailed => Subcommand::ConfigCheck.command(),
         HealthState::RepositoryGone => match copy {
-            Some(copy) => Subcommand::SnapshotList.args(["--repository"]).value(&copy.repository),
+            Some(copy) => Subcommand::SnapshotList.args(["--repository"]).value(copy),
             // etcd itself has the only copy.
             None => Subcommand::SnapshotSave.args(["etcd-now.db"]),
         },

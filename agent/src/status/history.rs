@@ -29,6 +29,8 @@ pub(super) struct History {
     clusters: Clusters,
     /// When this agent last recorded a snapshot.
     recorded: Option<(SnapshotId, DateTime<Utc>)>,
+    /// That snapshot, while it is only in a secondary repository.
+    failed_over: Option<SnapshotId>,
 }
 
 impl History {
@@ -42,6 +44,12 @@ impl History {
         let all: Vec<_> = self.candidates.values().map(|one| self.judged(one)).collect();
         let cluster_id = own.or_else(|| Clusters::of(&all).current);
         newest::restorable(&all, cluster_id).copied()
+    }
+
+    /// Returns whether the primary repository lists a snapshot, or it was deleted on purpose.
+    pub(super) fn is_in_primary(&self, id: &SnapshotId) -> bool {
+        let is_deleted = || self.entries.iter().any(|entry| entry.deleted && entry.id == Some(*id));
+        self.candidates.contains_key(id) && self.failed_over != Some(*id) || is_deleted()
     }
 
     /// The earlier snapshot that shows that the cluster of this one went back.
@@ -96,6 +104,7 @@ impl History {
             ..self.entry(&candidate, captured.schedule.as_deref())
         });
         self.recorded = Some((manifest.id, now));
+        self.failed_over = captured.failed_over.then_some(manifest.id);
         self.remember(candidate);
     }
 
@@ -155,6 +164,7 @@ impl History {
         self.clusters = seen.clusters.clone();
         let there: BTreeMap<SnapshotId, &SnapshotSeen> =
             seen.newest.iter().map(|one| (one.candidate.id, one)).collect();
+        self.failed_over = self.failed_over.filter(|id| !there.contains_key(id));
         let complete = seen.snapshots <= there.len() as u64;
         let dated = seen.newest.iter().filter_map(|one| one.candidate.taken.time());
         let oldest = dated.min();

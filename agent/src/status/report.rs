@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::LastChange;
-use etcdr_repository::newest::SKEW;
+use etcdr_repository::newest::{SKEW, order};
 use etcdr_repository::{Candidate, Taken};
 use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
@@ -26,8 +26,8 @@ pub(super) fn report(
     now: DateTime<Utc>,
 ) -> StatusReport {
     let reasons = not_ready(state, alive, now);
-    let found = state.history.newest(state.own_cluster);
-    let newest = newest(state, found, now);
+    let (found, repository) = newest_anywhere(state);
+    let newest = NewestStatus { repository, ..newest(state, found, now) };
     let over_age = over_age(about, state, found, &newest, now);
     let mut warnings: Vec<StatusWarning> =
         over_age.into_iter().chain(went_back(state, &newest, now)).collect();
@@ -139,6 +139,24 @@ fn no_member(state: &State, timeout: Duration, now: DateTime<Utc>) -> Option<Rea
     Some((OWN_MEMBER.code, text))
 }
 
+/// Returns the newest restorable snapshot, and its repository if only a secondary one has it.
+fn newest_anywhere(state: &State) -> (Option<Candidate>, Option<String>) {
+    let primary = state.history.newest(state.own_cluster);
+
+    // The primary repository's verdict on a snapshot, such as corrupt, applies to its copies too.
+    let counts = |snapshot: &Candidate| {
+        let is_new = !state.history.is_in_primary(&snapshot.id)
+            && primary.is_none_or(|primary| order(snapshot, &primary).is_ge());
+        let is_ours = state.own_cluster.is_none() || snapshot.cluster_id == state.own_cluster;
+        is_ours && (is_new || state.store_gone)
+    };
+    let secondaries = state.secondary_snapshots.iter().filter(|(_, snapshot)| counts(snapshot));
+    match secondaries.max_by(|(_, a), (_, b)| order(a, b)) {
+        Some((repository, snapshot)) => (Some(*snapshot), Some(repository.clone())),
+        None => (primary, None),
+    }
+}
+
 fn newest(state: &State, found: Option<Candidate>, now: DateTime<Utc>) -> NewestStatus {
     let id = found.map(|one| one.id);
     let age = found.and_then(|one| one.taken.age(now)).and_then(|age| age.to_std().ok());
@@ -152,6 +170,7 @@ fn newest(state: &State, found: Option<Candidate>, now: DateTime<Utc>) -> Newest
         target_age_seconds: target.as_secs(),
         on_target: age.is_some_and(|age| age <= target) && !is_set_back,
         went_back_from,
+        repository: None,
     }
 }
 

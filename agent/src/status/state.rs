@@ -6,6 +6,7 @@ use std::sync::Arc;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::LastChange;
 use etcdr_operations::drill_reports::KeptDrills;
+use etcdr_repository::Candidate;
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
@@ -77,6 +78,8 @@ pub(super) struct State {
     pub(super) copies: BTreeMap<String, CopiesSeen>,
     /// The same of the changes between the snapshots, where this agent copies them.
     pub(super) changes: BTreeMap<String, ChangesSeen>,
+    /// The newest restorable snapshot of each secondary repository, by name.
+    pub(super) secondary_snapshots: BTreeMap<String, Candidate>,
     pub(super) dissenting: BTreeSet<MemberId>,
     /// When the members were last compared by all their rows.
     pub(super) compared_at: Option<DateTime<Utc>>,
@@ -121,6 +124,7 @@ impl State {
             stream: None,
             copies: BTreeMap::new(),
             changes: BTreeMap::new(),
+            secondary_snapshots: BTreeMap::new(),
             dissenting: BTreeSet::new(),
             compared_at: None,
             refused: Vec::new(),
@@ -215,6 +219,11 @@ impl State {
             Event::CopiesForgotten { repository } => {
                 self.copies.remove(repository);
                 self.changes.remove(repository);
+                self.secondary_snapshots.remove(repository);
+            }
+            Event::NewestInSecondary { repository, snapshot } => {
+                self.secondary_snapshots.remove(repository);
+                self.secondary_snapshots.extend(snapshot.map(|found| (repository.clone(), found)));
             }
             Event::ChangesCopied(seen) => self.changes_copied(seen),
             Event::Defragmented { member, result: Ok(_), .. } => {

@@ -11,7 +11,7 @@ use etcdr_operations::audit::{
 use etcdr_operations::stop::{Interrupted, StopFlag};
 use etcdr_operations::trust::TrustedRecipients;
 use etcdr_operations::trust::memory::Memory;
-use etcdr_repository::{Identities, Repository};
+use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::{
     AuditOrder, AuditOutcome, AuditReport, AuditSample, AuditSet, AuditState, Level,
 };
@@ -129,7 +129,12 @@ impl Args {
         let repository = if self.no_report && global.names_repository() {
             global.settings.open_reports_or_empty().await?
         } else {
-            global.open_reports().await?
+            match global.open_reports().await {
+                Ok(repository) => repository,
+                Err(error) => {
+                    return Err(replicas::advised(global, &SnapshotName::latest(), error).await);
+                }
+            }
         };
         if self.last {
             let (report, key) = audit::last(&repository, &files::cluster(global).await?).await?;
@@ -158,7 +163,7 @@ impl Args {
             Some(files) => files.cluster().await?,
             None => global.cluster.clone(),
         };
-        let request = self.request(global, cluster, trusted)?;
+        let request = self.request(global, cluster, trusted).await?;
         let report = tools.audit(&repository, &request, &mut budget).await?;
         let code = code_of(&report, tools.flag.is_raised());
         let damaged = report.results.iter().filter(|one| one.outcome == AuditOutcome::Damaged);
@@ -189,7 +194,7 @@ impl Args {
         let now = context::now();
         let trusted = TrustedRecipients::of(&global.settings, repository, now).await?;
         for cluster in self.clusters.list(global, tools.files.as_ref()).await? {
-            let mut request = self.request(global, cluster.clone(), trusted.clone())?;
+            let mut request = self.request(global, cluster.clone(), trusted.clone()).await?;
             match self.reported(global, repository, &request).await {
                 Some(last) if last.state == AuditState::Complete => {
                     if !global.quiet {
@@ -247,7 +252,7 @@ impl Args {
         Budget { bytes: self.max_bytes, until, ..Budget::default() }
     }
 
-    fn request(
+    async fn request(
         &self,
         global: &Global,
         cluster: ClusterName,
@@ -273,8 +278,10 @@ impl Args {
         });
         let span =
             |time: Duration| chrono::Duration::from_std(time).unwrap_or(chrono::Duration::MAX);
+        let secondaries = replicas::snapshots(global, &cluster).await;
         Ok(AuditRequest {
             cluster,
+            secondaries,
             selection: Selection { level, order, sample: self.sample, seed: self.seed },
             resume: self.resume,
             limits: Limits {

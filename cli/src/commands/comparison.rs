@@ -1,20 +1,21 @@
 //! What a restore will do: its source is compared with the newest state in the repository.
 
 use std::cmp::Reverse;
+use std::path::Path;
 use std::time::Duration;
 
-use etcdr_operations::archive::{Finder, FoundMoment, MomentName};
-use etcdr_operations::get::KeySource;
+use chrono::{DateTime, Utc};
+use etcdr_operations::archive::FoundMoment;
+use etcdr_operations::resolve::{Reference, Source};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::{Comparison, KindChanges};
 use etcdr_schemas::{NoticeKind, Revision, SnapshotId, escape};
 
-use super::inspect::PlainFile;
-use super::objects::NameOrFile;
 use crate::failure::{Context as _, Failure, Result};
 use crate::options::Global;
-use crate::{moments, output, prose};
+use crate::resolve::{self, Lookup, MomentFlags};
+use crate::{output, prose, scratch};
 
 /// How long the store may take to answer at all: whoever restores a file may have lost it.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -42,58 +43,35 @@ pub(super) async fn compare(
 }
 
 async fn try_compare(global: &Global, source: &str, selection: Selection) -> Result<Comparison> {
-    let repository = tokio::time::timeout(PATIENCE, global.open()).await;
-    let repository = repository.map_err(Failure::other).context("the store does not answer")??;
-    let identities = global.identities()?;
-    let finder = moments::finder(global, &repository, &identities);
-    let newest = Located::find(&finder, &"now".parse()?).await?;
-    let newest_at =
-        newest.moment.as_ref().and_then(|moment| moment.at).unwrap_or(newest.base.time());
-    let same = Comparison { newest_revision: newest.revision(), newest_at, kinds: Vec::new() };
-    let restored = match NameOrFile::parse(source)? {
-        NameOrFile::File(path) => KeySource::file(&PlainFile::open(global, &path).await?.path())?,
-        NameOrFile::Name(name) => {
-            let found = Located::find(&finder, &name).await?;
-            let is_whole =
-                selection.only_prefixes.is_empty() && selection.exclude_prefixes.is_empty();
-            if is_whole && (found.base, found.revision()) == (newest.base, newest.revision()) {
-                return Ok(same);
-            }
-            found.open(&finder).await?
-        }
-    };
-    Ok(Comparison {
-        kinds: restored.compare(newest.open(&finder).await?, selection).await?,
-        ..same
-    })
-}
+    let opened = tokio::time::timeout(PATIENCE, global.open()).await;
+    opened.map_err(Failure::other).context("the store does not answer")??;
 
-/// A snapshot, or a moment that is built from it.
-struct Located {
-    base: SnapshotId,
-    moment: Option<FoundMoment>,
-}
+    // The restore itself reports the warnings about its source.
+    let resolver = Lookup::new(global, MomentFlags::default()).resolver;
+    let newest = resolver.find(&Reference::Name(SnapshotName::now())).await.result?;
+    let restored = resolver.find(&resolve::reference(Path::new(source))?).await.result?;
 
-impl Located {
-    async fn find(finder: &Finder<'_>, name: &SnapshotName) -> Result<Self> {
-        if let Some(moment) = MomentName::of(name)
-            && let Some(moment) = finder.find(moment, name.cluster_id()).await?
-        {
-            return Ok(Self { base: moment.base, moment: Some(moment) });
-        }
-        let base = finder.repository.resolve(finder.cluster, name, finder.now).await?;
-        Ok(Self { base, moment: None })
+    let newest_position = position(&newest).context("the repository has no snapshots")?;
+    let (base, newest_revision, archived_at) = newest_position;
+    let newest_at = archived_at.unwrap_or(base.time());
+    let is_whole = selection.only_prefixes.is_empty() && selection.exclude_prefixes.is_empty();
+    let is_newest = position(&restored)
+        .is_some_and(|(other_base, revision, _)| (other_base, revision) == (base, newest_revision));
+    if is_whole && is_newest {
+        return Ok(Comparison { newest_revision, newest_at, kinds: Vec::new() });
     }
 
-    fn revision(&self) -> Revision {
-        self.moment.as_ref().map_or(self.base.revision(), |moment| moment.revision)
-    }
+    let restored = resolver.unchecked_keys(restored, &scratch::temporary).await?.source;
+    let newest = resolver.unchecked_keys(newest, &scratch::temporary).await?.source;
+    Ok(Comparison { newest_revision, newest_at, kinds: restored.compare(newest, selection).await? })
+}
 
-    async fn open(&self, finder: &Finder<'_>) -> Result<KeySource> {
-        Ok(match &self.moment {
-            Some(moment) => KeySource::moment(finder, moment).await?,
-            None => KeySource::snapshot(finder, &self.base).await?,
-        })
+/// Returns the base snapshot of a source in a repository, its revision, and its time in the archive.
+fn position(source: &Source<FoundMoment>) -> Option<(SnapshotId, Revision, Option<DateTime<Utc>>)> {
+    match source {
+        Source::Snapshot(_, snapshot) => Some((snapshot.id, snapshot.id.revision(), None)),
+        Source::PointInTime(_, found) => Some((found.base, found.revision, found.at)),
+        _ => None,
     }
 }
 

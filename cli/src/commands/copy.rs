@@ -141,9 +141,9 @@ impl Args {
     async fn snapshots(&self, global: &Global, from: &Repository, to: &Repository) -> Result<Done> {
         let (mut ids, mut warned) = (Vec::new(), false);
         for name in &self.names {
-            let named = resolve::find(global, from, name).await?;
-            warned |= !named.warnings.is_empty();
-            ids.push(named.id);
+            let (id, code) = resolve::snapshot_in(global, from, name).await?;
+            warned |= code == ExitCode::Warnings;
+            ids.push(id);
         }
         let cluster = &global.cluster;
         let request = CopyRequest { from, to, cluster, wanted: self.wanted(ids)? };

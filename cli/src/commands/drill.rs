@@ -19,8 +19,8 @@ use etcdr_schemas::{ExitCode, HasNotices as _, Hidden, TargetVersion};
 use self::reports::ReportFlags;
 use crate::failure::{Failure, Result};
 use crate::layers::Layers;
-use crate::moments::MomentFlags;
 use crate::options::{EtcdFlags, Global, duration};
+use crate::resolve::{Lookup, MomentFlags};
 use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::{child, context, exit, output, progress};
 
@@ -258,12 +258,26 @@ impl Args {
         if self.clusters.all_clusters {
             return all::run(&self, global, &stop).await;
         }
-        let request = self.request(global);
+        let mut request = self.request(global);
         let caller = self.caller(global, &stop)?;
         if let Some(Planted(defects)) = &self.defects {
             return plant(global, &request, &caller, defects).await;
         }
+
+        // The scenario of a lost store chooses its own repository.
+        let uses_name = !self.random && !request.scenarios.contains(&DrillScenario::StoreLoss);
+        let lookup = if uses_name { Lookup::new } else { Lookup::in_one_repository };
+        let selected = lookup(global, self.moment).select(&self.name).await?;
+        let warned = selected.code() == ExitCode::Warnings;
+        let global = &selected.global;
+        if uses_name {
+            request.snapshot = Choice::Named(selected.value);
+        }
+
         let mut drilled = drill::run(&global.settings, &request, &caller).await?;
+        if warned && drilled.code == ExitCode::Done {
+            drilled.code = ExitCode::Warnings;
+        }
         // Not of an interrupted one: somebody wanted it to end.
         drilled.report = self.report.conclude(global, drilled.report).await;
         self.report.write(global, &drilled.report).await?;

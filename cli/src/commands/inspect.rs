@@ -2,23 +2,19 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::inspect;
-use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::inspect::{self as engine, Options};
+use etcdr_operations::resolve::Reference;
+use etcdr_restore_engine::inspect::Options;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::InspectReport;
 
-use crate::context::blocking;
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{files, output, progress, resolve, times};
+use crate::resolve::{Lookup, MomentFlags};
+use crate::scratch;
+use crate::{output, resolve};
 
 mod render;
-mod unpacked;
-
-pub(in crate::commands) use unpacked::PlainFile;
 
 /// Segments of a prefix, unless said otherwise.
 const PREFIX_DEPTH: u32 = 2;
@@ -91,63 +87,33 @@ impl Args {
 
     /// Reads all that can be read of the target.
     pub(super) async fn report(&self, global: &Global) -> Result<InspectReport> {
-        let progress = progress::for_stderr(global.quiet);
         let options = Options {
             meta: self.meta.map(usize::from),
             prefix_depth: self.prefix_depth,
             top: usize::from(self.top),
         };
-        let path = self.target.clone();
-        if path.is_dir() {
-            let wal_dir = self.wal_dir.clone();
-            let inspect =
-                move || engine::data_dir(&path, wal_dir.as_deref(), options, progress.as_ref());
-            return Ok(blocking(inspect).await??);
-        }
-        if path.exists() {
-            let file = PlainFile::open(global, &path).await?;
-            let inspect = move || engine::file(&file.path(), options, progress.as_ref());
-            let report = blocking(inspect).await??;
-            return Ok(InspectReport { subject: path.display().to_string(), ..report });
-        }
-        let name = self.name(global)?;
-        if global.settings.config.repository.has_files() {
-            let fetched = files::fetch(global, &name).await?;
-            let subject = fetched.file.facts.name.clone();
-            let inspect = move || engine::file(&fetched.path(), options, progress.as_ref());
-            return Ok(InspectReport { subject, ..blocking(inspect).await?? });
-        }
-        let repository = global.open().await?;
-        let written = self.moment.write(global, &repository, &name, &moments::temporary).await?;
-        if let Some((built, _)) = written {
-            let path = built.written.path();
-            let inspect = move || engine::file(&path, options, progress.as_ref());
-            let report = blocking(inspect).await??;
-            return Ok(InspectReport { subject: name.to_string(), ..report });
-        }
-        let id = resolve::find(global, &repository, &name).await?.id;
-        let identities = global.identities()?;
-        let inspected =
-            inspect::snapshot(&repository, &global.cluster, &id, &identities, options, &progress);
-        Ok(inspected.await?)
+        let lookup = Lookup::new(global, self.moment);
+        let source = lookup.build(&self.reference(global)?, &scratch::temporary).await?.value;
+        let wal_dir = self.wal_dir.clone();
+        Ok(lookup.resolver.inspect(source, options, wal_dir, &scratch::temporary).await?)
     }
 
-    /// The target as the name of a snapshot; a path that is not there is said to be missing.
-    fn name(&self, global: &Global) -> Result<SnapshotName> {
-        let text = self.target.to_str().unwrap_or_default();
-        if text.starts_with('@') && global.names_repository() {
-            return Ok(times::name(text)?);
-        }
-        let name = text.parse().ok().filter(|_| global.names_repository());
-        name.ok_or_else(|| {
-            CliError {
+    /// Parses the target. Unless it can only be a name, one that does not exist is a missing file.
+    fn reference(&self, global: &Global) -> Result<Reference> {
+        let has_repository = global.names_repository();
+        let is_time = self.target.to_string_lossy().starts_with('@');
+        match resolve::reference(&self.target) {
+            Ok(path @ Reference::Path(_)) => Ok(path),
+            Ok(name) if has_repository => Ok(name),
+            Err(error) if has_repository && is_time => Err(error),
+            _ => Err(CliError {
                 what: format!("there is no file or directory {}", self.target.display()),
                 safe: "Nothing was done.".into(),
                 next: "Check the path; to look into a snapshot, name it and its --repository."
                     .into(),
                 code: ExitCode::Failed,
             }
-            .into()
-        })
+            .into()),
+        }
     }
 }

@@ -1,22 +1,18 @@
 //! What the commands share that read keys: how keys and objects are named, and where they are read.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
-use etcdr_operations::archive::{self, BuiltMoment};
-use etcdr_operations::get::{EncryptionConfig, Found, KeySource};
-use etcdr_operations::verify;
-use etcdr_repository::{SnapshotName, unpack};
-use etcdr_restore_engine::Error::{Page, Read};
+use etcdr_operations::get::{EncryptionConfig, Found};
+use etcdr_operations::resolve::Keys;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
-use etcdr_schemas::report::{History, Level, UnreadRevisions};
-use etcdr_schemas::{ExitCode, HasNotices as _, Hidden, NoticeKind, Progress, Subcommand, message};
+use etcdr_schemas::report::UnreadRevisions;
+use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::exit::CliError;
-use crate::failure::{Failure, Result};
-use crate::moments::{self, MomentFlags};
+use crate::failure::Result;
 use crate::options::Global;
-use crate::{files, output, replicas, resolve, times};
+use crate::resolve::{self, Lookup, MomentFlags};
+use crate::{name_cache, output, scratch};
 
 /// Keys of etcd, or objects of Kubernetes.
 #[derive(Debug, clap::Args)]
@@ -75,116 +71,24 @@ impl ObjectFlags {
     }
 }
 
-/// What `NAME|FILE` is.
-pub(super) enum NameOrFile {
-    Name(SnapshotName),
-    File(PathBuf),
-}
+/// Opens the keys of a `NAME|FILE` argument. Also returns the exit code for a command that succeeds.
+pub(super) async fn open_keys(
+    global: &Global,
+    from: &str,
+    flags: MomentFlags,
+) -> Result<(Keys, ExitCode)> {
+    let reference = resolve::reference(Path::new(from))?;
+    let lookup = Lookup::new(global, flags);
+    lookup.check(&reference)?;
 
-impl NameOrFile {
-    pub(super) fn parse(text: &str) -> Result<Self> {
-        if Path::new(text).is_file() {
-            return Ok(Self::File(text.into()));
-        }
-        if text.contains('/') {
-            let next = "Check the path. Of a data directory, it is member/snap/db.";
-            return Err(CliError::usage(format!("there is no file {text}"), next).into());
-        }
-        Ok(Self::Name(times::name(text)?))
-    }
-}
-
-/// A state of a cluster that keys are read from.
-pub(super) struct OpenedKeys {
-    pub(super) source: KeySource,
-    /// A name that means the same tomorrow.
-    pub(super) label: String,
-    /// The exit code of a command that reads it: there may have been warnings.
-    pub(super) code: ExitCode,
-}
-
-impl OpenedKeys {
-    /// Opens what a name or a path means.
-    pub(super) async fn open(global: &Global, from: &str, moment: MomentFlags) -> Result<Self> {
-        match NameOrFile::parse(from)? {
-            NameOrFile::File(path) => {
-                check(&path, from).await?;
-                let source = KeySource::file(&path)?;
-                Ok(Self { source, label: from.to_owned(), code: ExitCode::Done })
-            }
-            NameOrFile::Name(name) => match Self::by_name(global, &name, moment).await {
-                Err(error) => Err(replicas::advised(global, &name, error).await),
-                opened => opened,
-            },
-        }
+    let resolution = lookup.resolver.keys(&reference, &scratch::temporary).await;
+    let mut resolved = lookup.report(&reference, resolution).await?;
+    if let Some(ids) = resolved.value.listed.take() {
+        name_cache::note_snapshots(&resolved.global, ids);
     }
 
-    async fn by_name(global: &Global, name: &SnapshotName, moment: MomentFlags) -> Result<Self> {
-        let global = &replicas::newest(global, name).await?;
-        if global.settings.config.repository.has_files() {
-            let fetched = files::fetch(global, name).await?;
-            let (path, file) = (fetched.path(), &fetched.file.facts);
-            check(&path, &file.name).await?;
-            let label = format!("{:08x}", file.id.nonce());
-            return Ok(Self { source: KeySource::file(&path)?, label, code: ExitCode::Done });
-        }
-        let (repository, identities) = (global.open().await?, global.identities()?);
-        let finder = moments::finder(global, &repository, &identities);
-        match moment.build(global, &repository, name, History::All, &moments::temporary).await {
-            Ok(Some(built)) => Self::built(&built),
-            Ok(None) => {
-                let named = resolve::find(global, &repository, name).await?;
-                let source = KeySource::snapshot(&finder, &named.id).await?;
-                Ok(Self { source, label: named.id.to_string(), code: named.code() })
-            }
-            // No sound snapshot leads there, and the damaged one may still have these keys.
-            Err(error) if has_damaged_snapshot(&error) => {
-                let Some(found) = moment.find(global, &finder, name).await? else {
-                    return Err(error);
-                };
-                output::notice(&NoticeKind::GetCorruptBase.with(format!("{error:#}")));
-                let source = KeySource::moment(&finder, &found).await?;
-                Ok(Self { source, label: format!("@r{}", found.revision), code: ExitCode::Damaged })
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// The file of the moment can be read as long as it is open.
-    fn built(built: &BuiltMoment) -> Result<Self> {
-        output::notices(&built.notices(), false);
-        let source = KeySource::file(&built.written.path())?;
-        Ok(Self {
-            source,
-            label: format!("@r{}", built.found.revision),
-            code: moments::code(built),
-        })
-    }
-}
-
-/// Not where the rows can be read and have another hash: nobody knows which of them are wrong.
-fn has_damaged_snapshot(error: &Failure) -> bool {
-    let Some(archive::Error::Damaged { source, .. }) = error.downcast_ref() else { return false };
-    matches!(**source, archive::Error::Engine(Read { .. } | Page { .. }))
-}
-
-/// Compares a file with the digest at its end, where it has one.
-async fn check(path: &Path, name: &str) -> Result<()> {
-    let hidden: Arc<dyn Progress> = Arc::new(Hidden);
-    let report = verify::file(path, unpack::open(path)?, Level::Content, &hidden).await?;
-    for finding in &report.findings {
-        output::notice(&NoticeKind::GetFinding.with(finding.message.clone()));
-    }
-    if report.ok {
-        return Ok(());
-    }
-    Err(CliError {
-        what: format!("{name} is damaged"),
-        safe: "Nothing was written.".into(),
-        next: "Take another snapshot.".into(),
-        code: ExitCode::Damaged,
-    }
-    .into())
+    let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.code() };
+    Ok((resolved.value, code))
 }
 
 /// Names what damage has put out of reach, and gives the exit code in the place of `code`.

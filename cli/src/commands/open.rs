@@ -7,19 +7,19 @@ use std::time::Duration;
 use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
-use etcdr_operations::restore::{self, BuildOptions, Opened};
+use etcdr_operations::restore::{self, Opened};
 use etcdr_operations::stop::{Interrupted, StopFlag};
-use etcdr_repository::unpack;
 use etcdr_restore_engine::quote;
-use etcdr_schemas::report::{History, OpenReport};
+use etcdr_schemas::report::OpenReport;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
-use super::objects::{self, NameOrFile};
+use super::objects;
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{child, context, output, progress, replicas};
+use crate::resolve::{Lookup, MomentFlags};
+use crate::scratch;
+use crate::{child, context, output, progress, resolve};
 
 /// How long the removal of the copy may take after a signal.
 const TEAR_DOWN: Duration = Duration::from_secs(20);
@@ -34,8 +34,8 @@ const TEAR_DOWN: Duration = Duration::from_secs(20);
   etcdr open latest
   etcdr open @02:40 --kube-apiserver /usr/local/bin/kube-apiserver")]
 pub(super) struct Args {
-    /// A snapshot file, or latest, latest~N, an id or an unambiguous part of one, @TIME,
-    /// @rREVISION, now. With a stream, the last three are exact
+    /// A snapshot file or data directory, or latest, latest~N, an id or an unambiguous part of one,
+    /// @TIME, @rREVISION, now. With a stream, the last three are exact
     #[arg(value_name = "NAME|FILE")]
     from: String,
 
@@ -148,21 +148,13 @@ impl Args {
         global: &Global,
         sandbox: &Path,
     ) -> Result<(Opened, Option<BuiltMoment>)> {
-        let name = match NameOrFile::parse(&self.from)? {
-            NameOrFile::Name(name) => name,
-            NameOrFile::File(path) => {
-                let identities = unpack::identities_for(&path, || global.identities())?;
-                return Ok((restore::open_file_with(path, false, identities).await?, None));
-            }
-        };
-        let global = &replicas::newest(global, &name).await?;
         let file = || {
             std::fs::create_dir_all(sandbox)?;
-            moments::file_in(sandbox)
+            scratch::file_in(sandbox)
         };
-        let progress = &progress::for_stderr(global.quiet);
-        let build = BuildOptions { history: History::All, file: &file, progress };
-        self.moment.open(global, &name, build, false).await
+        let lookup = Lookup::new(global, self.moment);
+        let source = lookup.build(&resolve::reference(Path::new(&self.from))?, &file).await?.value;
+        Ok(restore::open_source(&lookup.resolver, source, false).await?)
     }
 }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::ArgGroup;
 use etcdr_operations::kubeadm::{Host, MANIFESTS, is_authority};
 use etcdr_operations::recover::{self, Done, Error, Etcd, Journal, Origin, Recovery, Survey};
+use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{DEFAULT_BUMP_MARGIN, Selection};
 use etcdr_restore_engine::quote;
@@ -20,7 +21,8 @@ use super::comparison;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::{context, output, prose, replicas, resolve};
+use crate::resolve::{self, Lookup, MomentFlags};
+use crate::{context, output, prose};
 use look::Situation;
 use steps::{Steps, restart_kubelet};
 
@@ -125,15 +127,18 @@ impl TypedFlags {
 }
 
 impl Args {
-    pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
+    pub(super) async fn run(mut self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         for host in &self.give_up {
             output::notice(&NoticeKind::RecoverFenceHost.with(format!(
                 "fence {host}: keep it off the network, and remove etcd.yaml and \
                  kube-apiserver.yaml from its manifests before its kubelet starts again"
             )));
         }
-        let name = self.to.clone().map_or_else(|| "now".parse(), Ok)?;
-        let global = &replicas::newest(global, &name).await?;
+        let name = self.to.clone().unwrap_or(SnapshotName::now());
+        let selected = Lookup::new(global, MomentFlags::default()).select(&name).await?;
+        let global = &selected.global;
+        self.to = self.to.and(Some(selected.value));
+
         let recovery = Recovery::at(&std::path::absolute(&self.manifests)?);
         let situation = Situation::read(global, &recovery, self.data_dir.as_deref()).await?;
         let action = self.action(&situation, &recovery)?;
@@ -160,7 +165,7 @@ impl Args {
             return Ok(code);
         }
         report.found.iter().for_each(|found| output::say(escape(found)));
-        let mut steps = Steps::begin(global, &recovery).await?;
+        let mut steps = Steps::begin(global, &recovery, stop).await?;
         if recovery.journal()? != situation.journal {
             return Err(Error::RecoveryRuns.into());
         }
@@ -385,9 +390,12 @@ impl Args {
         // nothing to save, and would be the newest then.
         let saves = answers && self.join.is_none() && survey.data >= survey.known;
         // `latest~1` counts from the snapshots that the person has seen.
-        if let Some(name) = self.to.as_ref().filter(|name| name.to_string().starts_with("latest")) {
-            let found = resolve::find(steps.global, &steps.global.open().await?, name).await?;
-            origin = Origin::Moment(found.id.to_string());
+        if let Some(name) =
+            self.to.as_ref().filter(|name| name.is_latest() || name.before_latest() > 0)
+        {
+            let repository = steps.global.open().await?;
+            let (id, _) = resolve::snapshot_in(steps.global, &repository, name).await?;
+            origin = Origin::Moment(id.to_string());
         }
         if saves {
             match steps.save(host).await {

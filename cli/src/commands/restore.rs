@@ -11,20 +11,23 @@ use std::sync::Arc;
 
 use clap::ArgGroup;
 use etcdr_operations::archive::{self, BuiltMoment};
-use etcdr_operations::restore::{self, BuildOptions, Fallback, Opened};
+use etcdr_operations::kubeadm::Host;
+use etcdr_operations::resolve::{BuildOptions, Reference, Resolution};
+use etcdr_operations::restore::{self, Fallback, Opened, Planned};
 use etcdr_operations::stop::StopFlag;
-use etcdr_repository::{SnapshotName, unpack};
+use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
-use etcdr_schemas::report::{History, RestorePlan};
+use etcdr_schemas::report::{History, RestorePlan, RestoreReceipt};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, Revision, TargetVersion};
 use tokio::time::Instant;
 
 use super::comparison;
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::moments::{self, MomentFlags};
 use crate::options::Global;
+use crate::resolve::{self, Lookup, MomentFlags};
+use crate::scratch;
 use crate::{context, output, progress, replicas};
 use content::ContentFlags;
 use targets::{Members, TargetFlags};
@@ -112,14 +115,22 @@ fn bump(text: &str) -> Result<Bump, String> {
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let Some(name) = &self.snapshot else {
-            return self.restore(global, None, &[], &stop).await;
+            let missing =
+                || CliError::usage("nothing to restore", "name a snapshot, or a file with --file");
+            let reference = Reference::Path(self.file.clone().ok_or_else(missing)?);
+            return self.restore(global, &reference, &[], &[], &stop).await;
         };
-        let global = &replicas::newest(global, name).await?;
-        let (snapshot_only, scratch) = (self.moment.snapshot_only, std::env::temp_dir());
-        let mut source = Fallback::new(name.clone(), snapshot_only);
+
+        let selected = Lookup::new(global, self.moment).select(name).await?;
+        let global = &selected.global;
+        let mut source = Fallback::new(selected.value.clone(), self.moment.snapshot_only);
         loop {
-            let done = self.restore(global, Some(&source.name), &source.notices(), &stop).await;
+            let reference = Reference::Name(source.name.clone());
+            let done =
+                self.restore(global, &reference, &selected.notices, &source.notices(), &stop).await;
             let Err(failure) = done else { return done };
+
+            let scratch = std::env::temp_dir();
             if let Some(error) = failure.downcast_ref().filter(|_| self.fallback)
                 && source.step_back(&global.settings, error, &scratch, context::now()).await?
             {
@@ -129,25 +140,47 @@ impl Args {
         }
     }
 
-    /// Restores one snapshot; `passed_over` says which others are not used.
+    /// Resolves the source and plans its restore. The database of a point in time must be kept
+    /// until the plan has been carried out.
+    async fn plan(
+        &self,
+        global: &Global,
+        reference: &Reference,
+        known: Vec<Notice>,
+    ) -> Result<(Planned, Option<BuiltMoment>)> {
+        let (mut opened, built) = self.open(global, reference).await?;
+        opened.add_notices(known);
+
+        let command = command::typed(self.file.as_deref(), opened.source(), global)?;
+        let members = self.targets.resolve(&opened.source().members, self.replace)?;
+        opened.add_notices(members.note.clone());
+
+        let reached = self.replace.then(|| restore::highest_replaced(&members.targets)).flatten();
+        let lower = self.lower(opened.source().facts.revision, reached);
+        opened.add_notices(lower);
+
+        let options = self.wanted(command, self.history(built.is_some()), members, reached)?;
+        Ok((opened.plan(options)?, built))
+    }
+
+    /// Restores one source. The notices about its repository were printed already; `passed_over`
+    /// names the newer sources that could not be used.
     async fn restore(
         &self,
         global: &Global,
-        name: Option<&SnapshotName>,
+        reference: &Reference,
+        about_repository: &[Notice],
         passed_over: &[Notice],
         stop: &StopFlag,
     ) -> Result<ExitCode> {
         let progress = progress::for_stderr(global.quiet);
-        let (mut opened, written) = self.open(global, name).await?;
-        opened.add_notices(passed_over.to_vec());
-        let command = command::typed(self.file.as_deref(), opened.source(), global)?;
-        let history = if written.is_some() { self.history_of_moment() } else { History::All };
-        let members = self.targets.resolve(&opened.source().members, self.replace)?;
-        opened.add_notices(members.note.clone());
-        let reached = self.replace.then(|| restore::highest_replaced(&members.targets)).flatten();
-        let lower = self.lower(opened.source().facts.revision, reached);
-        opened.add_notices(lower);
-        let planned = opened.plan(self.wanted(command, history, members, reached)?)?;
+        let known = [about_repository, passed_over].concat();
+        let (planned, built) = self.plan(global, reference, known).await?;
+        let print_new = |notices: &[Notice]| {
+            let new = notices.iter().filter(|notice| !about_repository.contains(notice));
+            output::notices(&new.cloned().collect::<Vec<_>>(), global.quiet);
+        };
+
         if self.like_etcdutl && planned.is_carried_out() {
             let done = |plan: &RestorePlan| format!("restored before: {}", plan.source);
             output::print(global.output, planned.into_report(), done)?;
@@ -157,26 +190,26 @@ impl Args {
             let preflight = planned.preflight();
             let mut report = planned.into_report();
             // The plan names a moment by its revision, which two clusters can have.
-            let moment = name.filter(|_| written.is_some()).map(ToString::to_string);
-            let source = moment.as_ref().unwrap_or(&report.source);
-            report.comparison =
-                comparison::compare(global, source, self.content.selection(history)).await;
+            let source = match reference {
+                Reference::Name(name) if built.is_some() => name.to_string(),
+                _ => report.source.clone(),
+            };
+            let selection = self.content.selection(self.history(built.is_some()));
+            report.comparison = comparison::compare(global, &source, selection).await;
             let notices = report.notices();
             output::print(global.output, report, render::plan)?;
             // Last, where they are not scrolled away by the steps.
-            output::notices(&notices, global.quiet);
+            print_new(&notices);
             // A plan that would be refused is still shown, and the command fails.
             let remarks = preflight?.notices();
             output::notices(&remarks, global.quiet);
-            let warned = notices.iter().chain(&remarks).any(Notice::is_warning);
-            return Ok(if warned { ExitCode::Warnings } else { ExitCode::Done });
+            return Ok(resolve::exit_code(&[notices, remarks].concat()));
         }
         let printed = planned.report().notices();
-        output::notices(&printed, global.quiet);
+        print_new(&printed);
         let receipt = planned.carry_out(Arc::new(context::now), progress, stop).await?;
         let notices = receipt.plan.notices();
         output::notices(notices.get(printed.len()..).unwrap_or_default(), global.quiet);
-        let warned = notices.iter().any(Notice::is_warning) && !self.like_etcdutl;
         if self.like_etcdutl && !global.quiet {
             let members = receipt.plan.members.iter();
             members.for_each(|member| {
@@ -184,7 +217,7 @@ impl Args {
             });
         }
         output::print(global.output, receipt, render::receipt)?;
-        Ok(if warned { ExitCode::Warnings } else { ExitCode::Done })
+        Ok(if self.like_etcdutl { ExitCode::Done } else { resolve::exit_code(&notices) })
     }
 
     /// That a revision which was asked for is not above that of the replaced directory.
@@ -204,7 +237,10 @@ impl Args {
 
     /// Between two snapshots there may be more changes than fit into etcd's quota, and what is
     /// compacted at once is of no use to anybody.
-    fn history_of_moment(&self) -> History {
+    fn history(&self, is_point_in_time: bool) -> History {
+        if !is_point_in_time {
+            return History::All;
+        }
         let compacted = self.bump_revision == Bump::AUTO || self.mark_compacted;
         self.content.selection(if compacted { History::Current } else { History::All }).history
     }
@@ -214,35 +250,33 @@ impl Args {
     async fn open(
         &self,
         global: &Global,
-        name: Option<&SnapshotName>,
+        reference: &Reference,
     ) -> Result<(Opened, Option<BuiltMoment>)> {
-        let Some(name) = name else {
-            let missing =
-                || CliError::usage("nothing to restore", "name a snapshot, or a file with --file");
-            let file = self.file.clone().ok_or_else(missing)?;
-            let identities = unpack::identities_for(&file, || global.identities())?;
-            return Ok((
-                restore::open_file_with(file, self.skip_hash_check, identities).await?,
-                None,
-            ));
-        };
-        // A dry run leaves nothing there, not even a folder.
-        let writes = !self.dry_run && self.moment.means(name).is_some();
-        let data_dir = writes.then(|| self.targets.first_dir()).transpose()?;
-        let build = BuildOptions {
-            history: self.history_of_moment(),
+        let lookup = Lookup::in_one_repository(global, self.moment);
+        lookup.check(reference)?;
+        let resolver = &lookup.resolver;
+
+        // A dry run leaves nothing there, not even a directory.
+        let data_dir = (!self.dry_run).then(|| self.targets.first_dir()).transpose()?;
+        let options = BuildOptions {
+            history: self.history(true),
             file: &|| file_for(data_dir.as_deref()),
-            progress: &progress::for_stderr(global.quiet),
+            progress: &resolver.progress,
         };
         let began = Instant::now();
-        let (opened, built) = self.moment.open(global, name, build, self.skip_hash_check).await?;
-        if built.is_some() && self.dry_run && !global.quiet {
+        let Resolution { result, mut notices, .. } = resolver.build(reference, options).await;
+        let opened = async { restore::open_source(resolver, result?, self.skip_hash_check).await };
+
+        // After a success, the notices are printed with those of the plan.
+        let (opened, built) =
+            opened.await.inspect_err(|_| output::notices(&notices, global.quiet))?;
+        if built.is_some() && self.dry_run {
             let seconds = began.elapsed().as_secs_f64();
-            output::notice(&NoticeKind::RestoreBuildTime.with(format!(
+            notices.push(NoticeKind::RestoreBuildTime.with(format!(
                 "its database was built in {seconds:.1} s; a restore builds it again"
             )));
         }
-        Ok((opened, built))
+        Ok((opened.with_leading_notices(notices), built))
     }
 
     fn wanted(
@@ -269,15 +303,56 @@ impl Args {
     }
 }
 
+/// Restores the data directory of a kubeadm host in place, as a cluster of one member. `bump` is
+/// added to the revision instead of choosing one from the backups.
+pub(super) async fn in_place(
+    global: &Global,
+    reference: &Reference,
+    bump: Option<i64>,
+    host: &Host,
+    token: &str,
+    stop: &StopFlag,
+) -> Result<RestoreReceipt> {
+    // A half-deleted directory does not show whether etcd has its WAL elsewhere.
+    let wal_dir = host.wal_dir.clone().unwrap_or_else(|| host.data_dir.join("member/wal"));
+    let args = Args {
+        snapshot: None,
+        file: if let Reference::Path(path) = reference { Some(path.clone()) } else { None },
+        skip_hash_check: false,
+        bump_revision: bump.map_or(Bump::AUTO, Bump::By),
+        mark_compacted: bump.is_some(),
+        target_version: None,
+        dry_run: false,
+        replace: true,
+        fallback: false,
+        moment: MomentFlags::default(),
+        targets: TargetFlags {
+            data_dir: Some(host.data_dir.clone()),
+            all_members: None,
+            name: Some(host.name.clone()),
+            initial_cluster: Some(host.alone()),
+            initial_cluster_token: Some(token.to_owned()),
+            initial_advertise_peer_urls: Some(host.peer_urls.clone()),
+            wal_dir: Some(wal_dir),
+        },
+        content: ContentFlags::for_kubernetes(),
+        like_etcdutl: false,
+    };
+
+    let (planned, _database) = args.plan(global, reference, Vec::new()).await?;
+    let progress = progress::for_stderr(global.quiet);
+    Ok(planned.carry_out(Arc::new(context::now), progress, stop).await?)
+}
+
 /// A file for the database of a moment, on the disk that the data directory is on, or will be: what
 /// is written there need not be copied.
 fn file_for(data_dir: Option<&Path>) -> Result<OutFile, archive::Error> {
-    let Some(data_dir) = data_dir else { return moments::temporary() };
+    let Some(data_dir) = data_dir else { return scratch::temporary() };
     let there = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     // The directory itself may be a disk of its own, and must stay empty for all who look.
     if let Some(file) = OutFile::unseen(&there.join("moment"))? {
         return Ok(file.with_write_behind()?);
     }
     let beside = if there == data_dir { there.parent() } else { Some(there) };
-    Ok(moments::file_in(beside.unwrap_or(there))?.with_write_behind()?)
+    Ok(scratch::file_in(beside.unwrap_or(there))?.with_write_behind()?)
 }

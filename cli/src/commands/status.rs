@@ -284,7 +284,8 @@ fn checks(report: &StatusReport) -> Vec<String> {
 
 fn newest(report: &StatusReport) -> String {
     let target = span(report.newest.target_age_seconds);
-    if report.store.as_ref().is_some_and(|store| store.gone) {
+    let secondary = report.newest.repository.as_ref();
+    if secondary.is_none() && report.store.as_ref().is_some_and(|store| store.gone) {
         return "GONE, with the repository".to_owned();
     }
     match (&report.newest.id, report.newest.age_seconds) {
@@ -294,7 +295,8 @@ fn newest(report: &StatusReport) -> String {
                 Some(_) => "BUT THE REVISION WENT BACK",
                 None => "on target",
             };
-            format!("{} ago, {verdict} ({target})", span(age))
+            let place = secondary.map(|name| format!(" in {name}")).unwrap_or_default();
+            format!("{} ago{place}, {verdict} ({target})", span(age))
         }
         (Some(_), None) => format!("OF UNKNOWN AGE: a clock was wrong (target {target})"),
         _ if report.stored.is_none() => format!("not known yet (target {target})"),

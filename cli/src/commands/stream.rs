@@ -10,8 +10,8 @@ use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
 use crate::layers::Layers;
-use crate::moments::finder;
 use crate::options::Global;
+use crate::resolve::finder;
 use crate::{context, output};
 
 mod fold;

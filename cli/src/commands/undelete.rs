@@ -5,18 +5,19 @@ use std::path::PathBuf;
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::kubeadm::{Host, MANIFESTS};
+use etcdr_operations::resolve::Keys;
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::undelete::{self, Objects, Outcome, Plan};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::{Diagnose as _, ExitCode, message};
 
-use super::objects::{self, ObjectFlags, OpenedKeys};
+use super::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::layers::Layers;
-use crate::moments::MomentFlags;
 use crate::options::{EtcdFlags, Global};
+use crate::resolve::MomentFlags;
 use crate::{name_cache, output, signals};
 use transfer::TransferFlags;
 
@@ -36,8 +37,8 @@ mod transfer;
   etcdr undelete @5m -n shop --to shop.age --passphrase-file passphrase.txt
   etcdr undelete --from shop.age --passphrase-file passphrase.txt --yes")]
 pub(super) struct Args {
-    /// A snapshot file, or latest, latest~N, an id or an unambiguous part of one, @TIME,
-    /// @rREVISION, now. With a stream, the last three are exact
+    /// A snapshot file or data directory, or latest, latest~N, an id or an unambiguous part of one,
+    /// @TIME, @rREVISION, now. With a stream, the last three are exact
     #[arg(value_name = "NAME|FILE", required_unless_present = "from")]
     source: Option<String>,
 
@@ -120,8 +121,8 @@ impl Args {
         encryption: &EncryptionConfig,
     ) -> Result<(Objects, ExitCode)> {
         let selector = self.objects.selector()?;
-        let OpenedKeys { source, label, code } =
-            OpenedKeys::open(global, from, self.moment).await?;
+        let (Keys { source, label, .. }, code) =
+            objects::open_keys(global, from, self.moment).await?;
         let (all, found) =
             undelete::read(source, selector, self.all_kinds, encryption.clone()).await?;
         name_cache::note_kinds(global, found.custom_kinds());

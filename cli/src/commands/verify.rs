@@ -1,23 +1,22 @@
 //! `etcdr verify`: checks one snapshot or file, and shows findings and contents.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
-use etcdr_operations::files::Error as FileError;
+use etcdr_operations::resolve::{BuildOptions, Query, Reference, Source};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::verify::{self, VerifyOptions};
-use etcdr_repository::{Identities, Repository, SnapshotName, unpack};
-use etcdr_schemas::report::{FileState, Finding, Level, VerifyReport};
-use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_operations::{Error, verify};
+use etcdr_repository::SnapshotName;
+use etcdr_schemas::report::{FileState, Finding, History, Level, VerifyReport};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
 
 use super::drill;
-use super::inspect::PlainFile;
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::moments::{self, MomentFlags};
 use crate::options::Global;
-use crate::{context, files, output, progress, prose, replicas, resolve};
+use crate::resolve::{Lookup, MomentFlags};
+use crate::{files, output, prose, replicas, scratch};
 
 mod contents;
 mod stream;
@@ -38,7 +37,7 @@ pub(super) struct Args {
     #[arg(required_unless_present_any = ["file", "stream"])]
     name: Option<SnapshotName>,
 
-    /// Check a snapshot file instead (from level content on)
+    /// Check a snapshot file, or the database of a data directory, instead (from level content on)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "snapshot_only"])]
     file: Option<PathBuf>,
 
@@ -132,29 +131,18 @@ impl Args {
                 return Err(CliError::usage("a drill restores from a repository", next).into());
             }
         };
-        // A file has no manifest and is no stored object: those levels are not shown for it.
-        let (report, warned, from) = match (&self.file, &self.name) {
-            (Some(file), _) => {
-                (verify_file(global, file, level, &stop).await?, false, Level::Content)
-            }
-            (None, Some(name)) if global.settings.config.repository.has_files() => {
-                (verify_listed(global, name, level).await?, false, Level::Content)
-            }
-            (None, Some(name)) => {
-                let repository = global.open().await?;
-                match self.moment(global, &repository, name, level, &stop).await? {
-                    Some((report, warned)) => (report, warned, Level::Content),
-                    None => {
-                        let (report, warned) = snapshot(global, &repository, name, level).await?;
-                        (report, warned, Level::Manifest)
-                    }
-                }
-            }
+        let reference = match (&self.file, &self.name) {
+            (Some(file), _) => Reference::Path(file.clone()),
+            (None, Some(name)) => Reference::Name(name.clone()),
             (None, None) => {
                 let next = "name a snapshot, or a file with --file";
                 return Err(CliError::usage("nothing to verify", next).into());
             }
         };
+        let Verified { report, first_level, warned, global } =
+            check(global, &reference, self.moment, level, &stop).await?;
+        let global = &global;
+
         let caveats = [
             verify::SUSPECT,
             verify::REVISION_BACK,
@@ -177,83 +165,98 @@ impl Args {
             output::say(" safe: Looking changed nothing; other snapshots are not affected.");
             output::say(format!(" next: {}", verify::use_another()));
         }
-        output::print(global.output, report, |report| human(report, from))?;
+        output::print(global.output, report, |report| human(report, first_level))?;
         Ok(code)
     }
-
-    /// Builds the moment that was named, where the stream has it, and checks what came out. Gives
-    /// whether something damaged was passed over, too.
-    async fn moment(
-        &self,
-        global: &Global,
-        repository: &Repository,
-        name: &SnapshotName,
-        level: Level,
-        stop: &StopFlag,
-    ) -> Result<Option<(VerifyReport, bool)>> {
-        if self.moment.means(name).is_some() && level < Level::Content {
-            if repository.histories(&global.cluster).await?.is_empty() {
-                return Ok(None);
-            }
-            let what = format!("{name} is a moment of the stream, which level {level} cannot see");
-            let next = message![
-                "Look at what it is built of: ",
-                Subcommand::Verify.args(["--stream", "--level", "object"]),
-                "."
-            ];
-            return Err(CliError::usage(what, next).into());
-        }
-        let written = self.moment.write(global, repository, name, &moments::temporary).await?;
-        let Some((built, _)) = written else { return Ok(None) };
-        let report = verify_file(global, &built.written.path(), level, stop).await?;
-        let warned = !built.warnings.is_empty();
-        Ok(Some((VerifyReport { subject: name.to_string(), ..report }, warned)))
-    }
 }
 
-fn options(level: Level) -> VerifyOptions {
-    VerifyOptions { level, scratch_dir: Some(std::env::temp_dir()) }
+/// The result of [`check`].
+struct Verified {
+    report: VerifyReport,
+    /// The lowest level that applies: only a snapshot has a manifest and a stored object.
+    first_level: Level,
+    /// Whether resolving the name produced a warning.
+    warned: bool,
+    /// The settings of the repository that was checked.
+    global: Global,
 }
 
-async fn verify_file(
+async fn check(
     global: &Global,
-    file: &Path,
+    reference: &Reference,
+    flags: MomentFlags,
     level: Level,
     stop: &StopFlag,
-) -> Result<VerifyReport> {
-    let progress = progress::for_stderr(global.quiet);
-    let identities = unpack::identities_for(file, || global.identities())?;
-    let chunks = stop.guard(unpack::open_with(file, &identities)?);
-    if level <= Level::Content || unpack::is_plain(file)? {
-        return Ok(verify::file(file, chunks, options(level), &progress).await?);
+) -> Result<Verified> {
+    let (global, reference, mut warned) = match reference {
+        Reference::Name(name) => {
+            files::check_level(global, level)?;
+            let selected = Lookup::new(global, flags).select(name).await?;
+            let warned = selected.code() == ExitCode::Warnings;
+            check_level(&selected.global, &selected.value, flags, level).await?;
+            (selected.global, Reference::Name(selected.value), warned)
+        }
+        Reference::Path(_) => (global.clone(), reference.clone(), false),
+    };
+
+    let flags = if level < Level::Content { MomentFlags::SNAPSHOT_ONLY } else { flags };
+    let lookup = Lookup::in_one_repository(&global, flags);
+    lookup.check(&reference)?;
+    let resolver = &lookup.resolver;
+    let file = &scratch::temporary;
+    let options = BuildOptions { history: History::All, file, progress: &resolver.progress };
+    let mut resolution = resolver.build(&reference, options).await;
+
+    let mut first_level = Level::Content;
+    if let Ok(Source::Snapshot(..)) = resolution.result {
+        first_level = Level::Manifest;
+        // The report has these as findings.
+        let is_finding = |notice: &Notice| {
+            notice.is(NoticeKind::SnapshotSuspect) || notice.is(NoticeKind::RevisionWentBack)
+        };
+        resolution.notices.retain(|notice| !is_finding(notice));
     }
-    let content = verify::file(file, chunks, Level::Content, &progress).await?;
-    if !content.ok {
-        return Ok(VerifyReport { level, ..content });
-    }
-    // Deeper levels read at random.
-    let plain = PlainFile::open_with(file, &identities).await?;
-    let chunks = stop.guard(unpack::open(&plain.path())?);
-    let report = verify::file(&plain.path(), chunks, options(level), &progress).await?;
-    Ok(VerifyReport { subject: file.display().to_string(), ..report })
+    let report = match &resolution.result {
+        Err(Error::UnusableFile { name, state: FileState::Damaged, reason }) => {
+            output::notices(&resolution.notices, global.quiet);
+            unpacking_failed(name, reason, level)
+        }
+        _ => {
+            let resolved = lookup.report(&reference, resolution).await?;
+            warned |= resolved.code() == ExitCode::Warnings;
+            resolver.verify(resolved.value, level, file, stop).await?
+        }
+    };
+    Ok(Verified { report, first_level, warned, global })
 }
 
-/// Checks a file of a repository of files. One that cannot even be unpacked is a finding, too.
-async fn verify_listed(global: &Global, name: &SnapshotName, level: Level) -> Result<VerifyReport> {
-    files::check_level(global, level)?;
-    let error = match files::fetch(global, name).await {
-        Ok(file) => {
-            return Ok(file.verify(options(level), &progress::for_stderr(global.quiet)).await?);
-        }
-        Err(error) => error,
-    };
-    let Some(FileError::UnusableFile { name, state: FileState::Damaged, reason }) =
-        error.downcast_ref()
-    else {
-        return Err(error);
-    };
-    Ok(VerifyReport {
-        subject: name.clone(),
+/// Rejects the levels without a key for a point in time, whose database must be built to check it.
+async fn check_level(
+    global: &Global,
+    name: &SnapshotName,
+    flags: MomentFlags,
+    level: Level,
+) -> Result<()> {
+    if level >= Level::Content
+        || !Query::new(name, flags.snapshot_only).is_point_in_time()
+        || global.open().await?.histories(&global.cluster).await?.is_empty()
+    {
+        return Ok(());
+    }
+
+    let what = format!("{name} is a moment of the stream, which level {level} cannot see");
+    let next = message![
+        "Look at what it is built of: ",
+        Subcommand::Verify.args(["--stream", "--level", "object"]),
+        "."
+    ];
+    Err(CliError::usage(what, next).into())
+}
+
+/// Returns the report for another tool's file that cannot be unpacked.
+fn unpacking_failed(name: &str, reason: &str, level: Level) -> VerifyReport {
+    VerifyReport {
+        subject: name.to_owned(),
         level,
         passed: Vec::new(),
         findings: vec![verify::CONTENT_DAMAGED.at(name, reason)],
@@ -261,36 +264,7 @@ async fn verify_listed(global: &Global, name: &SnapshotName, level: Level) -> Re
         revision: None,
         plain_size: None,
         contents: None,
-    })
-}
-
-/// Checks a snapshot of the repository, and says whether there was a warning on the way to it.
-async fn snapshot(
-    global: &Global,
-    repository: &Repository,
-    name: &SnapshotName,
-    level: Level,
-) -> Result<(VerifyReport, bool)> {
-    let named = resolve::find(global, repository, name).await?;
-    // Levels that need no key must not ask for the file that holds one.
-    let identities = match level {
-        Level::Manifest | Level::Object => Identities::default(),
-        _ => global.identities()?,
-    };
-    let (cluster, now, progress) =
-        (&global.cluster, context::now(), progress::for_stderr(global.quiet));
-    let verified = verify::snapshot(
-        repository,
-        cluster,
-        &named.id,
-        options(level),
-        &identities,
-        &progress,
-        now,
-    );
-    let report = verified.await?;
-    verify::remember(&global.settings, &named.id, &report);
-    Ok((report, !named.warnings.is_empty()))
+    }
 }
 
 /// Each finding, and once for several of a kind what to do about it.

@@ -18,7 +18,7 @@ use super::findings::Findings;
 use super::history::{self, History};
 use super::manifest_facts::{self, ClusterFacts};
 use super::walk::{self, Steps};
-use super::{AuditRequest, Error, Limits, choose, compare, kinds, readers, timeline};
+use super::{AuditRequest, Error, Limits, choose, compare, kinds, readers, secondaries, timeline};
 use crate::archive::{check, survey};
 use crate::trust::memory::Fault;
 use crate::verify;
@@ -142,7 +142,8 @@ async fn surface(
         findings.extend(found);
     });
     let inventory = inventory.await?;
-    if inventory.objects.count == 0 {
+    let is_elsewhere = request.secondaries.iter().any(|secondary| !secondary.ids.is_empty());
+    if inventory.objects.count == 0 && !is_elsewhere {
         repository.require_cluster(cluster).await?;
     }
     for fact in &mut facts.list {
@@ -192,6 +193,10 @@ async fn surface(
     findings.count_more(kinds::OBJECT_UNKNOWN.code, compare::more_unknown_keys(&inventory.objects));
     findings.extend(timeline::findings(cluster, &facts.list, ledger.as_ref(), now));
     findings.extend(between(repository, request, &inventory.objects, now).await);
+    let elsewhere =
+        secondaries::compare(&request.secondaries, &inventory.objects.ids, ledger.as_ref());
+    findings.extend(elsewhere.findings);
+    facts.only_in_secondaries = elsewhere.newest;
     if let Some(ledger) = ledger {
         facts.pruned = timeline::deleted_chains(&facts.list, &ledger).count();
         findings.extend(ledger.unusable_pages.into_iter().map(verify::unreadable));
@@ -306,7 +311,8 @@ impl Baseline {
         let mut findings = self.findings.clone();
         let (facts, cluster) = (&self.facts, &self.base.cluster);
         let all = self.candidates(&verified, &steps.results, now);
-        findings.extend(timeline::staleness(cluster, &all, &self.limits, now));
+        let everywhere = secondaries::with_snapshots(&all, &facts.only_in_secondaries);
+        findings.extend(timeline::staleness(cluster, &everywhere, &self.limits, now));
         let never = facts.usable().filter(|fact| !verified.contains_key(&fact.id)).count() as u64;
         if never > 0 {
             let message =

@@ -217,6 +217,8 @@ pub(super) struct ClusterFacts {
     pub(super) broken: BTreeSet<SnapshotId>,
     /// How many snapshots are not there because they were deleted on purpose.
     pub(super) pruned: u64,
+    /// The newest snapshots that exist only in a secondary repository.
+    pub(super) only_in_secondaries: Vec<Candidate>,
 }
 
 impl ClusterFacts {

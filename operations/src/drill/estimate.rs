@@ -14,6 +14,7 @@ use super::abort::Abort;
 use super::defects::Defect;
 use super::names;
 use super::request::Limits;
+use crate::byte_size::ByteSize;
 
 /// Memory of an etcd that holds nothing.
 const IDLE_MEMBER: u64 = 64 << 20;
@@ -65,33 +66,33 @@ impl Needs {
             Err(Abort::surroundings(name, expected, found, next))
         };
         if let Some(most) = limits.db_size.filter(|most| self.db_size > *most) {
-            let expected = format!("a database of at most {}", Bytes(most));
-            let found = format!("one of {}", Bytes(self.db_size));
+            let expected = format!("a database of at most {}", ByteSize(most));
+            let found = format!("one of {}", ByteSize(self.db_size));
             return abort(names::SIZE, expected, found, "Raise the limit: --max-size.");
         }
         let room = machine.disk.saturating_sub(machine.reserved);
         if self.disk > room {
             let reserved = match machine.reserved {
                 0 => String::new(),
-                bytes => format!(", and a live etcd on that disk must keep {}", Bytes(bytes)),
+                bytes => format!(", and a live etcd on that disk must keep {}", ByteSize(bytes)),
             };
-            let found = format!("{} are free{reserved}", Bytes(machine.disk));
+            let found = format!("{} are free{reserved}", ByteSize(machine.disk));
             let next = "Name a directory on another disk: --sandbox DIR; or drill with one member.";
             return abort(
                 names::SPACE,
-                format!("{} for the sandbox", Bytes(self.disk)),
+                format!("{} for the sandbox", ByteSize(self.disk)),
                 found,
                 next,
             );
         }
-        let expected = format!("{} of memory", Bytes(self.memory));
+        let expected = format!("{} of memory", ByteSize(self.memory));
         if let Some(most) = limits.memory.filter(|most| self.memory > *most) {
-            let found = format!("{} are allowed", Bytes(most));
+            let found = format!("{} are allowed", ByteSize(most));
             return abort(names::MEMORY, expected, found, "Raise the limit: --max-memory.");
         }
         if let Some(free) = machine.memory.filter(|free| self.memory > *free) {
             let next = "Drill on a larger machine, or with one member.";
-            return abort(names::MEMORY, expected, format!("{} are free", Bytes(free)), next);
+            return abort(names::MEMORY, expected, format!("{} are free", ByteSize(free)), next);
         }
         if self.time > limits.time {
             let expected = format!("an end within {} s", limits.time.as_secs());
@@ -105,8 +106,8 @@ impl Needs {
     pub(super) fn sentence(&self) -> String {
         format!(
             "it takes up to {} of disk, {} of memory and {} s",
-            Bytes(self.disk),
-            Bytes(self.memory),
+            ByteSize(self.disk),
+            ByteSize(self.memory),
             self.time.as_secs()
         )
     }
@@ -182,25 +183,6 @@ fn free_memory() -> Option<u64> {
     system.into_iter().chain(group).min()
 }
 
-/// Bytes for people.
-pub(super) struct Bytes(pub(super) u64);
-
-impl std::fmt::Display for Bytes {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        const UNITS: [&str; 6] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"];
-        let (mut whole, mut rest, mut unit) = (self.0, 0, 0);
-        while whole >= 1024 && unit + 1 < UNITS.len() {
-            (rest, whole, unit) = (whole % 1024 * 10 / 1024, whole / 1024, unit + 1);
-        }
-        let unit = UNITS.get(unit).copied().unwrap_or_default();
-        if unit == "bytes" || whole >= 100 {
-            write!(f, "{whole} {unit}")
-        } else {
-            write!(f, "{whole}.{rest} {unit}")
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -230,7 +212,7 @@ mod tests {
     #[test]
     fn bytes_are_read_at_a_glance() {
         for (bytes, text) in [(0, "0 bytes"), (1536, "1.5 KiB"), (200 << 30, "200 GiB")] {
-            assert_eq!(Bytes(bytes).to_string(), text);
+            assert_eq!(ByteSize(bytes).to_string(), text);
         }
     }
 }

@@ -86,7 +86,7 @@ impl Rehearsal<'_> {
             }
             (_, id) => id,
         };
-        id.and_then(|id| id.to_string().parse().ok()).unwrap_or(SnapshotName::latest())
+        id.map_or(SnapshotName::latest(), SnapshotName::from)
     }
 
     /// The manifest that an import would write; its image is the file as it was unpacked.

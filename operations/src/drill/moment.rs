@@ -2,6 +2,7 @@
 //! what a member had said, and restored like a snapshot.
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::RestoreOptions;
 use etcdr_schemas::manifest::{HashKv, Manifest};
@@ -10,10 +11,10 @@ use etcdr_schemas::stream::StreamHash;
 
 use super::abort::Abort;
 use super::rehearsal::Rehearsal;
-use super::request::Choice;
 use super::{expected, names};
 use crate::archive::finder::Finder;
-use crate::archive::{self, Error, FoundMoment, MomentName, WrittenMoment};
+use crate::archive::{self, Error, FoundMoment, WrittenMoment};
+use crate::resolve::{Query, Stored};
 use crate::restore::{self, BuildOptions, Opened, Restorable};
 use crate::trust::memory::Memory;
 
@@ -25,31 +26,24 @@ const AS_ARCHIVED: &str = "every change as it was archived";
 const AS_SAID: &str = "the hash that a member said";
 
 impl Rehearsal<'_> {
-    /// The moment that was asked for, where the archive has it.
-    pub(super) async fn find_moment(
+    /// Resolves the name to drill. With `fallback`, changes that have disappeared from the archive
+    /// are a warning, and the rest of the archive is used.
+    pub(super) async fn resolve(
         &mut self,
+        name: &SnapshotName,
         now: DateTime<Utc>,
-    ) -> Result<Option<FoundMoment>, Abort> {
-        let of = |error: &Error| Abort::of(names::OPENED, COVERED, error);
-        let (name, cluster_id) = match &self.choice {
-            _ if !self.request.moments => return Ok(None),
-            Choice::Named(name) => (MomentName::of(name), name.cluster_id()),
-            Choice::Random => {
-                let chosen = self.any_second(now).await.map_err(|error| of(&error))?;
-                (chosen.map(MomentName::At), None)
-            }
-        };
-        let Some(name) = name else { return Ok(None) };
+    ) -> Result<Stored<FoundMoment>, Error> {
+        // Opening the source repeats these notices, and adds them to the receipt.
+        let notices = &mut Vec::new();
+        let query = Query::new(name, !self.request.moments);
         let remembering = self.finder(now).with_memory(Memory::of(self.settings));
-        match remembering.find(name, cluster_id).await {
+
+        match query.find(&remembering, notices).await {
             Err(error @ Error::Gone { .. }) if self.request.fallback => {
                 self.checks.warning(names::OPENED, COVERED, error.to_string());
-                self.finder(now).find(name, cluster_id).await.map_err(|error| of(&error))
+                query.find(&self.finder(now), notices).await
             }
-            Err(error @ Error::Gone { .. }) => {
-                Err(Abort::backup(names::OPENED, COVERED, error.to_string()))
-            }
-            found => found.map_err(|error| of(&error)),
+            found => found,
         }
     }
 
@@ -58,7 +52,13 @@ impl Rehearsal<'_> {
     }
 
     /// A second by chance, of all that can be restored.
-    async fn any_second(&self, now: DateTime<Utc>) -> Result<Option<DateTime<Utc>>, Error> {
+    pub(super) async fn any_second(
+        &self,
+        now: DateTime<Utc>,
+    ) -> Result<Option<DateTime<Utc>>, Error> {
+        if !self.request.moments {
+            return Ok(None);
+        }
         let (repository, cluster) = (&self.repository, &self.request.cluster);
         let histories = archive::survey(repository, cluster).await?;
         if histories.is_empty() {
@@ -129,6 +129,14 @@ impl Rehearsal<'_> {
         wanted.command = format!("etcdr restore @r{}", manifest.revision);
         wanted.selection.history = History::Current;
         Ok(wanted)
+    }
+}
+
+/// Ends a drill whose point in time cannot be found. Changes that disappeared are a bad backup.
+pub(super) fn not_covered(error: &Error) -> Abort {
+    match error {
+        Error::Gone { .. } => Abort::backup(names::OPENED, COVERED, error.to_string()),
+        _ => Abort::of(names::OPENED, COVERED, error),
     }
 }
 

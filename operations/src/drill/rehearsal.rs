@@ -133,7 +133,7 @@ impl Rehearsal<'_> {
 
 /// The database of a data directory.
 pub(super) fn database(data_dir: &Path) -> PathBuf {
-    data_dir.join("member/snap/db")
+    data_dir.join(crate::resolve::DATABASE)
 }
 
 pub(super) fn worker_ended(error: &tokio::task::JoinError) -> Abort {

@@ -17,13 +17,15 @@ use tokio::time::{Instant, timeout};
 use super::abort::{Abort, Blame};
 use super::defects::{self, Defect, TOO_SHORT};
 use super::estimate::{Machine, Needs, with_defect};
-use super::moment::manifest_of;
+use super::moment::{manifest_of, not_covered};
 use super::rehearsal::{READABLE, Rehearsal, Restored, WHOLE, database, worker_ended};
 use super::request::Choice;
 use super::{expected, names};
 use crate::Error;
 use crate::archive::{LastChange, WrittenMoment};
+use crate::data_loss::{Backups, potential_data_loss};
 use crate::files::FetchedFile;
+use crate::resolve::Stored;
 use crate::restore::{self, Opened, Restorable};
 use crate::trust::memory::Memory;
 
@@ -124,21 +126,22 @@ impl Rehearsal<'_> {
             return self.open_file(files, id).await;
         }
         let now = (self.caller.clock)();
-        self.moment = match id {
-            None if !self.breaks(Defect::NoSnapshot) => self.find_moment(now).await?,
-            _ => None,
-        };
-        let id = id.or(self.moment.as_ref().map(|found| found.base));
-        let name = match id.and_then(|id| id.to_string().parse().ok()) {
-            Some(name) => name,
+        let name = match id {
+            Some(id) => id.into(),
             None => self.name(now).await?,
         };
         let abort = |error: &dyn Diagnose| match error.exit_code() {
             ExitCode::Damaged => Abort::of(names::CONTENT, WHOLE, error),
             _ => Abort::of(names::OPENED, format!("snapshot {name} opens"), error),
         };
+        self.moment = None;
+        let id = match self.resolve(&name, now).await {
+            Ok(Stored::Snapshot(snapshot)) => snapshot.id,
+            Ok(Stored::PointInTime(found)) => self.moment.insert(found).base,
+            Err(error @ Error::Repository(_)) => return Err(abort(&error)),
+            Err(error) => return Err(not_covered(&error)),
+        };
         let (repository, cluster) = (&self.repository, &self.request.cluster);
-        let id = repository.resolve(cluster, &name, now).await.map_err(|error| abort(&error))?;
         let loaded = repository.manifest(cluster, &id).await.map_err(|error| abort(&error))?;
         let manifest = match &self.moment {
             Some(found) => manifest_of(loaded.manifest, found),
@@ -155,9 +158,15 @@ impl Rehearsal<'_> {
             db_size: manifest.db_size,
         });
         let finder = self.finder(now).with_memory(Memory::of(self.settings));
-        let opened = restore::open(&finder, Restorable::Snapshot(&name)).await;
+        let snapshot = if self.moment.is_some() { id.into() } else { name.clone() };
+        let opened = restore::open(&finder, Restorable::Snapshot(&snapshot)).await;
         let (opened, _) = opened.map_err(|error| abort(&error))?;
-        self.checks.holds(names::OPENED, true, format!("snapshot {name} opens"), id.to_string());
+        self.checks.holds(
+            names::OPENED,
+            true,
+            format!("snapshot {snapshot} opens"),
+            id.to_string(),
+        );
         Ok((manifest, opened))
     }
 
@@ -170,13 +179,16 @@ impl Rehearsal<'_> {
             let Choice::Named(name) = &self.choice else { return Ok(latest) };
             return Ok(name.clone());
         };
+        if let Some(second) = self.any_second(now).await.map_err(|error| not_covered(&error))? {
+            return Ok(SnapshotName::at(second));
+        }
         let listing = self.repository.list(&self.request.cluster).await;
         let listing = listing.map_err(|error| Abort::of(names::OPENED, "a list", &error))?;
         // What is dated ahead is none that a restore would take.
         let ids: Vec<_> = listing.ids.iter().filter(|id| id.time() <= now).collect();
         let count = ids.len().max(1) as u64;
         let chosen = usize::try_from(self.caller.nonce % count).ok().and_then(|at| ids.get(at));
-        Ok(chosen.and_then(|id| id.to_string().parse().ok()).unwrap_or(latest))
+        Ok(chosen.map_or(latest, |id| (**id).into()))
     }
 
     fn estimate(&self, manifest: &Manifest) -> Result<(), Abort> {
@@ -258,10 +270,7 @@ impl Rehearsal<'_> {
     async fn rpo(&self, manifest: &Manifest) -> DrillRpo {
         let now = (self.caller.clock)();
         let newest = self.archived_after(manifest, now).await;
-        let (revision, at) = match newest {
-            Some(until) => (until.revision, Some(until.at)),
-            None => (manifest.revision, taken_at(manifest)),
-        };
+        let revision = newest.map_or(manifest.revision, |until| until.revision);
         let mut ahead: Option<i64> = None;
         // Without the id of a cluster, no answer could be compared.
         let endpoints = manifest.cluster_id.and_then(|_| self.settings.endpoints().ok());
@@ -274,11 +283,14 @@ impl Rehearsal<'_> {
             }
         }
         let ahead = ahead.map(|ahead| ahead.max(0));
-        let age = match at {
-            // Nothing has changed since.
-            Some(_) if newest.is_some() && ahead == Some(0) => Some(0),
-            at => at.map(|at| u64::try_from((now - at).num_seconds()).unwrap_or(0)),
+        let backups = Backups {
+            secondary: None,
+            snapshot_at: taken_at(manifest),
+            archived_until: newest.map(|until| until.at),
         };
+        let is_up_to_date = newest.is_some() && ahead == Some(0);
+        let loss = potential_data_loss([backups], now);
+        let age = loss.map(|loss| if is_up_to_date { 0 } else { loss.period.as_secs() });
         DrillRpo { age_seconds: age, revisions_behind: ahead }
     }
 

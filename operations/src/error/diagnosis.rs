@@ -88,6 +88,9 @@ impl Diagnose for Error {
             Self::DrillInterrupted => stop::Interrupted.diagnosis().with_safe(NOTHING_LEFT),
             Self::OnlyFiles { .. } => permanent(Usage, UNCHANGED, copy_files()),
             Self::NoEtcd => permanent(Config, UNCHANGED, "Set etcd.endpoint."),
+            Self::NoResponse => {
+                transient(Failed, UNCHANGED, "Check the repository's URL and the network.")
+            }
             Self::NotOperator => permanent(
                 Key,
                 UNCHANGED,

@@ -5,17 +5,15 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use chrono::{DateTime, Utc};
-use etcdr_repository::{Identities, Repository, unpack};
+use etcdr_repository::unpack;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
-use etcdr_schemas::{ClusterId, ClusterName, Progress, SnapshotId};
+use etcdr_schemas::{Notice, Progress, SnapshotId};
 
-use crate::archive::finder::Finder;
-use crate::archive::{BuiltMoment, MomentName};
+use crate::archive::{BuiltMoment, Finder};
 use crate::import::{self, ImportRequest};
+use crate::resolve::{BuildOptions, Query, Stored};
 use crate::settings::Settings;
-use crate::trust::memory::Memory;
 use crate::{Clock, Error, trust};
 
 /// How a snapshot is made of archived changes.
@@ -35,65 +33,24 @@ pub struct Folding<'a> {
 }
 
 impl Folding<'_> {
-    /// Finds moments, and knows which changes this machine has seen.
-    fn finder<'a>(
-        &self,
-        repository: &'a Repository,
-        cluster: &'a ClusterName,
-        identities: &'a Identities,
-        now: DateTime<Utc>,
-    ) -> Finder<'a> {
-        Finder::new(repository, cluster, identities, now).with_memory(Memory::of(self.settings))
-    }
-
-    /// The snapshot of a moment that somebody has named: one that is there, or a new one. `None`:
-    /// changes are not archived here, and the name means the snapshot before that moment.
-    pub(super) async fn at(
-        &self,
-        name: MomentName,
-        (repository, cluster, lost): (&Repository, &ClusterName, ClusterId),
-        identities: &Identities,
-        now: DateTime<Utc>,
-    ) -> Result<Option<SnapshotId>, Error> {
-        let finder = self.finder(repository, cluster, identities, now);
-        match finder.find(name, Some(lost)).await? {
-            Some(found) if found.revision == found.base.revision() => Ok(Some(found.base)),
-            Some(_) => self.save(&finder, name, lost).await,
-            None => Ok(None),
-        }
-    }
-
-    /// Saves what was archived of a cluster after its newest snapshot. `None`: nothing was.
-    pub(super) async fn after(
-        &self,
-        newest: &SnapshotId,
-        (repository, cluster, lost): (&Repository, &ClusterName, ClusterId),
-        identities: &Identities,
-        now: DateTime<Utc>,
-    ) -> Result<Option<SnapshotId>, Error> {
-        let finder = self.finder(repository, cluster, identities, now);
-        let found = finder.find(MomentName::Now, Some(lost)).await?;
-        match found.filter(|found| found.revision > newest.revision()) {
-            Some(_) => self.save(&finder, MomentName::Now, lost).await,
-            None => Ok(None),
-        }
-    }
-
-    async fn save(
+    /// Builds a point in time of the lost cluster, and saves it as a snapshot.
+    pub(super) async fn save(
         &self,
         finder: &Finder<'_>,
-        name: MomentName,
-        lost: ClusterId,
-    ) -> Result<Option<SnapshotId>, Error> {
+        query: Query<'_>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<SnapshotId, Error> {
         let Finder { repository, cluster, now, .. } = *finder;
         fs::create_dir_all(&self.room)?;
         let path = self.room.join(format!(".etcdr-moment-{:08x}", self.nonce));
         let file = || Ok(OutFile::create(&path)?);
-        let built = finder.build(name, Some(lost), History::All, &file, &self.progress).await?;
-        let Some(BuiltMoment { found, mut written, warnings, .. }) = built else { return Ok(None) };
-        for why in warnings {
-            tracing::warn!(why, "the moment that is restored needs a look");
-        }
+        let options = BuildOptions { history: History::All, file: &file, progress: &self.progress };
+        let BuiltMoment { found, mut written, .. } =
+            match query.build(finder, options, notices).await? {
+                Stored::Snapshot(snapshot) => return Ok(snapshot.id),
+                Stored::PointInTime(built) => built,
+            };
+
         written.seal().await?;
         let recipients = trust::recipients(self.settings, repository, now).await?.recipients;
         let request = ImportRequest {
@@ -107,6 +64,6 @@ impl Folding<'_> {
         };
         let chunks = Box::new(unpack::open(&written.path())?);
         let saved = import::import(repository, request, chunks, self.clock, &self.progress).await?;
-        Ok(Some(saved.manifest.id))
+        Ok(saved.manifest.id)
     }
 }

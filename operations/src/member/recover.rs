@@ -19,7 +19,7 @@ use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT, RecoveryPlan};
 use etcdr_schemas::report::History;
 use etcdr_schemas::{
     ClusterId, ClusterName, HasNotices as _, Hidden, MemberId, Notice, NoticeKind, NoticeLevel,
-    SnapshotId,
+    SnapshotId, Subcommand, message,
 };
 use futures_util::future::join_all;
 
@@ -28,7 +28,8 @@ use super::moment::Folding;
 use super::survivor::Survivor;
 use crate::Clock;
 pub use crate::Error;
-use crate::archive::{Finder, MomentName};
+use crate::archive::Finder;
+use crate::resolve::{Query, Stored, find_snapshot, select};
 use crate::restore::{self, Planned, Restorable};
 use crate::stop::StopFlag;
 use crate::trust::memory::Memory;
@@ -123,13 +124,14 @@ impl Proposing<'_> {
 
     async fn plan(&self, members: Vec<Member>, given_up: Vec<String>) -> Result<Proposal, Error> {
         let (repository, cluster) = (self.repository, self.cluster);
-        let (snapshot, left_out) = match &self.snapshot {
-            Some(name) => (self.snapshot_of(name).await?, None),
-            None => self.newest().await?,
-        };
-        let name: SnapshotName = snapshot.to_string().parse()?;
         let finder = Finder::new(repository, cluster, self.identities, self.now);
         let finder = finder.with_memory(self.memory.clone());
+        let mut notices = Vec::from_iter(self.newer_in_secondary().await);
+        let (snapshot, left_out) = match &self.snapshot {
+            Some(name) => (self.snapshot_of(&finder, name, &mut notices).await?, None),
+            None => self.newest(&finder, &mut notices).await?,
+        };
+        let name = SnapshotName::from(snapshot);
         let open = || restore::open(&finder, Restorable::Snapshot(&name));
         let (opened, _) = open().await?;
         let history = kept_history(repository, cluster, &snapshot).await?;
@@ -166,33 +168,69 @@ impl Proposing<'_> {
             given_up,
             planned_at: self.now,
         };
+        notices.retain(|notice| notice.is_warning() && !report.notices.contains(notice));
+        notices.extend(report.notices_at(NoticeLevel::Warning));
         Ok(Proposal { plan, warnings: Vec::new(), notices: Vec::new(), left_out }
-            .with_notices(report.notices_at(NoticeLevel::Warning)))
+            .with_notices(notices))
     }
 
-    /// The snapshot that somebody has named, or that of the moment.
-    async fn snapshot_of(&self, name: &SnapshotName) -> Result<SnapshotId, Error> {
-        let (repository, cluster) = (self.repository, self.cluster);
-        if let Some(moment) = MomentName::of(name) {
-            let whose = (repository, cluster, self.lost);
-            let saved = self.folding.at(moment, whose, self.identities, self.now).await?;
-            if let Some(saved) = saved {
-                return Ok(saved);
-            }
-        }
-        Ok(repository.resolve(cluster, name, self.now).await?)
+    /// Warns if a secondary repository has newer data. All nodes restore from the repository that
+    /// holds the plan, so that data must be copied there first.
+    async fn newer_in_secondary(&self) -> Option<Notice> {
+        let name = self.snapshot.clone().unwrap_or(SnapshotName::now_of(self.lost));
+        let settings = self.folding.settings;
+        let secondary =
+            Box::pin(select(settings, Query::new(&name, false), self.now)).await.secondary?;
+
+        let copy = Subcommand::Copy.args(["--all", "--repository"]).value(&secondary);
+        let copy = copy.args(["--to"]).value(settings.config.repository.called());
+        Some(NoticeKind::ReplicaNotUsed.with(message![
+            format!("the repository {secondary} has newer data. To restore that, first run "),
+            copy
+        ]))
     }
 
-    /// The newest state of the lost cluster. Where archived changes cannot be used, that is its
-    /// newest snapshot, and why.
-    async fn newest(&self) -> Result<(SnapshotId, Option<Error>), Error> {
+    /// Returns the snapshot that a name refers to. A point in time is saved as a new snapshot.
+    async fn snapshot_of(
+        &self,
+        finder: &Finder<'_>,
+        name: &SnapshotName,
+        notices: &mut Vec<Notice>,
+    ) -> Result<SnapshotId, Error> {
+        let query = Query::new(name, false).in_archive_of(self.lost);
+        let mut found_notices = Vec::new();
+        let id = match query.find(finder, &mut found_notices).await? {
+            Stored::Snapshot(snapshot) => snapshot.id,
+            Stored::PointInTime(found) if found.revision == found.base.revision() => found.base,
+            Stored::PointInTime(_) => return self.folding.save(finder, query, notices).await,
+        };
+        notices.extend(found_notices);
+        Ok(id)
+    }
+
+    /// Returns the newest state of the lost cluster. If the archived changes cannot be used, it
+    /// returns the newest snapshot and the reason.
+    async fn newest(
+        &self,
+        finder: &Finder<'_>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<(SnapshotId, Option<Error>), Error> {
         let latest = SnapshotName::latest_of(self.lost);
-        let newest = self.repository.resolve(self.cluster, &latest, self.now).await?;
-        let whose = (self.repository, self.cluster, self.lost);
-        match self.folding.after(&newest, whose, self.identities, self.now).await {
-            Ok(folded) => Ok((folded.unwrap_or(newest), None)),
-            Err(error) => Ok((newest, Some(error))),
-        }
+        let latest = find_snapshot(finder, &latest, notices).await?.id;
+
+        let now = SnapshotName::now_of(self.lost);
+        let query = Query::new(&now, false);
+        let saved = match query.find(finder, &mut Vec::new()).await {
+            Ok(Stored::PointInTime(found)) if found.revision > latest.revision() => {
+                self.folding.save(finder, query, notices).await
+            }
+            Ok(_) => Ok(latest),
+            Err(error) => Err(error),
+        };
+        Ok(match saved {
+            Ok(snapshot) => (snapshot, None),
+            Err(error) => (latest, Some(error)),
+        })
     }
 }
 
@@ -269,7 +307,7 @@ impl Prepared {
         memory: &Memory,
         now: DateTime<Utc>,
     ) -> Result<Self, Error> {
-        let name: SnapshotName = plan.snapshot.to_string().parse()?;
+        let name = SnapshotName::from(plan.snapshot);
         let finder = Finder::new(repository, cluster, identities, now).with_memory(memory.clone());
         let (opened, _) = restore::open(&finder, Restorable::Snapshot(&name)).await?;
         // What was moved aside lies in the data directory, so the new data are written within it.

@@ -3,16 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use etcdr_repository::{Identities, unpack};
-use etcdr_restore_engine::Error as EngineError;
-use etcdr_restore_engine::check::data_dir;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::restore::{self as engine, SourceBytes};
+use etcdr_restore_engine::restore::SourceBytes;
 use etcdr_restore_engine::stream::Source;
-use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
+use etcdr_schemas::SnapshotId;
 use tokio::task::spawn_blocking;
 
 use super::{Chunks, Error, Opened};
 use crate::files::FetchedFile;
+use crate::resolve::{database_path, wal_notice};
 
 /// Opens a snapshot file, a copy of `member/snap/db`, plain or packed, or the data directory of a
 /// stopped member. With `skip_hash_check`, the digest at its end is not believed.
@@ -33,13 +32,13 @@ pub async fn open_file_with(
     skip_hash_check: bool,
     identities: Identities,
 ) -> Result<Opened, Error> {
-    let path = database_of(path)?;
+    let path = database_path(path)?;
     let label = path.display().to_string();
     let (inspected, keys) = (path.clone(), identities.clone());
     let inspect = move || inspect_file(label, &inspected, skip_hash_check, &keys);
     let source = spawn_blocking(inspect).await??;
     let bytes = SourceBytes::Chunks(Box::new(unpack::open_with(&path, &identities)?) as Chunks);
-    let note = if path.ends_with("snap/db") { only_in_log(&path) } else { None };
+    let note = wal_notice(&path);
 
     Ok(Opened {
         source,
@@ -60,33 +59,6 @@ pub async fn open_fetched(fetched: &FetchedFile, skip_hash_check: bool) -> Resul
     let id = SnapshotId::new(file.id.time(), opened.source.facts.revision, file.id.nonce());
     (opened.source.label, opened.taken_at) = (id.to_string(), file.taken_at);
     Ok(opened)
-}
-
-/// Where the database is in a data directory.
-const DATABASE: &str = "member/snap/db";
-
-/// The database of a data directory; any other path as it is.
-fn database_of(path: PathBuf) -> Result<PathBuf, Error> {
-    if !path.is_dir() {
-        return Ok(path);
-    }
-    if data_dir::is_in_use(&path)? {
-        return Err(EngineError::Busy { path, by: "an etcd runs on it" }.into());
-    }
-    Ok(path.join(DATABASE))
-}
-
-/// That the log of a member has changes which its database does not have.
-fn only_in_log(database: &Path) -> Option<Notice> {
-    let count = engine::requests_after(database);
-    (count > 0).then(|| {
-        NoticeKind::RestoreChangesOnlyInWal.with(format!(
-            "The last {count} requests are only in the log beside {}, and are not restored: etcd \
-             was killed before it wrote them to its database. Start and stop etcd on a copy of the \
-             whole data directory, and they are in the copy's database.",
-            database.display()
-        ))
-    })
 }
 
 /// A plain file is read at random; an archive must be read through once, here, and once more by the

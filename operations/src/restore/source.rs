@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
-use etcdr_schemas::report::History;
 use etcdr_schemas::{
     Diagnose as _, ExitCode, HasNotices as _, Hidden, Notice, NoticeKind, Progress, SnapshotId,
 };
 
-use super::{Opened, before, open_moment, open_snapshot};
+use super::{Opened, before, open_fetched, open_file_with, open_stored, open_written};
 use crate::Error;
-use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
 use crate::files::{Fetcher, FileRepository, MAX_FILES};
+use crate::resolve::{BuildOptions, Query, Resolver, Source, Stored, base_warnings};
 use crate::settings::Settings;
 
 /// What is to be restored.
@@ -28,15 +28,27 @@ pub enum Restorable<'a> {
     Moment(&'a FoundMoment, BuildOptions<'a>),
 }
 
-/// How the database of a moment is written.
-#[derive(Clone, Copy)]
-pub struct BuildOptions<'a> {
-    /// Which revisions it keeps.
-    pub history: History,
-    /// Makes its file.
-    pub file: &'a MakeFile<'a>,
-    /// Hears how far it is.
-    pub progress: &'a Arc<dyn Progress>,
+/// Opens a resolved source. The database of a point in time is returned too, and must be kept until
+/// the restore is over. With `skip_hash_check`, the digest at the end of a file is ignored.
+///
+/// # Errors
+/// Fails if the source is corrupt or cannot be decrypted, or if etcd is running on it.
+pub async fn open_source(
+    resolver: &Resolver<'_>,
+    source: Source<BuiltMoment>,
+    skip_hash_check: bool,
+) -> Result<(Opened, Option<BuiltMoment>), Error> {
+    let (repository, stored) = match source {
+        Source::Snapshot(repository, snapshot) => (repository, Stored::Snapshot(snapshot)),
+        Source::PointInTime(repository, built) => (repository, Stored::PointInTime(built)),
+        Source::External(file) => return Ok((open_fetched(&file, skip_hash_check).await?, None)),
+        Source::File(path) | Source::DataDirectory(path) => {
+            let identities = resolver.identities_for(&path)?;
+            return Ok((open_file_with(path, skip_hash_check, identities).await?, None));
+        }
+    };
+    let identities = repository.settings.identities()?;
+    open_in_repository(&repository.finder(&identities), stored).await
 }
 
 /// Opens the source of a restore. A moment comes with its database, which must be kept until the
@@ -48,28 +60,35 @@ pub async fn open(
     finder: &Finder<'_>,
     source: Restorable<'_>,
 ) -> Result<(Opened, Option<BuiltMoment>), Error> {
-    let Finder { repository, cluster, identities, now, .. } = *finder;
-    let snapshot = |name| async move {
-        let memory = finder.memory.clone().unwrap_or_default();
-        Ok((open_snapshot(repository, cluster, name, identities, &memory, now).await?, None))
-    };
-    let built = match source {
-        Restorable::Snapshot(name) => return snapshot(name).await,
-        Restorable::Name(name, BuildOptions { history, file, progress }) => {
-            let Some(moment) = MomentName::of(name) else { return snapshot(name).await };
-            match finder.build(moment, name.cluster_id(), history, file, progress).await? {
-                Some(built) => built,
-                None => return snapshot(name).await,
-            }
+    let mut notices = Vec::new();
+    let stored = match source {
+        Restorable::Snapshot(name) => {
+            Stored::Snapshot(Query::new(name, true).snapshot(finder, &mut notices).await?)
+        }
+        Restorable::Name(name, options) => {
+            Query::new(name, false).build(finder, options, &mut notices).await?
         }
         Restorable::Moment(found, BuildOptions { history, file, progress }) => {
             let written = finder.write(found, history, file()?, Arc::clone(progress)).await?;
-            BuiltMoment::new(found.clone(), written)
+            let built = BuiltMoment::new(found.clone(), written);
+            notices = [base_warnings(finder, found).await?, built.notices()].concat();
+            Stored::PointInTime(built)
         }
     };
-    let mut opened = open_moment(repository, cluster, &built.written, &built.found, now).await?;
-    opened.notices.extend(built.notices());
-    Ok((opened, Some(built)))
+    let (opened, built) = open_in_repository(finder, stored).await?;
+    Ok((opened.with_leading_notices(notices), built))
+}
+
+async fn open_in_repository(
+    finder: &Finder<'_>,
+    stored: Stored<BuiltMoment>,
+) -> Result<(Opened, Option<BuiltMoment>), Error> {
+    Ok(match stored {
+        Stored::Snapshot(snapshot) => (open_stored(finder, &snapshot).await?, None),
+        Stored::PointInTime(built) => {
+            (open_written(finder, &built.written, &built.found).await?, Some(built))
+        }
+    })
 }
 
 /// The source of a restore with `--fallback`: what was named, then what takes its place.
@@ -165,7 +184,7 @@ impl Fallback {
         error: &Error,
     ) -> Result<bool, Error> {
         let Some(before) = before else { return Ok(false) };
-        self.name = before.to_string().parse()?;
+        self.name = before.into();
         self.add_notice(NoticeKind::FallbackEarlierSnapshot.with(format!(
             "{id} is damaged, and {before} is restored instead: what changed between them is \
              lost. {error}"

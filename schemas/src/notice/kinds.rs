@@ -215,6 +215,10 @@ notice_kinds! {
     ReplicaFailover = "replica.failover", Warning;
     /// The recovery point is read from the repository with the newest state.
     ReplicaNewest = "replica.newest", Note;
+    /// Another repository has a recovery point that may be the right one, and it is not used.
+    ReplicaNotUsed = "replica.not_used", Warning;
+    /// A secondary repository cannot be read, so newer data in it would go unnoticed.
+    ReplicaUnreachable = "replica.unreachable", Note;
     /// `etcdr.json` differs from the local state.
     RepositoryChanged = "repository.changed", Warning;
     /// This host uses the repository for the first time.

@@ -139,6 +139,9 @@ pub struct NewestStatus {
     /// back, by a restore or by lost data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub went_back_from: Option<SnapshotId>,
+    /// The secondary repository that holds the snapshot, if the primary repository does not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository: Option<String>,
 }
 
 /// What the repository holds of the cluster.

@@ -393,8 +393,9 @@ fn saved_before_the_repository_encrypted(at: &mut Spoilt<'_>) {
 }
 
 /// Codes that need another place than a directory, or another way to be planted; each has a test
-/// below, and two clusters in `lineages`.
-const ELSEWHERE: [&str; 5] = [
+/// below, in `lineages` or in `resolver`.
+const ELSEWHERE: [&str; 6] = [
+    "snapshot.only_in_secondary",
     "snapshot.unchecked",
     "snapshot.gone",
     "snapshot.cluster.interleaved",

@@ -64,7 +64,7 @@ fn packed(script: &str, bytes: &[u8]) -> Vec<u8> {
     finish(command("sh").args(["-ec", script]).current_dir(dir.path()), &[]).ok().stdout
 }
 
-fn gzip(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     packed("gzip -1nc db", bytes)
 }
 

@@ -22,6 +22,7 @@ mod packaging;
 mod prune;
 mod recover;
 mod repository;
+mod resolver;
 mod restore;
 mod snapshot_get;
 mod snapshot_save;

@@ -9,7 +9,7 @@ use etcdr_tests::{versions, workload};
 use crate::stream::lease;
 use crate::stream::{archived, archiving};
 
-fn endpoint(open: &mut Running) -> String {
+pub(crate) fn endpoint(open: &mut Running) -> String {
     let printed =
         |log: String| Some(log.split_once("ENDPOINTS=")?.1.split_once('\n')?.0.to_owned());
     until("an answer", || printed(open.log()).is_some() || !open.alive(), String::new);

@@ -251,6 +251,25 @@ fn a_host_goes_back_to_a_moment_and_forward_again() {
 }
 
 #[test]
+fn a_host_is_recovered_from_the_second_repository_with_a_piped_identity() {
+    isolated(|| {
+        let mut host = Host::new();
+        crate::resolver::add_secondary(&mut host.place);
+        host.place.unset("ETCDR_IDENTITY");
+        host.ctl(&["put", "a", "one"]).ok();
+        host.place.save();
+        host.ctl(&["put", "a", "two"]).ok();
+        host.place.run(&["snapshot", "save", "--repository", "second"]).ok();
+        host.ctl(&["put", "a", "three"]).ok();
+
+        let identity = fs::read(host.place.path("keys/identity.txt")).unwrap();
+        let flags = ["--to", "latest", "--restore", "--yes", "--identity", "/dev/stdin"];
+        finish(&mut host.recover(&flags), &identity).ok();
+        assert_eq!(host.value(), "two");
+    });
+}
+
+#[test]
 fn what_cannot_be_recovered_is_said_and_left_alone() {
     isolated(|| {
         let host = Host::new();

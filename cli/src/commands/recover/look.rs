@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use chrono::TimeDelta;
 use etcdr_agent::pages::format::relative;
 use etcdr_operations::archive::{HistoryQuestion, MomentName, key_history};
+use etcdr_operations::data_loss::{self, potential_data_loss};
 use etcdr_operations::kubeadm::Host;
 use etcdr_operations::recover::{self, Journal, Members, Recovery, SavedFiles, Survey};
 use etcdr_repository::Repository;
@@ -19,8 +20,8 @@ use crate::commands::stream::history::last_deletions;
 use crate::commands::timeline::periods;
 use crate::context;
 use crate::failure::Result;
-use crate::moments::finder;
 use crate::options::Global;
+use crate::resolve::finder;
 
 /// How far back deletions are looked for, to offer the moment before them.
 const DELETIONS_OF: TimeDelta = TimeDelta::hours(6);
@@ -164,13 +165,13 @@ impl Backups {
         snapshot: &SnapshotSummary,
     ) {
         let now = context::now();
-        let lost = (now - last.to).num_seconds().max(0);
-        let newest = RecoverMoment {
-            name: "now".to_owned(),
-            at: last.to,
-            revision: last.last,
-            what: format!("the newest: what was written in the last {lost} s is lost"),
+        let backups = data_loss::Backups { snapshot_at: Some(last.to), ..Default::default() };
+        let what = match potential_data_loss([backups], now).map(|loss| loss.period.as_secs()) {
+            Some(lost) => format!("the newest: what was written in the last {lost} s is lost"),
+            None => "the newest: its age is unknown, because a clock is wrong".to_owned(),
         };
+        let newest =
+            RecoverMoment { name: "now".to_owned(), at: last.to, revision: last.last, what };
         let identities = global.identities().unwrap_or_default();
         let finder = finder(global, repository, &identities);
         let before = match finder.find(MomentName::Now, None).await {

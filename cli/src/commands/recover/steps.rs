@@ -1,22 +1,27 @@
-//! Carries a recovery out. What it restores, verifies and saves is done by the commands for that,
-//! each as a process of its own.
+//! Carries out a recovery.
 
 use std::fs::{self, File};
 
 use etcdr_operations::kubeadm::{Host, unknown_keys};
 use etcdr_operations::recover::{self, Done, Error, Journal, Origin, Recovery};
+use etcdr_operations::resolve::Reference;
+use etcdr_operations::stop::StopFlag;
+use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{
-    ErrorReport, RecoverStep, Report, RestoreReceipt, SnapshotReport, VerifyReport,
+    ErrorReport, Finding, Level, RecoverStep, Report, RestoreReceipt, Severity, SnapshotReport,
+    VerifyReport,
 };
-use etcdr_schemas::{ExitCode, Message, Subcommand, message};
+use etcdr_schemas::{ExitCode, HasNotices as _, Message, Subcommand, message};
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
 use tokio::time::Instant;
 
+use crate::commands::restore;
 use crate::exit::CliError;
-use crate::failure::Result;
+use crate::failure::{Context as _, Result};
 use crate::options::Global;
-use crate::{context, output};
+use crate::resolve::{Lookup, MomentFlags};
+use crate::{context, output, scratch};
 
 /// The steps that were carried out, said as they end.
 pub(super) struct Steps<'a> {
@@ -27,12 +32,17 @@ pub(super) struct Steps<'a> {
     pub(super) next: Vec<String>,
     since: Instant,
     lock: File,
+    stop: StopFlag,
 }
 
 impl<'a> Steps<'a> {
-    pub(super) async fn begin(global: &'a Global, recovery: &'a Recovery) -> Result<Self, Error> {
+    pub(super) async fn begin(
+        global: &'a Global,
+        recovery: &'a Recovery,
+        stop: StopFlag,
+    ) -> Result<Self, Error> {
         let (lock, since) = (recovery.lock().await?, Instant::now());
-        Ok(Self { global, recovery, done: Vec::new(), next: Vec::new(), since, lock })
+        Ok(Self { global, recovery, done: Vec::new(), next: Vec::new(), since, lock, stop })
     }
 
     /// Verifies what is to be restored, and checks that this host can use it.
@@ -42,12 +52,8 @@ impl<'a> Steps<'a> {
         origin: &mut Origin,
         free: u64,
     ) -> Result<()> {
-        let subject = match &origin {
-            Origin::Moment(name) => name.clone(),
-            Origin::Database { path, .. } => format!("--file={}", path.display()),
-            Origin::Cluster(_) => return Ok(()),
-        };
-        let verified = self.run::<VerifyReport>(&["verify", &subject, "--level=semantic"]).await?;
+        let Some(reference) = reference(origin)? else { return Ok(()) };
+        let verified = self.verify_rows(&reference).await?;
         let needed = verified.contents.map(|contents| contents.encryption_keys).unwrap_or_default();
         let unknown = unknown_keys(host.encryption_config(), &needed);
         if !unknown.is_empty() {
@@ -59,10 +65,51 @@ impl<'a> Steps<'a> {
         }
         self.over("every row was verified; keys and room are there");
         // `now` moves on.
-        if let Some(revision) = verified.revision.filter(|_| subject == "now") {
+        let is_now = reference == Reference::Name(SnapshotName::now());
+        if let Some(revision) = verified.revision.filter(|_| is_now) {
             *origin = Origin::Moment(format!("@r{revision}"));
         }
         Ok(())
+    }
+
+    async fn verify_rows(&self, reference: &Reference) -> Result<VerifyReport> {
+        let global = self.quiet();
+        let lookup = Lookup::in_one_repository(&global, MomentFlags::default());
+        let source = lookup.build(reference, &scratch::temporary).await?.value;
+        let verified =
+            lookup.resolver.verify(source, Level::Semantic, &scratch::temporary, &self.stop);
+
+        let report = verified.await?;
+        let damage = report.findings.iter().find(|finding| finding.severity == Severity::Damage);
+        let Some(Finding { code, place, message, .. }) = damage else { return Ok(report) };
+        Err(CliError {
+            what: format!("{} is damaged: {code}: {place}: {message}", report.subject),
+            safe: "Nothing is deleted.".into(),
+            next: message![Subcommand::Timeline, " shows other moments, for --to."],
+            code: ExitCode::Damaged,
+        }
+        .into())
+    }
+
+    async fn restore(&self, host: &Host, journal: &Journal) -> Result<RestoreReceipt> {
+        let reference = reference(&journal.origin)?.context("a joining member is not restored")?;
+        let bump = match journal.origin {
+            Origin::Database { bump, .. } => Some(bump),
+            _ => None,
+        };
+
+        let global = self.quiet();
+        let receipt =
+            restore::in_place(&global, &reference, bump, host, &journal.token, &self.stop).await?;
+        output::notices(&receipt.plan.notices(), true);
+        Ok(receipt)
+    }
+
+    /// Returns the settings for a step, which prints only its warnings.
+    fn quiet(&self) -> Global {
+        let mut global = self.global.clone();
+        global.quiet = true;
+        global
     }
 
     /// Stops, restores and starts, from where the journal says.
@@ -128,7 +175,7 @@ impl<'a> Steps<'a> {
         // Whoever was killed after the restore need not do it again.
         let receipt = match recover::receipt(host, journal) {
             Some(receipt) => receipt,
-            None => self.run::<RestoreReceipt>(&restore(host, journal)).await?,
+            None => Box::pin(self.restore(host, journal)).await?,
         };
         Ok(format!("{} was restored", receipt.plan.source))
     }
@@ -169,7 +216,9 @@ impl<'a> Steps<'a> {
     #[expect(clippy::disallowed_methods, reason = "a command of ours; it is killed on drop")]
     async fn run<T: DeserializeOwned>(&self, words: &[impl AsRef<str>]) -> Result<T> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(words.iter().map(AsRef::as_ref)).args(self.global.typed());
+        command
+            .args(words.iter().map(AsRef::as_ref))
+            .args(self.global.without_piped_identities().typed());
         // It outlives a SIGKILL of this process, and so it holds the lock, too.
         command.args(["--output", "json"]).stdin(self.lock.try_clone()?).kill_on_drop(true);
         let ended = command.output().await?;
@@ -180,12 +229,11 @@ impl<'a> Steps<'a> {
         }
         let last = stderr.lines().last().unwrap_or_default();
         let Ok(Report::<ErrorReport> { body, .. }) = serde_json::from_str(last) else {
-            // Damage that `verify` finds is its result, and no error of its own.
             let exit_code = ended.status.code().and_then(|code| code.try_into().ok());
             return Err(CliError {
                 what: format!("{} failed: {}", words[0].as_ref(), stderr.trim()),
                 safe: "Nothing is deleted.".into(),
-                next: message![Subcommand::Timeline, " shows other moments, for --to."],
+                next: message!["Run ", Subcommand::SnapshotSave, " to see the cause."],
                 code: ExitCode::of_failure(exit_code.unwrap_or(1)),
             }
             .into());
@@ -205,26 +253,11 @@ pub(super) async fn restart_kubelet() {
     }
 }
 
-/// What restores the data directory of this host in place.
-fn restore(host: &Host, journal: &Journal) -> Vec<String> {
-    let mut words = vec!["restore".to_owned()];
-    match &journal.origin {
-        Origin::Database { path, bump } => words.extend([
-            format!("--file={}", path.display()),
-            format!("--bump-revision={bump}"),
-            "--mark-compacted".to_owned(),
-        ]),
-        Origin::Moment(name) | Origin::Cluster(name) => words.push(name.clone()),
-    }
-    let mut flag = |name: &str, value: &str| words.push(format!("--{name}={value}"));
-    flag("data-dir", &host.data_dir.display().to_string());
-    // Said in any case: half a directory does not show whether etcd has its log elsewhere.
-    let inside = || host.data_dir.join("member/wal");
-    flag("wal-dir", &host.wal_dir.clone().unwrap_or_else(inside).display().to_string());
-    flag("name", &host.name);
-    flag("initial-cluster", &host.alone());
-    flag("initial-advertise-peer-urls", &host.peer_urls);
-    flag("initial-cluster-token", &journal.token);
-    words.extend(["--replace".to_owned(), "--kubernetes".to_owned()]);
-    words
+/// Returns what an origin restores; nothing if the member joins a cluster instead.
+fn reference(origin: &Origin) -> Result<Option<Reference>> {
+    Ok(match origin {
+        Origin::Moment(name) => Some(Reference::Name(name.parse()?)),
+        Origin::Database { path, .. } => Some(Reference::Path(path.clone())),
+        Origin::Cluster(_) => None,
+    })
 }

@@ -8,7 +8,7 @@ use etcdr_schemas::config::FILES;
 
 use crate::context::absolute;
 use crate::failure::Result;
-use crate::options::Global;
+use crate::options::{Global, is_reusable};
 
 /// The command, complete: the snapshot's id and not `latest`, which may move on, and all settings
 /// as flags, because the other machine may have another environment.
@@ -24,7 +24,10 @@ pub(super) fn typed(file: Option<&Path>, source: &Source, global: &Global) -> Re
     words.push(format!("--repository {}", location(&config.repository.url)?));
     words.push(format!("--cluster {}", quote(global.cluster.as_str())));
     for identity in &config.restore.identities {
-        words.push(format!("--identity {}", path(Path::new(identity))?));
+        // The identity may also have come from a pipe or from the environment.
+        let file = Path::new(identity);
+        let file = if is_reusable(file) { path(file)? } else { "IDENTITY-FILE".to_owned() };
+        words.push(format!("--identity {file}"));
     }
     for (flag, file) in [
         ("--public-key", &config.repository.public_key),

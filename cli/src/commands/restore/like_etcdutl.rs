@@ -15,9 +15,9 @@ use super::targets::{LOCAL, TargetFlags};
 use super::{Args as RestoreArgs, bump};
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::moments::MomentFlags;
 use crate::options::Global;
 use crate::output;
+use crate::resolve::MomentFlags;
 
 /// Rebuild a data directory from a snapshot file, with the flags of `etcdutl snapshot restore`
 ///

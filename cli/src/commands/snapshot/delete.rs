@@ -50,7 +50,7 @@ impl Args {
         let repository = global.open_distinct().await?.with_signer(global.settings.signing_key()?);
         let mut ids = Vec::new();
         for name in &self.names {
-            let id = resolve::find(global, &repository, name).await?.id;
+            let (id, _) = resolve::snapshot_in(global, &repository, name).await?;
             if !ids.contains(&id) {
                 ids.push(id);
             }

@@ -4,20 +4,22 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use etcdr_operations::archive::BuiltMoment;
-use etcdr_operations::export::{self, Destination};
+use etcdr_operations::export::{self, Destination, Exported};
 use etcdr_operations::host_files;
+use etcdr_operations::resolve::{Reference, Source, StoredSnapshot};
 use etcdr_operations::stop::StopFlag;
-use etcdr_repository::{Repository, SnapshotName};
+use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::ExportReport;
 
 use crate::context::blocking;
 use crate::exit::CliError;
-use crate::failure::Result;
-use crate::moments::{self, MomentFlags};
+use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::{output, progress, replicas, resolve};
+use crate::resolve::{Lookup, MomentFlags};
+use crate::scratch;
+use crate::{output, replicas, resolve};
 
 /// Write a snapshot as the plain file that `etcdctl snapshot save` writes
 ///
@@ -46,24 +48,27 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let global = &replicas::newest(global, &self.name).await?;
-        let done = match (&self.file, &self.files) {
+        match (&self.file, &self.files) {
             (Some(path), _) => self.export(global, path, stop).await,
-            (None, Some(folder)) => self.export_files(global, folder).await,
+            (None, Some(folder)) => {
+                let lookup = Lookup::new(global, MomentFlags::SNAPSHOT_ONLY);
+                let selected = lookup.select(&self.name).await?;
+                match Self::export_files(&selected.global, &selected.value, folder).await {
+                    Ok(ExitCode::Done) => Ok(selected.code()),
+                    Ok(code) => Ok(code),
+                    Err(error) => Err(replicas::advised(&selected.global, &self.name, error).await),
+                }
+            }
             (None, None) => Err(CliError::usage("nowhere to write", "name a file").into()),
-        };
-        match done {
-            Err(error) => Err(replicas::advised(global, &self.name, error).await),
-            done => done,
         }
     }
 
-    async fn export_files(&self, global: &Global, folder: &Path) -> Result<ExitCode> {
+    async fn export_files(global: &Global, name: &SnapshotName, folder: &Path) -> Result<ExitCode> {
         let repository = global.open().await?;
-        let named = resolve::find(global, &repository, &self.name).await?;
-        let manifest = repository.manifest(&global.cluster, &named.id).await?.manifest;
+        let (id, code) = resolve::snapshot_in(global, &repository, name).await?;
+        let manifest = repository.manifest(&global.cluster, &id).await?.manifest;
         let archive = manifest.files.as_ref().ok_or_else(|| CliError {
-            what: format!("no files were saved with {}", named.id),
+            what: format!("no files were saved with {id}"),
             safe: "Nothing was written.".into(),
             next: "`files` in the configuration names those of later snapshots.".into(),
             code: ExitCode::NotCovered,
@@ -76,7 +81,7 @@ impl Args {
             code: ExitCode::Failed,
         })?;
         let report = ExportReport {
-            id: named.id,
+            id,
             revision: None,
             file: folder.display().to_string(),
             size: archive.size,
@@ -86,7 +91,7 @@ impl Args {
         output::print(global.output, report, |ExportReport { files, file, .. }| {
             format!("{} files written below {file}: they hold the cluster's keys", files.len())
         })?;
-        Ok(named.code())
+        Ok(code)
     }
 
     async fn export(&self, global: &Global, path: &Path, stop: StopFlag) -> Result<ExitCode> {
@@ -96,64 +101,71 @@ impl Args {
         } else {
             Destination::file(path.to_owned())?
         };
-        let repository = global.open().await?;
-        let (cluster, identities) = (&global.cluster, global.identities()?);
-        if let Some(code) = self.export_moment(global, &repository, path).await? {
-            return Ok(code);
-        }
-        let progress = progress::for_stderr(global.quiet);
-        let named = resolve::find(global, &repository, &self.name).await?;
-        let (id, code) = (named.id, named.code());
-        let exported =
-            export::snapshot(&repository, cluster, id, &identities, destination, &progress, &stop);
-        let exported = exported.await?;
-        if to_stdout {
-            // stdout carries the snapshot: the report would end up in it.
-            return Ok(code);
-        }
-        let report = ExportReport {
-            id: exported.id,
-            revision: None,
-            file: path.display().to_string(),
-            size: exported.size,
-            sha256: exported.sha256,
-            files: Vec::new(),
+
+        // A point in time is built at the destination, so that it need not be copied.
+        let file = || if to_stdout { scratch::temporary() } else { Ok(OutFile::create(path)?) };
+        let lookup = Lookup::new(global, self.moment);
+        let resolved = lookup.build(&Reference::Name(self.name.clone()), &file).await?;
+        let code = resolved.code();
+
+        let progress = &lookup.resolver.progress;
+        let (exported, revision) = match resolved.value {
+            Source::Snapshot(open, StoredSnapshot { id, .. }) => {
+                let (repository, cluster) = (&open.repository, &global.cluster);
+                let identities = global.identities()?;
+                match export::snapshot(
+                    repository,
+                    cluster,
+                    id,
+                    &identities,
+                    destination,
+                    progress,
+                    &stop,
+                )
+                .await
+                {
+                    Ok(exported) => (exported, None),
+                    Err(error) => {
+                        return Err(
+                            replicas::advised(&resolved.global, &self.name, error.into()).await
+                        );
+                    }
+                }
+            }
+            Source::PointInTime(_, built) => {
+                let revision = built.found.revision;
+                (keep(built, to_stdout).await?, Some(revision))
+            }
+            Source::External(file) => (export::external(*file, destination, &stop).await?, None),
+            Source::File(_) | Source::DataDirectory(_) => {
+                return Err(Failure::message("only a snapshot of a repository can be exported"));
+            }
         };
-        output::print(global.output, report, human)?;
+
+        // With the snapshot on stdout, the report would end up inside it.
+        if !to_stdout {
+            let Exported { id, size, sha256 } = exported;
+            let file = path.display().to_string();
+            let report = ExportReport { id, revision, file, size, sha256, files: Vec::new() };
+            output::print(global.output, report, human)?;
+        }
         Ok(code)
     }
+}
 
-    /// Writes a moment of the stream, where it was named and there is a stream.
-    async fn export_moment(
-        &self,
-        global: &Global,
-        repository: &Repository,
-        path: &Path,
-    ) -> Result<Option<ExitCode>> {
-        let to_stdout = path == Path::new("-");
-        let file = || if to_stdout { moments::temporary() } else { Ok(OutFile::create(path)?) };
-        let written = self.moment.write(global, repository, &self.name, &file).await?;
-        let Some((built, sha256)) = written else { return Ok(None) };
-        let code = moments::code(&built);
-        let BuiltMoment { found, written, .. } = built;
-        if to_stdout {
-            let path = written.path();
-            let copy = move || std::io::copy(&mut File::open(path)?, &mut output::stdout());
-            blocking(copy).await??;
-            return Ok(Some(code));
-        }
-        let report = ExportReport {
-            id: found.base,
-            revision: Some(found.revision),
-            file: path.display().to_string(),
-            size: written.size,
-            sha256,
-            files: Vec::new(),
-        };
+/// Completes the file of a point in time, and keeps it or copies it to stdout.
+async fn keep(built: BuiltMoment, to_stdout: bool) -> Result<Exported> {
+    let BuiltMoment { found, mut written, .. } = built;
+    let sha256 = written.seal().await?;
+    let exported = Exported { id: found.base, size: written.size, sha256 };
+
+    if to_stdout {
+        let path = written.path();
+        blocking(move || std::io::copy(&mut File::open(path)?, &mut output::stdout())).await??;
+    } else {
         written.keep()?;
-        output::print(global.output, report, human)?;
-        Ok(Some(code))
     }
+    Ok(exported)
 }
 
 fn human(report: &ExportReport) -> String {

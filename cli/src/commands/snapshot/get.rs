@@ -7,11 +7,11 @@ use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
-use crate::commands::objects::{self, ObjectFlags, OpenedKeys};
+use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::moments::MomentFlags;
 use crate::options::{Global, OutputFormat};
+use crate::resolve::MomentFlags;
 use crate::{name_cache, output};
 
 /// Print the value that a key had, to put it back
@@ -24,8 +24,8 @@ use crate::{name_cache, output};
   etcdr snapshot get latest /registry/configmaps/shop/prices > value
   etcdr snapshot get @02:40 deployments -n shop")]
 pub(in crate::commands) struct Args {
-    /// A snapshot file, or latest, latest~N, an id or an unambiguous part of one, @TIME,
-    /// @rREVISION, now. With a stream, the last three are exact
+    /// A snapshot file or data directory, or latest, latest~N, an id or an unambiguous part of one,
+    /// @TIME, @rREVISION, now. With a stream, the last three are exact
     #[arg(value_name = "NAME|FILE")]
     from: String,
 
@@ -39,15 +39,15 @@ pub(in crate::commands) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let selector = self.objects.selector()?;
-        let state = OpenedKeys::open(global, &self.from, self.moment).await?;
+        let (keys, code) = objects::open_keys(global, &self.from, self.moment).await?;
         let values =
             if global.output == OutputFormat::Table { Values::Single } else { Values::All };
-        let found = get::read(state.source, selector, values).await?;
+        let found = get::read(keys.source, selector, values).await?;
         name_cache::note_kinds(global, found.custom_kinds());
         let Some((key, version)) = found.keys.first_key_value() else {
             return Err(objects::missing(&self.from, &found).into());
         };
-        let code = objects::say_unread(&found.unread, state.code);
+        let code = objects::say_unread(&found.unread, code);
         if values == Values::Single && found.selector.is_single() && found.keys.len() == 1 {
             write(&key_text(key), version, global.quiet)?;
         } else {

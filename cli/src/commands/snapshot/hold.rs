@@ -2,6 +2,7 @@
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_operations::archive::{self, FoundMoment, Held};
+use etcdr_operations::resolve::{Reference, Source};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{HoldState, Repository, SnapshotName};
 use etcdr_schemas::hold::StreamHold;
@@ -10,10 +11,10 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, Hold, NoticeKind, SnapshotId};
 
 use crate::exit::CliError;
-use crate::failure::Result;
-use crate::moments::{self, MomentFlags};
+use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::{context, output, resolve};
+use crate::resolve::{Lookup, MomentFlags};
+use crate::{context, output};
 
 /// Keep a snapshot from being pruned, or let it go again
 ///
@@ -56,18 +57,13 @@ impl Args {
         let repository =
             if self.release { global.open_distinct().await? } else { global.open().await? };
         let cluster = &global.cluster;
-        let found = match self.moment.means(&self.name) {
-            Some(_) => {
-                let identities = global.identities()?;
-                let finder = moments::finder(global, &repository, &identities);
-                self.moment.find(global, &finder, &self.name).await?
-            }
-            None => None,
+        let lookup = Lookup::in_one_repository(global, self.moment);
+        let (id, found) = match lookup.find(&Reference::Name(self.name.clone())).await?.value {
+            Source::Snapshot(_, snapshot) => (snapshot.id, None),
+            Source::PointInTime(_, found) => (found.base, Some(found)),
+            _ => return Err(Failure::message("only a snapshot of a repository can be held")),
         };
-        let id = match &found {
-            Some(found) => found.base,
-            None => resolve::find(global, &repository, &self.name).await?.id,
-        };
+
         let now = context::now();
         let (hold, code) = if self.release {
             self.release(global, &repository, found.as_ref(), id, now).await?

@@ -11,6 +11,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use crate::failure::Result;
 use crate::options::Global;
+use crate::resolve::{Lookup, MomentFlags};
 use crate::{context, output, prose, resolve};
 
 /// Show all that is recorded of one snapshot
@@ -23,8 +24,10 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
+        let selected = Lookup::new(global, MomentFlags::SNAPSHOT_ONLY).select(&self.name).await?;
+        let global = &selected.global;
         let repository = global.open().await?;
-        let id = resolve::find(global, &repository, &self.name).await?.id;
+        let (id, _) = resolve::snapshot_in(global, &repository, &selected.value).await?;
         let LoadedManifest { manifest, signature, .. } =
             repository.manifest(&global.cluster, &id).await?;
         let warnings = manifest.notices();

@@ -60,7 +60,10 @@ impl ClustersFlags {
         if let Some(age) = self.max_age.map(Span) {
             (config.watch.target_age, config.watch.files_target_age) = (age, age);
         }
-        let surveys = clusters::survey(&repositories, !self.refresh, began).await;
+        let mut surveys = clusters::survey(&repositories, !self.refresh, began).await;
+        if let Some(primary) = surveys.first_mut().filter(|_| !global.has_typed_repository()) {
+            clusters::add_secondaries(primary, &global.settings, began).await;
+        }
         let mut report = clusters::report(&surveys, &config, context::now());
         let wanted = |one: &ClusterStatus| self.only.iter().any(|kind| one.has(*kind));
         report.clusters.retain(|one| self.only.is_empty() || wanted(one));

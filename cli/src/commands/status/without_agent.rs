@@ -2,6 +2,7 @@
 //! would bring back, and the key that it needs.
 
 use etcdr_agent::pages::format::{moment, relative};
+use etcdr_repository::SnapshotName;
 use etcdr_schemas::manifest::Encryption;
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
@@ -9,9 +10,12 @@ use crate::commands::timeline::periods;
 use crate::context;
 use crate::failure::Result;
 use crate::options::Global;
+use crate::resolve::{Lookup, MomentFlags};
 
 /// Asks the repository itself.
 pub(super) async fn notes(global: &Global) -> Result<Vec<Notice>> {
+    let selected = Lookup::new(global, MomentFlags::default()).select(&SnapshotName::now()).await?;
+    let global = &selected.global;
     let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
     let (periods, snapshots) = periods(global, &repository).await?;
     let Some(until) = periods.last().map(|last| last.to) else {

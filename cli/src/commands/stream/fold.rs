@@ -1,6 +1,7 @@
 //! `etcdr stream fold`: makes a snapshot of a moment.
 
 use etcdr_operations::archive::MomentName;
+use etcdr_operations::resolve::{Reference, Source};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::ExitCode;
@@ -9,8 +10,9 @@ use crate::commands::snapshot::{StoringFlags, store};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::layers::Layers;
-use crate::moments::{self, MomentFlags};
 use crate::options::Global;
+use crate::resolve::{Lookup, MomentFlags};
+use crate::scratch;
 
 /// Save a moment of the stream as a snapshot of its own
 ///
@@ -42,9 +44,10 @@ impl Args {
             return Err(CliError::usage(what, "Name a moment: @TIME, @rREVISION or now.").into());
         }
         let repository = global.open().await?;
-        let flags = MomentFlags::default();
-        let Some((built, _)) = flags.write(global, &repository, name, &moments::temporary).await?
-        else {
+        let lookup = Lookup::in_one_repository(global, MomentFlags::default());
+        let resolved = lookup.build(&Reference::Name(name.clone()), &scratch::temporary).await?;
+        let code = resolved.code();
+        let Source::PointInTime(_, mut built) = resolved.value else {
             return Err(CliError {
                 what: format!("no changes of cluster {} are archived", global.cluster),
                 safe: "Nothing was written.".into(),
@@ -53,9 +56,11 @@ impl Args {
             }
             .into());
         };
+
+        built.written.seal().await?;
         let (label, taken_at) = (built.found.label(), built.found.taken_at());
         let path = built.written.path();
         let stored = store(global, &repository, &path, label, taken_at, &stop).await?;
-        Ok(if stored == ExitCode::Done { moments::code(&built) } else { stored })
+        Ok(if stored == ExitCode::Done { code } else { stored })
     }
 }

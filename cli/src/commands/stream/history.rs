@@ -16,8 +16,8 @@ use etcdr_schemas::{
 use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::moments::finder;
 use crate::options::{Global, duration};
+use crate::resolve::finder;
 use crate::{context, output, times};
 
 /// Longest time between two deletions of one mistake.

@@ -8,8 +8,8 @@ use etcdr_schemas::report::{Level, Severity, StreamVerifyReport};
 use super::super::stream::{NONE, table};
 use super::say_findings;
 use crate::failure::Result;
-use crate::moments::finder;
 use crate::options::Global;
+use crate::resolve::finder;
 use crate::{output, progress};
 
 /// Checks the stream of the cluster at a level.

@@ -176,6 +176,20 @@ fn snapshots_go_to_the_second_store_while_the_first_is_down_and_come_back() {
     until("both say where it is", || agents.iter().all(says_where), log);
     assert!(agents[0].status().to_string().contains("store.failed"));
     let saved = stage.copies().into_iter().max().unwrap();
+
+    // Status counts the newest snapshot there, also in an agent that starts during the outage.
+    let mut late = stage.agent("c", "@daily", json!({}));
+    late.start(&stage.place);
+    until("it serves its status", || late.get("/status.json").0 == 200, || late.said());
+    for agent in agents.iter().chain([&late]) {
+        let is_counted = || {
+            let newest = agent.status()["newest"].take();
+            newest["repository"] == "bucket" && newest["id"].as_str() >= Some(&saved)
+        };
+        until("the snapshot counts", is_counted, || agent.status().to_string());
+    }
+    late.kill();
+
     let got = run(&["snapshot", "get", "now", "/a"]).ok().saying("from the repository bucket");
     assert_eq!(got.stdout_text().trim(), "2");
 

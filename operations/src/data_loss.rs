@@ -1,0 +1,85 @@
+//! Computes the potential data loss: the period whose writes no backup contains.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::Taken;
+
+/// The times up to which one repository has a cluster's data.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Backups<'a> {
+    /// The name of the repository, if it is a secondary one.
+    pub secondary: Option<&'a str>,
+    /// The time of its newest restorable snapshot.
+    pub snapshot_at: Option<DateTime<Utc>>,
+    /// The time up to which its change archive is complete.
+    pub archived_until: Option<DateTime<Utc>>,
+}
+
+/// The writes that a restore would not bring back if etcd were lost now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DataLoss<'a> {
+    /// The time of the newest recovery point.
+    pub since: DateTime<Utc>,
+    /// The time from then until now.
+    pub period: Duration,
+    /// The secondary repository that has this recovery point, if the primary one does not.
+    pub secondary: Option<&'a str>,
+}
+
+/// Returns the loss after a restore from the best repository; the first of them wins a tie.
+///
+/// `None` means that nothing of a known age can be restored. Archived changes count only with a
+/// snapshot to apply them to, and a time in the future does not count, because a clock was wrong.
+pub fn potential_data_loss<'a>(
+    repositories: impl IntoIterator<Item = Backups<'a>>,
+    now: DateTime<Utc>,
+) -> Option<DataLoss<'a>> {
+    let plausible = |time| Taken::imported(time, now).time();
+    let losses = repositories.into_iter().filter_map(|backups| {
+        backups.snapshot_at?;
+        let since = plausible(backups.snapshot_at).max(plausible(backups.archived_until))?;
+        let period = (now - since).to_std().unwrap_or_default();
+        Some(DataLoss { since, period, secondary: backups.secondary })
+    });
+    losses.min_by_key(|loss| loss.period)
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::TimeDelta;
+
+    use super::*;
+
+    #[test]
+    fn the_loss_is_the_age_of_the_newest_usable_recovery_point() {
+        let now = DateTime::from_timestamp(1_000_000, 0).unwrap();
+        let ago = |seconds: Option<i64>| seconds.map(|seconds| now - TimeDelta::seconds(seconds));
+        // The ages of the snapshot and of the archive in the primary and the secondary repository.
+        let cases = [
+            ((None, None), (None, None), None),
+            ((Some(60), None), (None, None), Some((60, None))),
+            ((Some(60), Some(5)), (None, None), Some((5, None))),
+            ((Some(60), Some(90)), (None, None), Some((60, None))),
+            ((None, Some(5)), (None, None), None),
+            ((Some(-10), None), (None, None), Some((0, None))),
+            ((Some(-3600), None), (None, None), None),
+            ((Some(60), Some(-3600)), (None, None), Some((60, None))),
+            ((Some(60), None), (Some(60), None), Some((60, None))),
+            ((Some(60), Some(30)), (Some(10), None), Some((10, Some("second")))),
+            ((None, None), (Some(60), Some(7)), Some((7, Some("second")))),
+        ];
+        for (primary, second, expected) in cases {
+            let backups = |secondary, (snapshot, archive)| Backups {
+                secondary,
+                snapshot_at: ago(snapshot),
+                archived_until: ago(archive),
+            };
+            let all = [backups(None, primary), backups(Some("second"), second)];
+
+            let loss = potential_data_loss(all, now);
+            let actual = loss.map(|loss| (loss.period.as_secs(), loss.secondary));
+            assert_eq!(actual, expected, "{primary:?} {second:?}");
+        }
+    }
+}

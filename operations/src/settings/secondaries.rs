@@ -1,0 +1,121 @@
+//! Queries the secondary repositories (`repositories` in the configuration) concurrently.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use etcdr_repository::{Repository, StoreWatch};
+use etcdr_schemas::units::Span;
+use etcdr_schemas::{Diagnose as _, Notice, NoticeKind};
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use super::Settings;
+use crate::Error;
+
+/// The time that a repository gets for a whole query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time that a secondary repository gets for its first response while a user is waiting.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time for which a failed request is retried. It is shorter than [`CONNECT_TIMEOUT`], so that
+/// the cause of a failure is reported instead of the timeout.
+const RETRY_TIMEOUT: Span = Span::seconds(3);
+/// The time for which an unreachable repository is not contacted again.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The repositories that were recently unreachable, so that a command waits for each only once.
+/// Clones share the list.
+#[derive(Debug, Clone, Default)]
+pub struct Unreachable(Arc<Mutex<BTreeMap<String, Instant>>>);
+
+impl Unreachable {
+    fn contains(&self, name: &str) -> bool {
+        self.lock().get(name).is_some_and(|since| since.elapsed() < UNREACHABLE_TIMEOUT)
+    }
+
+    fn insert(&self, name: &str) {
+        self.lock().insert(name.to_owned(), Instant::now());
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Runs a query on each secondary repository for a user who is waiting, and returns the names with
+/// the results. An unreachable repository delays a command by at most [`CONNECT_TIMEOUT`].
+pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
+    settings: &Settings,
+    query: impl Fn(Repository) -> F,
+) -> Vec<(String, Result<T, Error>)> {
+    let query = &query;
+    let replies = settings.config.copies().map(|copy| async move {
+        let reply = async {
+            // Progress messages about retries would look like trouble with the primary repository.
+            let secondary = Settings { watch: StoreWatch::default(), ..settings.at(&copy.name)? };
+            let repository = connect(&secondary, CONNECT_TIMEOUT).await?;
+            let result = timeout(QUERY_TIMEOUT, query(repository)).await;
+            result.unwrap_or_else(|_| Err(give_up(&secondary)))
+        };
+        (copy.name.clone(), reply.await)
+    });
+    join_all(replies).await
+}
+
+/// Opens the repository of the settings, giving up early enough for a failover.
+pub(crate) async fn open_primary(settings: &Settings) -> Option<Repository> {
+    connect(settings, QUERY_TIMEOUT).await.ok()
+}
+
+async fn connect(settings: &Settings, limit: Duration) -> Result<Repository, Error> {
+    let name = settings.config.repository.called();
+    if settings.unreachable.contains(name) {
+        return Err(Error::NoResponse);
+    }
+
+    match timeout(limit, open_briefly(settings.clone())).await {
+        Ok(Err(error)) if !error.is_permanent() => {
+            settings.unreachable.insert(name);
+            Err(error)
+        }
+        Ok(opened) => opened,
+        Err(_) => Err(give_up(settings)),
+    }
+}
+
+fn give_up(settings: &Settings) -> Error {
+    settings.unreachable.insert(settings.config.repository.called());
+    Error::NoResponse
+}
+
+async fn open_briefly(mut settings: Settings) -> Result<Repository, Error> {
+    let retry_for = &mut settings.config.repository.retry_for;
+    *retry_for = Span(retry_for.0.min(RETRY_TIMEOUT.0));
+    settings.open().await
+}
+
+/// Returns the note for a secondary repository that could not be queried.
+pub(crate) fn not_considered(name: &str, error: &Error) -> Notice {
+    NoticeKind::ReplicaUnreachable
+        .with(format!("cannot check the repository {name} for newer data: {error}"))
+}
+
+/// Runs a query on each secondary repository in the background, and returns the names and results
+/// of those that succeed within [`QUERY_TIMEOUT`].
+pub(crate) async fn each_further<T, F: Future<Output = Result<T, Error>>>(
+    settings: &Settings,
+    query: impl Fn(Repository) -> F,
+) -> Vec<(String, T)> {
+    let query = &query;
+    let replies = settings.config.copies().map(|copy| async move {
+        let reply = async { query(open_briefly(settings.at(&copy.name)?).await?).await };
+        match timeout(QUERY_TIMEOUT, reply).await.unwrap_or(Err(Error::NoResponse)) {
+            Ok(result) => Some((copy.name.clone(), result)),
+            Err(error) => {
+                tracing::info!(repository = copy.name, %error, "cannot query the repository");
+                None
+            }
+        }
+    });
+    join_all(replies).await.into_iter().flatten().collect()
+}
