@@ -151,6 +151,9 @@ pub struct Source {
     /// Storage version of the database (etcd 3.6 and later), read out of the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_version: Option<String>,
+    /// Whether the member reported keys in etcd's v2 store. No snapshot contains those keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub v2_keys: bool,
 }
 
 /// The stored object and what it unpacks to.

@@ -89,20 +89,40 @@ notice_kinds! {
     EtcdAlarm = "etcd.alarm", Warning;
     /// A request to etcd that the snapshot does not depend on failed.
     EtcdQueryFailed = "etcd.query_failed", Warning;
+    /// The cluster has keys in etcd's v2 store, which no snapshot contains.
+    EtcdV2Keys = "etcd.v2_keys", Warning;
+    /// Gardener's delta snapshots are not read.
+    ExternalDeltasIgnored = "external.deltas_ignored", Note;
+    /// The newest external snapshots have the same revision, as in an idle cluster.
+    ExternalIdle = "external.idle", Note;
     /// Objects have unusable names or cannot be read.
     ExternalInaccessible = "external.inaccessible", Note;
     /// The listing of external snapshots was truncated.
     ExternalListingTruncated = "external.listing_truncated", Note;
+    /// File names are in local time, so the modification times decide the choice.
+    ExternalLocalTime = "external.local_time", Note;
     /// No object in the location is a snapshot.
     ExternalNone = "external.none", Note;
+    /// The revisions of the newest external snapshots could not be compared.
+    ExternalNotCompared = "external.not_compared", Note;
     /// Older objects were not examined.
     ExternalNotExamined = "external.not_examined", Note;
     /// Older external snapshots are not listed.
     ExternalNotListed = "external.not_listed", Note;
+    /// The newest external snapshot is older than `watch.files_target_age`.
+    ExternalOld = "external.old", Note;
     /// The external snapshot that a name refers to.
     ExternalResolved = "external.resolved", Note;
-    /// A newer external snapshot was skipped because it is unusable.
+    /// One of several nodes or jobs that share a folder has stopped writing snapshots.
+    ExternalSeriesStopped = "external.series_stopped", Warning;
+    /// A newer file was skipped because it is incomplete or cannot be read.
     ExternalSkipped = "external.skipped", Warning;
+    /// The times in file names and the modification times select different files.
+    ExternalTimeConflict = "external.time_conflict", Warning;
+    /// The revision has not changed, although the cluster has Kubernetes leases.
+    ExternalUnchanged = "external.unchanged", Warning;
+    /// Objects that could be backups were not recognized as snapshots.
+    ExternalUnrecognized = "external.unrecognized", Note;
     /// An external snapshot is unusable.
     ExternalUnusable = "external.unusable", Warning;
     /// An earlier recovery point is restored than requested.
@@ -301,6 +321,8 @@ notice_kinds! {
     ScheduleStillPaused = "schedule.still_paused", Warning;
     /// The data of a snapshot is missing or has the wrong size.
     SnapshotDataMissing = "snapshot.data_missing", Warning;
+    /// The snapshot contains no keys.
+    SnapshotEmpty = "snapshot.empty", Note;
     /// The members have different data, and each version was saved.
     SnapshotNoMajority = "snapshot.no_majority", Warning;
     /// The snapshot may be inconsistent or outdated.

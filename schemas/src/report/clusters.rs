@@ -82,6 +82,9 @@ pub struct ClusterStatus {
     pub bytes: u64,
     /// When the cluster was last found in the repository.
     pub seen_at: DateTime<Utc>,
+    /// Warnings and notes about external snapshots. Each warning is also among the problems.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<Notice>,
 }
 
 /// Something that needs a look.
@@ -103,7 +106,7 @@ pub enum ProblemKind {
     Gone,
     /// The last drill or audit found damage.
     Damaged,
-    /// The newest snapshot is too old, or there is none.
+    /// The newest snapshot is too old or holds old data, or there is none.
     Stale,
     /// Two etcd clusters save under this name in turns.
     TwoClusters,

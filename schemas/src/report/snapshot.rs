@@ -234,6 +234,9 @@ pub struct FileList {
     pub files: Vec<SnapshotFile>,
     /// Objects of any kind in the whole repository.
     pub objects: u64,
+    /// Conditions that need attention.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// What was not looked at, and why.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
@@ -311,4 +314,4 @@ crate::has_notices!(SnapshotReport { warnings: Warning, notes: Note });
 
 crate::has_notices!(SavedFileReport { warnings: Warning });
 
-crate::has_notices!(FileList { notes: Note });
+crate::has_notices!(FileList { warnings: Warning, notes: Note });
