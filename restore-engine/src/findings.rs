@@ -68,6 +68,10 @@ kinds! {
     SNAP_MISSING = "snap.missing", Damage,
         "etcd 3.7 starts on it all the same. Up to 3.6, do not start etcd on it: restore a \
          snapshot, or another member's copy.";
+    /// The member has keys in etcd's v2 store.
+    V2_KEYS = "store.v2_keys", Warning,
+        "No snapshot or restore contains these keys. Keep a copy of the whole data directory, or \
+         move them to the v3 API.";
     /// A part of a data directory is missing.
     DIRECTORY = "directory.incomplete", Warning, "If it is a copy, copy all of `member`.";
     /// The raft snapshot has no voters.

@@ -453,6 +453,8 @@ const ELSEWHERE: [(&str, &str); 22] = [
     ("snap.damaged", "inspect.rs"),
     ("directory.incomplete", "inspect.rs"),
     ("medium.unreadable", "inspect.rs"),
+    // Needs a member that serves the v2 API.
+    ("store.v2_keys", "../../../tests/tests/e2e/snapshot_save/v2_keys.rs"),
     // Needs four million leases: `too_many_leases_are_a_finding` in semantic/small_buckets.rs.
     ("lease.unchecked", "../../src/check/semantic/small_buckets.rs"),
 ];
