@@ -426,7 +426,7 @@ fn table() -> impl Iterator<Item = &'static Defect> {
 }
 
 /// Codes that other tests plant, with the place.
-const ELSEWHERE: [(&str, &str); 22] = [
+const ELSEWHERE: [(&str, &str); 23] = [
     // The file cannot be opened: database/defects.rs.
     ("bolt.meta.size", "database/defects.rs"),
     ("bolt.meta.root", "database/defects.rs"),
