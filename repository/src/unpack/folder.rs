@@ -30,6 +30,8 @@ const MAX_LISTED: u64 = 4_000_000;
 const MAX_NAMED: usize = 200_000;
 /// Most of all others.
 const MAX_UNNAMED: usize = 1_000;
+/// Most of those that are too small to be a snapshot, but may be a failed backup: the newest.
+const MAX_TINY: usize = 10_000;
 /// No snapshot is smaller, however it is packed.
 const MIN_SIZE: u64 = 200;
 /// Deepest folder that is entered on a disk.
@@ -70,6 +72,7 @@ pub struct FolderListing {
     pub left_out: u64,
     named: BinaryHeap<Reverse<ListedFile>>,
     unnamed: BinaryHeap<Reverse<ListedFile>>,
+    tiny: BinaryHeap<Reverse<ListedFile>>,
 }
 
 impl FolderListing {
@@ -84,14 +87,26 @@ impl FolderListing {
         self.named.into_iter().chain(self.unnamed).map(|Reverse(file)| file)
     }
 
-    /// Two heaps: however many other objects there are, they do not crowd snapshots out.
+    /// Removes and returns the other files: those that are too small to be snapshots and are not
+    /// named like one. A failed backup may be among them.
+    pub fn take_tiny_files(&mut self) -> Vec<ListedFile> {
+        self.tiny.drain().map(|Reverse(file)| file).collect()
+    }
+
+    /// Separate heaps: however many other objects there are, they do not crowd snapshots out.
     fn add(&mut self, file: ListedFile, is_named: fn(&str) -> bool) {
         self.objects += 1;
         // A failed download may be tiny, and its name need not say more than this.
         let packed = [".zip", ".gz", ".zst"].iter().any(|ending| file.name.ends_with(ending));
         let (heap, most) = match is_named(&file.name) {
             true => (&mut self.named, MAX_NAMED),
-            false if file.size < MIN_SIZE && !packed => return,
+            false if file.size < MIN_SIZE && !packed => {
+                self.tiny.push(Reverse(file));
+                if self.tiny.len() > MAX_TINY {
+                    self.tiny.pop();
+                }
+                return;
+            }
             false => (&mut self.unnamed, MAX_UNNAMED),
         };
         heap.push(Reverse(file));
@@ -117,9 +132,21 @@ impl FolderListing {
                 let (name, modified) = (name.to_string_lossy().into_owned(), modified(&found));
                 let file = ListedFile { modified, name, size: found.len(), path: Some(path) };
                 self.add(file, is_named);
+            } else {
+                self.inaccessible += u64::from(may_hide_files(root, &path));
             }
         }
         Ok(())
+    }
+}
+
+/// Whether a path that is neither a file nor a folder is a broken link, or a link to a folder that
+/// the listing does not reach otherwise.
+fn may_hide_files(root: &Path, path: &Path) -> bool {
+    match (path.canonicalize(), root.canonicalize()) {
+        (Ok(target), Ok(root)) => target.is_dir() && !target.starts_with(root),
+        // A file that was deleted during the listing is not a link.
+        _ => path.is_symlink(),
     }
 }
 

@@ -122,6 +122,9 @@ fn foreign(head: &[u8]) -> Option<Foreign> {
         [b'{', rest @ ..] if matches!(rest.trim_ascii_start(), [b'"' | b'}', ..]) => {
             Some(Foreign::Other("JSON, such as the answer of a server: the download has failed"))
         }
+        [b'[', b'{', b'"', ..] => {
+            Some(Foreign::Other("a JSON list, such as a delta snapshot (Incr-…) of Gardener"))
+        }
         _ => None,
     }
 }

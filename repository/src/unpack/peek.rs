@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use chrono::{DateTime, NaiveDate, Utc};
+use chrono::{DateTime, NaiveDate, NaiveDateTime, Utc};
 use flate2::read::{DeflateDecoder, GzDecoder, ZlibDecoder};
 
 use super::layer::{self, Foreign, Layer};
@@ -18,6 +18,8 @@ pub struct Head {
     pub layers: Vec<&'static str>,
     /// The time that a layer records.
     pub time: Option<DateTime<Utc>>,
+    /// The time that a zip records without a zone, if it has no other.
+    pub local_time: Option<NaiveDateTime>,
     /// The name of the first entry of an archive.
     pub entry: Option<String>,
     /// What is below the layers; of an archive, in its first entry.
@@ -81,9 +83,12 @@ impl Head {
     fn zip(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let field = |at: usize| Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
         let (name, rest) = bytes.get(30..)?.split_at_checked(field(26)?.into())?;
-        let packed = rest.get(field(28)?.into()..)?;
+        let (extra, packed) = rest.split_at_checked(field(28)?.into())?;
         self.entry = Some(String::from_utf8_lossy(name).into_owned());
-        self.note_time(dos_time(field(12)?, field(10)?));
+        match extended_timestamp(extra) {
+            Some(seconds) => self.note_time(Some(seconds.into())),
+            None => self.local_time = dos_time(field(12)?, field(10)?),
+        }
         match field(8)? {
             _ if name.ends_with(b"/") => None,
             0 => Some(packed.to_vec()),
@@ -92,12 +97,22 @@ impl Head {
         }
     }
 
-    fn tar(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
-        let (header, rest) = bytes.split_at_checked(SNIFF)?;
-        let header = ::tar::Header::from_byte_slice(header);
+    /// The first entry, after PAX headers and the `./` of `tar -C DIR .`.
+    fn tar(&mut self, mut bytes: &[u8]) -> Option<Vec<u8>> {
+        let (header, rest) = loop {
+            let (header, rest) = bytes.split_at_checked(SNIFF)?;
+            let header = ::tar::Header::from_byte_slice(header);
+            let kind = header.entry_type();
+            let is_pax = kind.is_pax_local_extensions() || kind.is_pax_global_extensions();
+            if !is_pax && *header.path_bytes() != *b"./" {
+                break (header, rest);
+            }
+            let size = usize::try_from(header.entry_size().ok()?).ok()?;
+            bytes = rest.get(size.checked_next_multiple_of(SNIFF)?..)?;
+        };
         self.entry = Some(String::from_utf8_lossy(&header.path_bytes()).into_owned());
         // The time of a folder does not say when the database in it was written.
-        header.entry_type().is_file().then(|| {
+        (header.entry_type().is_file() || header.entry_type().is_gnu_sparse()).then(|| {
             self.note_time(header.mtime().ok().and_then(|time| time.try_into().ok()));
             rest.to_vec()
         })
@@ -123,9 +138,22 @@ fn beginning(decoder: impl Read) -> Vec<u8> {
     bytes
 }
 
-/// A zip names no time zone: UTC is assumed.
-fn dos_time(date: u16, time: u16) -> Option<i64> {
+/// The modification time in Unix seconds, from the extra field 0x5455 of Info-ZIP and Go.
+fn extended_timestamp(mut extra: &[u8]) -> Option<u32> {
+    loop {
+        let (&[id_low, id_high, size_low, size_high], rest) = extra.split_first_chunk()?;
+        let (data, rest) =
+            rest.split_at_checked(u16::from_le_bytes([size_low, size_high]).into())?;
+        if u16::from_le_bytes([id_low, id_high]) == 0x5455 {
+            let (flags, times) = data.split_first()?;
+            return times.first_chunk().filter(|_| flags & 1 == 1).copied().map(u32::from_le_bytes);
+        }
+        extra = rest;
+    }
+}
+
+fn dos_time(date: u16, time: u16) -> Option<NaiveDateTime> {
     let (year, date, time) = (1980 + i32::from(date >> 9), u32::from(date), u32::from(time));
     let day = NaiveDate::from_ymd_opt(year, date >> 5 & 15, date & 31)?;
-    Some(day.and_hms_opt(time >> 11, time >> 5 & 63, (time & 31) * 2)?.and_utc().timestamp())
+    day.and_hms_opt(time >> 11, time >> 5 & 63, (time & 31) * 2)
 }

@@ -184,6 +184,86 @@ fn several_candidates_are_refused() {
     assert!(matches!(dir.read(&zip_of(&[])), Err(Error::Archive { .. })));
 }
 
+/// Bytes that begin as a bbolt database.
+fn database() -> Vec<u8> {
+    [&[0; 16][..], &0xED0C_DAED_u32.to_le_bytes(), &[7; 1004]].concat()
+}
+
+#[test]
+fn the_entry_that_begins_as_a_database_is_chosen() {
+    type Case<'a> = (&'a [(&'a str, &'a [u8])], Option<&'a [u8]>);
+    let (dir, db) = (Dir::new(), database());
+    let cases: [Case<'_>; 7] = [
+        (&[("backup/x_etcd", &db), ("etc/kubernetes/x_etcd.rkestate", b"{}")], Some(&db)),
+        (&[("etc/kubernetes/snapshot.rkestate", b"{}"), ("backup/snapshot", &db)], Some(&db)),
+        (&[("snapshot.db", &db), ("snapshot.db.sha256", b"0"), ("._snapshot.db", b"0")], Some(&db)),
+        (&[("pki/ca.crt", b"1"), ("pki/ca.key", b"2"), ("dump", &db)], Some(&db)),
+        // The engine reports a corrupt snapshot.
+        (&[("backup/x_etcd", b"corrupt"), ("x_etcd.rkestate", b"{}")], Some(b"corrupt")),
+        (&[("new.db", b"corrupt"), ("old.db", &db)], None),
+        (&[("a", &db), ("b", &db)], None),
+    ];
+    for (files, expected) in cases {
+        for archive in [zip_of(files), gzip(&tar_of(files))] {
+            assert_eq!(dir.read(&archive).ok().as_deref(), expected, "{}", files[0].0);
+        }
+    }
+}
+
+/// A sparse file in the PAX format 1.0, with this map and these stored bytes.
+fn sparse_tar(size: u64, map: &str, stored: &[u8]) -> Vec<u8> {
+    let size = size.to_string();
+    let records = [("GNU.sparse.major", b"1".as_slice()), ("GNU.sparse.realsize", size.as_bytes())];
+    let mut builder = ::tar::Builder::new(Vec::new());
+    builder.append_pax_extensions(records).unwrap();
+    let mut data = map.as_bytes().to_vec();
+    data.resize(512, 0);
+    data.extend(stored);
+    let mut header = ::tar::Header::new_ustar();
+    header.set_size(data.len() as u64);
+    builder.append_data(&mut header, "db", data.as_slice()).unwrap();
+    builder.into_inner().unwrap()
+}
+
+#[test]
+fn holes_read_as_zeroes_and_corrupt_sparse_maps_are_errors() {
+    let dir = Dir::new();
+    let cases: [(&str, Option<&[u8]>); 8] = [
+        ("3\n1\n2\n5\n1\n8\n0\n", Some(b"\0ab\0\0c\0\0")),
+        ("2\n0\n1\n6\n2\n", Some(b"a\0\0\0\0\0bc")),
+        ("2\n4\n2\n5\n1\n", None),
+        ("1\n6\n3\n", None),
+        ("1\n0\n2\n", None),
+        ("1\n18446744073709551615\n3\n", None),
+        ("18446744073709551615\n0\n3\n", None),
+        ("x\n", None),
+    ];
+    for (map, expected) in cases {
+        assert_eq!(dir.read(&sparse_tar(8, map, b"abc")).ok().as_deref(), expected, "{map:?}");
+    }
+}
+
+#[test]
+#[ignore = "extended: reads 512 MiB of zeroes"]
+fn holes_count_towards_the_unpacking_limit() {
+    let dir = Dir::new();
+    let path = dir.file(&sparse_tar(u64::MAX, "1\n0\n3\n", b"abc"));
+    let error = open(&path).unwrap().take(1024).find_map(Result::err).unwrap();
+    assert!(matches!(failed(&path, error), Error::Archive { .. }));
+}
+
+#[test]
+fn only_the_extended_timestamp_of_a_zip_is_utc() {
+    let mut zip = zip_of(&[("a.db", b"x")]);
+    let head = Head::of(&zip);
+    assert_eq!((head.time, head.local_time.is_some()), (None, true));
+
+    let field = [&b"UT\x05\0\x01"[..], &1_713_498_563_u32.to_le_bytes()].concat();
+    zip[28] = 9;
+    zip.splice(34..34, field);
+    assert_eq!(Head::of(&zip).time.map(|time| time.timestamp()), Some(1_713_498_563));
+}
+
 #[test]
 fn names_that_climb_are_only_names() {
     let dir = Dir::new();

@@ -1,0 +1,258 @@
+//! Lists the files of a tar within bounds: the headers that carry long names and sparse maps are
+//! read into memory, and a hostile one may declare gigabytes.
+
+use std::io::{self, Read};
+
+use ::tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header, PaxExtensions};
+
+use super::entry::{ArchiveEntry, MAX_ENTRIES, begins_as_database};
+use super::sparse::SparseMap;
+
+/// Unit of a tar: headers have one, and files fill whole ones.
+const BLOCK: u64 = 512;
+
+/// Most bytes of a header that carries a long name.
+const MAX_EXTENSION: u64 = 64 << 10;
+
+/// Most offsets and lengths in the sparse maps of one archive: 16 MiB.
+const MAX_SPARSE_NUMBERS: usize = 2 << 20;
+
+/// Most digits of a number in a sparse map.
+const MAX_DIGITS: usize = 20;
+
+/// The attributes that extension headers give the entry that follows them.
+#[derive(Default)]
+struct Extensions {
+    name: Option<Vec<u8>>,
+    size: Option<u64>,
+    /// The real name of a sparse file, which is stored under a made-up one.
+    sparse_name: Option<Vec<u8>>,
+    /// The size of a sparse file with its holes.
+    sparse_size: Option<u64>,
+    /// Offsets and lengths in turn, in the PAX sparse formats 0.0 and 0.1.
+    sparse_map: Vec<u64>,
+    /// Whether the map precedes the data, as in the PAX sparse format 1.0.
+    map_in_data: bool,
+}
+
+/// A tar that is being read, with the position in it.
+struct TarReader<R> {
+    stream: R,
+    position: u64,
+    sparse_numbers_left: usize,
+}
+
+/// The regular and sparse files, in order.
+pub(super) fn tar_files(stream: impl Read) -> io::Result<Vec<ArchiveEntry>> {
+    let mut tar = TarReader { stream, position: 0, sparse_numbers_left: MAX_SPARSE_NUMBERS };
+    let mut files = Vec::new();
+    let mut extensions = Extensions::default();
+
+    for _ in 0..MAX_ENTRIES {
+        let Some(header) = tar.next_header()? else { break };
+        let end = match header.entry_type() {
+            kind @ (EntryType::GNULongName | EntryType::XHeader) => {
+                extensions.add(kind, &tar.read_extension(header.entry_size()?)?)?;
+                tar.position
+            }
+            EntryType::GNULongLink | EntryType::XGlobalHeader => tar.after(header.entry_size()?)?,
+            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+                let file = tar.read_file(&header, std::mem::take(&mut extensions))?;
+                let end = file.start.saturating_add(file.packed);
+                files.push(file);
+                end
+            }
+            _ => tar.after(std::mem::take(&mut extensions).size.unwrap_or(header.entry_size()?))?,
+        };
+        tar.skip_to_block_after(end)?;
+    }
+    Ok(files)
+}
+
+impl Extensions {
+    fn add(&mut self, kind: EntryType, text: &[u8]) -> io::Result<()> {
+        if kind == EntryType::GNULongName {
+            self.name = Some(text.strip_suffix(b"\0").unwrap_or(text).to_vec());
+            return Ok(());
+        }
+        for record in PaxExtensions::new(text) {
+            let record = record?;
+            let value = record.value_bytes();
+            match record.key_bytes() {
+                b"path" => self.name = Some(value.to_vec()),
+                b"size" => self.size = Some(decimal(value)?),
+                b"GNU.sparse.name" => self.sparse_name = Some(value.to_vec()),
+                b"GNU.sparse.size" | b"GNU.sparse.realsize" => {
+                    self.sparse_size = Some(decimal(value)?);
+                }
+                b"GNU.sparse.major" => self.map_in_data = value == b"1",
+                b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
+                    for number in value.split(|byte| *byte == b',') {
+                        self.sparse_map.push(decimal(number)?);
+                    }
+                }
+                _ => {}
+            }
+        }
+        if self.sparse_map.len() > MAX_SPARSE_NUMBERS {
+            return Err(map_too_long());
+        }
+        Ok(())
+    }
+}
+
+impl<R: Read> TarReader<R> {
+    /// The next header; `None` at the end of the tar: a block of zeroes, or the end of the stream.
+    fn next_header(&mut self) -> io::Result<Option<Header>> {
+        let mut header = Header::new_old();
+        let mut block = Vec::with_capacity(header.as_bytes().len());
+        self.take(BLOCK).read_to_end(&mut block)?;
+        let whole = block.len() as u64 == BLOCK;
+        if block.is_empty() || whole && block.iter().all(|byte| *byte == 0) {
+            return Ok(None);
+        }
+        if !whole {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
+        header.as_mut_bytes().copy_from_slice(&block);
+        let expected = header.cksum()?;
+        header.set_cksum();
+        if header.cksum()? == expected {
+            Ok(Some(header))
+        } else {
+            Err(invalid("a header of the tar does not match its checksum"))
+        }
+    }
+
+    fn read_extension(&mut self, size: u64) -> io::Result<Vec<u8>> {
+        if size > MAX_EXTENSION {
+            return Err(invalid("a name in the tar is too long"));
+        }
+        let mut text = Vec::new();
+        self.take(size).read_to_end(&mut text)?;
+        if text.len() as u64 == size { Ok(text) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    }
+
+    /// Reads the sparse map and the first bytes of the file that follows a header.
+    fn read_file(&mut self, header: &Header, extensions: Extensions) -> io::Result<ArchiveEntry> {
+        let Extensions { name, size, sparse_name, mut sparse_size, sparse_map, map_in_data } =
+            extensions;
+        let name = sparse_name.or(name).unwrap_or_else(|| header.path_bytes().into_owned());
+
+        let mut numbers = Vec::new();
+        sparse_map.into_iter().try_for_each(|number| self.push_number(&mut numbers, number))?;
+        if header.entry_type() == EntryType::GNUSparse {
+            sparse_size = Some(self.read_gnu_map(header, &mut numbers)?);
+        }
+        let end = self.after(size.map_or_else(|| header.entry_size(), Ok)?)?;
+        if map_in_data {
+            self.read_pax_map(&mut numbers)?;
+        }
+
+        let start = self.position;
+        let packed = end.checked_sub(start).ok_or_else(map_too_long)?;
+        let sparse = sparse_size.map(|size| SparseMap::new(numbers, packed, size)).transpose()?;
+        Ok(ArchiveEntry {
+            name: String::from_utf8_lossy(&name).into_owned(),
+            start,
+            packed,
+            size: sparse_size.unwrap_or(packed),
+            zip: None,
+            sparse,
+            is_database: begins_as_database(self.take(packed))?,
+        })
+    }
+
+    /// Reads the map in a GNU header and in the blocks that extend it. Returns the real size.
+    fn read_gnu_map(&mut self, header: &Header, numbers: &mut Vec<u64>) -> io::Result<u64> {
+        let gnu = header.as_gnu().ok_or_else(|| invalid("a sparse file has no GNU header"))?;
+        self.push_extents(numbers, &gnu.sparse)?;
+
+        let mut extended = gnu.is_extended();
+        while extended {
+            let mut block = GnuExtSparseHeader::new();
+            self.read_exact(block.as_mut_bytes())?;
+            self.push_extents(numbers, block.sparse())?;
+            extended = block.is_extended();
+        }
+        gnu.real_size()
+    }
+
+    fn push_extents(&mut self, numbers: &mut Vec<u64>, all: &[GnuSparseHeader]) -> io::Result<()> {
+        for extent in all.iter().filter(|extent| !extent.is_empty()) {
+            self.push_number(numbers, extent.offset()?)?;
+            self.push_number(numbers, extent.length()?)?;
+        }
+        Ok(())
+    }
+
+    /// Reads a count, and as many offsets and lengths, one number per line, padded to a block.
+    fn read_pax_map(&mut self, numbers: &mut Vec<u64>) -> io::Result<()> {
+        for _ in 0..self.read_line_number()?.saturating_mul(2) {
+            let number = self.read_line_number()?;
+            self.push_number(numbers, number)?;
+        }
+        self.skip_to_block_after(self.position)
+    }
+
+    fn read_line_number(&mut self) -> io::Result<u64> {
+        let mut digits = Vec::new();
+        while digits.len() <= MAX_DIGITS {
+            let mut byte = [0];
+            self.read_exact(&mut byte)?;
+            if byte == *b"\n" {
+                break;
+            }
+            digits.extend(byte);
+        }
+        decimal(&digits)
+    }
+
+    fn push_number(&mut self, numbers: &mut Vec<u64>, number: u64) -> io::Result<()> {
+        self.sparse_numbers_left =
+            self.sparse_numbers_left.checked_sub(1).ok_or_else(map_too_long)?;
+        numbers.push(number);
+        Ok(())
+    }
+
+    /// The position after `size` more bytes.
+    fn after(&self, size: u64) -> io::Result<u64> {
+        self.position.checked_add(size).ok_or_else(file_too_long)
+    }
+
+    fn skip_to_block_after(&mut self, end: u64) -> io::Result<()> {
+        let end = end.checked_next_multiple_of(BLOCK).ok_or_else(file_too_long)?;
+        let count = end.saturating_sub(self.position);
+        if io::copy(&mut self.take(count), &mut io::sink())? == count {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
+        }
+    }
+}
+
+impl<R: Read> Read for TarReader<R> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let count = self.stream.read(buf)?;
+        self.position = self.position.saturating_add(count as u64);
+        Ok(count)
+    }
+}
+
+fn decimal(digits: &[u8]) -> io::Result<u64> {
+    let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
+    number.ok_or_else(|| invalid("a size or offset in the tar is not a number"))
+}
+
+fn map_too_long() -> io::Error {
+    invalid("a sparse map in the tar is too long")
+}
+
+fn file_too_long() -> io::Error {
+    invalid("a file in the tar is too long")
+}
+
+fn invalid(text: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
