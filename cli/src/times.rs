@@ -39,7 +39,7 @@ fn gives(arg: &Arg, parser: impl Into<ValueParser>) -> bool {
 
 /// Reads the name of a snapshot or moment.
 pub(crate) fn name(text: &str) -> Result<SnapshotName, Error> {
-    SnapshotName::parse_with(text, time)
+    SnapshotName::parse_with_file_names(text, time)
 }
 
 /// Reads a time, and says what was understood.
@@ -153,15 +153,20 @@ fn ago(text: &str) -> Option<TimeDelta> {
     TimeDelta::from_std(span).ok().filter(|_| text.ends_with(char::is_alphabetic))
 }
 
-/// Takes `Z`, `UTC` or `+01:00` from the end.
+/// Takes `Z`, `UTC`, `+01:00`, `+0100` or `+01` from the end.
 fn split_offset(text: &str) -> (&str, Option<FixedOffset>) {
     if let Some(rest) = text.strip_suffix('Z').or_else(|| text.strip_suffix("UTC")) {
         return (rest.trim_end(), FixedOffset::east_opt(0));
     }
-    let parts = text.rfind(['+', '-']).map(|at| text.split_at(at));
-    let parts = parts.filter(|(_, offset)| offset.len() == 5 + usize::from(offset.contains(':')));
-    let split =
-        parts.and_then(|(rest, offset)| Some((rest.trim_end(), Some(offset.parse().ok()?))));
+    let split = text.rfind(['+', '-']).map(|at| text.split_at(at)).and_then(|(rest, offset)| {
+        let offset = match offset.len() - usize::from(offset.contains(':')) {
+            5 => offset.parse(),
+            // Without a time of day before it, `-22` is the day of a date.
+            3 if offset.starts_with('+') || rest.contains(':') => format!("{offset}:00").parse(),
+            _ => return None,
+        };
+        Some((rest.trim_end(), Some(offset.ok()?)))
+    });
     split.unwrap_or((text, None))
 }
 
@@ -190,6 +195,10 @@ mod tests {
             ("2026-11-20 02:41", "11-22T07:00", "11-20T02:41:00"),
             ("2026-11-20 02:41:10.118", "11-22T07:00", "11-20T02:41:10.118"),
             ("2026-11-20 02:41 +0200", "11-22T07:00", "11-20T00:41:00"),
+            ("2026-11-20T02:41+02", "11-22T07:00", "11-20T00:41:00"),
+            ("2026-11-20 02:41:10-05", "11-22T07:00", "11-20T07:41:10"),
+            ("2026-11-20+02", "11-22T07:00", "11-19T22:00:00"),
+            ("02:41+02", "11-22T07:00", "11-22T00:41:00"),
             // The clock has skipped it today; it will show it once more.
             ("02:41", "03-29T07:00", "03-28T01:41:00"),
             ("02:41", "10-25T00:50", "10-25T00:41:00"),

@@ -16,6 +16,9 @@ use crate::repository::Repository;
 /// How many ids an error lists.
 const NEAREST: usize = 5;
 
+/// Most bytes of the name of a file: the limit of an S3 key.
+const MAX_FILE_NAME: usize = 1024;
+
 /// A name as a person types it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotName {
@@ -34,7 +37,7 @@ enum Which {
     Revision(Revision),
     /// `now`: the newest moment of the stream, which no snapshot is.
     Now,
-    /// An id, or a part of one.
+    /// An id, a part of one, or the name of a file in a `files+` repository.
     Part(String),
 }
 
@@ -93,7 +96,13 @@ impl SnapshotName {
         if let Which::Latest(back) = self.which { back } else { 0 }
     }
 
-    /// Whether it is a part of an id.
+    /// Whether it can only be the name of a file in a `files+` repository.
+    #[must_use]
+    pub fn is_file_name(&self) -> bool {
+        self.part().is_some_and(|part| !is_id_part(part))
+    }
+
+    /// The text of a name that is a part of an id, or the name of a file.
     #[must_use]
     pub const fn part(&self) -> Option<&String> {
         match &self.which {
@@ -163,12 +172,43 @@ impl SnapshotName {
             };
             return Ok(Self { which, cluster_id: id });
         }
-        let of_an_id = |c: char| c.is_ascii_hexdigit() || matches!(c, '-' | 'r' | 'T' | 'Z');
-        if text.is_empty() || text.len() > SnapshotId::LEN || !text.chars().all(of_an_id) {
+        if !is_id_part(text) {
             return Err(bad(NO_NAME));
         }
         Ok(Self { which: Which::Part(text.to_owned()), cluster_id: None })
     }
+
+    /// Parses a name like [`Self::parse_with`], and also accepts the name or relative path of a
+    /// file in a `files+` repository. [`Repository::resolve`] rejects such a name.
+    ///
+    /// # Errors
+    /// [`Error::BadName`] for text that is neither.
+    pub fn parse_with_file_names(
+        text: &str,
+        time: impl FnOnce(&str) -> std::result::Result<DateTime<Utc>, String>,
+    ) -> Result<Self> {
+        match Self::parse_with(text, time) {
+            Err(_) if is_relative_file_name(text) => {
+                Ok(Self { which: Which::Part(text.to_owned()), cluster_id: None })
+            }
+            parsed => parsed,
+        }
+    }
+}
+
+fn is_id_part(text: &str) -> bool {
+    let of_an_id = |c: char| c.is_ascii_hexdigit() || matches!(c, '-' | 'r' | 'T' | 'Z');
+    !text.is_empty() && text.len() <= SnapshotId::LEN && text.chars().all(of_an_id)
+}
+
+/// Excludes mistyped relative names, so that they keep their specific error.
+fn is_relative_file_name(text: &str) -> bool {
+    let mistyped = ["@", "now@", "latest@", "latest~"].iter().any(|start| text.starts_with(start));
+    !mistyped
+        && !text.ends_with('~')
+        && text.len() <= MAX_FILE_NAME
+        && !text.contains(char::is_control)
+        && text.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
 /// What is wrong with a name that is none.
@@ -192,16 +232,20 @@ impl fmt::Display for SnapshotName {
     }
 }
 
-/// A time as a person types it: RFC 3339, or date and time without a zone, which is UTC.
+/// Parses a date and time with `Z`, an offset such as `+02`, `+0200` or `+02:00`, or no zone, which
+/// means UTC.
 #[must_use]
 pub fn time_of(text: &str) -> Option<DateTime<Utc>> {
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         return Some(time.to_utc());
     }
-    ["%Y-%m-%d %H:%M", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S%.f"]
-        .iter()
-        .find_map(|format| NaiveDateTime::parse_from_str(text, format).ok())
-        .map(|time| time.and_utc())
+    let formats =
+        ["%Y-%m-%d %H:%M", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S%.f"];
+    formats.iter().find_map(|format| {
+        let zoned = DateTime::parse_from_str(text, &format!("{format}%#z"));
+        let zoneless = || NaiveDateTime::parse_from_str(text, format).map(|time| time.and_utc());
+        zoned.map(|time| time.to_utc()).or_else(|_| zoneless()).ok()
+    })
 }
 
 impl Repository {
@@ -231,6 +275,10 @@ impl Repository {
         name: &SnapshotName,
         now: DateTime<Utc>,
     ) -> Result<Resolved> {
+        if name.is_file_name() {
+            let text = name.to_string().chars().take(120).collect();
+            return Err(Error::BadName { text, reason: NO_NAME.to_owned() });
+        }
         if listing.ids.is_empty() {
             self.require_cluster(cluster).await?;
         }
@@ -442,6 +490,9 @@ mod tests {
             ("latest@cdf8~2", "latest~2@cdf8"),
             ("@2026-11-22 06:30", "@2026-11-22T06:30:00Z"),
             ("@2026-11-22T08:59:59+02:00@1f", "@2026-11-22T06:59:59Z@1f"),
+            ("@2026-11-22T08:59:59+02", "@2026-11-22T06:59:59Z"),
+            ("@2026-11-22 01:30 -05", "@2026-11-22T06:30:00Z"),
+            ("@2026-11-22T12:00+0530", "@2026-11-22T06:30:00Z"),
             ("@r12345", "@r12345"),
             ("@r12345@1f", "@r12345@1f"),
             ("deadbeef", "deadbeef"),
@@ -449,6 +500,26 @@ mod tests {
         for (text, printed) in cases {
             let name: SnapshotName = text.parse().unwrap();
             assert_eq!(name.to_string(), printed, "{text}");
+        }
+    }
+
+    #[test]
+    fn file_names_are_accepted_and_mistyped_names_are_not() {
+        for (text, is_file_name) in [
+            ("etcd-snapshot-a-1713498563.zip", Some(true)),
+            ("main/2024-04-19T03:49:23Z-000017/etcd.backup.gz", Some(true)),
+            ("latest.db", Some(true)),
+            ("latest", Some(false)),
+            ("deadbeef", Some(false)),
+            ("latest~x", None),
+            ("@yesterday", None),
+            ("../a.db", None),
+            ("/a.db", None),
+            ("a\n.db", None),
+            ("", None),
+        ] {
+            let name = SnapshotName::parse_with_file_names(text, |_| Err(String::new()));
+            assert_eq!(name.ok().map(|name| name.is_file_name()), is_file_name, "{text:?}");
         }
     }
 
