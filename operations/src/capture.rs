@@ -47,6 +47,7 @@ pub(crate) mod policy;
 pub(crate) mod question;
 pub mod quorum;
 pub(crate) mod source;
+pub(crate) mod v2_store;
 
 /// What to save, and how.
 pub struct SaveRequest {
@@ -353,7 +354,7 @@ impl Saving<'_> {
             repository_id: None,
             cluster_id: status.map(|status| status.cluster_id),
             members: health.members.clone(),
-            source: source_entry(source, &facts),
+            source: source_entry(source, health, &facts),
             revision: facts.revision,
             compact_revision: facts.compact_revision,
             raft_term: facts.raft_term,
@@ -385,7 +386,7 @@ impl Saving<'_> {
         }
         let without_quorum = health.lost().is_some();
         Ok(Saved { without_quorum, stages, ..Saved::new(manifest, succession) }
-            .with_notices(warnings))
+            .with_notices(warnings.into_iter().chain(facts.empty_note())))
     }
 
     /// Makes the snapshot exist. When the time is over, the request may still reach the store:
@@ -508,13 +509,14 @@ fn bounded(warnings: &[Notice]) -> Vec<String> {
 }
 
 /// Where the bytes came from, as far as the member said.
-fn source_entry(source: &Source, facts: &ImageFacts) -> ManifestSource {
+fn source_entry(source: &Source, health: &Health, facts: &ImageFacts) -> ManifestSource {
     let status = source.status();
     ManifestSource {
         member_id: source.member(),
         endpoint: source.options.endpoint.clone(),
         server_version: status.map(|status| status.version.clone()),
         storage_version: facts.storage_version.clone(),
+        v2_keys: health.v2_keys,
     }
 }
 

@@ -15,6 +15,7 @@ pub mod inspect;
 pub mod semantic;
 pub mod status;
 pub mod structure;
+pub mod v2_store;
 
 pub use data_dir::{DataDir, data_dir};
 pub use file::{Content, FileVerdict, content, content_and_outline, file};

@@ -400,7 +400,7 @@ impl Source {
 
     /// Consequences of the form of the source.
     fn notes(&self, skip_hash_check: bool) -> Vec<Notice> {
-        let mut notes = Vec::new();
+        let mut notes = Vec::from_iter(self.facts.empty_note());
         if self.form == Form::RawDatabase && self.expected.is_none() {
             notes.push(NoticeKind::RestoreRawDatabase.with(
                 "The source is a raw database: no digest covers it, only the structural check \

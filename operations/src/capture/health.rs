@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use super::question::{NoAnswer, PATIENCE, Question, ask};
 use super::quorum::{self, Read, Voices};
 use super::source::Source;
+use super::v2_store;
 
 /// Most URLs of one member that are tried.
 const MAX_URLS: usize = 8;
@@ -31,6 +32,8 @@ pub(crate) struct Health {
     pub(crate) unasked: Vec<NoAnswer>,
     /// Whether the source has answered nothing at all.
     pub(crate) silent: bool,
+    /// Whether the source has keys in etcd's v2 store.
+    pub(crate) v2_keys: bool,
     /// What etcd reports of itself.
     pub(crate) warnings: Vec<Notice>,
 }
@@ -76,11 +79,12 @@ impl Health {
 /// the snapshot that is opened next holds at least this revision.
 pub(crate) async fn examine(source: &Source) -> Health {
     let mut unasked: Vec<NoAnswer> = source.status.as_ref().err().cloned().into_iter().collect();
-    let (read, alarms, members) = tokio::join!(
+    let (read, alarms, members, v2_keys) = tokio::join!(
         linearizable(source),
         raised(source),
         // Not linearizable: that would need quorum, and a list that is a moment old does as well.
         ask(Question::Members, source.client.member_list(false)),
+        v2_store::has_v2_keys(source),
     );
     let hangs = |failed: Option<&NoAnswer>| failed.is_some_and(|failed| !failed.refused);
     let silent = hangs(source.status.as_ref().err())
@@ -100,7 +104,7 @@ pub(crate) async fn examine(source: &Source) -> Health {
     let quorum = quorum::judge(outcome, voices(source, &members, &others));
     unasked.extend(mute);
     let status = source.status();
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(v2_keys.then(v2_store::warning));
     let raised = alarms.unwrap_or_else(|| status.map(reported_alarms).unwrap_or_default());
     for alarm in &raised {
         warnings.push(
@@ -124,6 +128,7 @@ pub(crate) async fn examine(source: &Source) -> Health {
         others,
         unasked,
         silent,
+        v2_keys,
         warnings,
     }
 }

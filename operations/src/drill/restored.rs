@@ -9,8 +9,10 @@ use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::check::Records;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_schemas::manifest::{ImageKind, Manifest};
-use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot};
-use etcdr_schemas::{Diagnose, ExitCode, HasNotices as _, NoticeLevel, SnapshotId, TargetVersion};
+use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot, RestoreReceipt};
+use etcdr_schemas::{
+    Diagnose, ExitCode, HasNotices as _, NoticeKind, NoticeLevel, SnapshotId, TargetVersion,
+};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
@@ -96,6 +98,7 @@ impl Rehearsal<'_> {
             self.checks.equal(names::CONTENT, sha256, receipt.source_sha256);
         }
         self.steps.enter(DrillStage::Checks);
+        self.report_missing_keys(&receipt);
         let first = self.data_dir(self.names().first().copied().unwrap_or_default());
         let (db, total, shown) = (database(&first), receipt.live_keys, Arc::clone(self.progress()));
         let keys = self.offline(move || expected::keys(&db, total, &shown)).await?;
@@ -112,6 +115,17 @@ impl Rehearsal<'_> {
         }
         self.compare_identities(&restored).await?;
         Ok(restored)
+    }
+
+    /// A restore can equal its snapshot and still lack the cluster's data.
+    fn report_missing_keys(&mut self, receipt: &RestoreReceipt) {
+        for notice in receipt.plan.notices() {
+            if notice.is(NoticeKind::EtcdV2Keys) {
+                self.checks.warning(names::KEYS, "all keys of the cluster", notice.text);
+            } else if notice.is(NoticeKind::SnapshotEmpty) {
+                self.seen.warnings.push(notice);
+            }
+        }
     }
 
     /// Finds the snapshot and opens its image: nothing is fetched yet.

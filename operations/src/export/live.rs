@@ -48,6 +48,8 @@ pub struct SavedLive {
     pub server_version: Option<String>,
     /// What a person should check.
     pub warnings: Vec<String>,
+    /// Information that needs no action.
+    pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
 }
@@ -86,16 +88,18 @@ pub async fn live(
     let scanned = written?;
     let suspicions = health.suspicions(scanned.facts.revision);
     let suspicions = suspicions.into_iter().map(|reason| NoticeKind::SnapshotSuspect.with(reason));
+    let empty = scanned.facts.empty_note();
     let saved = SavedLive {
         endpoint: source.client.endpoint().to_owned(),
         member_id: source.member(),
         cluster_id: source.status().map(|status| status.cluster_id),
         server_version,
         warnings: Vec::new(),
+        notes: Vec::new(),
         notices: Vec::new(),
         scanned,
     };
-    Ok(saved.with_notices(suspicions.chain(health.warnings)))
+    Ok(saved.with_notices(suspicions.chain(health.warnings).chain(empty)))
 }
 
 /// A chunk, or the end that etcd announced: a sender that is merely gone has not said it.
@@ -150,7 +154,7 @@ impl Iterator for Passing {
     }
 }
 
-etcdr_schemas::has_notices!(SavedLive { warnings: Warning });
+etcdr_schemas::has_notices!(SavedLive { warnings: Warning, notes: Note });
 
 #[cfg(test)]
 mod tests {

@@ -22,6 +22,7 @@ use super::data_dir::{self, Changes, between, member_unknown};
 use super::error_finding;
 use super::file::file as check_file;
 use super::structure::{self, Checked, Observe, Strays, check_observed};
+use super::v2_store::V2Writes;
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, Meta, meta};
@@ -295,12 +296,16 @@ pub fn data_dir(
     let subject = dir.display().to_string();
     let mut damage = Vec::new();
     let inner = dir.join("member/wal");
-    let log = or_finding(log(wal_dir.unwrap_or(&inner)), "log", &mut damage)?;
+    let mut v2 = V2Writes::default();
+    let log = or_finding(log(wal_dir.unwrap_or(&inner), &mut v2), "log", &mut damage)?;
     let snap_dir = dir.join("member/snap");
     let snaps = data_dir::raft_snapshots(&snap_dir, log.as_ref().map(|(_, raw, _)| raw));
     let snaps = or_finding(snaps, "raft snapshot", &mut damage)?.unwrap_or_default();
     damage.extend(snaps.skipped);
     let snap = snaps.used.as_ref().map(|(_, snap)| snap);
+    if v2.has_keys(snap) {
+        damage.push(findings::V2_KEYS.at("v2 store", "the member has keys of etcd's v2 API"));
+    }
     let path = data_dir::database_path(&snap_dir, snap);
     let mut report = match LocalFile::open(&path) {
         Ok(file) => database(subject, Form::DataDirectory, file, disk_damage, options, progress)?,
@@ -358,11 +363,12 @@ fn or_finding<T>(result: Result<T>, place: &str, damage: &mut Vec<Finding>) -> R
     }
 }
 
-fn log(dir: &Path) -> Result<(LogFacts, wal::LogFacts, Changes)> {
+fn log(dir: &Path, v2: &mut V2Writes) -> Result<(LogFacts, wal::LogFacts, Changes)> {
     let segments = wal::segment_names(dir)?.len() as u64;
     let mut changes = Changes::default();
     let raw = wal::read_log(dir, &mut |entry| {
         changes.note(&entry);
+        v2.record(&entry);
         Ok(())
     })?;
     let facts = LogFacts {

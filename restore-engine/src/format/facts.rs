@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use etcdr_schemas::{ClusterId, MemberId, RaftIndex, ReadAt, Revision, Term};
+use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, RaftIndex, ReadAt, Revision, Term};
 use serde::Deserialize;
 
 use super::buckets::meta;
@@ -87,6 +87,21 @@ impl ImageFacts {
             membership,
         }
     }
+
+    /// Returns [`no_keys_note`] if the database has no key at any revision.
+    #[must_use]
+    pub fn empty_note(&self) -> Option<Notice> {
+        self.last_row.is_none().then(no_keys_note)
+    }
+}
+
+/// Returns the note for a snapshot without keys. A cluster that only uses the v2 API produces one.
+#[must_use]
+pub fn no_keys_note() -> Notice {
+    NoticeKind::SnapshotEmpty.with(
+        "the snapshot contains no keys; if the cluster is in use, check the endpoint and whether \
+         its clients use etcd's v2 API, whose keys no snapshot contains",
+    )
 }
 
 /// Reads the facts of a database, at random.

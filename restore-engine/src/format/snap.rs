@@ -133,6 +133,8 @@ pub struct SnapFacts {
     pub metadata: SnapshotMetadata,
     /// The members in the v2 store, and whether each is a learner.
     pub members: BTreeMap<MemberId, bool>,
+    /// Whether the v2 store has keys that clients wrote.
+    pub v2_keys: bool,
 }
 
 /// Reads and checks a `.snap` file.
@@ -206,6 +208,8 @@ pub fn parse(bytes: &[u8]) -> Result<SnapFacts, SnapError> {
     let snapshot = RaftSnapshot::decode(data)?;
     let store: Store =
         serde_json::from_slice(&snapshot.data.unwrap_or_default()).map_err(SnapError::Store)?;
+    let keys = store.root.children.as_ref().and_then(|top| top.get("1")?.children.as_ref());
+    let v2_keys = keys.is_some_and(|keys| !keys.is_empty());
     let child = |node: Node, name: &str| node.children.and_then(|mut c| c.remove(name));
     let members = child(store.root, "0").and_then(|node| child(node, "members"));
     let members = members.and_then(|node| node.children).unwrap_or_default();
@@ -217,7 +221,8 @@ pub fn parse(bytes: &[u8]) -> Result<SnapFacts, SnapError> {
             _ => Err(SnapError::Member(id)),
         }
     });
-    Ok(SnapFacts { metadata: snapshot.metadata, members: members.collect::<Result<_, _>>()? })
+    let members = members.collect::<Result<_, _>>()?;
+    Ok(SnapFacts { metadata: snapshot.metadata, members, v2_keys })
 }
 
 #[cfg(test)]

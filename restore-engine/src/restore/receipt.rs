@@ -13,6 +13,7 @@ use super::staged_dir::undo_commands;
 use super::targets::Remarks;
 use crate::disk::durable::{Disk, aside_name, sibling};
 use crate::error::Result;
+use crate::format::facts::no_keys_note;
 use crate::kubernetes::checklist;
 use crate::plan::{Plan, commands};
 
@@ -68,6 +69,9 @@ fn compose(plan: &Plan, done: Finished) -> RestoreReceipt {
         NoticeKind::RestoreFinding.with(format!("{} at {}: {}", f.code, f.place, f.message))
     }));
     report.add_notices(done.remarks.notices());
+    // The plan has this note only if the source has no rows, not if all its keys were deleted.
+    let all_deleted = built.proof.live_keys == 0 && plan.source.facts.last_row.is_some();
+    report.add_notices((all_deleted && report.rebuild.is_none()).then(no_keys_note));
     if built.kubernetes.is_some() {
         let keeps_leases = report.rebuild.as_ref().is_none_or(|rebuild| !rebuild.drop_leases);
         let facts = built.kubernetes.as_ref();

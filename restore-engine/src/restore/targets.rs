@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind};
 
+use crate::check::v2_store::v2_keys_warning;
 use crate::disk::durable::{MOVED, STAGE, parent};
 use crate::disk::local::{
     Attributes, LocalFile, Lock, Mount, Owner, has_label, is_locked_for_writing, mount_of,
@@ -509,6 +510,7 @@ fn remark_on_target(occupancy: &Occupancy, target: &Target, remarks: &mut Remark
         remarks.add_notices(kept(place)?);
     }
     remark_on_log(occupancy, target, remarks);
+    remarks.add_notices(v2_keys_warning(&target.data_dir, target.wal_dir.as_deref()));
     Ok(())
 }
 

@@ -6,4 +6,5 @@ mod hash_comparison;
 mod host_files;
 pub(crate) mod member_consistency;
 mod optional_requests;
+mod v2_keys;
 pub(crate) mod without_quorum;

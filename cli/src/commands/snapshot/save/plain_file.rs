@@ -70,8 +70,8 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
     let saved =
         work.join_next().await.context("the capture ended early")?.map_err(Failure::other)?;
     let saved = saved.map_err(Failure::after(Work::Save))?;
-    let warnings = saved.notices();
-    warnings.iter().for_each(output::notice);
+    let notices = saved.notices();
+    output::notices(&notices, global.quiet);
     // The file is whole, and scripts for etcdctl take anything but 0 for a failure.
     if to_stdout {
         // stdout carries the snapshot: the report would end up in it.
@@ -89,7 +89,7 @@ pub(super) async fn save(global: &Global, file: PathBuf) -> Result<ExitCode> {
         warnings: Vec::new(),
         notices: Vec::new(),
     }
-    .with_notices(warnings);
+    .with_notices(notices);
     if !global.quiet && global.output == OutputFormat::Table {
         let SavedFileReport { size, revision, sha256, .. } = &report;
         output::say(format!("{size} bytes, revision {revision}, sha256 {sha256}"));

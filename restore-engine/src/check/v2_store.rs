@@ -1,0 +1,99 @@
+//! Detects keys of etcd's v2 API in a data directory.
+//!
+//! etcd 3.4 and 3.5 keep the v2 store in memory, and persist it only in raft snapshots and the WAL.
+//! It is not part of the database, so no snapshot and no restore contains it.
+
+use std::path::Path;
+
+use etcdr_schemas::pb::disk::Entry;
+use etcdr_schemas::{Notice, NoticeKind};
+
+use super::data_dir::raft_snapshots;
+use crate::format::fields::Fields;
+use crate::format::snap::SnapFacts;
+use crate::format::wal::{self, ENTRY_CONF_CHANGE};
+
+/// The v2 store keeps clients' keys below this path, and the membership below `/0`.
+const KEYS_PREFIX: &[u8] = b"/1/";
+
+/// Returns a warning if the raft snapshot or the WAL of a data directory has v2 keys.
+///
+/// Files that cannot be read are ignored: the directory may be the corrupt one that a restore
+/// replaces.
+#[must_use]
+pub fn v2_keys_warning(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Notice> {
+    let snapshots = raft_snapshots(&data_dir.join("member/snap"), None).unwrap_or_default();
+    let mut writes = V2Writes::default();
+    let _ = wal::read_log(wal_dir.unwrap_or(&data_dir.join("member/wal")), &mut |entry| {
+        writes.record(&entry);
+        Ok(())
+    });
+
+    writes.has_keys(snapshots.used.as_ref().map(|(_, snap)| snap)).then(|| {
+        NoticeKind::EtcdV2Keys.with(format!(
+            "{} has keys in etcd's v2 store, and no snapshot or restore contains v2 keys: keep a \
+             copy of that data directory",
+            data_dir.display()
+        ))
+    })
+}
+
+/// Returns [`v2_keys_warning`] if `database` is the file `member/snap/db` of a data directory.
+#[must_use]
+pub fn v2_keys_beside(database: &Path) -> Option<Notice> {
+    let data_dir = database.ancestors().nth(3).filter(|_| database.ends_with("member/snap/db"))?;
+    v2_keys_warning(data_dir, None)
+}
+
+/// The v2 writes in a WAL.
+#[derive(Debug, Default)]
+pub(crate) struct V2Writes {
+    last_index: Option<u64>,
+}
+
+impl V2Writes {
+    /// Examines the next entry of the WAL.
+    pub(crate) fn record(&mut self, entry: &Entry) {
+        if entry.r#type != ENTRY_CONF_CHANGE && entry.data.as_deref().is_some_and(is_v2_write) {
+            self.last_index = Some(entry.index);
+        }
+    }
+
+    /// Returns whether the raft snapshot has v2 keys, or a later entry writes one.
+    pub(crate) fn has_keys(&self, snap: Option<&SnapFacts>) -> bool {
+        let applied = snap.map(|snap| snap.metadata.index);
+        snap.is_some_and(|snap| snap.v2_keys) || self.last_index > applied
+    }
+}
+
+/// A v2 request is a bare `etcdserverpb.Request`, with the method in field 2 and the path in
+/// field 3. A v3 request never has both fields.
+fn is_v2_write(request: &[u8]) -> bool {
+    let field = |wanted: u64| {
+        let mut fields = Fields::of(request).map_while(|field| field);
+        fields.find(|(number, _)| *number == wanted)?.1.bytes()
+    };
+    matches!(field(2), Some(b"PUT" | b"POST"))
+        && field(3).is_some_and(|path| path.starts_with(KEYS_PREFIX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_writes_of_client_keys_count() {
+        let cases: [(&[u8], bool); 6] = [
+            (b"\x08\x01\x12\x03PUT\x1a\x04/1/a", true),
+            (b"\x08\x01\x12\x04POST\x1a\x04/1/a", true),
+            (b"\x08\x01\x12\x04QGET\x1a\x04/1/a", false),
+            (b"\x08\x01\x12\x03PUT\x1a\x0a/0/version", false),
+            // A v3 put of the key `/1/a`.
+            (b"\x22\x0b\x0a\x04/1/a\x12\x03PUT", false),
+            (b"\x12\x03PUT\x1a\x7f/1/a", false),
+        ];
+        for (request, expected) in cases {
+            assert_eq!(is_v2_write(request), expected, "{request:?}");
+        }
+    }
+}
