@@ -31,6 +31,7 @@ pub use crate::Error;
 use crate::anomalies::{self, Anomaly};
 use crate::archive::accounts::older_accounts;
 use crate::archive::{Finder, FoundMoment, LastChange, MomentName, WrittenMoment};
+use crate::capture::v2_store::v2_keys_warning;
 use crate::stop::{StopFlag, Stoppable};
 use crate::trust::memory::{Memory, Missing};
 
@@ -88,6 +89,7 @@ pub async fn open_snapshot(
     let opened = open_image(repository, &loaded.manifest, identities).await?;
     let anomalies = anomalies::of(repository, &listing, &loaded.manifest, now).await;
     notices.extend(anomalies.iter().map(Anomaly::notice));
+    notices.extend(v2_keys_warning(&loaded.manifest));
     // What is wrong with the changes is no reason to refuse a snapshot.
     let finder = Finder::new(repository, cluster, identities, now);
     if anomalies.is_empty() && name.is_latest() {
@@ -226,7 +228,12 @@ pub async fn open_moment(
         bytes,
         // Clients may have seen everything that the archive has.
         highest_seen: highest.revision.max(Some(moment.newest)),
-        notices: began_anew.chain(suspect).chain(accounts).chain(unproven(&highest)).collect(),
+        notices: began_anew
+            .chain(suspect)
+            .chain(accounts)
+            .chain(unproven(&highest))
+            .chain(v2_keys_warning(&base))
+            .collect(),
         taken_at: moment.at,
     })
 }

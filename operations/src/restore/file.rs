@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir;
+use etcdr_restore_engine::check::v2_store::v2_keys_beside;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::{self as engine, SourceBytes};
 use etcdr_restore_engine::stream::Source;
@@ -46,7 +47,7 @@ pub async fn open_file_with(
         bytes,
         highest_seen: None,
         taken_at: None,
-        notices: note.into_iter().collect(),
+        notices: note.into_iter().chain(v2_keys_beside(&path)).collect(),
     })
 }
 
