@@ -179,7 +179,8 @@ impl NightWatch {
             judge(status.code(), &running.last_lines()).map(|()| status.code())
         };
         match ended.await {
-            Ok(Some(0 | 3)) => tracing::info!(repository = of, %cluster, "proven restorable"),
+            Ok(Some(0)) => tracing::info!(repository = of, %cluster, "proven restorable"),
+            Ok(Some(3)) => tracing::warn!(repository = of, %cluster, "restorable, with warnings"),
             Ok(_) => tracing::error!(repository = of, %cluster, "the backup is bad"),
             Err(error) => tracing::warn!(repository = of, %cluster, %error, "no verdict"),
         }

@@ -74,6 +74,8 @@ pub struct Drilled {
     pub next_parts: Vec<MessagePart>,
     /// What `restore` would have warned of.
     pub warnings: Vec<String>,
+    /// Information that does not affect the verdict.
+    pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
     /// The sandboxes, where they were to stay.
@@ -143,6 +145,7 @@ fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
         next: None,
         next_parts: Vec::new(),
         warnings: Vec::new(),
+        notes: Vec::new(),
         notices: Vec::new(),
         kept: Vec::new(),
     };
@@ -234,4 +237,4 @@ fn no_drill(error: Error) -> Error {
     Error::NoDrill(Box::new(error))
 }
 
-etcdr_schemas::has_notices!(Drilled { warnings: Warning });
+etcdr_schemas::has_notices!(Drilled { warnings: Warning, notes: Note });

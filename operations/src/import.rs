@@ -47,6 +47,8 @@ pub enum TakenAt {
     Said(DateTime<Utc>),
     /// The file was last written then.
     FileTime(DateTime<Utc>),
+    /// The file's name has this time, and the file is a later copy.
+    FileName(DateTime<Utc>),
     /// Nobody knows.
     Unknown,
 }
@@ -66,7 +68,7 @@ impl TakenAt {
 
     const fn time(self) -> Option<DateTime<Utc>> {
         match self {
-            Self::Said(time) | Self::FileTime(time) => Some(time),
+            Self::Said(time) | Self::FileTime(time) | Self::FileName(time) => Some(time),
             Self::Unknown => None,
         }
     }
@@ -117,7 +119,8 @@ pub async fn import(
         tool_version: request.tool_version,
         ..manifest(id, request.cluster, request.label, &facts, image)
     };
-    let notes = notes(&manifest, request.taken_at, &origin);
+    let mut notes = notes(&manifest, request.taken_at, &origin);
+    notes.extend(facts.empty_note());
     let Committed { manifest, succession } =
         repository.commit(manifest, request.signing_key.as_ref()).await?;
     let warnings = warnings(form, &manifest.id);
@@ -218,6 +221,9 @@ fn notes(manifest: &Manifest, taken_at: TakenAt, origin: &Origin) -> Vec<Notice>
         TakenAt::Said(time) => counts(time, ""),
         TakenAt::FileTime(time) => {
             counts(time, ", the time of the file (--taken-at TIME says otherwise)")
+        }
+        TakenAt::FileName(time) => {
+            counts(time, ", the time in the file's name (--taken-at TIME overrides it)")
         }
         TakenAt::Unknown => NoticeKind::ImportTimeUnknown.with(
             "nobody knows when it was taken, so it never counts as the newest snapshot; if you \

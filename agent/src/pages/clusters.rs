@@ -113,6 +113,9 @@ fn row(html: &mut Html, one: &ClusterStatus, now: DateTime<Utc>) {
         );
         html.text(problem(found.kind)).put("</span> ", &found.text, "</td></tr>");
     }
+    for note in one.notices.iter().filter(|notice| !notice.is_warning()) {
+        html.put("<tr class=\"more\"><td colspan=\"7\" class=\"soft\">", &note.text, "</td></tr>");
+    }
 }
 
 fn when(at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> String {

@@ -245,7 +245,7 @@ const fn outcome_words(outcome: DrillOutcome) -> (&'static str, &'static str) {
 }
 
 /// What each check asks, for somebody who does not know the names.
-const TITLES: [(&str, &str); 28] = [
+const TITLES: [(&str, &str); 29] = [
     ("sandbox", "There is a private place to restore to"),
     ("space", "There is room for it"),
     ("limit.size", "The backup is not too large"),
@@ -254,6 +254,7 @@ const TITLES: [(&str, &str); 28] = [
     ("etcd.binary", "There is an etcd of the right version"),
     ("snapshot.opens", "The backup is found, and the key opens it"),
     ("snapshot.content", "Every byte is as it was saved"),
+    ("snapshot.fresh", "The newest file holds new data"),
     ("hashkv.saved", "The data are those of the live cluster"),
     ("members.identity", "The members belong together"),
     ("etcd.boots", "etcd starts"),

@@ -175,11 +175,16 @@ impl Args {
 
     async fn files(&self, global: &Global, from: &Files<'_>, to: &Repository) -> Result<Done> {
         let (files, target) = (&from.of(&global.cluster).await?, &global.settings.at(&self.to)?);
-        let ids = self.names.iter().map(|name| files.find(name).map(|file| file.facts.id));
+        let mut ids = Vec::new();
+        for name in &self.names {
+            let file = files.find(name)?;
+            output::notices(&files.choice_notices(name, file), global.quiet);
+            ids.push(file.facts.id);
+        }
         let request = CopyFiles {
             fetcher: from.fetcher(),
             files,
-            wanted: self.wanted(ids.collect::<Result<_, _>>()?)?,
+            wanted: self.wanted(ids)?,
             to,
             target,
             cluster: &global.cluster,

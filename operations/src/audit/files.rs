@@ -3,20 +3,23 @@
 
 use std::sync::Arc;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Candidate, Proof, Repository, Taken};
 use etcdr_schemas::report::{
     AuditInventory, AuditOutcome, AuditReport, AuditResult, AuditState, FileState, Finding,
     FindingKind, Level, Severity,
 };
-use etcdr_schemas::{Diagnose, ExitCode, Hidden, Progress};
+use etcdr_schemas::{Diagnose, ExitCode, Hidden, NoticeKind, Progress};
 
 use super::checkpoints::Checkpoints;
 use super::findings::Findings;
 use super::history::{self, History};
 use super::walk::{MAX_FINDINGS, Steps};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, timeline};
-use crate::files::{ClusterFiles, Fetcher, FoundFile, MAX_FILES};
+use crate::files::{
+    ClusterFiles, Fetcher, FoundFile, FreshnessCheck, MAX_FILES, MAX_OPTIONAL_BYTES, RECENT,
+    ReadBudget, target_age,
+};
 use crate::{Clock, verify};
 
 /// A file that is still being written.
@@ -38,6 +41,25 @@ const LEFT_OUT: FindingKind = FindingKind {
     advice: "If snapshots are among them, name their folder in the URL.",
 };
 
+/// The newest files hold old data, or a node has stopped writing files.
+const STALE_DATA: FindingKind = FindingKind {
+    code: "file.stale",
+    severity: Severity::Warning,
+    advice: "Check the job that writes these files, and take a snapshot now.",
+};
+/// A newer file that may be a backup is not used.
+const SKIPPED: FindingKind = FindingKind {
+    code: "file.skipped",
+    severity: Severity::Warning,
+    advice: "Check the job that wrote the file. If it is not a backup, move it to another folder.",
+};
+/// The files may be stale, but there is a harmless explanation.
+const FRESHNESS_UNKNOWN: FindingKind = FindingKind {
+    code: "file.freshness_unknown",
+    severity: Severity::Notice,
+    advice: "If this is unexpected, check the job that writes these files.",
+};
+
 /// Audits the files of one cluster. `reports` keeps what audits of them find.
 ///
 /// # Errors
@@ -56,19 +78,22 @@ pub async fn run_on_files(
     let mut checkpoints =
         Checkpoints::new(reports, &request.destination, request.checkpoint, began, sequence);
     let hidden: Arc<dyn Progress> = Arc::new(Hidden);
+    let quiet = Fetcher { progress: &hidden, ..fetcher };
+    let mut freshness = FreshnessCheck::new(quiet, &audit.all);
     fetcher.progress.begin("auditing", None);
     let state = loop {
         let Some(id) = steps.pending.front() else { break AuditState::Complete };
         // One of an audit that is resumed may have been deleted since.
-        if let Some(file) = audit.all.files.iter_mut().find(|file| file.is(id)) {
+        let mut files = audit.all.files.iter_mut().enumerate();
+        if let Some((position, file)) = files.find(|(_, file)| file.is(id)) {
             if !budget.allows(file.facts.size, clock()) {
                 break AuditState::OutOfBudget;
             }
-            let quiet = Fetcher { progress: &hidden, ..fetcher };
+            let freshness = (position < RECENT).then_some(&mut freshness);
             let result = tokio::select! {
                 biased;
                 () = stop.raised() => break AuditState::Interrupted,
-                result = examine(quiet, file, level, clock) => result,
+                result = examine(quiet, file, level, freshness, clock) => result,
             };
             budget.spend(file.facts.size);
             fetcher.progress.advance(file.facts.size);
@@ -88,6 +113,10 @@ pub async fn run_on_files(
         }
     };
     fetcher.progress.end();
+
+    let may_read = state == AuditState::Complete && budget.allows(MAX_OPTIONAL_BYTES, clock());
+    let reads = ReadBudget::new(0, if may_read { MAX_OPTIONAL_BYTES } else { 0 });
+    audit.check_freshness(&mut freshness, &reads, target_age(fetcher.settings), clock()).await;
     let report = audit.report(&steps, state, clock());
     let (report, _) = super::conclude(report, request, budget, checkpoints).await;
     Ok(Audited { report, resumed: sequence > 0, key: None })
@@ -100,6 +129,8 @@ struct FileAudit<'a> {
     history: History,
     base: AuditReport,
     notes: Vec<String>,
+    /// The findings about all files together.
+    overall: Vec<Finding>,
 }
 
 impl<'a> FileAudit<'a> {
@@ -126,7 +157,34 @@ impl<'a> FileAudit<'a> {
         let mut notes = repository.notes.clone();
         notes.extend((all.older > 0).then(|| format!("{} older files", all.older)));
         let steps = Steps::take_from(&mut base);
-        Ok((Self { request, all, history, base, notes }, steps))
+        Ok((Self { request, all, history, base, notes, overall: Vec::new() }, steps))
+    }
+
+    /// Adds the findings about stale data and about skipped objects.
+    async fn check_freshness(
+        &mut self,
+        check: &mut FreshnessCheck<'_>,
+        reads: &ReadBudget,
+        target_age: TimeDelta,
+        now: DateTime<Utc>,
+    ) {
+        let (all, max_age) = (&self.all, self.request.limits.max_age);
+        let mut notices = check.run(all, max_age.unwrap_or(target_age), reads).await;
+        notices.extend(all.age_note(target_age, now).filter(|_| max_age.is_none()));
+        let place = all.cluster.as_str();
+        for notice in notices {
+            let kind = if notice.is_warning() { STALE_DATA } else { FRESHNESS_UNKNOWN };
+            self.overall.push(kind.at(place, notice.text));
+        }
+
+        let conflict = all.latest_time_conflict();
+        self.overall.extend(conflict.map(|notice| FRESHNESS_UNKNOWN.at(place, notice.text)));
+        // A file that is being written has a finding of its own.
+        let skipped = all.skipped_notices(now).into_iter();
+        for notice in skipped.filter(|notice| !notice.is(NoticeKind::ExternalNotExamined)) {
+            let kind = if notice.is_warning() { SKIPPED } else { LEFT_OUT };
+            self.overall.push(kind.at(place, notice.text));
+        }
     }
 
     /// The report as of now.
@@ -139,6 +197,7 @@ impl<'a> FileAudit<'a> {
         }
         findings.extend(self.notes.iter().map(|note| LEFT_OUT.at(cluster.as_str(), note)));
         findings.extend(steps.note.clone());
+        findings.extend(self.overall.iter().cloned());
         // What the first bytes show is said of every file, also outside of the sample.
         for file in &self.all.files {
             if let Err(error) = file.check()
@@ -191,9 +250,14 @@ async fn examine(
     fetcher: Fetcher<'_>,
     file: &mut FoundFile,
     level: Level,
+    freshness: Option<&mut FreshnessCheck<'_>>,
     clock: &Clock,
 ) -> Result<Option<AuditResult>, Error> {
-    let (mut findings, passed) = match fetcher.fetch(file).await {
+    let fetched = fetcher.fetch(file).await;
+    if let (Ok(fetched), Some(freshness)) = (&fetched, freshness) {
+        freshness.record(fetched).await;
+    }
+    let (mut findings, passed) = match fetched {
         Ok(fetched) => match fetched.verify(level, fetcher.progress).await {
             Ok(report) => (report.findings, report.passed.last().copied()),
             Err(error) => (vec![finding(file, &error)], None),

@@ -1,15 +1,22 @@
 //! Reads what is to be said of each cluster of one repository, with as few requests as tell it.
 
+use std::sync::Arc;
+
 use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{Clusters, Overview, Proof, Recent, layout};
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind};
-use etcdr_schemas::{ClusterId, ClusterName, Diagnose as _, HasNotices as _, Notice, NoticeKind};
+use etcdr_schemas::{
+    ClusterId, ClusterName, Diagnose as _, HasNotices as _, Hidden, Notice, NoticeKind, Progress,
+};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::proofs::{ProofReader, Proofs};
-use crate::files::{Error, FileRepository, RECENT};
+use crate::files::{
+    ClusterFiles, Error, Fetcher, FileRepository, FreshnessCheck, MAX_OPTIONAL_BYTES, RECENT,
+    ReadBudget, target_age,
+};
 use crate::settings::Settings;
 
 /// Clusters that are read at once.
@@ -34,7 +41,10 @@ pub(super) async fn all(
     let (repository, keys) =
         (settings.open_reports_or_empty().await?, settings.drill_public_keys()?);
     let (mut clusters, mut notes) = match &files {
-        Some(files) => (files.clusters().await?, files.notices()),
+        Some(files) => {
+            let (clusters, note) = files.clusters_and_notes().await?;
+            (clusters, files.notices().into_iter().chain(note).collect())
+        }
         None => (repository.clusters().await?, Vec::new()),
     };
     if clusters.len() > MAX_CLUSTERS {
@@ -49,14 +59,31 @@ pub(super) async fn all(
         clusters.push(settings.config.cluster.clone());
     }
     let reader = ProofReader { repository: &repository, keys: &keys, now };
-    let read = stream::iter(clusters).map(|cluster| one(reader, files.as_ref(), cluster));
+    // Without a state directory there is no place to unpack a file, and no cache for its revision.
+    let scratch =
+        settings.state().ok().flatten().map(|state| state.file("")).filter(|dir| dir.is_dir());
+    let budget = &ReadBudget::new(0, if scratch.is_some() { MAX_OPTIONAL_BYTES } else { 0 });
+    let scratch = &scratch.unwrap_or_default();
+    let progress: &Arc<dyn Progress> = &(Arc::new(Hidden) as _);
+    let files = files.as_ref().map(|repository| FileReader {
+        fetcher: Fetcher { repository, settings, scratch, progress },
+        budget,
+    });
+    let read = stream::iter(clusters).map(|cluster| one(reader, files, cluster));
     Ok((read.buffered(AT_ONCE).try_collect().await?, notes))
+}
+
+/// Reads the files of all clusters of a repository, within one budget.
+#[derive(Clone, Copy)]
+struct FileReader<'a> {
+    fetcher: Fetcher<'a>,
+    budget: &'a ReadBudget,
 }
 
 /// A store that does not answer ends the survey. A refusal may be for this cluster alone.
 async fn one(
     reader: ProofReader<'_>,
-    files: Option<&FileRepository>,
+    files: Option<FileReader<'_>>,
     cluster: ClusterName,
 ) -> Result<ClusterStatus, Error> {
     let mut status = ClusterStatus { cluster, seen_at: reader.now, ..ClusterStatus::default() };
@@ -79,12 +106,13 @@ async fn one(
 }
 
 async fn of_files(
-    repository: &FileRepository,
+    files: FileReader<'_>,
     proofs: &Proofs,
     status: &mut ClusterStatus,
 ) -> Result<(), Error> {
-    let mut all = repository.look(&status.cluster, RECENT).await?;
+    let mut all = files.fetcher.repository.look(&status.cluster, RECENT).await?;
     proofs.mark(&mut all);
+    note_freshness(files, &all, status).await;
     (status.snapshots, status.bytes) = (all.complete().count() as u64 + all.older, all.bytes);
     let faults = all.complete().take(RECENT).filter_map(|file| file.check().err());
     note_unreadable(status, &faults.map(|error| error.to_string()).collect::<Vec<_>>());
@@ -100,6 +128,21 @@ async fn of_files(
     });
     note_shrunk(status, newest.db_size.unwrap_or(newest.size), before);
     Ok(())
+}
+
+/// Adds the notices about stale data and skipped objects. Each warning is a problem.
+async fn note_freshness(files: FileReader<'_>, all: &ClusterFiles, status: &mut ClusterStatus) {
+    let max_age = target_age(files.fetcher.settings);
+    let stale = FreshnessCheck::new(files.fetcher, all).run(all, max_age, files.budget).await;
+    let skipped = all.skipped_notices(status.seen_at);
+
+    for (kind, notices) in [(ProblemKind::Stale, stale), (ProblemKind::Unreadable, skipped)] {
+        for warning in notices.iter().filter(|notice| notice.is_warning()) {
+            status.add(kind, &warning.text);
+        }
+        status.notices.extend(notices);
+    }
+    status.notices.extend(all.latest_time_conflict());
 }
 
 async fn of_snapshots(

@@ -10,18 +10,22 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::stream::{Form, Source};
 use etcdr_schemas::manifest::{Codec, Image, Manifest};
 use etcdr_schemas::report::{DrillScenario, DrillStage, DrilledSnapshot};
-use etcdr_schemas::{HasNotices as _, Notice, SnapshotId};
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, SnapshotId};
 
 use super::abort::{Abort, Blame};
 use super::estimate::{Machine, Needs};
 use super::names;
 use super::rehearsal::Rehearsal;
 use super::request::{Choice, DrillRequest};
-use crate::files::{ClusterFiles, Error, Fetcher, FileRepository, FoundFile, MAX_FILES, RECENT};
+use crate::files::{
+    ClusterFiles, Error, FetchedFile, Fetcher, FileRepository, FoundFile, FreshnessCheck,
+    MAX_FILES, MAX_OPTIONAL_BYTES, RECENT, ReadBudget, target_age,
+};
 use crate::import;
 use crate::restore::{self, Opened};
 
 const OPENS: &str = "a snapshot file that opens";
+const FRESH: &str = "a newest file with the cluster's current data";
 const WHOLE: &str = "a whole snapshot";
 
 /// Refuses what is rehearsed on the images and copies of etcdr's own repositories.
@@ -55,8 +59,8 @@ impl Rehearsal<'_> {
             needs.check(&self.request.limits, &Machine::look(&self.place))?;
         }
         self.steps.enter(DrillStage::Fetch);
-        let (settings, scratch, progress) = (self.settings, self.place.as_path(), self.progress());
-        let fetcher = Fetcher { repository, settings, scratch, progress };
+        let (settings, place, caller) = (self.settings, self.place.clone(), self.caller);
+        let fetcher = Fetcher { repository, settings, scratch: &place, progress: &caller.progress };
         let fetched = fetcher.among(&mut all, &name).await;
         // Also of one that is damaged: the report names it.
         self.seen.snapshot = all.find(&name).ok().map(drilled);
@@ -73,8 +77,43 @@ impl Rehearsal<'_> {
         self.seen.warnings.extend(fetched.notices());
         self.seen.warnings.extend(repository.notices().into_iter().map(Notice::into_warning));
         self.checks.holds(names::OPENED, true, OPENS, fetched.file.describe());
+        self.check_freshness(fetcher, &all, &fetched, latest).await;
         self.fetched = Some(fetched);
         Ok((manifest, opened))
+    }
+
+    /// Warns if the choice of the file is in doubt and, for `latest`, if the backups are stale.
+    async fn check_freshness(
+        &mut self,
+        fetcher: Fetcher<'_>,
+        all: &ClusterFiles,
+        fetched: &FetchedFile,
+        latest: bool,
+    ) {
+        self.steps.enter(DrillStage::Checks);
+        let is_conflict = |notice: &Notice| notice.is(NoticeKind::ExternalTimeConflict);
+        let mut notices: Vec<_> = fetched.notices().into_iter().filter(is_conflict).collect();
+
+        if latest {
+            let now = (self.caller.clock)();
+            let max_age = target_age(self.settings);
+            let mut check = FreshnessCheck::new(fetcher, all);
+            check.record(fetched).await;
+            let mut found = check.run(all, max_age, &ReadBudget::new(1, MAX_OPTIONAL_BYTES)).await;
+            found.extend(all.age_note(max_age, now));
+            self.seen.warnings.extend(found.clone());
+            notices.extend(found);
+            // A file that is still being written is expected; a failed or unreadable one is not.
+            notices.extend(all.skipped_notices(now).into_iter().filter(Notice::is_warning));
+        }
+
+        for notice in notices {
+            if notice.is_warning() {
+                self.checks.warning(names::FRESH, FRESH, notice.text);
+            } else {
+                self.checks.unchecked(names::FRESH, FRESH, &notice.text);
+            }
+        }
     }
 
     fn name_among(&self, all: &ClusterFiles, id: Option<SnapshotId>) -> SnapshotName {

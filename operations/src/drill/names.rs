@@ -17,6 +17,9 @@ pub const BINARY: &str = "etcd.binary";
 pub const OPENED: &str = "snapshot.opens";
 /// All bytes of the image are those that were saved.
 pub const CONTENT: &str = "snapshot.content";
+/// The newest external snapshot is the right choice and holds new data. This check only runs on
+/// files, where `--break` is refused, so it is not in [`ALL`].
+pub const FRESH: &str = "snapshot.fresh";
 /// The restored data give the HashKV that the live members gave.
 pub const HASH_SAVED: &str = "hashkv.saved";
 /// Each data directory belongs to the one new cluster.

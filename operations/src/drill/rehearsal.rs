@@ -63,7 +63,7 @@ pub(super) struct Observations {
     pub(super) etcd_version: Option<String>,
     pub(super) rpo: Option<DrillRpo>,
     pub(super) commands: Vec<String>,
-    /// What `restore` would have warned of.
+    /// The warnings that `restore` would print, and the notices of the drill itself.
     pub(super) warnings: Vec<Notice>,
 }
 

@@ -10,9 +10,7 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::diagnose::uncarry;
 use etcdr_schemas::report::{FileState, VerifyReport};
-use etcdr_schemas::{
-    ClusterName, Diagnose as _, ExitCode, HasNotices as _, Notice, NoticeKind, Progress,
-};
+use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, HasNotices as _, Notice, Progress};
 use futures_util::StreamExt as _;
 
 use super::identify::state_of_short;
@@ -39,22 +37,24 @@ pub struct Fetcher<'a> {
 pub struct FetchedFile {
     /// What it was made of.
     pub file: FoundFile,
-    /// Newer files that were passed over because they are not complete, as sentences.
+    /// The warnings about its choice, such as newer files that were skipped.
     pub passed_over: Vec<String>,
+    /// The notes about its choice.
+    pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
     /// Absent for a plain file on a disk, which is read where it is.
     temporary: Option<OutFile>,
 }
 
-etcdr_schemas::has_notices!(FetchedFile { passed_over: Warning });
+etcdr_schemas::has_notices!(FetchedFile { passed_over: Warning, notes: Note });
 
 impl FetchedFile {
     /// Where its bytes can be read as long as this exists.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         let temporary = self.temporary.as_ref().map(OutFile::now_at);
-        temporary.or_else(|| self.file.listed.path.clone()).unwrap_or_default()
+        temporary.or_else(|| self.file.dated.listed.path.clone()).unwrap_or_default()
     }
 
     /// Verifies it, from level `content` on.
@@ -107,7 +107,6 @@ impl Fetcher<'_> {
         loop {
             let file = all.find(name)?.clone();
             file.check()?;
-            let is_other = |other: &&FoundFile| other.facts.id != file.facts.id;
             match self.fetch(&file).await {
                 Err(Error::UnusableFile {
                     state: state @ FileState::Incomplete, reason, ..
@@ -115,14 +114,7 @@ impl Fetcher<'_> {
                     let same = all.files.iter_mut().filter(|one| one.facts.id == file.facts.id);
                     same.for_each(|one| one.mark(state, reason.clone()));
                 }
-                Ok(fetched) if name.is_latest() || name.is_now() => {
-                    let newer = all.files.iter().take_while(is_other).take(RECENT);
-                    let why = newer.filter_map(|one| one.check().err());
-                    let passed_over =
-                        why.map(|error| NoticeKind::ExternalSkipped.with(error.to_string()));
-                    return Ok(fetched.with_notices(passed_over));
-                }
-                other => return other,
+                fetched => return Ok(fetched?.with_notices(all.choice_notices(name, &file))),
             }
         }
     }
@@ -131,8 +123,9 @@ impl Fetcher<'_> {
     /// object appears when it is whole.
     pub async fn mark_incomplete(&self, all: &mut ClusterFiles) {
         for file in &mut all.files {
-            let young = state_of_short(&file.listed, self.repository.now) == FileState::Incomplete;
-            if !young || file.listed.path.is_none() {
+            let young =
+                state_of_short(&file.dated.listed, self.repository.now) == FileState::Incomplete;
+            if !young || file.dated.listed.path.is_none() {
                 break;
             }
             match self.fetch(file).await {
@@ -150,7 +143,7 @@ impl Fetcher<'_> {
     pub async fn fetch(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
         file.check()?;
         let fetched = self.plain(file).await;
-        if self.repository.folder.has_changed(&file.listed).await {
+        if self.repository.folder.has_changed(&file.dated.listed).await {
             let reason = "it was written or deleted while it was read".to_owned();
             return Err(file.unusable(FileState::Incomplete, reason));
         }
@@ -158,13 +151,14 @@ impl Fetcher<'_> {
     }
 
     async fn plain(&self, file: &FoundFile) -> Result<FetchedFile, Error> {
-        let temporary = match file.listed.path {
+        let temporary = match file.dated.listed.path {
             Some(_) => None,
             None => Some(self.download(file).await?),
         };
         let stored = FetchedFile {
             file: file.clone(),
             passed_over: Vec::new(),
+            notes: Vec::new(),
             notices: Vec::new(),
             temporary,
         };
@@ -185,8 +179,8 @@ impl Fetcher<'_> {
 
     async fn download(&self, file: &FoundFile) -> Result<OutFile, Error> {
         let mut out = self.temporary(file, "stored")?;
-        let mut chunks = self.repository.folder.download(&file.listed).await?;
-        self.progress.begin("downloading", Some(file.listed.size));
+        let mut chunks = self.repository.folder.download(&file.dated.listed).await?;
+        self.progress.begin("downloading", Some(file.dated.listed.size));
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk?;
             self.progress.advance(chunk.len() as u64);
@@ -208,15 +202,14 @@ impl Fetcher<'_> {
             Error::Engine(EngineError::Length { expected, actual }) => actual < expected,
             _ => false,
         };
-        let state = state_of_short(&file.listed, self.repository.now);
+        let state = state_of_short(&file.dated.listed, self.repository.now);
         match error {
             // To age, a chunk that is cut looks like one that was changed.
             Error::Repository(Damaged { reason, .. }) if file.facts.form == "age" => {
                 file.unusable(state, reason)
             }
-            _ if ends_early => {
-                file.unusable(state, format!("it ends early, after {} bytes", file.listed.size))
-            }
+            _ if ends_early => file
+                .unusable(state, format!("it ends early, after {} bytes", file.dated.listed.size)),
             Error::Repository(NoIdentity { .. } | WrongIdentity { .. }) => {
                 Error::LockedFile(file.facts.name.clone())
             }

@@ -1,33 +1,31 @@
-//! Decides from a listing and the first bytes of a file what it is, and when it was taken. Pure.
+//! Decides from a listing and the first bytes of a file what it is. Pure.
 
-use chrono::{DateTime, NaiveTime, TimeDelta, Utc};
-use etcdr_repository::newest::SKEW;
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::unpack::{Content, Head, ListedFile};
 use etcdr_restore_engine::bolt::Meta;
-use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};
+use etcdr_schemas::report::{FileState, SnapshotFile};
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::names::{self, NamedTime};
-use crate::import::TakenAt;
+use super::dating::DatedFile;
+use super::names;
 
 /// For so long after its last byte, a file that ends early counts as still being written.
 const WRITING: TimeDelta = TimeDelta::minutes(10);
 
-/// The file as a snapshot; `None` for what is none, and is not named like one.
-pub(super) fn identify(file: &ListedFile, head: &Head, now: DateTime<Utc>) -> Option<SnapshotFile> {
-    let db_size = match &head.content {
-        Content::Bytes(bytes) => Meta::parse(bytes).and_then(|meta| meta.database_size()),
-        _ => None,
-    };
-    if db_size.is_none() && !is_expected(file, head) {
-        return None;
-    }
+/// Whether a file is a snapshot, or is named or packed like one.
+pub(super) fn is_snapshot(file: &ListedFile, head: &Head) -> bool {
+    database_size(head).is_some() || is_expected(file, head)
+}
+
+/// Describes a file as a snapshot.
+pub(super) fn describe(dated: &DatedFile, head: &Head, now: DateTime<Utc>) -> SnapshotFile {
+    let (file, db_size) = (&dated.listed, database_size(head));
     let (state, reason) = fault(file, head, db_size, now).unzip();
-    let (taken_at, time_from) = taken(file, head.time, now).unzip();
+    let (taken_at, time_from) = dated.taken(head, now).unzip();
     let time = taken_at.unwrap_or_default();
     let hash = names::hash(&format!("{} {} {}", file.name, file.size, time.timestamp()));
     let form = db_size.map(|_| "db").into_iter().chain(head.layers.iter().rev().copied());
-    Some(SnapshotFile {
+    SnapshotFile {
         id: SnapshotId::new(time, Revision(0), hash),
         name: file.name.clone(),
         size: file.size,
@@ -38,12 +36,21 @@ pub(super) fn identify(file: &ListedFile, head: &Head, now: DateTime<Utc>) -> Op
         state: state.unwrap_or(FileState::Listed),
         reason,
         proven_at: None,
-    })
+    }
+}
+
+fn database_size(head: &Head) -> Option<u64> {
+    match &head.content {
+        Content::Bytes(bytes) => Meta::parse(bytes)?.database_size(),
+        _ => None,
+    }
 }
 
 /// Whether a file counts though its first bytes show no database.
 fn is_expected(file: &ListedFile, head: &Head) -> bool {
-    let of_etcd = |entry: &str| entry.contains("member/") || entry.ends_with("etcd/");
+    let of_etcd = |entry: &str| {
+        entry.contains("member/") || entry.ends_with("etcd/") || entry.ends_with(".rkestate")
+    };
     let failed_download =
         file.size == 0 || head.layers.is_empty() && matches!(head.content, Content::Other(_));
     names::is_named(&file.name)
@@ -72,6 +79,10 @@ fn fault(
         _ if head.entry.is_some() => None,
         (Content::Unsupported(why), _) => Some((FileState::Unreadable, why.clone())),
         (Content::Other(what), _) => Some((FileState::Damaged, what.clone())),
+        // Gardener's LZW has no magic number.
+        (Content::Bytes(_), _) if file.name.trim_end_matches(".final").ends_with(".Z") => {
+            Some((FileState::Unreadable, "LZW compression is not supported".to_owned()))
+        }
         (Content::Bytes(_), _) => {
             Some((FileState::Damaged, "it does not begin as a database of etcd".to_owned()))
         }
@@ -81,50 +92,4 @@ fn fault(
 /// What a file is that ends early.
 pub(super) fn state_of_short(file: &ListedFile, now: DateTime<Utc>) -> FileState {
     if (now - file.modified).abs() < WRITING { FileState::Incomplete } else { FileState::Damaged }
-}
-
-/// When a file was taken: the first of its times that can be right.
-pub(super) fn taken(
-    file: &ListedFile,
-    recorded: Option<DateTime<Utc>>,
-    now: DateTime<Utc>,
-) -> Option<(DateTime<Utc>, TimeSource)> {
-    let possible = |time: &DateTime<Utc>| TakenAt::of_file(Some(*time), now) != TakenAt::Unknown;
-    let written = Some(file.modified).filter(possible);
-    let named = names::time(&file.name).and_then(|named| match named {
-        NamedTime::Exact(time) => Some(time),
-        // Then the other times tell the hour, too.
-        NamedTime::Day(day) if day == file.modified.date_naive() => None,
-        NamedTime::Day(day) => Some(day.and_time(NaiveTime::MIN).and_utc()),
-    });
-    // Nothing is taken after it was written: such a time is a local one, east of Greenwich.
-    let fits = |time: &DateTime<Utc>| possible(time) && written.is_none_or(|at| *time <= at + SKEW);
-    [(named, TimeSource::Name), (recorded, TimeSource::Metadata), (written, TimeSource::Object)]
-        .into_iter()
-        .find_map(|(time, source)| Some((time.filter(fits)?, source)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_time_counts_that_can_be_right() {
-        use TimeSource::{Metadata, Name, Object};
-        let at = |hour: i64| DateTime::from_timestamp(1_713_484_800 + hour * 3600, 0).unwrap();
-        for (name, recorded, written, expected) in [
-            ("2024-04-19T01:00.db", Some(2), 3, Some((1, Name))),
-            ("a.db", Some(2), 3, Some((2, Metadata))),
-            ("a.db", Some(-400_000), 3, Some((3, Object))),
-            ("2024-04-19T05:00.db", None, 3, Some((3, Object))),
-            ("2024-04-19.db", None, 3, Some((3, Object))),
-            ("2024-04-18.db", None, 3, Some((-24, Name))),
-            ("2024-04-19T01:00.db", None, -400_000, Some((1, Name))),
-            ("2099-01-01.db", None, 100, None),
-        ] {
-            let file = ListedFile { modified: at(written), name: name.into(), size: 1, path: None };
-            let expected = expected.map(|(hour, source)| (at(hour), source));
-            assert_eq!(taken(&file, recorded.map(at), at(12)), expected, "{name}");
-        }
-    }
 }

@@ -1,8 +1,11 @@
-//! What the name of a file says: whether a snapshot is expected in it, when it was taken, and which
-//! cluster it belongs to. Pure.
+//! What the name of a file implies: whether a snapshot is expected in it, and which cluster and
+//! series it belongs to. Pure.
 
-use chrono::{DateTime, NaiveDate, NaiveTime, TimeDelta, Utc};
+use std::ops::Range;
+
 use etcdr_schemas::{ClusterName, Sha256Digest};
+
+use super::stamps::{self, Layout, YEARS};
 
 /// Endings under which etcdctl, rclone and others write a file until it is whole.
 const UNFINISHED: [&str; 3] = [".part", ".partial", ".tmp"];
@@ -10,7 +13,7 @@ const PACKED: [&str; 10] =
     [".age", ".gpg", ".zst", ".zlib", ".gz", ".xz", ".bz2", ".zip", ".tgz", ".tar"];
 const DATABASES: [&str; 4] = [".db", ".snap", ".snapshot", ".backup"];
 /// Endings of what lies beside snapshots.
-const OTHERS: [&str; 16] = [
+const OTHERS: [&str; 17] = [
     ".asc",
     ".conf",
     ".json",
@@ -20,6 +23,7 @@ const OTHERS: [&str; 16] = [
     ".md5",
     ".meta",
     ".minisig",
+    ".rkestate",
     ".sh",
     ".sha256",
     ".sha256sum",
@@ -38,15 +42,65 @@ pub(super) fn is_named(name: &str) -> bool {
     if hidden || name.contains("member/") && !name.ends_with("/db") {
         return false;
     }
-    let whole = without(name.rsplit('/').next().unwrap_or_default(), &UNFINISHED);
+    let whole = without(base(&name), &UNFINISHED);
     let inner = without(whole, &PACKED);
-    let like_k3s = inner.rsplit_once('-').is_some_and(|(_, end)| unix_time(end).is_some());
+    let stamp = stamps::parse(inner).into_iter().next();
+    let like_k3s =
+        stamp.as_ref().is_some_and(|it| it.layout == Layout::Unix && it.span.end == inner.len());
+    // Bitnami's `db-DATE_TIME` and RKE's `TIME_etcd` have no extension.
+    let dated = stamp.and_then(|it| inner.get(it.span.end..)).is_some_and(|end| !end.contains('.'));
     let expected = inner == "db"
         || like_k3s
+        || dated && words(inner).any(|word| ["db", "etcd"].contains(&word))
+        || is_of_gardener(whole, "full")
+        || is_of_rancher(inner)
         || ends_with(inner, &DATABASES)
         || inner.contains("snapshot")
         || inner != whole && (inner.contains("etcd") || inner.contains("backup"));
     expected && !ends_with(inner, &OTHERS)
+}
+
+/// Whether the listing keeps this file however many others there are.
+pub(super) fn is_named_or_delta(name: &str) -> bool {
+    is_named(name) || is_delta(name)
+}
+
+/// Whether it is a delta snapshot of Gardener: watch events as JSON, and not a database.
+pub(super) fn is_delta(name: &str) -> bool {
+    is_of_gardener(base(name), "incr")
+}
+
+/// Whether it is k3s's metadata, which has the name of its snapshot, or a chunk of an upload by
+/// Gardener, which is below the name of its snapshot.
+pub(super) fn is_internal(name: &str) -> bool {
+    name.rsplit('/').skip(1).any(|folder| {
+        folder == ".metadata" || is_of_gardener(folder, "full") || is_of_gardener(folder, "incr")
+    })
+}
+
+/// Whether the name is that of a file that tools write beside snapshots, such as a checksum,
+/// OpenShift's static pod resources, or the WAL of a data directory.
+pub(super) fn is_companion(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    ends_with(without(&name, &PACKED), &OTHERS)
+        || base(&name).starts_with("static_kuberesources_")
+        || name.contains("member/")
+        || name.contains("control/")
+}
+
+/// `Full-00000000-00000012-1713498563`, perhaps followed by `.gz` and `.final`.
+fn is_of_gardener(name: &str, kind: &str) -> bool {
+    let mut fields = name.split('.').next().unwrap_or_default().split('-');
+    let is_number = |field: &str| field.len() >= 8 && field.parse::<u64>().is_ok();
+    fields.next().is_some_and(|first| first.eq_ignore_ascii_case(kind))
+        && fields.clone().count() == 3
+        && fields.all(is_number)
+}
+
+/// `c-7w8nc-rs-s45pk_TIME`: a cluster ID, then recurring or manual, local or S3.
+fn is_of_rancher(name: &str) -> bool {
+    let mut fields = name.split('-');
+    fields.next() == Some("c") && matches!(fields.nth(1), Some("rl" | "rs" | "ml" | "ms"))
 }
 
 /// Whether its writer will give it another name when it is whole. rsync hides it until then.
@@ -57,6 +111,14 @@ pub(super) fn is_unfinished(name: &str) -> bool {
 /// Whether the name says that it is compressed, encrypted or an archive.
 pub(super) fn is_packed(name: &str) -> bool {
     ends_with(name, &PACKED)
+}
+
+fn base(name: &str) -> &str {
+    name.rsplit('/').next().unwrap_or(name)
+}
+
+fn words(name: &str) -> impl DoubleEndedIterator<Item = &str> {
+    name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty())
 }
 
 fn ends_with(name: &str, endings: &[&str]) -> bool {
@@ -70,7 +132,7 @@ fn without<'a>(name: &'a str, endings: &[&str]) -> &'a str {
 /// The cluster of a file: its folders, up to the first one that is made for each backup.
 pub(super) fn cluster(name: &str) -> ClusterName {
     let is_year = |part: &str| part.len() == 4 && part.parse().is_ok_and(|y| YEARS.contains(&y));
-    let lasts = |part: &&str| *part != "member" && !is_year(part) && time_in(part).is_none();
+    let lasts = |part: &&str| *part != "member" && !is_year(part) && stamps::parse(part).is_empty();
     let folder = name.rsplit_once('/').map_or("", |(folder, _)| folder);
     let text = folder.split('/').take_while(lasts).collect::<Vec<_>>().join(".");
     if text.is_empty() {
@@ -89,67 +151,69 @@ pub(super) fn hash(text: &str) -> u32 {
     digest.as_bytes().first_chunk().map_or(0, |first| u32::from_be_bytes(*first))
 }
 
-// Times in names.
+// Files that are named alike.
 
-/// From etcd's first year on.
-const YEARS: std::ops::Range<i32> = 2013..2100;
-
-/// A time in a name. Without a zone it is UTC.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NamedTime {
-    Exact(DateTime<Utc>),
-    Day(NaiveDate),
+/// The name with `#` for each number.
+pub(super) fn shape(name: &str) -> String {
+    let mut shape = String::new();
+    for character in name.chars() {
+        if !character.is_ascii_digit() {
+            shape.push(character);
+        } else if !shape.ends_with('#') {
+            shape.push('#');
+        }
+    }
+    shape
 }
 
-/// The time in the name of a file, else in those of its folders.
-pub(super) fn time(name: &str) -> Option<NamedTime> {
-    name.rsplit('/').find_map(time_in).or_else(|| time_in(name))
+/// Identifies the node or job that wrote a file: the words of its name, without the timestamp at
+/// `stamp` and without whatever else changes from one backup to the next.
+pub(super) fn series(name: &str, stamp: &Range<usize>) -> String {
+    let before = base(name.get(..stamp.start).unwrap_or_default());
+    if is_scheduled_by_k3s(name) {
+        return before.to_owned();
+    }
+    let after = without(name.get(stamp.end..).unwrap_or_default(), &UNFINISHED);
+    let after = without(without(without(after, &[".final"]), &PACKED), &DATABASES);
+
+    // Pods and Rancher's backups end in five random characters of this alphabet.
+    let is_random = |word: &&str| {
+        word.len() == 5 && word.chars().all(|c| "bcdfghjklmnpqrstvwxz2456789".contains(c))
+    };
+    let is_counter = |word: &&str| {
+        let digits = word.trim_start_matches('v');
+        digits.len() >= 4 && digits.chars().all(|c| c.is_ascii_digit())
+    };
+    let mut all: Vec<_> = words(before).collect();
+    all.pop_if(|last| is_random(last));
+    all.extend(words(after));
+    all.retain(|word| !is_counter(word));
+    all.join("-")
 }
 
-/// The last one counts: the name of a node, which may hold a date, comes before it.
-fn time_in(text: &str) -> Option<NamedTime> {
-    let digit = |c: char| c.is_ascii_digit();
-    let starts = text.rmatch_indices(digit).filter_map(|(at, _)| text.split_at_checked(at));
-    starts.filter(|(before, _)| !before.ends_with(digit)).find_map(|(_, rest)| {
-        let digits = rest.split(|c| !digit(c)).next()?;
-        unix_time(digits).map(NamedTime::Exact).or_else(|| calendar_time(rest))
-    })
+/// Whether it is `etcd-snapshot-NODE-UNIXTIME`, as k3s and RKE2 name scheduled snapshots.
+pub(super) fn is_scheduled_by_k3s(name: &str) -> bool {
+    let inner = without(base(name), &PACKED);
+    inner.starts_with("etcd-snapshot-")
+        && stamps::parse(inner).iter().any(|stamp| stamp.layout == Layout::Unix)
 }
 
-/// Seconds since 1970, as k3s and RKE2 write them. From 2013000000 on, the digits are a date.
-fn unix_time(digits: &str) -> Option<DateTime<Utc>> {
-    let seconds = digits.parse().ok().filter(|at| (1_356_998_400..2_013_000_000).contains(at))?;
-    DateTime::from_timestamp(seconds, 0)
+/// Whether a series has the name of snapshots that are taken by hand.
+pub(super) fn is_manual(series: &str) -> bool {
+    let by_hand = ["before", "demand", "dirty", "manual", "upgrade"];
+    let series = series.to_ascii_lowercase();
+    words(&series).any(|word| by_hand.contains(&word))
+        || series.starts_with("rke-etcd-snapshot")
+        || is_of_rancher(&series) && (series.ends_with("-ml") || series.ends_with("-ms"))
 }
 
-/// Year, month, day, and perhaps a time of day, with or without separators.
-fn calendar_time(mut text: &str) -> Option<NamedTime> {
-    let rest = &mut text;
-    let year = number(rest, 4)?.try_into().ok().filter(|year| YEARS.contains(year))?;
-    let day = NaiveDate::from_ymd_opt(year, number(rest, 2)?, number(rest, 2)?)?;
-    let clock = number(rest, 2).and_then(|hour| {
-        let minute = number(rest, 2).unwrap_or(0);
-        NaiveTime::from_hms_opt(hour, minute, number(rest, 2).unwrap_or(0))
-    });
-    let Some(clock) = clock else { return Some(NamedTime::Day(day)) };
-    Some(NamedTime::Exact(day.and_time(clock).and_utc() - zone(rest).unwrap_or_default()))
-}
-
-/// `+0200`, `+02:00` or `-05:00`; `-0500` may be a counter.
-fn zone(text: &str) -> Option<TimeDelta> {
-    let west = text.strip_prefix('-').filter(|rest| rest.get(2..3) == Some(":"));
-    let rest = &mut text.strip_prefix('+').or(west)?;
-    let offset = TimeDelta::minutes((number(rest, 2)? * 60 + number(rest, 2)?).into());
-    Some(if west.is_some() { -offset } else { offset })
-}
-
-/// Takes so many digits, after at most one separator.
-fn number(text: &mut &str, digits: usize) -> Option<u32> {
-    let rest = text.strip_prefix(['-', '_', ':', '.', '/', ' ', 'T']).unwrap_or(text);
-    let (number, rest) = rest.split_at_checked(digits)?;
-    let number = number.parse().ok().filter(|_| !number.starts_with('+'))?;
-    *text = rest;
-    Some(number)
+/// Whether two series look like one job on two nodes: they differ in one word, which does not name
+/// a longer period.
+pub(super) fn are_peers(series: &str, other: &str) -> bool {
+    let periods = ["weekly", "monthly", "yearly"];
+    words(series).count() == words(other).count()
+        && words(series).zip(words(other)).filter(|(own, its)| own != its).count() == 1
+        && !words(series).any(|word| periods.contains(&word))
 }
 
 #[cfg(test)]
@@ -157,22 +221,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_tell_time_and_cluster() {
-        let exact = Some(NamedTime::Exact("2024-04-19T03:49:23Z".parse().unwrap()));
-        let day = Some(NamedTime::Day("2024-04-19".parse().unwrap()));
-        for (name, at, of) in [
-            ("on-demand-ip-172-31-23-173-1713498563", exact, "default"),
-            ("eu/shop/etcd-snapshot-node-20200101-1713498563.zip", exact, "eu.shop"),
-            ("main/2024-04-19T03:49:23Z-000017/etcd.backup.gz", exact, "main"),
-            ("prod-2024-04-19T05:49:23+02:00.snap.zst.age", exact, "default"),
-            ("prod-2024-04-18T22:49:23-05:00.snap", exact, "default"),
-            ("snapshot_2024-04-19_034923.db", exact, "default"),
-            ("etcd-20240419034923.tar.gz", exact, "default"),
-            ("a/2024/04/19/etcd.db", day, "a"),
-            ("a/copy-20240419/member/snap/db", day, "a"),
-            ("17/etcd-3.5.30-99999999.db", None, "17"),
+    fn the_names_of_each_tool_are_expected_and_belong_to_their_folder() {
+        for (name, of) in [
+            ("on-demand-ip-172-31-23-173-1713498563", "default"),
+            ("eu/shop/etcd-snapshot-node-20200101-1713498563.zip", "eu.shop"),
+            ("main/2024-04-19T03:49:23Z-000017/etcd.backup.gz", "main"),
+            ("prod-2024-04-19T05:49:23+02:00.snap.zst.age", "default"),
+            ("snapshot_2024-04-19_034923.db", "default"),
+            ("etcd-20240419034923.tar.gz", "default"),
+            ("db-2024-04-19_03-49", "default"),
+            ("2024-04-19T03:49:23Z_etcd", "default"),
+            ("c-7w8nc-rs-s45pk_2024-04-19T03:49:23Z.zip", "default"),
+            ("v2/Full-00000000-00000012-1713498563.gz.final", "v2"),
+            ("a/2024/04/19/etcd.db", "a"),
+            ("a/19-04-2024/etcd.db", "a"),
+            ("a/copy-20240419/member/snap/db", "a"),
+            ("17/etcd-3.5.30-99999999.db", "17"),
         ] {
-            assert_eq!((time(name), cluster(name).as_str()), (at, of), "{name}");
+            assert_eq!(cluster(name).as_str(), of, "{name}");
             assert!(is_named(name), "{name}");
         }
         assert_ne!(cluster("ä/a.db"), cluster("ö/a.db"));
@@ -186,6 +252,8 @@ mod tests {
             "main/2024-04-19T03:49:23Z-000017/_etcd_backup.meta",
             "snapshot.db.sha256",
             "etcd-backup.log.gz",
+            "etcd-2024-04-19.out",
+            "snapshot.rkestate",
             "static_kuberesources_2024-04-19_034923.tar.gz",
             "member/snap/0000000000000002-0000000000002711.snap",
         ] {
@@ -196,7 +264,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn any_name_has_a_cluster_that_is_no_path(name in "(20[0-9]{2}|[0-9]{2}|[-+:/T]|.){0,40}") {
-            let _ = (time(&name), is_named(&name));
+            let _ = (is_named(&name), stamps::parse(&name).first().map(|it| series(&name, &it.span)));
             assert!(!cluster(&name).as_str().contains('/'));
         }
     }

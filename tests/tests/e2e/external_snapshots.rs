@@ -4,7 +4,10 @@
 //! the rules that they document.
 
 mod all_clusters;
+mod freshness;
+mod layouts;
 mod monitor_only;
+mod times;
 
 use std::ffi::OsStr;
 use std::fs;
@@ -51,10 +54,23 @@ fn put(folder: &Path, name: impl AsRef<Path>, bytes: &[u8]) -> PathBuf {
     path
 }
 
+/// Writes a file with this modification time, in Unix seconds.
+fn put_at(folder: &Path, name: &str, bytes: &[u8], time: u64) {
+    set_modified(&put(folder, name, bytes), time);
+}
+
+fn set_modified(path: &Path, time: u64) {
+    fs::File::open(path).unwrap().set_modified(UNIX_EPOCH + Duration::from_secs(time)).unwrap();
+}
+
 /// Makes a file one that was last written long ago.
 fn age(path: &Path) {
-    let written = UNIX_EPOCH + Duration::from_secs(THEN + 86_400);
-    fs::File::open(path).unwrap().set_modified(written).unwrap();
+    set_modified(path, THEN + 86_400);
+}
+
+/// The current time in Unix seconds.
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_secs()
 }
 
 /// What a shell script prints that finds the bytes in the file `db`.
@@ -68,17 +84,24 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     packed("gzip -1nc db", bytes)
 }
 
-/// One deflated entry with its sizes behind it, as Go's archive/zip writes it for k3s.
-fn zip(name: &str, bytes: &[u8]) -> Vec<u8> {
-    let gzip = gzip(bytes);
-    let (deflated, trailer) = gzip[10..].split_at(gzip.len() - 18);
+/// Deflated entries with their sizes behind them, as Go's archive/zip writes them for k3s and RKE.
+fn zip(entries: &[(&str, &[u8])]) -> Vec<u8> {
     let long = |number: usize| u32::try_from(number).unwrap().to_le_bytes();
-    let sums = [&trailer[..4], &long(deflated.len()), &trailer[4..]].concat();
-    let (how, name, length) = (b"\x14\0\x08\0\x08\0\0\0\0\0", name.as_bytes(), long(name.len()));
-    let local = [&b"PK\x03\x04"[..], how, &[0; 12], &length, name, deflated, b"PK\x07\x08", &sums];
-    let central = [&b"PK\x01\x02\x14\0"[..], how, &sums, &length, &[0; 14], name].concat();
-    let (local, end) = (local.concat(), b"PK\x05\x06\0\0\0\0\x01\0\x01\0");
-    [&local[..], &central, end, &long(central.len()), &long(local.len()), &[0; 2]].concat()
+    let how = b"\x14\0\x08\0\x08\0\0\0\0\0";
+    let (mut local, mut central) = (Vec::new(), Vec::new());
+    for (name, bytes) in entries {
+        let gzip = gzip(bytes);
+        let (deflated, trailer) = gzip[10..].split_at(gzip.len() - 18);
+        let sums = [&trailer[..4], &long(deflated.len()), &trailer[4..]].concat();
+        let (name, length, at) = (name.as_bytes(), long(name.len()), long(local.len()));
+        central
+            .extend([&b"PK\x01\x02\x14\0"[..], how, &sums, &length, &[0; 10], &at, name].concat());
+        local.extend([&b"PK\x03\x04"[..], how, &[0; 12], &length, name, deflated].concat());
+        local.extend([&b"PK\x07\x08"[..], &sums].concat());
+    }
+    let count = &long(entries.len())[..2];
+    let end = [&b"PK\x05\x06\0\0\0\0"[..], count, count, &long(central.len()), &long(local.len())];
+    [&local[..], &central, &end.concat(), &[0; 2]].concat()
 }
 
 fn flipped(mut bytes: Vec<u8>) -> Vec<u8> {
@@ -108,6 +131,11 @@ fn rows(list: &Value, fields: &[&str]) -> Vec<String> {
         cells.map(text).collect::<Vec<_>>().join(" ")
     };
     list.as_array().unwrap().iter().map(row).collect()
+}
+
+/// The codes of the notices in a report.
+fn codes(report: &Value) -> Vec<String> {
+    report.get("notices").map(|notices| rows(notices, &["code"])).unwrap_or_default()
 }
 
 #[test]
@@ -151,7 +179,7 @@ fn a_bucket_of_k3s_and_kops_that_may_only_be_read_is_proven() {
     let config = "etcd: none\nrepositories: [{name: k3s, url: 's3://backups/k3s', files: true}]";
     fs::write(place.path("etcdr.yaml"), config).unwrap();
     let (bucket, bytes, name) = (s3.bucket(), snapshot(), format!("etcd-snapshot-server-1-{THEN}"));
-    put(&bucket, format!("k3s/{name}.zip"), &zip(&name, &bytes));
+    put(&bucket, format!("k3s/{name}.zip"), &zip(&[(&name, &bytes)]));
     put(&bucket, format!("k3s/.metadata/{name}.zip"), b"{\"cluster\": \"a\"}");
     put(&bucket, format!("k3s/on-demand-ä %41#+-{}", THEN - 60), &bytes);
     put(&bucket, "k3s/line\nfeed", b"");
@@ -189,7 +217,7 @@ fn files_are_known_by_their_content_and_copied_once() {
         ("c", fs::read(&Source::of(versions::newest()).raw).unwrap(), "db object"),
         ("d.txt", packed(&format!("touch -d @{THEN} db; gzip -1c db"), &bytes), "db.gz metadata"),
         ("e", packed("zstd -qc db", &bytes), "db.zst object"),
-        ("f", zip("x", &bytes), "db.zip object"),
+        ("f", zip(&[("x", &bytes)]), "db.zip object"),
         ("g", packed(directory, &bytes), "tar.gz object"),
         ("h", packed(&format!("age -r {} db", place.recipient()), &bytes), "age object"),
     ];
@@ -268,7 +296,7 @@ fn damage_of_each_kind_is_found_and_named() {
         ("page.zip", b"<html><h1>502 Bad Gateway</h1></html>".to_vec(), "web page"),
         ("cut.db", half(&bytes), "it ends after"),
         ("cut.db.gz", half(&gzip(&bytes)), "ends early"),
-        ("cut.db.zip", half(&zip("db", &bytes)), "ends early"),
+        ("cut.db.zip", half(&zip(&[("db", &bytes)])), "ends early"),
         ("flipped.db", flipped(bytes.clone()), "digest"),
         ("flipped.db.gz", flipped(gzip(&bytes)), "cannot be unpacked"),
         ("torn.db", torn, "page"),
@@ -306,7 +334,7 @@ fn a_file_that_is_being_written_is_not_complete_yet_and_not_damaged() {
     put(&folder, &whole, &bytes);
     let encrypted = packed(&format!("age -r {} db", place.recipient()), &bytes);
     let forms =
-        [Vec::new(), gzip(&bytes), zip("a", &bytes), packed("zstd -qc db", &bytes), encrypted];
+        [Vec::new(), gzip(&bytes), zip(&[("a", &bytes)]), packed("zstd -qc db", &bytes), encrypted];
     for (later, form) in (THEN + 1..).zip(forms.iter().chain([&bytes])) {
         put(&folder, format!("a-{later}"), &half(form));
     }

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::{Work, trust};
+use etcdr_operations::{Work, files, trust};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Repository, unpack};
-use etcdr_schemas::ExitCode;
+use etcdr_restore_engine::check::v2_store::v2_keys_beside;
+use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use super::save::{StoringFlags, finish, remark};
 use crate::exit::CliError;
@@ -30,7 +31,7 @@ pub(in crate::commands) struct Args {
     file: PathBuf,
 
     /// When it was taken, as 2026-11-22T07:00:00Z or "2026-11-22 07:00" (UTC), or `unknown`
-    /// [default: when the file was last written]
+    /// [default: from the file's name or mtime]
     #[arg(long, value_name = "TIME", value_parser = taken_at)]
     taken_at: Option<TakenAtFlag>,
 
@@ -71,7 +72,7 @@ impl Args {
             Some(TakenAtFlag::Time(time)) => Ok(TakenAt::Said(time)),
             None => {
                 let modified = self.file.metadata().and_then(|file| file.modified()).ok();
-                Ok(TakenAt::of_file(modified.map(DateTime::from), now))
+                Ok(files::taken_at_of(&self.file, modified.map(DateTime::from), now))
             }
         }
     }
@@ -110,6 +111,7 @@ pub(in crate::commands) async fn store(
     let progress = progress::for_stderr(global.quiet);
     let saved = import::import(repository, request, Box::new(chunks), &context::now, &progress);
     let mut saved = saved.await.map_err(Failure::after(Work::Save))?;
+    saved.add_notices(v2_keys_beside(file));
     remark(global, Some(&mut saved), chosen).await;
     finish(global, saved, signed)
 }

@@ -140,15 +140,14 @@ fn remarks(snapshot: &SnapshotSummary) -> String {
 async fn list_files(global: &Global, files: &Files<'_>) -> Result<ExitCode> {
     let mut all = files.of(&global.cluster).await?;
     clusters::mark_files(&global.settings, &mut all, context::now()).await?;
-    let mut code = ExitCode::Done;
-    for file in all.complete() {
-        if let Err(error) = file.check() {
-            output::notice(&NoticeKind::ExternalUnusable.with(error.to_string()));
-            code = ExitCode::Warnings;
-        }
-    }
+    let unusable = all.complete().filter_map(|file| file.check().err());
+    let mut notes: Vec<_> =
+        unusable.map(|error| NoticeKind::ExternalUnusable.with(error.to_string())).collect();
+    notes.extend(all.skipped_notices(context::now()));
+    notes.extend(all.latest_time_conflict());
+    let code =
+        if notes.iter().any(Notice::is_warning) { ExitCode::Warnings } else { ExitCode::Done };
     let (repository, objects) = (files.repository.url(), files.repository.objects);
-    let mut notes = Vec::new();
     if all.files.is_empty() {
         notes.push(
             NoticeKind::ExternalNone
@@ -164,8 +163,16 @@ async fn list_files(global: &Global, files: &Files<'_>) -> Result<ExitCode> {
     let (cluster, files) = (all.cluster, all.files.into_iter().map(|file| file.facts).collect());
     output::print(
         global.output,
-        FileList { repository, cluster, files, objects, notes: Vec::new(), notices: Vec::new() }
-            .with_notices(notes),
+        FileList {
+            repository,
+            cluster,
+            files,
+            objects,
+            warnings: Vec::new(),
+            notes: Vec::new(),
+            notices: Vec::new(),
+        }
+        .with_notices(notes),
         |list| {
             let columns = [
                 ("ID", 0),

@@ -1,0 +1,95 @@
+//! Reports the objects of a cluster that could be backups but are not used. Pure.
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::newest::SKEW;
+use etcdr_repository::unpack::{Content, Head};
+use etcdr_schemas::report::FileState;
+use etcdr_schemas::{Notice, NoticeKind};
+
+use super::dating::DatedFile;
+use super::identify::state_of_short;
+use super::{ClusterFiles, FoundFile, RECENT};
+
+/// An object that is neither recognized as a snapshot nor known to be something else.
+#[derive(Debug, Clone)]
+pub(super) struct UnrecognizedFile {
+    name: String,
+    time: Option<DateTime<Utc>>,
+    /// Why its content does not rule out a backup, if it does not.
+    doubt: Option<String>,
+}
+
+impl UnrecognizedFile {
+    pub(super) fn new(file: &DatedFile, head: &Head, now: DateTime<Utc>) -> Self {
+        let doubt = match &head.content {
+            _ if file.listed.size == 0 && !file.stamps.is_empty() => Some("it is empty".to_owned()),
+            Content::Unsupported(reason) => Some(reason.clone()),
+            _ => None,
+        };
+        Self { name: file.listed.name.clone(), time: file.listed_time(now), doubt }
+    }
+}
+
+impl ClusterFiles {
+    /// Returns notices for the objects that could be backups but are not used: unrecognized
+    /// objects, delta snapshots, and unfinished files that are newer than every complete one.
+    #[must_use]
+    pub fn skipped_notices(&self, now: DateTime<Utc>) -> Vec<Notice> {
+        let is_unfinished = |file: &&FoundFile| file.facts.state == FileState::Incomplete;
+        let unfinished = self.files.iter().take_while(is_unfinished).take(RECENT).map(|file| {
+            let name = &file.facts.name;
+            if state_of_short(&file.dated.listed, now) == FileState::Incomplete {
+                NoticeKind::ExternalNotExamined.with(format!("{name} is still being written"))
+            } else {
+                NoticeKind::ExternalSkipped.with(format!("{name} was never finished"))
+            }
+        });
+        unfinished.chain(self.unrecognized_notices(self.complete().next(), None)).collect()
+    }
+
+    /// Returns warnings for the unusable files that are newer than `chosen`, up to `until`.
+    pub(super) fn passed_over(
+        &self,
+        chosen: &FoundFile,
+        until: Option<DateTime<Utc>>,
+    ) -> Vec<Notice> {
+        let newer = self.files.iter().take_while(|file| file.facts.id != chosen.facts.id);
+        let wanted = newer.filter(|file| until.is_none() || file.facts.taken_at <= until);
+        let errors = wanted.filter_map(|file| file.check().err()).take(RECENT);
+        errors.map(|error| NoticeKind::ExternalSkipped.with(error.to_string())).collect()
+    }
+
+    /// An object gets a warning if it may be a backup after `chosen`, up to `until`.
+    pub(super) fn unrecognized_notices(
+        &self,
+        chosen: Option<&FoundFile>,
+        until: Option<DateTime<Utc>>,
+    ) -> Vec<Notice> {
+        // What a backup job writes right after its snapshot is not a newer backup.
+        let after = chosen.and_then(|file| file.facts.taken_at).map(|time| time + SKEW);
+        let newer = self.unrecognized.iter().find_map(|file| {
+            let is_wanted = file.time > after && (until.is_none() || file.time <= until);
+            Some((&file.name, file.doubt.as_ref().filter(|_| is_wanted)?))
+        });
+        let newer = newer.map(|(name, doubt)| {
+            NoticeKind::ExternalSkipped
+                .with(format!("{name} may be a newer backup, and was skipped: {doubt}"))
+        });
+
+        let unrecognized = self.unrecognized.first().map(|newest| {
+            NoticeKind::ExternalUnrecognized.with(format!(
+                "{} object(s) were not recognized as snapshots; the newest is {}",
+                self.unrecognized.len(),
+                newest.name
+            ))
+        });
+        let deltas = (self.deltas > 0).then(|| {
+            NoticeKind::ExternalDeltasIgnored.with(format!(
+                "{} delta snapshot(s) of Gardener (Incr-…) are not read: a restore does not include \
+                 the changes after the full snapshot",
+                self.deltas
+            ))
+        });
+        [newer, unrecognized, deltas].into_iter().flatten().collect()
+    }
+}
