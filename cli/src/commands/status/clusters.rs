@@ -48,7 +48,7 @@ fn kinds() -> impl TypedValueParser<Value = ProblemKind> {
 impl ClustersFlags {
     /// Asks the stores. Gives the exit code, too.
     pub(super) async fn report(&self, global: &Global) -> Result<(ClustersReport, ExitCode)> {
-        let repositories = if global.has_typed_repository() {
+        let mut repositories = if global.has_typed_repository() {
             vec![(*global.settings).clone()]
         } else {
             clusters::repositories(&global.settings)
@@ -59,6 +59,7 @@ impl ClustersFlags {
         let (mut config, began) = (global.settings.config.clone(), context::now());
         if let Some(age) = self.max_age.map(Span) {
             (config.watch.target_age, config.watch.files_target_age) = (age, age);
+            repositories.iter_mut().for_each(|one| one.config.watch.files_target_age = age);
         }
         let surveys = clusters::survey(&repositories, !self.refresh, began).await;
         let mut report = clusters::report(&surveys, &config, context::now());
@@ -96,10 +97,17 @@ pub(super) fn human(report: &ClustersReport) -> String {
     let rows: Vec<_> = report.clusters.iter().map(|one| row(one, report.at)).collect();
     let mut lines = Vec::new();
     for one in &report.clusters {
-        // The columns explain these two.
+        // The columns explain these two, unless a notice is the cause.
         let plain = [ProblemKind::Stale, ProblemKind::Unproven];
         let others = one.problems.iter().filter(|found| !plain.contains(&found.kind));
-        lines.extend(others.map(|it| format!("{}/{}: {}", one.repository, one.cluster, it.text)));
+        let mut texts: Vec<_> = others.map(|found| &found.text).collect();
+        for notice in &one.notices {
+            if !texts.contains(&&notice.text) {
+                texts.push(&notice.text);
+            }
+        }
+        lines
+            .extend(texts.iter().map(|text| format!("{}/{}: {text}", one.repository, one.cluster)));
     }
     if lines.len() > MAX_EXPLAINED {
         let more = lines.split_off(MAX_EXPLAINED).len();
@@ -120,6 +128,8 @@ fn row(one: &ClusterStatus, now: DateTime<Utc>) -> [String; 8] {
     let mut kinds: Vec<_> = one.problems.iter().map(|found| found.kind).collect();
     kinds.dedup();
     let mut remarks: Vec<_> = kinds.into_iter().map(|kind| problem(kind).to_uppercase()).collect();
+    let is_idle = one.notices.iter().any(|notice| notice.is(NoticeKind::ExternalIdle));
+    remarks.extend(is_idle.then(|| "UNCHANGED".to_owned()));
     remarks.extend(one.unsigned.then(|| "unsigned".to_owned()));
     [
         one.repository.clone(),
