@@ -50,7 +50,7 @@ async fn try_compare(global: &Global, source: &str, selection: Selection) -> Res
     let newest_at =
         newest.moment.as_ref().and_then(|moment| moment.at).unwrap_or(newest.base.time());
     let same = Comparison { newest_revision: newest.revision(), newest_at, kinds: Vec::new() };
-    let restored = match NameOrFile::parse(source)? {
+    let restored = match NameOrFile::parse(global, source)? {
         NameOrFile::File(path) => KeySource::file(&PlainFile::open(global, &path).await?.path())?,
         NameOrFile::Name(name) => {
             let found = Located::find(&finder, &name).await?;

@@ -138,6 +138,11 @@ impl Args {
         if text.starts_with('@') && global.names_repository() {
             return Ok(times::name(text)?);
         }
+        if global.settings.config.repository.has_files()
+            && let Ok(name) = times::name(text)
+        {
+            return Ok(name);
+        }
         let name = text.parse().ok().filter(|_| global.names_repository());
         name.ok_or_else(|| {
             CliError {

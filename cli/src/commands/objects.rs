@@ -82,11 +82,11 @@ pub(super) enum NameOrFile {
 }
 
 impl NameOrFile {
-    pub(super) fn parse(text: &str) -> Result<Self> {
+    pub(super) fn parse(global: &Global, text: &str) -> Result<Self> {
         if Path::new(text).is_file() {
             return Ok(Self::File(text.into()));
         }
-        if text.contains('/') {
+        if text.contains('/') && !global.settings.config.repository.has_files() {
             let next = "Check the path. Of a data directory, it is member/snap/db.";
             return Err(CliError::usage(format!("there is no file {text}"), next).into());
         }
@@ -106,7 +106,7 @@ pub(super) struct OpenedKeys {
 impl OpenedKeys {
     /// Opens what a name or a path means.
     pub(super) async fn open(global: &Global, from: &str, moment: MomentFlags) -> Result<Self> {
-        match NameOrFile::parse(from)? {
+        match NameOrFile::parse(global, from)? {
             NameOrFile::File(path) => {
                 check(&path, from).await?;
                 let source = KeySource::file(&path)?;

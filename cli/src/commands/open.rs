@@ -148,7 +148,7 @@ impl Args {
         global: &Global,
         sandbox: &Path,
     ) -> Result<(Opened, Option<BuiltMoment>)> {
-        let name = match NameOrFile::parse(&self.from)? {
+        let name = match NameOrFile::parse(global, &self.from)? {
             NameOrFile::Name(name) => name,
             NameOrFile::File(path) => {
                 let identities = unpack::identities_for(&path, || global.identities())?;
