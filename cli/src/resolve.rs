@@ -31,7 +31,7 @@ impl MomentFlags {
 
 /// Parses a `NAME|FILE|DIR` argument. An existing path wins, except for a directory that is called
 /// like a relative name, such as `latest`, and is not a data directory.
-pub(crate) fn reference(argument: &Path) -> Result<Reference> {
+pub(crate) fn reference(global: &Global, argument: &Path) -> Result<Reference> {
     let text = argument.to_string_lossy();
     let is_relative_name = || text.parse().is_ok_and(|name: SnapshotName| name.is_relative());
     let is_namesake = argument.is_dir() && is_relative_name() && !argument.join(DATABASE).exists();
@@ -39,11 +39,17 @@ pub(crate) fn reference(argument: &Path) -> Result<Reference> {
         return Ok(Reference::Path(argument.to_owned()));
     }
 
-    if text.contains('/') {
+    // In a `files+` repository, the relative path of a file is a name too.
+    let name = times::name(&text);
+    let is_name = match &name {
+        Ok(name) => !name.is_file_name() || global.settings.config.repository.has_files(),
+        Err(_) => !text.contains('/'),
+    };
+    if !is_name {
         let what = format!("there is no file or directory {text}");
         return Err(CliError::usage(what, "Check the path.").into());
     }
-    Ok(Reference::Name(times::name(&text)?))
+    Ok(Reference::Name(name?))
 }
 
 /// The result of a lookup, after its notices were printed.

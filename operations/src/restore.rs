@@ -30,6 +30,7 @@ use crate::Clock;
 pub use crate::Error;
 use crate::archive::accounts::older_accounts;
 use crate::archive::{Finder, FoundMoment, LastChange, WrittenMoment};
+use crate::capture::v2_store::v2_keys_warning;
 pub use crate::resolve::BuildOptions;
 use crate::resolve::{StoredSnapshot, base_warnings};
 use crate::stop::{StopFlag, Stoppable};
@@ -101,7 +102,9 @@ async fn open_stored(finder: &Finder<'_>, snapshot: &StoredSnapshot) -> Result<O
             && Some(last.cluster_id) == manifest.cluster_id
             && last.revision > snapshot.id.revision()
     });
-    let notices = unproven(&highest).into_iter().chain(later.iter().map(newer_changes)).collect();
+    let notices =
+        [v2_keys_warning(&manifest), unproven(&highest), later.as_ref().map(newer_changes)];
+    let notices = notices.into_iter().flatten().collect();
     Ok(Opened { highest_seen, notices, ..opened })
 }
 
@@ -211,6 +214,7 @@ async fn open_written(
     let Finder { repository, cluster, .. } = *finder;
     let listing = repository.list(cluster).await?;
     let highest = repository.highest_revision(cluster, &listing).await?;
+    let base = repository.manifest(cluster, &moment.base).await?.manifest;
     let accounts =
         older_accounts(moment, written)?.map(|text| NoticeKind::RestoreOlderAuth.with(text));
     let (label, path) = (format!("@r{}", moment.revision), written.path());
@@ -226,7 +230,10 @@ async fn open_written(
         bytes,
         // Clients may have seen everything that the archive has.
         highest_seen: highest.revision.max(Some(moment.newest)),
-        notices: accounts.into_iter().chain(unproven(&highest)).collect(),
+        notices: [accounts, unproven(&highest), v2_keys_warning(&base)]
+            .into_iter()
+            .flatten()
+            .collect(),
         taken_at: moment.at,
     })
 }

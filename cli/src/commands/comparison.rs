@@ -49,7 +49,7 @@ async fn try_compare(global: &Global, source: &str, selection: Selection) -> Res
     // The restore itself reports the warnings about its source.
     let resolver = Lookup::new(global, MomentFlags::default()).resolver;
     let newest = resolver.find(&Reference::Name(SnapshotName::now())).await.result?;
-    let restored = resolver.find(&resolve::reference(Path::new(source))?).await.result?;
+    let restored = resolver.find(&resolve::reference(global, Path::new(source))?).await.result?;
 
     let newest_position = position(&newest).context("the repository has no snapshots")?;
     let (base, newest_revision, archived_at) = newest_position;

@@ -102,7 +102,7 @@ impl Args {
     fn reference(&self, global: &Global) -> Result<Reference> {
         let has_repository = global.names_repository();
         let is_time = self.target.to_string_lossy().starts_with('@');
-        match resolve::reference(&self.target) {
+        match resolve::reference(global, &self.target) {
             Ok(path @ Reference::Path(_)) => Ok(path),
             Ok(name) if has_repository => Ok(name),
             Err(error) if has_repository && is_time => Err(error),

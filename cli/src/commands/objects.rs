@@ -77,7 +77,7 @@ pub(super) async fn open_keys(
     from: &str,
     flags: MomentFlags,
 ) -> Result<(Keys, ExitCode)> {
-    let reference = resolve::reference(Path::new(from))?;
+    let reference = resolve::reference(global, Path::new(from))?;
     let lookup = Lookup::new(global, flags);
     lookup.check(&reference)?;
 

@@ -153,7 +153,8 @@ impl Args {
             scratch::file_in(sandbox)
         };
         let lookup = Lookup::new(global, self.moment);
-        let source = lookup.build(&resolve::reference(Path::new(&self.from))?, &file).await?.value;
+        let source =
+            lookup.build(&resolve::reference(global, Path::new(&self.from))?, &file).await?.value;
         Ok(restore::open_source(&lookup.resolver, source, false).await?)
     }
 }

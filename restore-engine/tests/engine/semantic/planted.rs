@@ -426,7 +426,7 @@ fn table() -> impl Iterator<Item = &'static Defect> {
 }
 
 /// Codes that other tests plant, with the place.
-const ELSEWHERE: [(&str, &str); 22] = [
+const ELSEWHERE: [(&str, &str); 23] = [
     // The file cannot be opened: database/defects.rs.
     ("bolt.meta.size", "database/defects.rs"),
     ("bolt.meta.root", "database/defects.rs"),
@@ -453,6 +453,8 @@ const ELSEWHERE: [(&str, &str); 22] = [
     ("snap.damaged", "inspect.rs"),
     ("directory.incomplete", "inspect.rs"),
     ("medium.unreadable", "inspect.rs"),
+    // Needs a member that serves the v2 API.
+    ("store.v2_keys", "../../../tests/tests/e2e/snapshot_save/v2_keys.rs"),
     // Needs four million leases: `too_many_leases_are_a_finding` in semantic/small_buckets.rs.
     ("lease.unchecked", "../../src/check/semantic/small_buckets.rs"),
 ];
