@@ -59,8 +59,9 @@ impl Connection {
         let target = Target::parse(&options.endpoint, options.has_tls_files())?;
         let auth = Auth::new(options)?;
         let tls = if target.is_tls() { Some(tls::config(options).await?) } else { None };
-        let dialer = Dialer::new(target.clone(), tls).ok_or_else(|| Error::Config {
-            what: format!("no certificate can name the host of {}", target.label),
+        let server_name = options.server_name.as_deref();
+        let dialer = Dialer::new(target.clone(), tls, server_name).ok_or_else(|| {
+            Error::Config { what: format!("no certificate can name the host of {}", target.label) }
         })?;
         let context = CallContext {
             endpoint: target.label.clone(),
@@ -273,8 +274,18 @@ pub(crate) struct Credentials {
 }
 
 impl Auth {
-    /// Takes `user` and `password`, or `name:password` in `user`, as etcdctl does.
+    /// Takes `user` and `password`, or `name:password` in `user`, as etcdctl does. A `token`
+    /// replaces both.
     pub(crate) fn new(options: &ConnectOptions) -> Result<Self, Error> {
+        if let Some(text) = &options.token {
+            secrets::remember(text);
+            let mut token: Token = text.parse().map_err(|_| Error::Config {
+                what: "cannot use the authentication token: it contains a control character".into(),
+            })?;
+            token.set_sensitive(true);
+            return Ok(Self { credentials: None, token: Mutex::new(Some(token)) });
+        }
+
         let credentials = match (options.user.as_deref(), options.password.as_deref()) {
             (None | Some(""), _) => None,
             (Some(name), Some(password)) => Some((name, password)),

@@ -53,13 +53,18 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 impl Dialer {
-    /// A dialer that speaks TLS when there is a configuration. `None` when the target's host is not
-    /// one that a certificate can name.
-    pub(crate) fn new(target: Target, tls: Option<Arc<ClientConfig>>) -> Option<Self> {
+    /// A dialer that speaks TLS when there is a configuration. The certificate must contain
+    /// `server_name`, or else the target's host. `None` when no certificate can contain that name.
+    pub(crate) fn new(
+        target: Target,
+        tls: Option<Arc<ClientConfig>>,
+        server_name: Option<&str>,
+    ) -> Option<Self> {
         let tls = match tls {
             None => None,
             Some(config) => {
-                let name = ServerName::try_from(target.host().to_owned()).ok()?;
+                let name = server_name.unwrap_or(target.host());
+                let name = ServerName::try_from(name.to_owned()).ok()?;
                 Some((TlsConnector::from(config), name))
             }
         };

@@ -29,6 +29,14 @@ pub enum Error {
         source: io::Error,
     },
 
+    /// DNS discovery found no endpoint.
+    #[error("cannot discover the etcd endpoints of {domain}: {reason}")]
+    Discovery {
+        /// The domain.
+        domain: String,
+        /// The failure of each lookup.
+        reason: String,
+    },
     /// No connection.
     #[error("cannot connect to etcd at {endpoint}: {reason}")]
     Connect {
@@ -266,6 +274,9 @@ impl Diagnose for Error {
             Self::Config { .. } => Diagnosis::permanent(Usage, NOT_ASKED, "correct the option"),
             Self::File { .. } => {
                 permanent("check the path and its permissions").with_safe(NOT_ASKED)
+            }
+            Self::Discovery { .. } => {
+                transient("check --discovery-srv and the domain's SRV records, or use --endpoints")
             }
             Self::Connect { .. } => transient(
                 "check that etcd runs, the host, and the port (2379 for clients, not 2380)",

@@ -49,6 +49,7 @@
 //! ```
 
 mod dial;
+mod discovery;
 mod options;
 mod tls;
 mod trust;
@@ -74,6 +75,7 @@ pub use client::Client;
 pub use client::{HashKvReply, Status};
 pub use cluster::free_urls;
 pub use cluster::{ClusterOptions, LocalCluster, MemberSpec, ServerTls, socket_peer_url};
+pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
 pub use lasting::{Holder, LastingMember, LastingStart, MemberStarter, become_member};
 pub use leftovers::{ask_to_end, databases_in_use, end_processes_in, runs};

@@ -223,8 +223,9 @@ impl Metrics {
             None
         };
         let label = target.label.clone();
-        let dialer = Dialer::new(target.clone(), tls).ok_or_else(|| Error::Config {
-            what: format!("no certificate can name the host of {label}"),
+        let server_name = options.server_name.as_deref().filter(|_| url.is_none());
+        let dialer = Dialer::new(target.clone(), tls, server_name).ok_or_else(|| {
+            Error::Config { what: format!("no certificate can name the host of {label}") }
         })?;
         let late = |_| Error::Timeout {
             endpoint: label.clone(),

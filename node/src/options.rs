@@ -28,6 +28,11 @@ pub struct ConnectOptions {
     pub user: Option<String>,
     /// Its password.
     pub password: Option<String>,
+    /// An authentication token, such as a JWT. It replaces `user` and `password`, and is never
+    /// renewed.
+    pub token: Option<String>,
+    /// The name that the server's certificate must contain, in place of the endpoint's host.
+    pub server_name: Option<String>,
     /// Time limit for connecting, TLS handshake included.
     pub dial_timeout: Duration,
     /// Time limit for a short call. Calls that walk the whole database (HashKV, defragment,
@@ -56,6 +61,8 @@ impl ConnectOptions {
             key: None,
             user: None,
             password: None,
+            token: None,
+            server_name: None,
             dial_timeout: Self::DIAL_TIMEOUT,
             command_timeout: Self::COMMAND_TIMEOUT,
             keepalive_time: Self::KEEPALIVE_TIME,

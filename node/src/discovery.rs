@@ -1,0 +1,59 @@
+//! Finds the client endpoints of a cluster in DNS SRV records, as `etcdctl --discovery-srv` does.
+
+mod message;
+mod resolver;
+
+use crate::error::Error;
+use resolver::Resolver;
+
+/// The SRV records that list a cluster's endpoints: `_etcd-client-ssl._tcp.DOMAIN` for those with
+/// TLS, and `_etcd-client._tcp.DOMAIN` for the others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SrvDiscovery {
+    /// The domain. The search list of `/etc/resolv.conf` applies unless it ends with a dot.
+    pub domain: String,
+    /// Distinguishes clusters in one domain: `_etcd-client-SUFFIX._tcp.DOMAIN`.
+    pub service_suffix: Option<String>,
+    /// Whether endpoints without TLS are left out.
+    pub requires_tls: bool,
+}
+
+impl SrvDiscovery {
+    /// Returns the URLs of the endpoints, those with TLS first. `query_id` should be random.
+    ///
+    /// # Errors
+    /// [`Error::Discovery`] when no endpoint is found.
+    pub async fn endpoints(&self, query_id: u16) -> Result<Vec<String>, Error> {
+        let resolver = Resolver::from_system().await;
+        let suffix = self.service_suffix.as_ref().map(|name| format!("-{name}"));
+        let suffix = suffix.unwrap_or_default();
+        let services = [("https", "etcd-client-ssl"), ("http", "etcd-client")];
+        let services =
+            services.iter().filter(|(scheme, _)| *scheme == "https" || !self.requires_tls);
+
+        let mut endpoints = Vec::new();
+        let mut failures = Vec::new();
+        for (scheme, service) in services {
+            let name = format!("_{service}{suffix}._tcp.{}", self.domain);
+            match resolver.lookup_srv(&name, query_id).await {
+                Ok(records) => endpoints.extend(
+                    records.iter().map(|srv| format!("{scheme}://{}:{}", srv.target, srv.port)),
+                ),
+                Err(error) => failures.push(format!("{name}: {error}")),
+            }
+        }
+
+        if endpoints.is_empty() {
+            let reason = failures.join("; ");
+            return Err(Error::Discovery { domain: self.domain.clone(), reason });
+        }
+        Ok(endpoints)
+    }
+
+    /// The name that the members' certificates must contain in place of their host names. DNS is
+    /// not authenticated, so a discovered host name proves nothing.
+    #[must_use]
+    pub fn server_name(&self) -> Option<String> {
+        self.requires_tls.then(|| self.domain.trim_end_matches('.').to_owned())
+    }
+}

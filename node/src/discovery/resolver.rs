@@ -1,0 +1,158 @@
+//! A stub resolver for SRV records, which the C library's `getaddrinfo` cannot look up.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
+
+use super::message::{self, Response, SrvRecord};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_ATTEMPTS: usize = 2;
+/// The limits of resolv.conf(5) and of Kubernetes.
+const MAX_NAME_SERVERS: usize = 3;
+const MAX_SEARCH_DOMAINS: usize = 32;
+const MAX_CONFIG_BYTES: u64 = 64 << 10;
+const DNS_PORT: u16 = 53;
+
+/// The settings of `/etc/resolv.conf`.
+#[derive(Debug)]
+pub(super) struct Resolver {
+    servers: Vec<SocketAddr>,
+    search: Vec<String>,
+    /// A name with at least this many dots is looked up as it is before the search list applies.
+    ndots: usize,
+}
+
+impl Resolver {
+    /// Reads `/etc/resolv.conf`. Without that file, the name server is on this host.
+    pub(super) async fn from_system() -> Self {
+        let mut bytes = Vec::new();
+        let read = async {
+            let file = tokio::fs::File::open("/etc/resolv.conf").await?;
+            file.take(MAX_CONFIG_BYTES).read_to_end(&mut bytes).await
+        };
+        if let Err(error) = read.await {
+            tracing::debug!(%error, "cannot read /etc/resolv.conf");
+        }
+        Self::parse(&String::from_utf8_lossy(&bytes))
+    }
+
+    fn parse(config: &str) -> Self {
+        let mut resolver = Self { servers: Vec::new(), search: Vec::new(), ndots: 1 };
+        for line in config.lines() {
+            let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
+            match words.next() {
+                Some("nameserver") => {
+                    let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
+                    resolver.servers.extend(address.map(|ip| SocketAddr::new(ip, DNS_PORT)));
+                }
+                Some("search" | "domain") => {
+                    resolver.search = words.take(MAX_SEARCH_DOMAINS).map(str::to_owned).collect();
+                }
+                Some("options") => {
+                    let ndots = words.find_map(|word| word.strip_prefix("ndots:")?.parse().ok());
+                    resolver.ndots = ndots.unwrap_or(resolver.ndots);
+                }
+                _ => {}
+            }
+        }
+
+        resolver.servers.truncate(MAX_NAME_SERVERS);
+        if resolver.servers.is_empty() {
+            resolver.servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
+        }
+        resolver
+    }
+
+    /// Returns at least one record, in order of priority.
+    pub(super) async fn lookup_srv(&self, name: &str, id: u16) -> io::Result<Vec<SrvRecord>> {
+        for candidate in self.candidates(name) {
+            // A failure ends the search: a later candidate might be another cluster.
+            let mut records = self.query(&message::encode_query(&candidate, id)?).await?;
+            if !records.is_empty() {
+                records.sort();
+                return Ok(records);
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::NotFound, "no SRV record"))
+    }
+
+    /// The absolute names to try for a name, in order.
+    fn candidates(&self, name: &str) -> Vec<String> {
+        if let Some(absolute) = name.strip_suffix('.') {
+            return vec![absolute.to_owned()];
+        }
+
+        let domains = self.search.iter().map(|domain| domain.trim_end_matches('.'));
+        let domains = domains.filter(|domain| !domain.is_empty());
+        let mut names: Vec<_> = domains.map(|domain| format!("{name}.{domain}")).collect();
+        let position = if name.matches('.').count() >= self.ndots { 0 } else { names.len() };
+        names.insert(position, name.to_owned());
+        names
+    }
+
+    async fn query(&self, query: &[u8]) -> io::Result<Vec<SrvRecord>> {
+        let mut failure = io::ErrorKind::TimedOut.into();
+        for server in std::iter::repeat_n(&self.servers, MAX_ATTEMPTS).flatten() {
+            let result = tokio::time::timeout(QUERY_TIMEOUT, exchange(*server, query)).await;
+            match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(records) => return Ok(records),
+                Err(error) => failure = io::Error::other(format!("name server {server}: {error}")),
+            }
+        }
+        Err(failure)
+    }
+}
+
+/// Sends a query over UDP, and over TCP if the response is truncated.
+async fn exchange(server: SocketAddr, query: &[u8]) -> io::Result<Vec<SrvRecord>> {
+    let local: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((local, 0)).await?;
+    socket.connect(server).await?;
+    socket.send(query).await?;
+    let mut response = Vec::with_capacity(u16::MAX.into());
+    socket.recv_buf(&mut response).await?;
+    if let Response::Records(records) = message::decode_response(query, &response)? {
+        return Ok(records);
+    }
+
+    let mut stream = TcpStream::connect(server).await?;
+    let length = u16::try_from(query.len()).map_err(io::Error::other)?;
+    stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
+    let mut response = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut response).await?;
+    match message::decode_response(query, &response)? {
+        Response::Records(records) => Ok(records),
+        Response::Truncated => Err(io::Error::other("the response is truncated")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_list_applies_as_resolv_conf_specifies() {
+        let cases: [(&str, &str, &[&str]); 5] = [
+            ("", "a.b", &["a.b"]),
+            ("search x y. # z", "a.b", &["a.b", "a.b.x", "a.b.y"]),
+            ("search x .\noptions edns0 ndots:5", "a.b", &["a.b.x", "a.b"]),
+            ("search x\ndomain y", "a", &["a.y", "a"]),
+            ("search x", "a.b.", &["a.b"]),
+        ];
+        for (config, name, expected) in cases {
+            assert_eq!(Resolver::parse(config).candidates(name), expected, "{config}");
+        }
+    }
+
+    #[test]
+    fn name_servers_default_to_this_host() {
+        let servers = |config| Resolver::parse(config).servers;
+        assert_eq!(servers("#nameserver 127.0.0.2"), ["127.0.0.1:53".parse().unwrap()]);
+        assert_eq!(servers("nameserver ::1\nnameserver x"), ["[::1]:53".parse().unwrap()]);
+    }
+}
