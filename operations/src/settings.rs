@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use chrono::DateTime;
-use etcdr_node::ConnectOptions;
+use etcdr_node::{ConnectOptions, SrvDiscovery};
 use etcdr_repository::{
     Error as RepositoryError, Identities, Location, PublicKey, Recipients, Repository, SealOptions,
     SigningKey, Spool, StoreOptions, StoreWatch,
@@ -63,6 +63,10 @@ pub struct TypedOnly {
     pub endpoints: Vec<String>,
     /// Password of etcd's user.
     pub password: Option<String>,
+    /// Authentication token, in place of a user and a password.
+    pub token: Option<String>,
+    /// The name that the members' certificates must contain, in place of their host names.
+    pub server_name: Option<String>,
 }
 
 impl Settings {
@@ -125,6 +129,22 @@ impl Settings {
         })
     }
 
+    /// Replaces the endpoints with those that DNS lists. `query_id` should be random.
+    ///
+    /// # Errors
+    /// [`Error::Node`] when no endpoint is found.
+    pub async fn discover_endpoints(
+        &mut self,
+        discovery: &SrvDiscovery,
+        query_id: u16,
+    ) -> Result<(), Error> {
+        self.typed.endpoints = discovery.endpoints(query_id).await?;
+        self.typed.server_name = discovery.server_name();
+        // This URL belongs to the configured endpoint.
+        self.config.etcd.metrics_url = None;
+        Ok(())
+    }
+
     fn member(&self, endpoint: &str, password: Option<String>) -> ConnectOptions {
         let etcd = &self.config.etcd;
         let mut options = ConnectOptions::new(endpoint);
@@ -133,6 +153,8 @@ impl Settings {
         options.key = etcd.key.as_ref().map(PathBuf::from);
         options.user.clone_from(&etcd.user);
         options.password = password;
+        options.token.clone_from(&self.typed.token);
+        options.server_name.clone_from(&self.typed.server_name);
         options.dial_timeout = etcd.dial_timeout.0;
         options.command_timeout = etcd.command_timeout.0;
         options.keepalive_time = etcd.keepalive_time.0;
