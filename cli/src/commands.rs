@@ -143,7 +143,7 @@ pub(crate) fn grammar(detail: Detail) -> clap::Command {
 /// What was typed. Words that were written for etcd's own tools are understood, too.
 pub(crate) fn typed(detail: Detail) -> Result<ArgMatches, clap::Error> {
     let grammar = grammar(detail);
-    let words = like_etcdctl::understood(&grammar, std::env::args_os().collect());
+    let words = like_etcdctl::translate(&grammar, std::env::args_os().collect());
     grammar.try_get_matches_from(words)
 }
 

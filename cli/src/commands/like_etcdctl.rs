@@ -1,186 +1,164 @@
-//! Words of a command line that was written for etcdctl or etcdutl: `snapshot save`, `status` and
-//! `restore` with flags in any place, Go's way to write switches, and flags that say nothing here.
+//! Translates a command line of etcdctl or etcdutl into etcdr's grammar.
 //!
-//! The words are brought into the order that our grammar knows before they are parsed. Commands of
-//! ours take nothing of it, so that a flag that means nothing there is still refused.
+//! For `snapshot save`, `status` and `restore`, these tools (through cobra and pflag) accept a flag
+//! in any position and any number of times, values that start with a dash, and abbreviated command
+//! names. Every other command line is left unchanged, so other commands still reject these flags.
+
+mod flags;
+mod values;
 
 use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
 
-use clap::Command;
+use clap::{Arg, Command};
 
-/// Commands of etcd's tools that are commands of ours, too.
-const SHARED: [&str; 3] = ["save", "status", "restore"];
+use flags::{Flag, Handling, Verb};
+pub(super) use values::parse_bool;
 
-/// Flags about a connection, each with a value. Only a save has one.
-const OF_CONNECTION: [&str; 8] = [
-    "--endpoints",
-    "--cacert",
-    "--cert",
-    "--key",
-    "--user",
-    "--password",
-    "--dial-timeout",
-    "--command-timeout",
-];
-/// Flags with a value that decide nothing here.
-const IDLE: [&str; 3] = ["--keepalive-time", "--keepalive-timeout", "--initial-memory-map-size"];
-/// Switches that decide nothing here. Certificates are checked whenever there are some.
-const IDLE_SWITCHES: [&str; 5] = [
-    "--debug",
-    "--hex",
-    "--insecure-discovery",
-    "--insecure-skip-tls-verify",
-    "--insecure-transport",
-];
-/// Switches of etcdutl that are ours, too, and that Go's tools take with a value.
-const SWITCHES: [&str; 2] = ["--skip-hash-check", "--mark-compacted"];
-/// How the result is printed.
-const WRITE_OUT: [&str; 2] = ["--write-out", "-w"];
-
-/// What a word is to one of the shared commands.
-enum Word {
-    /// A flag of etcd's tools, and whether its value is the next word.
-    Flag {
-        value_follows: bool,
+/// One argument of the command line, with its value if it is a flag.
+enum Token<'a> {
+    Positional(&'a OsString),
+    /// A flag of etcdctl or etcdutl. Only a boolean flag has no value.
+    Etcd {
+        flag: &'static Flag,
+        value: Option<&'a OsStr>,
+        words: &'a [OsString],
     },
-    /// It says nothing here.
-    Idle {
-        value_follows: bool,
-    },
-    /// A switch that is on.
-    On(&'static str),
-    Other,
+    /// Any other flag, or `--` and all that follows it.
+    Other(&'a [OsString]),
 }
 
-/// The words as our grammar takes them, the program's name first.
-pub(crate) fn understood(grammar: &Command, words: Vec<OsString>) -> Vec<OsString> {
-    let Some([noun, verb]) = command(grammar, &words) else { return words };
-    let is = |at: usize, names: &[&str]| {
-        names.iter().any(|name| words.get(at).is_some_and(|word| word == name))
-    };
-    if !is(noun, &["snapshot"]) || !is(verb, &SHARED) {
-        return words;
+impl<'a> Token<'a> {
+    const fn words(&self) -> &'a [OsString] {
+        match self {
+            Self::Positional(word) => std::slice::from_ref(*word),
+            Self::Etcd { words, .. } | Self::Other(words) => words,
+        }
     }
-    let saves = is(verb, &["save"]);
-    let shows = is(verb, &["status"]);
-    let (mut before, mut after) = (Vec::new(), Vec::new());
-    let mut rest = words.iter().enumerate().peekable();
-    before.extend(rest.next().map(|(_, program)| program.clone()));
-    while let Some((at, word)) = rest.next() {
-        if at == noun || at == verb {
+}
+
+/// Returns the arguments in the form that clap parses. The first one is the program's name.
+pub(crate) fn translate(grammar: &Command, words: Vec<OsString>) -> Vec<OsString> {
+    let Some((program, arguments)) = words.split_first() else { return words };
+    let tokens = tokenize(grammar, arguments);
+    let Some((verb, [noun_at, verb_at])) = find_verb(&tokens) else { return words };
+
+    let mut before_verb = vec![program.clone()];
+    let mut after_verb = Vec::new();
+    let mut settings: Vec<(&Flag, Option<OsString>)> = Vec::new();
+    for (at, token) in tokens.iter().enumerate() {
+        let Token::Etcd { flag, value, words } = token else {
+            if at != noun_at && at != verb_at {
+                let place = if at < verb_at { &mut before_verb } else { &mut after_verb };
+                place.extend_from_slice(token.words());
+            }
             continue;
-        }
-        if word == "--" {
-            after.push(word.clone());
-            after.extend(rest.map(|(_, word)| word.clone()));
-            break;
-        }
-        let place = if at < verb { &mut before } else { &mut after };
-        match meaning(word, saves, shows) {
-            Word::Other => place.push(word.clone()),
-            Word::On(switch) => after.push(switch.into()),
-            Word::Flag { value_follows } => {
-                after.push(word.clone());
-                let value = if value_follows { rest.next() } else { None };
-                after.extend(value.map(|(_, value)| value.clone()));
-            }
-            Word::Idle { value_follows } => {
-                if value_follows {
-                    rest.next();
-                }
+        };
+
+        match flag.handling(verb, *value) {
+            Handling::Ignore => {}
+            Handling::Reject => after_verb.extend_from_slice(words),
+            Handling::Append(argument) => settings.push((flag, Some(argument))),
+            Handling::Replace(argument) => {
+                settings.retain(|(earlier, _)| earlier.name != flag.name);
+                settings.push((flag, argument));
             }
         }
     }
-    before.extend([noun, verb].into_iter().filter_map(|at| words.get(at).cloned()));
-    before.extend(after);
-    before
+
+    let command = ["snapshot", verb.name()].map(OsString::from);
+    let settings = settings.into_iter().filter_map(|(_, argument)| argument);
+    before_verb.into_iter().chain(command).chain(settings).chain(after_verb).collect()
 }
 
-/// Where the first two words are that are no flags.
-fn command(grammar: &Command, words: &[OsString]) -> Option<[usize; 2]> {
-    let mut found = Vec::new();
-    let mut rest = words.iter().enumerate().skip(1);
-    while let (Some((at, word)), true) = (rest.next(), found.len() < 2) {
-        let text = word.to_string_lossy();
-        if text == "--" {
-            return None;
-        }
-        if !text.starts_with('-') {
-            found.push(at);
-        } else if value_follows(grammar, &text) {
-            rest.next();
-        }
-    }
-    found.try_into().ok()
-}
-
-/// Whether the value of a flag is the next word: of ours, or of etcd's tools.
-fn value_follows(grammar: &Command, flag: &str) -> bool {
-    let ours = grammar.get_arguments().find(|arg| match flag.strip_prefix("--") {
-        Some(long) => arg.get_long() == Some(long),
-        None => flag.len() == 2 && arg.get_short() == flag.chars().nth(1),
-    });
-    match ours {
-        Some(arg) => arg.get_action().takes_values(),
-        None => OF_CONNECTION.iter().chain(&IDLE).chain(&WRITE_OUT).any(|known| *known == flag),
-    }
-}
-
-fn meaning(word: &OsStr, saves: bool, shows: bool) -> Word {
-    let Some(text) = word.to_str() else { return Word::Other };
-    let (flag, value) = match text.split_once('=') {
-        Some((flag, value)) => (flag, Some(value)),
-        None => (text, None),
-    };
-    let short = text.starts_with("-w") && text.len() > 2;
-    let one_of = |flags: &[&str]| flags.contains(&flag);
-    let value_follows = value.is_none() && !short;
-    let is_bool = value.and_then(switch);
-    if one_of(&WRITE_OUT) || short {
-        return if shows { Word::Flag { value_follows } } else { Word::Idle { value_follows } };
-    }
-    if one_of(&OF_CONNECTION) {
-        return if saves { Word::Flag { value_follows } } else { Word::Idle { value_follows } };
-    }
-    if one_of(&IDLE) {
-        return Word::Idle { value_follows };
-    }
-    if one_of(&IDLE_SWITCHES) && (value.is_none() || is_bool.is_some()) {
-        return Word::Idle { value_follows: false };
-    }
-    let ours = SWITCHES.iter().find(|known| **known == flag);
-    match (ours, is_bool) {
-        (Some(known), Some(true)) => Word::On(known),
-        (Some(_), Some(false)) => Word::Idle { value_follows: false },
-        _ => Word::Other,
-    }
-}
-
-/// The value of a switch, as Go's tools read it.
-fn switch(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+/// Returns the verb, and the positions of `snapshot` and the verb among the tokens.
+fn find_verb(tokens: &[Token<'_>]) -> Option<(Verb, [usize; 2])> {
+    let mut positionals = tokens.iter().enumerate().filter_map(|(at, token)| match token {
+        Token::Positional(word) => Some((at, word.to_str())),
         _ => None,
+    });
+    let (noun_at, noun) = positionals.next()?;
+    let (verb_at, verb) = positionals.next()?;
+
+    noun.filter(|noun| !noun.is_empty() && "snapshot".starts_with(noun))?;
+    Some((Verb::from_prefix(verb?)?, [noun_at, verb_at]))
+}
+
+fn tokenize<'a>(grammar: &Command, mut rest: &'a [OsString]) -> Vec<Token<'a>> {
+    let mut tokens = Vec::new();
+    while let Some(token) = next_token(grammar, rest) {
+        rest = rest.get(token.words().len()..).unwrap_or_default();
+        tokens.push(token);
     }
+    tokens
+}
+
+fn next_token<'a>(grammar: &Command, words: &'a [OsString]) -> Option<Token<'a>> {
+    let word = words.first()?;
+    let alone = std::slice::from_ref(word);
+    if word == "--" {
+        return Some(Token::Other(words));
+    }
+    if word == "-" || !word.as_bytes().starts_with(b"-") {
+        return Some(Token::Positional(word));
+    }
+
+    Some(match (Flag::parse(word), words.get(..2)) {
+        (Some((flag, value)), _) if value.is_some() || !flag.takes_value() => {
+            Token::Etcd { flag, value, words: alone }
+        }
+        (Some((flag, _)), Some(pair @ [_, value])) => {
+            Token::Etcd { flag, value: Some(value), words: pair }
+        }
+        (None, Some(pair)) if global_flag_needs_value(grammar, word) => Token::Other(pair),
+        _ => Token::Other(alone),
+    })
+}
+
+/// Whether a word is a global flag of etcdr whose value is the next word: `--config`, `-qo`.
+fn global_flag_needs_value(grammar: &Command, word: &OsStr) -> bool {
+    let word = word.to_string_lossy();
+    let with_value = || grammar.get_arguments().filter(|arg| arg.get_action().takes_values());
+    if let Some(long) = word.strip_prefix("--") {
+        return with_value().any(|arg| arg.get_long() == Some(long));
+    }
+
+    let takes_value = |short: char| with_value().filter_map(Arg::get_short).any(|own| own == short);
+    word.split_once(takes_value).is_some_and(|(_, attached)| attached.is_empty())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::ffi::OsStringExt as _;
+
     use super::*;
     use crate::commands::grammar;
     use crate::help::Detail;
 
-    #[test]
-    fn command_lines_for_etcds_tools_become_ours() {
+    /// Splits a command line at spaces. `''` is an empty argument.
+    fn words(line: &str) -> Vec<OsString> {
+        let words = line.split_whitespace().map(|word| word.replace("''", ""));
+        std::iter::once("etcdr".to_owned()).chain(words).map(OsString::from).collect()
+    }
+
+    fn check(cases: &[(&str, &str)]) {
         let grammar = grammar(Detail::Short);
-        let cases = [
+        for (typed, expected) in cases {
+            assert_eq!(translate(&grammar, words(typed)), words(expected), "{typed}");
+        }
+    }
+
+    #[test]
+    fn flags_move_behind_the_verb_or_are_dropped() {
+        check(&[
             (
                 "--endpoints=http://a:1 --cacert ca snapshot save b.db",
-                "snapshot save --endpoints=http://a:1 --cacert ca b.db",
+                "snapshot save --endpoints=http://a:1 --cacert=ca b.db",
             ),
-            ("--write-out json snapshot status b.db", "snapshot status --write-out json b.db"),
-            ("snapshot status b.db -wjson", "snapshot status b.db -wjson"),
+            ("--data-dir d snapshot restore b.db", "snapshot restore --data-dir=d b.db"),
+            ("snapshot --name restore restore b.db", "snapshot restore --name=restore b.db"),
+            ("--write-out json snapshot status b.db", "snapshot status --write-out=json b.db"),
+            ("snapshot status b.db -wjson", "snapshot status --write-out=json b.db"),
             ("-w table snapshot save b.db", "snapshot save b.db"),
             (
                 "--debug --keepalive-time 2s snapshot save --insecure-skip-tls-verify b.db",
@@ -188,28 +166,113 @@ mod tests {
             ),
             (
                 "--user u snapshot restore b.db --skip-hash-check=true --mark-compacted=false",
-                "snapshot restore b.db --skip-hash-check",
+                "snapshot restore --skip-hash-check b.db",
             ),
             (
                 "snapshot restore b.db --initial-memory-map-size 0 --data-dir d",
-                "snapshot restore b.db --data-dir d",
+                "snapshot restore --data-dir=d b.db",
             ),
-            // Flags of ours stay where they are, and their values are no commands.
-            ("-o json --cluster snapshot verify x", "-o json --cluster snapshot verify x"),
-            ("--repository r -q snapshot save", "--repository r -q snapshot save"),
-            ("snapshot save -- --debug", "snapshot save -- --debug"),
-            // Everywhere else a flag that says nothing is refused.
-            ("snapshot list --debug", "snapshot list --debug"),
-            ("--endpoints a:1 verify latest", "--endpoints a:1 verify latest"),
-            ("snapshot save b.db --debug=maybe", "snapshot save b.db --debug=maybe"),
-            ("", ""),
+            ("-h snapshot save", "snapshot save -h"),
+            ("--help snapshot save", "snapshot save --help"),
+            ("--help=false snapshot save", "snapshot save"),
+        ]);
+    }
+
+    #[test]
+    fn values_and_repetitions_mean_what_they_mean_to_pflag() {
+        check(&[
+            ("--name a snapshot restore f --name b", "snapshot restore --name=b f"),
+            (
+                "--endpoints a:1 snapshot save --endpoints b:1",
+                "snapshot save --endpoints=a:1 --endpoints=b:1",
+            ),
+            ("--skip-hash-check snapshot restore f --skip-hash-check=0", "snapshot restore f"),
+            ("snapshot save --password --debug", "snapshot save --password=--debug"),
+            ("snapshot save --password -- f", "snapshot save --password=-- f"),
+            ("snapshot save - --user u --user ''", "snapshot save -"),
+            ("snapshot restore f --data-dir= --wal-dir ''", "snapshot restore f"),
+            ("snapshot restore f --bump-revision 0x10", "snapshot restore --bump-revision=16 f"),
+            ("snapshot restore f --bump-revision auto", "snapshot restore --bump-revision=auto f"),
+            ("snapshot save --dial-timeout 1500us", "snapshot save --dial-timeout=2ms"),
+            ("snapshot save --dial-timeout 0 --command-timeout 1d", {
+                "snapshot save --command-timeout=1d"
+            }),
+            ("snapshot save --insecure-discovery=F", "snapshot save --insecure-discovery=false"),
+            ("snap sa f", "snapshot save f"),
+            ("s st f", "snapshot status f"),
+            ("snapshot r f", "snapshot restore f"),
+        ]);
+    }
+
+    #[test]
+    fn other_command_lines_are_unchanged() {
+        let lines = [
+            "-o json --cluster snapshot verify x",
+            "--repository r -q snapshot save",
+            "-qo json snapshot status f",
+            "snapshot save -- --debug",
+            // clap rejects these.
+            "snapshot list --debug",
+            "--endpoints a:1 verify latest",
+            "snapshot save b.db --debug=maybe",
+            "snapshot save b.db --keepalive-time",
+            "snapshot save b.db --data-dir d",
+            "snapshot s b.db",
+            "'' save b.db",
+            "snapshot '' b.db",
+            "",
         ];
-        for (typed, expected) in cases {
-            let words = |text: &str| {
-                let words = text.split(' ').filter(|word| !word.is_empty());
-                std::iter::once("etcdr").chain(words).map(OsString::from).collect::<Vec<_>>()
-            };
-            assert_eq!(understood(&grammar, words(typed)), words(expected), "{typed}");
+        check(&lines.map(|line| (line, line)));
+        check(&[("-qo json snapshot status f --hex", "-qo json snapshot status f")]);
+    }
+
+    #[test]
+    fn a_path_that_is_not_utf8_is_preserved() {
+        let flag = OsString::from_vec(b"--data-dir=\xff".to_vec());
+        let mut typed = words("snapshot restore");
+        typed.insert(1, flag.clone());
+        assert_eq!(translate(&grammar(Detail::Short), typed).last(), Some(&flag));
+    }
+
+    /// The persistent flags of etcdctl and etcdutl 3.4 to 3.7, each with a valid value.
+    const PERSISTENT: &str = "auth-jwt-token=t cacert=c cert=c command-timeout=1m30s debug \
+        dial-timeout=2s discovery-srv=example.test discovery-srv-name=n endpoints=a:1,b:2 hex \
+        insecure-discovery insecure-skip-tls-verify insecure-transport keepalive-time=2s \
+        keepalive-timeout=6s key=k max-recv-bytes=1 max-request-bytes=1 password=-p timeout=0 \
+        user=u write-out=json";
+    /// The local flags of their `snapshot restore`.
+    const RESTORE: &str = "bump-revision=1_000 data-dir=d initial-advertise-peer-urls=http://a:1 \
+        initial-cluster=a=http://a:1 initial-cluster-token=t initial-memory-map-size=1 \
+        mark-compacted name=a skip-hash-check wal-dir=w";
+
+    fn spellings(flag: &str) -> Vec<String> {
+        let Some((name, value)) = flag.split_once('=') else {
+            return ["", "=true", "=0"].map(|value| format!("--{flag}{value}")).into();
+        };
+        let short = [("write-out", 'w'), ("discovery-srv", 'd')].into_iter();
+        let short = short.filter(|(long, _)| *long == name).flat_map(|(_, short)| {
+            ["", " ", "="].map(|separator| format!("-{short}{separator}{value}"))
+        });
+        let twice = format!("--{flag} --{flag}");
+        short.chain([format!("--{flag}"), format!("--{name} {value}"), twice]).collect()
+    }
+
+    #[test]
+    fn every_flag_of_etcds_tools_parses_in_every_position_and_spelling() {
+        let mut grammar = grammar(Detail::Short);
+        for (verb, local) in [("save", ""), ("status", ""), ("restore", RESTORE)] {
+            let flags = PERSISTENT.split_whitespace().chain(local.split_whitespace());
+            for spelling in flags.flat_map(spellings) {
+                for position in 0..=3 {
+                    let mut line = vec!["snapshot", verb, "file.db"];
+                    line.insert(position, &spelling);
+                    let line = line.join(" ");
+
+                    let translated = translate(&grammar, words(&line));
+                    let parsed = grammar.try_get_matches_from_mut(translated);
+                    assert!(parsed.is_ok(), "{line}: {parsed:?}");
+                }
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! What hands that know etcdctl type: `snapshot save FILE`, `status FILE` and `restore FILE`,
 //! without a repository, beside etcd's own tools.
 
+mod flags;
 mod interoperability;
 
 use std::path::{Path, PathBuf};

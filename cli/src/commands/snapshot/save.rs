@@ -1,5 +1,6 @@
 //! `etcdr snapshot save`: saves by itself, or asks a running agent to save.
 
+mod access;
 mod plain_file;
 
 use std::path::PathBuf;
@@ -50,6 +51,9 @@ pub(in crate::commands) struct Args {
 
     #[command(flatten)]
     etcd: EtcdFlags,
+
+    #[command(flatten)]
+    access: access::AccessFlags,
 
     #[command(flatten)]
     storing: StoringFlags,
@@ -122,11 +126,12 @@ impl Args {
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        if let Some(file) = self.file {
-            return plain_file::save(global, file).await;
-        }
         if let Some(address) = &self.agent {
             return by_agent(address, &self.agent_files, global).await;
+        }
+        let global = &self.access.apply(global).await?;
+        if let Some(file) = self.file {
+            return plain_file::save(global, file).await;
         }
         let repository = Arc::new(global.open().await?);
         let signed = global.settings.config.repository.signing_key.is_some();

@@ -1,0 +1,54 @@
+//! etcdctl's flags for DNS discovery and token authentication, which only `snapshot save` has.
+
+use etcdr_node::SrvDiscovery;
+use etcdr_operations::Work;
+
+use crate::commands::like_etcdctl::parse_bool;
+use crate::context;
+use crate::failure::{Failure, Result};
+use crate::options::Global;
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "etcd connection")]
+pub(super) struct AccessFlags {
+    /// Domain whose SRV records list the endpoints; they replace --endpoints
+    #[arg(long, value_name = "DOMAIN", env = "ETCDCTL_DISCOVERY_SRV", hide_short_help = true)]
+    discovery_srv: Option<String>,
+
+    /// Suffix of the service name in the SRV records
+    #[arg(long, value_name = "NAME", env = "ETCDCTL_DISCOVERY_SRV_NAME", hide_short_help = true)]
+    discovery_srv_name: Option<String>,
+
+    /// With `false`, use only the discovered endpoints that have TLS, and require the domain in
+    /// their certificates [default: true]
+    #[arg(long, value_name = "BOOL", env = "ETCDCTL_INSECURE_DISCOVERY", hide_short_help = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = |text: &str| parse_bool(text).ok_or("expected true or false"))]
+    insecure_discovery: Option<bool>,
+
+    /// Authentication token, in place of a user and a password; the environment variable keeps it
+    /// out of process lists
+    #[arg(long, value_name = "TOKEN", env = "ETCDCTL_AUTH_JWT_TOKEN")]
+    #[arg(hide_env_values = true, hide_short_help = true)]
+    auth_jwt_token: Option<String>,
+}
+
+impl AccessFlags {
+    /// Returns the settings with the token and the discovered endpoints.
+    pub(super) async fn apply(self, global: &Global) -> Result<Global> {
+        let mut global = global.clone();
+        global.settings.typed.token = self.auth_jwt_token;
+
+        if let Some(domain) = self.discovery_srv {
+            let discovery = SrvDiscovery {
+                domain,
+                service_suffix: self.discovery_srv_name,
+                requires_tls: self.insecure_discovery == Some(false),
+            };
+            let query_id = u16::from_le_bytes(context::random()?);
+            let discovered = global.settings.discover_endpoints(&discovery, query_id).await;
+            discovered.map_err(Failure::after(Work::Save))?;
+        }
+        Ok(global)
+    }
+}

@@ -1,0 +1,170 @@
+//! Flags of etcdctl and etcdutl have their effect in every position and spelling.
+
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, UdpSocket};
+use std::path::Path;
+use std::thread;
+
+use etcdr_tests::certs::Certs;
+use etcdr_tests::etcd::{Cluster, Extra};
+use etcdr_tests::namespaces;
+use etcdr_tests::process::{command, finish};
+use etcdr_tests::source::Source;
+use etcdr_tests::versions::newest;
+
+use super::bare;
+
+#[test]
+fn a_restore_writes_the_directory_that_etcdutl_writes() {
+    let file = Source::of(newest()).file.display().to_string();
+    let cases = [
+        ("--data-dir a snapshot restore FILE", "a"),
+        ("snapshot --data-dir=b restore FILE", "b"),
+        ("--data-dir unused snap rest FILE --data-dir -c", "-c"),
+        ("--data-dir snapshot --wal-dir= snapshot restore -- FILE", "snapshot"),
+        ("--skip-hash-check=t snapshot restore FILE --data-dir=", "default.etcd"),
+        ("--name m --initial-cluster m=http://localhost:2380 s r FILE --data-dir=", "m.etcd"),
+        ("--initial-cluster-token= --data-dir d snapshot restore FILE", "d"),
+    ];
+    let (ours, theirs) = (bare(), tempfile::tempdir().unwrap());
+    for (line, directory) in cases {
+        let line = line.replace("FILE", &file);
+        let words: Vec<_> = line.split(' ').collect();
+        finish(command(newest().restorer()).args(&words).current_dir(&theirs), &[]).ok();
+        ours.run(&words).ok();
+
+        for root in [theirs.path(), ours.dir()] {
+            assert!(root.join(directory).join("member/snap/db").is_file(), "{line}");
+        }
+    }
+}
+
+#[test]
+fn a_token_replaces_user_and_password() {
+    let place = bare();
+    let cluster = Cluster::new(newest(), 1, Path::new(&place.path("live")));
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        cluster.ctl(&line.split(' ').collect::<Vec<_>>());
+    }
+    let token = authenticate(cluster.endpoint());
+
+    for (token, exit_code) in [("not-a-token.1", 1), (token.as_str(), 0)] {
+        let flags = ["--endpoints", cluster.endpoint(), "--auth-jwt-token", token];
+        let output = place.run(&[&flags[..], &["snapshot", "save", "saved.db"]].concat());
+        assert!(!output.ends_with(exit_code).stderr.contains(token));
+        assert_eq!(place.dir().join("saved.db").exists(), exit_code == 0);
+    }
+}
+
+/// Gets a token for root from etcd's JSON gateway.
+fn authenticate(endpoint: &str) -> String {
+    let body = r#"{"name": "root", "password": "secret"}"#;
+    let mut stream = std::net::TcpStream::connect(endpoint.trim_start_matches("http://")).unwrap();
+    let request = format!(
+        "POST /v3/auth/authenticate HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(request.as_bytes()).unwrap();
+
+    let response = std::io::read_to_string(stream).unwrap();
+    let (_, body) = response.split_once("\r\n\r\n").unwrap();
+    let body: serde_json::Value = serde_json::from_str(body).unwrap();
+    body["token"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn endpoints_are_discovered_in_srv_records() {
+    namespaces::isolated(|| {
+        let (place, certs) = (bare(), Certs::new());
+        let plain = Cluster::new(newest(), 1, Path::new(&place.path("plain")));
+        let extra = Extra::mutual_tls(&certs);
+        let tls = Cluster::new_with(newest(), 1, Path::new(&place.path("tls")), extra);
+        tls.ctl(&["put", "a", "b"]);
+
+        std::fs::write("/etc/resolv.conf", "nameserver 127.0.0.1\nsearch test\n").unwrap();
+        let port = |cluster: &Cluster| cluster.endpoint().rsplit(':').next()?.parse().ok();
+        serve_srv_records(vec![
+            ("_etcd-client._tcp.plain.test", port(&plain).unwrap()),
+            ("_etcd-client-ssl-b._tcp.tls.test", port(&tls).unwrap()),
+            ("_etcd-client-ssl._tcp.localhost", port(&tls).unwrap()),
+        ]);
+
+        // The flags, and the revision of the cluster that they select. The server's certificate
+        // contains `localhost`, and not `tls.test`.
+        let cases = [
+            ("-d plain.test", Some(1)),
+            ("--discovery-srv plain --endpoints 127.0.0.1:1", Some(1)),
+            ("-d tls.test --discovery-srv-name b", Some(2)),
+            ("-d localhost --insecure-discovery=false", Some(2)),
+            ("-d tls.test --discovery-srv-name b --insecure-discovery=false", None),
+            ("-d plain.test --insecure-discovery=false", None),
+            (&format!("-d missing.test --endpoints {}", plain.endpoint()), None),
+        ];
+        for (flags, revision) in cases {
+            let line = format!("{flags} snapshot save saved.db -o json");
+            let mut save = place.command(&line.split(' ').collect::<Vec<_>>());
+            save.env("ETCDCTL_CACERT", &certs.ca);
+            save.env("ETCDCTL_CERT", &certs.client.cert).env("ETCDCTL_KEY", &certs.client.key);
+
+            let output = finish(&mut save, &[]);
+            assert_eq!(output.code, i32::from(revision.is_none()), "{flags}: {output:?}");
+            if let Some(revision) = revision {
+                assert_eq!(output.json()["revision"], revision, "{flags}");
+            }
+        }
+    });
+}
+
+/// Starts a name server whose SRV records point to these ports of `localhost`. It truncates UDP
+/// responses for TLS services, so that those lookups need TCP.
+fn serve_srv_records(records: Vec<(&'static str, u16)>) {
+    let udp = UdpSocket::bind("127.0.0.1:53").unwrap();
+    let tcp = TcpListener::bind("127.0.0.1:53").unwrap();
+    let udp_records = records.clone();
+
+    thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((length, client)) = udp.recv_from(&mut query) {
+            let mut response = respond(&udp_records, &query[..length]);
+            if query[..length].windows(4).any(|part| part == b"-ssl") {
+                response.truncate(length);
+                response[2] |= 0x02;
+            }
+            udp.send_to(&response, client).unwrap();
+        }
+    });
+    thread::spawn(move || {
+        for mut stream in tcp.incoming().flatten() {
+            let mut length = [0; 2];
+            stream.read_exact(&mut length).unwrap();
+            let mut query = vec![0; u16::from_be_bytes(length).into()];
+            stream.read_exact(&mut query).unwrap();
+
+            let response = respond(&records, &query);
+            stream.write_all(&u16::try_from(response.len()).unwrap().to_be_bytes()).unwrap();
+            stream.write_all(&response).unwrap();
+        }
+    });
+}
+
+fn respond(records: &[(&str, u16)], query: &[u8]) -> Vec<u8> {
+    let encode = |name: &str| -> Vec<u8> {
+        let labels = name.split('.').chain([""]);
+        labels
+            .flat_map(|label| [&[label.len().try_into().unwrap()], label.as_bytes()].concat())
+            .collect()
+    };
+    let mut response = query.to_vec();
+    response[2] |= 0x80;
+
+    match records.iter().find(|(name, _)| query[12..].starts_with(&encode(name))) {
+        None => response[3] = 3,
+        Some((_, port)) => {
+            response[7] = 1;
+            // Owner, type, class, TTL (two words), length, priority, weight, port.
+            response.extend([0xc00c, 33, 1, 0, 60, 17, 0, 0, *port].map(u16::to_be_bytes).concat());
+            response.extend(encode("localhost"));
+        }
+    }
+    response
+}
