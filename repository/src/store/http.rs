@@ -83,7 +83,7 @@ impl HttpConnector for Connector {
         if let Some((_, client)) = made.iter().find(|(of, _)| *of == asked) {
             return Ok(client.clone());
         }
-        let inner = ReqwestConnector::default().connect(options)?;
+        let inner = build_client(options)?;
         let (deadlines, unasked) = (self.deadlines.clone(), self.unasked.clone());
         let skipped_keys = self.skipped_keys.clone();
         let client = HttpClient::new(Client { inner, deadlines, unasked, skipped_keys });
@@ -91,6 +91,24 @@ impl HttpConnector for Connector {
         Ok(client)
     }
 }
+
+/// Builds the HTTP client, which fails on a system without CA certificates. A client that may use
+/// plain HTTP then trusts no system CA: `http://` works, and `https://` fails in the handshake.
+fn build_client(options: &ClientOptions) -> Result<HttpClient> {
+    let connector = ReqwestConnector::default();
+    connector.connect(options).or_else(|_| {
+        let client = connector.connect(&options.clone().with_no_system_certificates(true))?;
+        if options.get_config_value(&ClientConfigKey::AllowHttp).as_deref() == Some("true") {
+            Ok(client)
+        } else {
+            Err(Error::Generic { store: "TLS", source: Box::new(NoSystemCa) })
+        }
+    })
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("this system has no CA certificates; install ca-certificates, or use --store-cacert")]
+struct NoSystemCa;
 
 #[derive(Debug)]
 struct Client {

@@ -4,4 +4,5 @@ mod capabilities;
 mod error_responses;
 mod failures;
 mod full_disk;
+mod system_certificates;
 mod timeouts;
