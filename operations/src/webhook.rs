@@ -49,7 +49,7 @@ impl From<reqwest::Error> for Error {
 /// Why it gave no good answer.
 pub async fn call(url: &str) -> Result<(), Error> {
     secrets::remember(url);
-    let client = client(redirect::Policy::default())?;
+    let client = client(redirect::Policy::default)?;
     answered(client.get(url)).await
 }
 
@@ -72,7 +72,7 @@ pub async fn post(
     };
     // To follow a redirection would turn the message into a question, which is answered and not
     // taken.
-    let client = client(redirect::Policy::none())?;
+    let client = client(redirect::Policy::none)?;
     let end = Instant::now() + retry_for;
     let mut failed = 0;
     loop {
@@ -88,8 +88,11 @@ pub async fn post(
     }
 }
 
-fn client(redirect: redirect::Policy) -> Result<Client, Error> {
-    Ok(Client::builder().timeout(ANSWER_TIME).redirect(redirect).build()?)
+/// The default client cannot be built on a system without CA certificates. The fallback trusts no
+/// CA: `http://` works, and `https://` fails in the handshake.
+fn client(redirect: fn() -> redirect::Policy) -> Result<Client, Error> {
+    let builder = || Client::builder().timeout(ANSWER_TIME).redirect(redirect());
+    Ok(builder().build().or_else(|_| builder().tls_certs_only([]).build())?)
 }
 
 async fn answered(request: RequestBuilder) -> Result<(), Error> {
