@@ -228,7 +228,7 @@ pub enum Event {
         quota: u64,
         /// Bytes of the largest member's database file.
         size: u64,
-        /// Time that is left; `None` when it does not grow.
+        /// Time that is left; `None` when there is no forecast.
         left: Option<Duration>,
     },
     /// The dead man's switch was called, or should have been.

@@ -320,7 +320,7 @@ pub const TABLE: [Row; 75] = [
     gauge("etcdr_quota_db_size_bytes",
         "Bytes of the largest member's database file; absent while the quota is not known"),
     gauge("etcdr_quota_left_seconds",
-        "Time until the quota is reached; +Inf when the database does not grow, absent while not \
+        "Time until the quota is reached; +Inf when there is no forecast, absent while not \
          known"),
     gauge("etcdr_stream_revision",
         "The last revision whose changes are archived; absent without a stream"),

@@ -205,8 +205,9 @@ const MIN_SECONDS: i64 = 600;
 /// A file that is smaller by this share was defragmented: the line starts again.
 const SHRUNK: f64 = 0.05;
 
-/// Forecasts further away than this are not given.
-const MAX_FORECAST: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// A forecast reaches at most this many times as far as its samples span: ten minutes of growth
+/// support a forecast for the next hour, and none for the next week.
+const MAX_EXTRAPOLATION: f64 = 10.0;
 
 /// What is remembered of the size of the database.
 #[derive(Debug, Clone, Default)]
@@ -252,16 +253,16 @@ impl Forecast {
     }
 
     /// Time until the quota is reached. `None` when the database does not grow, when its growth is
-    /// not more than noise, and while too little was seen.
+    /// not more than noise, and when the samples span too short a time for the result.
     #[must_use]
     pub fn left(&self, quota: u64) -> Option<Duration> {
         let size = self.latest?;
         if size >= quota {
             return Some(Duration::ZERO);
         }
-        let slope = self.slope()?;
-        let seconds = (quota - size) as f64 / slope;
-        Duration::try_from_secs_f64(seconds).ok().filter(|left| *left <= MAX_FORECAST)
+        let seconds = (quota - size) as f64 / self.growth()?;
+        let is_supported = seconds <= self.seconds() as f64 * MAX_EXTRAPOLATION;
+        Duration::try_from_secs_f64(seconds).ok().filter(|_| is_supported)
     }
 
     fn seconds(&self) -> i64 {
@@ -271,27 +272,34 @@ impl Forecast {
         }
     }
 
-    /// Bytes a second by least squares, when that is more than twice its own standard error.
-    fn slope(&self) -> Option<f64> {
-        let ((first, base), count) = (*self.samples.first()?, self.samples.len());
-        if count < MIN_SAMPLES || self.seconds() < MIN_SECONDS {
+    /// Growth in bytes per second. The database must still be growing in the later half of the
+    /// samples, so that an initial load is not extrapolated.
+    fn growth(&self) -> Option<f64> {
+        if self.samples.len() < MIN_SAMPLES || self.seconds() < MIN_SECONDS {
             return None;
         }
-        let n = count as f64;
-        let points = || {
-            let point = |(at, size): &(i64, u64)| ((at - first) as f64, *size as f64 - base as f64);
-            self.samples.iter().map(point)
-        };
-        let (sum_x, sum_y) = points().fold((0.0, 0.0), |(x, y), point| (x + point.0, y + point.1));
-        let (mean_x, mean_y) = (sum_x / n, sum_y / n);
-        let (xx, xy) = points().fold((0.0, 0.0), |(xx, xy), (x, y)| {
-            (xx + (x - mean_x).powi(2), xy + (x - mean_x) * (y - mean_y))
-        });
-        let slope = xy / xx;
-        let error: f64 = points().map(|(x, y)| (y - mean_y - slope * (x - mean_x)).powi(2)).sum();
-        let error = (error / (n - 2.0) / xx).sqrt();
-        (slope > 0.0 && slope > 2.0 * error).then_some(slope)
+        let recent = self.samples.get(self.samples.len() / 2..)?;
+        Some(slope(&self.samples)?.min(slope(recent)?))
     }
+}
+
+/// Bytes per second by least squares, when that is more than twice its own standard error.
+fn slope(samples: &[(i64, u64)]) -> Option<f64> {
+    let (first, base) = *samples.first()?;
+    let n = samples.len() as f64;
+    let points = || {
+        let point = |(at, size): &(i64, u64)| ((at - first) as f64, *size as f64 - base as f64);
+        samples.iter().map(point)
+    };
+    let (sum_x, sum_y) = points().fold((0.0, 0.0), |(x, y), point| (x + point.0, y + point.1));
+    let (mean_x, mean_y) = (sum_x / n, sum_y / n);
+    let (xx, xy) = points().fold((0.0, 0.0), |(xx, xy), (x, y)| {
+        (xx + (x - mean_x).powi(2), xy + (x - mean_x) * (y - mean_y))
+    });
+    let slope = xy / xx;
+    let error: f64 = points().map(|(x, y)| (y - mean_y - slope * (x - mean_x)).powi(2)).sum();
+    let error = (error / (n - 2.0) / xx).sqrt();
+    (slope > 0.0 && slope > 2.0 * error).then_some(slope)
 }
 
 #[cfg(test)]
@@ -459,10 +467,32 @@ mod tests {
     }
 
     #[test]
+    fn a_forecast_needs_samples_that_support_it() {
+        const MIB: u64 = 1 << 20;
+        const NEVER: u64 = u64::MAX;
+        // MiB per hour, the minute at which growth stops, minutes observed, hours until 2 GiB.
+        let cases = [
+            ("a new cluster", 16, NEVER, 11, None),
+            ("a new cluster after six hours", 16, NEVER, 360, None),
+            ("steady growth for half a day", 16, NEVER, 720, Some(116.0)),
+            ("a runaway writer", 2048, NEVER, 12, Some(0.8)),
+            ("an initial load that has ended", 1024, 60, 180, None),
+            ("slow growth for a day", 1, NEVER, 1440, None),
+        ];
+        for (name, rate, stops_at, minutes, expected) in cases {
+            let growing = |second: i64| second.unsigned_abs().min(stops_at.saturating_mul(60));
+            let forecast = seen(minutes * 60 + 1, 15, |second| growing(second) * rate * MIB / 3600);
+            let left = hours(&forecast, 2 * GIB).map(|hours| (hours * 10.0).round() / 10.0);
+            assert_eq!(left, expected, "{name}");
+        }
+    }
+
+    #[test]
     fn too_little_says_nothing_and_full_is_full() {
         let grows = |second: i64| GIB + second.unsigned_abs() * 1000;
-        assert_eq!(seen(500, 15, grows).left(8 * GIB), None);
-        assert_eq!(seen(86_400, 43_000, grows).left(8 * GIB), None);
+        // Quotas that are near enough for a forecast, so that only the samples are lacking.
+        assert_eq!(seen(500, 15, grows).left(grows(1000)), None);
+        assert_eq!(seen(86_400, 43_000, grows).left(grows(100_000)), None);
         assert_eq!(Forecast::default().left(1), None);
         assert_eq!(seen(10, 15, grows).left(GIB), Some(Duration::ZERO));
     }
@@ -495,9 +525,10 @@ mod tests {
             0..43_200 => 4 * GIB + second.unsigned_abs() * 10_000,
             _ => GIB + (second.unsigned_abs() - 43_200) * 1000,
         };
-        assert_eq!(seen(43_300, 15, size).left(8 * GIB), None);
-        let left = hours(&seen(86_400, 15, size), 8 * GIB).unwrap();
-        let wanted = (7 * GIB - 43_200_000) as f64 / 1000.0 / 3600.0;
+        let quota = GIB + GIB / 4;
+        assert_eq!(seen(43_300, 15, size).left(quota), None);
+        let left = hours(&seen(86_400, 15, size), quota).unwrap();
+        let wanted = (GIB / 4 - 43_200_000) as f64 / 1000.0 / 3600.0;
         assert!((left / wanted - 1.0).abs() < 0.01, "{left} of {wanted}");
     }
 

@@ -180,7 +180,7 @@ fn quota(html: &mut Html, report: &StatusReport) {
         return card(html, "Quota", "", "–", "not known");
     };
     let main = match seen.seconds_left {
-        None => "Not growing".to_owned(),
+        None => "No forecast".to_owned(),
         Some(0) => "Reached".to_owned(),
         Some(left) => format!("{} left", span(left)),
     };
