@@ -275,7 +275,7 @@ fn checks(report: &StatusReport) -> Vec<String> {
     if let Some(seen) = &report.quota {
         let left = seen
             .seconds_left
-            .map_or("not growing".to_owned(), |left| format!("{} left", span(left)));
+            .map_or("no forecast".to_owned(), |left| format!("{} left", span(left)));
         let (size, quota) = (output::bytes(seen.size), output::bytes(seen.quota));
         lines.push(format!("quota              {size} of {quota}, {left}"));
     }
