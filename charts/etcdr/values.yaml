@@ -1,15 +1,32 @@
 # Two values must be set: repository.url and recipients. docs/how-to/back-up-kubeadm.md has the steps.
 
+# `false` installs nothing. A parent chart can name this value in its dependency's `condition`.
+enabled: true
+
+# Name of the chart's objects. By default it is the release's, or RELEASE-etcdr in a subchart.
+fullnameOverride: ""
+
 # Where snapshots go.
 repository:
   # s3://bucket/prefix, gs://bucket/prefix, az://container/prefix, or file:///folder on the hosts: a
   # disk that they share and that survives them.
   url: ""
   # Name of a Secret whose key `store.env` has lines such as AWS_ACCESS_KEY_ID=…. These credentials
-  # write and never need to delete. Without it, the identity of the machine counts.
+  # write and never need to delete. Without it, `serviceAccount` applies, or else the instance role of
+  # the control-plane nodes. The Jobs then run on those nodes too, in the host network.
   credentials: ""
   # CA certificates (PEM text) of a store whose certificate the system does not know.
   cacert: ""
+
+# Service account of all pods except prune's, for IRSA, EKS Pod Identity, or Azure or GKE workload
+# identity. It needs no Kubernetes role.
+serviceAccount:
+  # Whether the chart creates the account. If unset, it does when there are annotations.
+  create: null
+  # Name of an existing account, or of the one to create (by default that of the chart's objects).
+  name: ""
+  annotations: {}
+  labels: {}
 
 # Whom snapshots are encrypted to: the public keys (age1…) that `etcdr keygen` prints. Keep the
 # identity outside of the cluster: without it nothing can be restored.
@@ -40,7 +57,8 @@ files:
   # Further folders of the hosts, such as that of an encryption configuration outside of /etc/kubernetes.
   folders: []
 
-# Other keys of etcdr.yaml (docs/config.md), such as schedules or watch.
+# Other keys of etcdr.yaml (docs/config.md), such as schedules or watch. The pods follow them, and a key
+# that cannot work in a pod is rejected. Files that they name come from extraVolumes.
 config:
   # What `prune` keeps.
   retention: {keep_hourly: 48, keep_daily: 14, keep_weekly: 8, keep_monthly: 12}
@@ -53,12 +71,19 @@ hostTools:
   # Name of a Secret as that of repository.credentials, which can only read.
   credentials: ""
 
-# Deletes what config.retention does not keep. Without it, snapshots stay for ever.
+# Deletes what config.retention does not keep. Without it, snapshots stay forever. Each entry of
+# config.repositories that has a `retention` gets a CronJob of its own.
 prune:
   enabled: false
   schedule: "30 4 * * *"
   # Name of a Secret as that of repository.credentials, which may delete. The agents never get it.
   credentials: ""
+  # As `serviceAccount`, for an identity that may delete. Prune never uses the agents' account.
+  serviceAccount:
+    create: null
+    name: ""
+    annotations: {}
+    labels: {}
 
 # Reads stored snapshots again, those first that have waited longest, and needs no identity.
 audit:
@@ -99,7 +124,20 @@ image:
   repository: ghcr.io/etcdr/etcdr
   # The version of the chart, if empty.
   tag: ""
+  # sha256:…, which pins the image whatever the tag is.
+  digest: ""
   pullSecrets: []
+
+# For every pod of the chart. The tolerations are added to the chart's own.
+podLabels: {}
+podAnnotations: {}
+tolerations: []
+
+# For every pod of the chart, in the container that accesses the repository. An extra volume replaces the
+# hostPath or emptyDir volume of a file:// repository, spool, sandbox or state directory that it contains.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 
 resources:
   requests: {cpu: 50m, memory: 96Mi}

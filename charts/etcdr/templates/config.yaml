@@ -1,33 +1,22 @@
-{{- include "etcdr.check" . }}
-{{- $values := .Values }}
-{{- $agent := dict "root" $ "folder" "/etc/etcdr" "credentials" $values.repository.credentials "signs" true "etcd" true }}
-{{- $host := dict "root" $ "folder" $values.hostTools.folder "credentials" $values.hostTools.credentials "etcd" true }}
-{{- $prune := dict "root" $ "folder" "/etc/etcdr" "credentials" $values.prune.credentials "signs" true }}
-{{- $check := dict "root" $ "folder" "/etc/etcdr" "credentials" $values.repository.credentials "signs" true }}
+{{- define "etcdr.configData" }}
+{{- /* `host` is for a restore on a host, `check` for audits, drills and `helm test`. */}}
+{{- range ternary (list "watch" "prune" "check") (list "agent" "host" "prune" "check") .Values.watchOnly }}
+  {{ . }}.yaml: |
+    {{- include "etcdr.config" (dict "root" $ "role" .) | nindent 4 }}
+{{- end }}
+{{- with .Values.repository.cacert }}
+  ca.crt: |
+    {{- . | nindent 4 }}
+{{- end }}
+{{- end }}
+
+{{- if include "etcdr.enabled" . }}
+{{- include "etcdr.checkNodes" . }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "etcdr.fullname" . | quote }}
   namespace: {{ .Release.Namespace }}
   labels: {{- include "etcdr.labels" . | nindent 4 }}
-data:
-  {{- if $values.watchOnly }}
-  watch.yaml: |
-    {{- include "etcdr.config" (dict "root" $ "folder" "/etc/etcdr" "credentials" $values.repository.credentials "watches" true) | nindent 4 }}
-  {{- else }}
-  # For the agents.
-  agent.yaml: |
-    {{- include "etcdr.config" $agent | nindent 4 }}
-  # For whoever restores on a host.
-  host.yaml: |
-    {{- include "etcdr.config" $host | nindent 4 }}
-  {{- end }}
-  # For the jobs.
-  prune.yaml: |
-    {{- include "etcdr.config" $prune | nindent 4 }}
-  check.yaml: |
-    {{- include "etcdr.config" $check | nindent 4 }}
-  {{- with $values.repository.cacert }}
-  ca.crt: |
-    {{- . | nindent 4 }}
-  {{- end }}
+data: {{- include "etcdr.configData" . }}
+{{- end }}

@@ -1,58 +1,46 @@
-{{- if not .Values.watchOnly }}
+{{- if and (include "etcdr.enabled" .) (not .Values.watchOnly) }}
 {{- $values := .Values }}
-{{- $etcd := include "etcdr.etcd" . | fromYaml }}
-{{- $folder := include "etcdr.folder" . }}
-{{- $files := (include "etcdr.hostFiles" . | fromYaml).mounts }}
-{{- $agent := dict "root" $ "config" "agent.yaml" "credentials" $values.repository.credentials "signs" true }}
-{{- $host := dict "root" $ "config" "host.yaml" "credentials" $values.hostTools.credentials }}
+{{- $settings := include "etcdr.settings" . | fromJson }}
+{{- $pod := dict "root" $ "workload" "agent" "role" "agent" "besideEtcd" true
+  "credentials" $values.repository.credentials "signs" true }}
+{{- if $values.hostTools.enabled }}
+{{- $_ := set $pod "volumes" (list
+  (include "etcdr.configVolume" (dict "root" $ "role" "host" "credentials" $values.hostTools.credentials) | fromYaml)
+  (dict "name" "host-tools" "hostPath" (dict "path" $values.hostTools.folder "type" "DirectoryOrCreate"))) }}
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "etcdr.fullname" . | quote }}
   namespace: {{ .Release.Namespace }}
   labels: {{- include "etcdr.labels" . | nindent 4 }}
 spec:
   selector:
     matchLabels: {{- include "etcdr.selector" . | nindent 6 }}
   template:
-    metadata:
-      labels:
-        {{- include "etcdr.labels" . | nindent 8 }}
-        app.kubernetes.io/component: agent
-      annotations:
-        kubectl.kubernetes.io/default-container: agent
-        # Some keys count from the next start only.
-        checksum/config: {{ include (print $.Template.BasePath "/config.yaml") . | sha256sum }}
+    metadata: {{- include "etcdr.agentMetadata" . | nindent 6 }}
     spec:
-      # etcd listens on the loopback address of its host.
-      hostNetwork: true
+      {{- include "etcdr.podSpec" $pod | nindent 6 }}
       priorityClassName: system-node-critical
-      automountServiceAccountToken: false
-      # Longer than agent.grace (25s), so that a capture can finish or be given up cleanly.
-      terminationGracePeriodSeconds: 40
-      {{- include "etcdr.besideEtcd" . | nindent 6 }}
-      {{- with $values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      securityContext:
-        {{- include "etcdr.rootWithoutRights" . | nindent 8 }}
+      # Longer than agent.grace, so that a capture can finish or be given up cleanly.
+      terminationGracePeriodSeconds: {{ add $settings.grace 15 }}
       containers:
         - name: agent
           image: {{ include "etcdr.image" . }}
           args: [agent]
-          securityContext: {{- include "etcdr.security" . | nindent 12 }}
+          {{- include "etcdr.mainContainer" $pod | nindent 10 }}
           resources: {{- toYaml $values.resources | nindent 12 }}
-          # What ends it is shown by `kubectl describe pod`.
-          terminationMessagePolicy: FallbackToLogsOnError
           {{- if $values.monitoring.podMonitor }}
           ports:
-            - {name: metrics, containerPort: 2383}
+            - {name: metrics, containerPort: {{ $settings.port }}}
           {{- end }}
+          {{- if $settings.http }}
           livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 2383, path: /livez}
+            httpGet: {host: {{ quote $settings.probeHost }}, port: {{ $settings.port }}, path: /livez}
             initialDelaySeconds: 10
             periodSeconds: 15
             failureThreshold: 4
+          {{- end }}
           # `kubectl describe pod` shows what this prints. Nobody is served by this pod, so that it is
           # not ready takes nothing away.
           readinessProbe:
@@ -61,17 +49,6 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 1
-          volumeMounts:
-            - {name: config, mountPath: /etc/etcdr, readOnly: true}
-            - {name: certificates, mountPath: {{ $etcd.certificates }}, readOnly: true}
-            {{- range $path, $_ := $files }}
-            - {name: files-{{ sha256sum $path | trunc 8 }}, mountPath: {{ quote $path }}, readOnly: true}
-            {{- end }}
-            - {name: run, mountPath: /run/etcdr}
-            - {name: state, mountPath: /var/lib/etcdr}
-            {{- if $folder }}
-            - {name: repository, mountPath: {{ $folder }}}
-            {{- end }}
         {{- if $values.hostTools.enabled }}
         - name: host-tools
           image: {{ include "etcdr.image" . }}
@@ -89,28 +66,5 @@ spec:
           volumeMounts:
             - {name: host-config, mountPath: /etc/etcdr, readOnly: true}
             - {name: host-tools, mountPath: {{ $values.hostTools.folder }}}
-        {{- end }}
-      volumes:
-        - {{- include "etcdr.files" $agent | nindent 10 }}
-        - name: certificates
-          hostPath: {path: {{ $etcd.certificates }}, type: Directory}
-        {{- range $path, $type := $files }}
-        - name: files-{{ sha256sum $path | trunc 8 }}
-          hostPath: {path: {{ quote $path }}, type: {{ $type }}}
-        {{- end }}
-        # Commands on the host reach the agent there, also when the API server is gone.
-        - name: run
-          hostPath: {path: /run/etcdr, type: DirectoryOrCreate}
-        # What this machine has seen of the repository, and changes that wait for the store.
-        - name: state
-          hostPath: {path: /var/lib/etcdr, type: DirectoryOrCreate}
-        {{- if $folder }}
-        - name: repository
-          hostPath: {path: {{ $folder }}, type: DirectoryOrCreate}
-        {{- end }}
-        {{- if $values.hostTools.enabled }}
-        - {{- include "etcdr.files" $host | replace "name: config\n" "name: host-config\n" | nindent 10 }}
-        - name: host-tools
-          hostPath: {path: {{ $values.hostTools.folder }}, type: DirectoryOrCreate}
         {{- end }}
 {{- end }}

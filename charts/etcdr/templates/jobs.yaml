@@ -1,6 +1,5 @@
 {{- define "etcdr.job" }}
 {{- $values := .root.Values }}
-{{- $folder := include "etcdr.folder" .root }}
 {{- $shards := ternary 0 (int $values.shards) (eq .name "prune") }}
 {{- $args := .args }}
 {{- if $shards }}
@@ -11,7 +10,7 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ .root.Release.Name }}-{{ .name }}
+  name: {{ list (include "etcdr.fullname" .root) .name .suffix | compact | join "-" | include "etcdr.objectName" }}
   namespace: {{ .root.Release.Namespace }}
   labels: {{- include "etcdr.labels" .root | nindent 4 }}
 spec:
@@ -41,79 +40,47 @@ spec:
             onPodConditions:
               - type: DisruptionTarget
       template:
-        metadata:
-          labels:
-            {{- include "etcdr.labels" .root | nindent 12 }}
-            app.kubernetes.io/component: {{ .name }}
+        metadata: {{- include "etcdr.podMetadata" (dict "root" .root "component" .name) | nindent 10 }}
         spec:
           restartPolicy: Never
-          automountServiceAccountToken: false
-          {{- include "etcdr.nearRepository" .root | nindent 10 }}
-          {{- with $values.image.pullSecrets }}
-          imagePullSecrets: {{- toYaml . | nindent 12 }}
-          {{- end }}
-          securityContext:
-            {{- include "etcdr.rootWithoutRights" .root | nindent 12 }}
+          {{- include "etcdr.podSpec" . | nindent 10 }}
           {{- if .etcdImage }}
-          # The drill runs in an image of etcd, which has no etcdr.
-          initContainers:
-            - name: etcdr
-              image: {{ include "etcdr.image" .root }}
-              args: [agent, host-tools, /tools, --once]
-              securityContext: {{- include "etcdr.security" .root | nindent 16 }}
-              volumeMounts:
-                - {name: tools, mountPath: /tools}
+          initContainers: {{- include "etcdr.toolsContainer" .root | nindent 12 }}
           {{- end }}
           containers:
             - name: {{ .name }}
               image: {{ .etcdImage | default (include "etcdr.image" .root) }}
               command: [{{ if .etcdImage }}/tools/etcdr{{ else }}/usr/local/bin/etcdr{{ end }}]
               args: {{- toYaml $args | nindent 16 }}
-              securityContext: {{- include "etcdr.security" .root | nindent 16 }}
-              terminationMessagePolicy: FallbackToLogsOnError
-              volumeMounts:
-                - {name: config, mountPath: /etc/etcdr, readOnly: true}
-                {{- if $folder }}
-                - {name: repository, mountPath: {{ $folder }}}
-                {{- end }}
-                {{- if .etcdImage }}
-                - {name: tools, mountPath: /tools, readOnly: true}
-                - {name: sandbox, mountPath: /var/cache/etcdr}
-                {{- end }}
-          volumes:
-            - {{- include "etcdr.files" . | nindent 14 }}
-            {{- if $folder }}
-            - name: repository
-              hostPath: {path: {{ $folder }}}
-            {{- end }}
-            {{- if .etcdImage }}
-            - name: tools
-              emptyDir: {}
-            - name: sandbox
-              emptyDir: {sizeLimit: {{ .sandbox }}}
-            {{- end }}
+              {{- include "etcdr.mainContainer" . | nindent 14 }}
 {{- end }}
 {{- end }}
 
+{{- if include "etcdr.enabled" . }}
 {{- $values := .Values }}
-{{- $credentials := $values.repository.credentials }}
-{{- with $values.prune }}
-{{- if .enabled }}
-{{- include "etcdr.job" (dict "root" $ "name" "prune" "schedule" .schedule "args" (list "prune" "--warnings-ok")
-  "config" "prune.yaml" "credentials" .credentials "signs" true) }}
+{{- $check := dict "role" "check" "credentials" $values.repository.credentials "signs" true }}
+{{- if $values.prune.enabled }}
+{{- range $at, $repository := include "etcdr.repositories" . | fromJsonArray }}
+{{- if or (eq $at 0) .retention }}
+{{- $args := list "prune" "--warnings-ok" }}
+{{- if $at }}{{ $args = append $args (print "--repository=" .name) }}{{ end }}
+{{- include "etcdr.job" (dict "root" $ "name" "prune" "suffix" .name "workload" "job" "role" "prune"
+  "schedule" $values.prune.schedule "args" $args "repositories" (list $repository)
+  "credentials" $values.prune.credentials "signs" true) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- with $values.audit }}
 {{- if .enabled }}
-{{- include "etcdr.job" (dict "root" $ "name" "audit" "schedule" .schedule
-  "args" (list "audit" "--order=oldest-verified" (printf "--max-bytes=%s" .maxBytes))
-  "config" "check.yaml" "credentials" $credentials "signs" true) }}
+{{- include "etcdr.job" (merge (dict "root" $ "name" "audit" "workload" "job" "schedule" .schedule
+  "args" (list "audit" "--order=oldest-verified" (printf "--max-bytes=%s" .maxBytes))) $check) }}
 {{- end }}
 {{- end }}
 {{- with $values.drill }}
 {{- if .enabled }}
-{{- include "etcdr.job" (dict "root" $ "name" "drill" "schedule" .schedule "etcdImage" .etcdImage
-  "args" (list "drill" "--identity=/etc/etcdr/identity.txt") "sandbox" .sandbox
-  "config" "check.yaml" "credentials" $credentials "signs" true "identity" .identity) }}
+{{- include "etcdr.job" (merge (dict "root" $ "name" "drill" "workload" "drill" "schedule" .schedule
+  "args" (list "drill" "--identity=/etc/etcdr/identity.txt") "etcdImage" .etcdImage
+  "identity" .identity) $check) }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,8 +1,9 @@
+{{- if include "etcdr.enabled" . }}
 {{- if .Values.monitoring.podMonitor }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "etcdr.fullname" . | quote }}
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "etcdr.labels" . | nindent 4 }}
@@ -18,11 +19,12 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "etcdr.fullname" . | quote }}
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "etcdr.labels" . | nindent 4 }}
     {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
   {{- .Files.Get (ternary "watch-alerts.yaml" "alerts.yaml" .Values.watchOnly) | nindent 2 }}
+{{- end }}
 {{- end }}

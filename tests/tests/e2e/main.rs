@@ -4,6 +4,7 @@
 
 mod agent;
 mod audit;
+mod chart;
 mod cli;
 mod compatibility;
 mod config;

@@ -1,0 +1,220 @@
+//! The Helm chart honours each value and configuration key, or rejects it. The cases are in
+//! `chart/*.yaml`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use etcdr_tests::process::{Said, command, finish};
+use etcdr_tests::skip;
+use serde_json::{Value, json};
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+fn parse_yaml(text: &str) -> Value {
+    serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
+}
+
+fn cases(name: &str) -> Vec<Value> {
+    let path = root().join("tests/tests/e2e/chart").join(name);
+    serde_json::from_value(parse_yaml(&fs::read_to_string(path).unwrap())).unwrap()
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn find_helm() -> Option<PathBuf> {
+    let versions = root().join(".cache/kube").read_dir().into_iter().flatten().flatten();
+    let helm = versions.map(|entry| entry.path().join("bin/helm")).find(|path| path.is_file());
+    if helm.is_none() {
+        skip::record("Helm is not installed: run scripts/kube-packages");
+    }
+    helm
+}
+
+/// Runs `helm template` with the values of a case. With `dependencies`, the chart is a subchart.
+fn render(helm: &Path, case: &Value) -> Said {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, value: &Value| fs::write(dir.path().join(name), value.to_string());
+    let mut chart = root().join("charts/etcdr");
+    let mut required = json!({"repository": {"url": "s3://backups/etcd"}, "recipients": ["age1x"]});
+
+    if let Some(dependencies) = case.get("dependencies") {
+        fs::create_dir_all(dir.path().join("parent/charts")).unwrap();
+        let mut copy = command("cp");
+        finish(copy.arg("-r").arg(&chart).arg(dir.path().join("parent/charts")), &[]).ok();
+        let parent = json!({
+            "apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": dependencies,
+        });
+        write("parent/Chart.yaml", &parent).unwrap();
+        chart = dir.path().join("parent");
+        required = json!({"etcdr": required});
+    }
+
+    write("required.json", &required).unwrap();
+    write("case.json", &case["values"]).unwrap();
+    let mut helm = command(helm);
+    helm.args(["template", "release"]).arg(chart).args(["-f", "required.json", "-f", "case.json"]);
+    finish(helm.current_dir(&dir).env("HOME", dir.path()), &[])
+}
+
+/// Indexes the rendered objects as `KIND/NAME`, their pods as `pod/NAME`, and the parsed
+/// configurations as `NAME/FILE`.
+fn index(manifests: &str) -> BTreeMap<String, Value> {
+    let mut index = BTreeMap::new();
+    for object in serde_saphyr::from_multiple::<Value>(manifests).unwrap() {
+        let (Some(kind), Some(name)) =
+            (object["kind"].as_str(), object["metadata"]["name"].as_str())
+        else {
+            continue;
+        };
+
+        let pointers = ["/spec/jobTemplate/spec/template", "/spec/template", ""];
+        let mut pods = pointers.iter().filter_map(|pointer| object.pointer(pointer));
+        if let Some(pod) = pods.find(|pod| pod["spec"]["containers"].is_array()) {
+            index.insert(format!("pod/{name}"), pod.clone());
+        }
+        let files = object["data"].as_object().into_iter().flatten();
+        for (file, text) in files.filter(|(file, _)| file.ends_with(".yaml")) {
+            let config = parse_yaml(text.as_str().unwrap());
+            let parsed = etcdr_schemas::config::parse(config.clone());
+            assert!(parsed.is_ok(), "{file}: {parsed:?}");
+            index.insert(format!("{name}/{file}"), config);
+        }
+        assert!(index.insert(format!("{kind}/{name}"), object.clone()).is_none(), "two of {name}");
+    }
+    index
+}
+
+/// Whether a value contains what is expected. `null` matches an absent key, `[]` an empty list, and
+/// `{not: X}` whatever does not contain X.
+fn contains(actual: &Value, expected: &Value) -> bool {
+    match expected {
+        Value::Object(fields) => fields.iter().all(|(key, field)| match key.as_str() {
+            "not" => !contains(actual, field),
+            _ => !actual.is_null() && contains(&actual[key], field),
+        }),
+        Value::Array(list) if !list.is_empty() => {
+            list.iter().all(|wanted| items(actual).any(|item| contains(item, wanted)))
+        }
+        _ => actual == expected,
+    }
+}
+
+/// The rules for volumes that the API server enforces.
+fn assert_volumes_are_valid(name: &str, pod: &Value) {
+    let mut volumes = BTreeSet::new();
+    for volume in items(&pod["volumes"]) {
+        assert!(volumes.insert(volume["name"].as_str()), "{name}: duplicate {volume}");
+    }
+    for container in items(&pod["containers"]).chain(items(&pod["initContainers"])) {
+        let mut paths = BTreeSet::new();
+        for mount in items(&container["volumeMounts"]) {
+            assert!(volumes.contains(&mount["name"].as_str()), "{name}: no volume for {mount}");
+            assert!(paths.insert(mount["mountPath"].as_str()), "{name}: duplicate {mount}");
+        }
+    }
+}
+
+fn check_accepted(file: &str) {
+    let Some(helm) = find_helm() else { return };
+    let mut failures = Vec::new();
+    for case in cases(file) {
+        let name = case["name"].as_str().unwrap();
+        let output = render(&helm, &case);
+        if output.code != 0 {
+            failures.push(format!("{name}: {}", output.stderr));
+            continue;
+        }
+
+        let index = index(&output.stdout_text());
+        let pods: Vec<_> = index.iter().filter(|(key, _)| key.starts_with("pod/")).collect();
+        pods.iter().for_each(|(_, pod)| assert_volumes_are_valid(name, &pod["spec"]));
+        for (target, expected) in case["expect"].as_object().unwrap() {
+            let actual: Vec<_> = match target.as_str() {
+                "every pod" => pods.iter().map(|(_, pod)| *pod).collect(),
+                _ => vec![index.get(target).unwrap_or(&Value::Null)],
+            };
+            assert!(!actual.is_empty(), "{name}: no pods");
+            let wrong = actual.into_iter().filter(|actual| !contains(actual, expected));
+            failures.extend(wrong.map(|actual| format!("{name}: {target} is {actual}")));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}
+
+#[test]
+#[ignore = "extended: needs Helm"]
+fn values_reach_every_workload() {
+    check_accepted("values.yaml");
+}
+
+#[test]
+#[ignore = "extended: needs Helm"]
+fn pods_follow_the_configuration() {
+    check_accepted("config.yaml");
+}
+
+#[test]
+#[ignore = "extended: needs Helm"]
+fn what_cannot_work_is_rejected_by_name() {
+    let Some(helm) = find_helm() else { return };
+    let is_rejected = |case: &Value| {
+        let output = render(&helm, case);
+        output.code != 0 && output.stderr.contains(case["names"].as_str().unwrap())
+    };
+    let accepted: Vec<_> = cases("rejected.yaml").into_iter().filter(|c| !is_rejected(c)).collect();
+    assert!(accepted.is_empty(), "{}", Value::from(accepted));
+}
+
+/// Text keys that name neither a path nor an address of the pod. `node` is rejected as a whole.
+const INDEPENDENT_OF_THE_POD: &str = "agent.http_hosts agent.log_level agreement.time_zone \
+    agreement.window drills.etcd_bin_dirs drills.time_zone etcd.metrics_url etcd.user \
+    maintenance.compact.cron maintenance.compact.time_zone maintenance.defragment.cron \
+    maintenance.defragment.time_zone node.config_file node.etcd_bin_dir node.state_dir \
+    prune.time_zone repositories.retention.time_zone repository.trust.until retention.time_zone \
+    schedules.cron schedules.name schedules.time_zone";
+
+/// A new key that names a file must not reach the pods unchecked.
+#[test]
+fn every_text_key_of_the_configuration_has_a_case() {
+    let schema = fs::read_to_string(root().join("schemas/json/config.v1.json")).unwrap();
+    let schema: Value = serde_json::from_str(&schema).unwrap();
+    let mut keys = BTreeSet::new();
+    collect_text_keys(&schema, &schema, "", &mut keys);
+    assert!(keys.contains("repositories.credentials_file"), "{keys:?}");
+
+    let cases = [cases("config.yaml"), cases("rejected.yaml")].concat();
+    keys.retain(|key| {
+        let path: Vec<_> = key.split('.').collect();
+        let has_case = cases.iter().any(|case| is_set(&case["values"]["config"], &path));
+        !has_case && !INDEPENDENT_OF_THE_POD.split_whitespace().any(|other| other == key)
+    });
+    assert_eq!(keys, BTreeSet::new());
+}
+
+fn collect_text_keys(root: &Value, schema: &Value, key: &str, keys: &mut BTreeSet<String>) {
+    if schema["type"] == "string" || schema["type"] == json!(["string", "null"]) {
+        keys.insert(key.trim_start_matches('.').to_owned());
+    }
+    for (name, field) in schema["properties"].as_object().into_iter().flatten() {
+        collect_text_keys(root, field, &format!("{key}.{name}"), keys);
+    }
+
+    let section = schema["$ref"].as_str().and_then(|reference| root.pointer(&reference[1..]));
+    let section = section.filter(|section| section["properties"].is_object());
+    for inner in items(&schema["anyOf"]).chain(schema.get("items")).chain(section) {
+        collect_text_keys(root, inner, key, keys);
+    }
+}
+
+fn is_set(value: &Value, path: &[&str]) -> bool {
+    match (value, path) {
+        (_, []) => !value.is_null(),
+        (Value::Array(list), _) => list.iter().any(|item| is_set(item, path)),
+        (_, [key, rest @ ..]) => is_set(&value[key], rest),
+    }
+}
