@@ -80,6 +80,11 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+          # This ConfigMap exists only while a member that lost its volume rejoins.
+          envFrom:
+            - configMapRef:
+                name: etcd-join
+                optional: true
           command: ["etcd"]
           args:
             - --name=$(NAME)

@@ -146,11 +146,11 @@ fn the_smallest_example_names_files_of_kubeadm_only() {
     assert_eq!(found, Vec::<String>::new());
 }
 
-/// Every object of a kind `Pod`, `StatefulSet` or `CronJob` with the spec of its pods.
+/// Every object of a kind `Pod`, `StatefulSet`, `Job` or `CronJob` with the spec of its pods.
 fn pod_specs(name: &str) -> Vec<Value> {
     let spec = |document: Value| {
         let paths = ["/spec/jobTemplate/spec/template/spec", "/spec/template/spec", "/spec"];
-        let kinds = ["Pod", "StatefulSet", "CronJob"];
+        let kinds = ["Pod", "StatefulSet", "Job", "CronJob"];
         let wanted = document["kind"].as_str().is_some_and(|kind| kinds.contains(&kind));
         let found = paths.iter().find_map(|path| {
             document.pointer(path).filter(|spec| spec["containers"].is_array()).cloned()
@@ -169,6 +169,7 @@ fn pods_run_our_commands_without_rights() {
         "kubernetes/node-statefulset.yaml",
         "kubernetes/cronjob.yaml",
         "kubernetes/drill.yaml",
+        "kubernetes/restore-job.yaml",
     ];
     for name in names {
         let pods = pod_specs(name);
