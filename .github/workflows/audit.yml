@@ -13,4 +13,6 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: cargo install --locked cargo-deny
+      # `make audit` skips the advisories if it cannot fetch them. Here that is a failure.
+      - run: cargo deny fetch db
       - run: make audit

@@ -10,7 +10,21 @@ on:
 permissions:
   contents: read
 jobs:
+  # The runner is that of `publish`, so that its tools are checked too.
+  prerequisites:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v6
+      - run: sudo apt-get update && sudo apt-get install -y minisign
+      # Without a tag, a missing prerequisite is reported and the build goes on.
+      - run: scripts/check-release "$TAG"
+        continue-on-error: ${{ github.ref_type != 'tag' }}
+        env:
+          TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
+          MINISIGN_KEY: ${{ secrets.MINISIGN_KEY }}
   dist:
+    needs: prerequisites
     strategy:
       matrix:
         include:
@@ -39,6 +53,8 @@ jobs:
       image: rust:1.95-bookworm
       options: --privileged
     timeout-minutes: 120
+    env:
+      ETCDR_TEST_REQUIRE_KUBE: "1"
     steps:
       - uses: actions/checkout@v6
       - uses: actions/download-artifact@v7
@@ -46,6 +62,13 @@ jobs:
           name: x86_64
           path: dist
       - run: git config --global --add safe.directory "$PWD"
+      # scripts/kube-packages gets Kubernetes and Helm with it.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
+          post-cleanup: none
       - run: chmod +x dist/etcdr-x86_64-linux
       - run: ETCDR_BIN="$PWD/dist/etcdr-x86_64-linux" .ci/run
   publish:

@@ -17,8 +17,17 @@ jobs:
       image: rust:1.95-bookworm
       options: --privileged
     timeout-minutes: 120
+    env:
+      ETCDR_TEST_REQUIRE_KUBE: "1"
     steps:
       - uses: actions/checkout@v6
       - run: git config --global --add safe.directory "$PWD"
+      # scripts/kube-packages gets Kubernetes and Helm with it.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
+          post-cleanup: none
       # make setup, make lint, make test, make test-extended
       - run: .ci/run

@@ -1,6 +1,8 @@
 //! What `make dist` publishes, packed from the binary under test: each package is unpacked or
 //! installed as its user would do it, and the program in it runs wherever the package says so.
 
+mod workflows;
+
 use std::path::{Path, PathBuf};
 
 use etcdr_tests::backup::{Backup, etcdr};
