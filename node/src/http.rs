@@ -49,8 +49,9 @@ pub(crate) async fn get(
     } else {
         None
     };
+    let server_name = options.server_name.as_deref().filter(|_| endpoint == options.endpoint);
     let endpoint = target.label.clone();
-    let dialer = Dialer::new(target.clone(), tls).ok_or_else(|| Error::Config {
+    let dialer = Dialer::new(target.clone(), tls, server_name).ok_or_else(|| Error::Config {
         what: format!("no certificate can name the host of {endpoint}"),
     })?;
 

@@ -49,6 +49,7 @@
 //! ```
 
 mod dial;
+mod discovery;
 mod options;
 mod tls;
 mod trust;
@@ -75,6 +76,7 @@ pub use client::Client;
 pub use client::{HashKvReply, Status};
 pub use cluster::free_urls;
 pub use cluster::{ClusterOptions, LocalCluster, MemberSpec, ServerTls, socket_peer_url};
+pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
 pub use http::read_v2_root;
 pub use lasting::{Holder, LastingMember, LastingStart, MemberStarter, become_member};
