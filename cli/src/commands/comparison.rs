@@ -66,7 +66,7 @@ async fn try_compare(global: &Global, source: &str, selection: Selection) -> Res
     Ok(Comparison { newest_revision, newest_at, kinds: restored.compare(newest, selection).await? })
 }
 
-/// Returns the base snapshot of a source in a repository, its revision, and its time in the archive.
+/// Returns the base snapshot of a source in a repository, its revision and its archived time.
 fn position(source: &Source<FoundMoment>) -> Option<(SnapshotId, Revision, Option<DateTime<Utc>>)> {
     match source {
         Source::Snapshot(_, snapshot) => Some((snapshot.id, snapshot.id.revision(), None)),

@@ -71,7 +71,7 @@ impl ObjectFlags {
     }
 }
 
-/// Opens the keys of a `NAME|FILE` argument. Also returns the exit code for a command that succeeds.
+/// Opens the keys of a `NAME|FILE` argument, and returns the exit code for a successful command.
 pub(super) async fn open_keys(
     global: &Global,
     from: &str,

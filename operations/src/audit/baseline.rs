@@ -149,15 +149,7 @@ async fn surface(
     for fact in &mut facts.list {
         fact.stored_at = inventory.objects.stored_at.get(&fact.id).copied();
     }
-    let seen = inventory.objects.listing();
-    for missing in request.memory.missing(repository, cluster, &seen, now).await? {
-        if matches!(missing.fault, Fault::Changes(_)) {
-            // That is told with the rest of the stream.
-            continue;
-        }
-        let place = layout::manifest(cluster, &missing.id).to_string();
-        findings.add(kinds::SNAPSHOT_MISSING.at(place, missing.to_string()));
-    }
+    findings.extend(missing_snapshots(repository, request, &inventory.objects, now).await?);
     let listed = &repository.info().recipients;
     findings.extend(readers::findings(cluster, &facts.list, &request.recipients, listed));
     confirm_images(repository, cluster, &inventory.objects, &mut facts, &mut findings).await?;
@@ -202,6 +194,25 @@ async fn surface(
         findings.extend(ledger.unusable_pages.into_iter().map(verify::unreadable));
     }
     Ok((inventory.objects, facts, findings))
+}
+
+/// Reports the snapshots that this host has seen and that have disappeared.
+async fn missing_snapshots(
+    repository: &Repository,
+    request: &AuditRequest,
+    objects: &ClusterObjects,
+    now: DateTime<Utc>,
+) -> Result<Vec<Finding>, Error> {
+    let cluster = &request.cluster;
+    let missing = request.memory.missing(repository, cluster, &objects.listing(), now).await?;
+
+    // Missing changes are reported with the rest of the change archive.
+    let snapshots = missing.iter().filter(|missing| !matches!(missing.fault, Fault::Changes(_)));
+    let findings = snapshots.map(|missing| {
+        let place = layout::manifest(cluster, &missing.id).to_string();
+        kinds::SNAPSHOT_MISSING.at(place, missing.to_string())
+    });
+    Ok(findings.collect())
 }
 
 /// What the heads of the stream say, and what is gone of it. `etcdr verify --stream` looks deeper.

@@ -181,7 +181,8 @@ fn the_second_repository_gives_everything_back_as_it_is_typed() {
     let script = format!(
         "{first}{}
          mv eu lost
-         \"$UNDER_TEST\" restore latest --data-dir x --name x \
+         id=$(basename lost/default/manifests/*.json .json)
+         \"$UNDER_TEST\" restore \"$id\" --data-dir x --name x \
              --initial-cluster x=http://h:1 && exit 9
          {lost}
          for image in eu/default/images/*; do echo x > \"$image\"; done
