@@ -8,6 +8,7 @@ use etcdr_tests::{skip, versions};
 use super::{THEN, codes, gzip, now, packed, place, put, put_at, report, rows, snapshot, zip};
 
 #[test]
+#[ignore = "extended: unpacks eight archives twice"]
 fn archives_are_read_from_a_folder_as_a_file_and_by_an_import() {
     if !skip::has_tools(&["tar"]) {
         return;
@@ -41,9 +42,11 @@ fn archives_are_read_from_a_folder_as_a_file_and_by_an_import() {
         let path = put(&folder, name, &archive).display().to_string();
         assert_eq!(report(&place, &format!("verify {name}"), 0)["revision"], revision, "{name}");
         assert_eq!(report(&place, &format!("verify --file {path}"), 0)["revision"], revision);
-        // A raw database has no checksum, which is a warning.
-        let import = format!("snapshot import {path} --repository {}", place.repository);
-        let code = if name.ends_with(".tgz") { 3 } else { 0 };
+    }
+
+    // An import unpacks as `--file` does. A raw database has no checksum, which is a warning.
+    for (name, code) in [("state-first.zip", 0), ("gnu.tgz", 3)] {
+        let import = format!("snapshot import theirs/{name} --repository {}", place.repository);
         assert_eq!(report(&place, &import, code)["manifest"]["revision"], revision, "{name}");
     }
 }

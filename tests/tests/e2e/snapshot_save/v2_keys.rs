@@ -89,12 +89,12 @@ fn v2_keys_are_found_in_the_wal_and_in_the_raft_snapshot_of_a_data_directory() {
         cluster.kill();
 
         let dir = cluster.members[0].data_dir.display();
-        for (line, list, expected) in [
-            (format!("inspect {dir}"), "/findings", "store.v2_keys"),
-            (format!("restore --file {dir} --data-dir copy"), "/plan/notices", V2_KEYS),
-            (format!("restore latest --data-dir {dir} --replace"), "/plan/notices", V2_KEYS),
+        for (line, code, list, expected) in [
+            (format!("inspect {dir}"), 0, "/findings", "store.v2_keys"),
+            (format!("restore --file {dir} --data-dir copy"), 3, "/plan/notices", V2_KEYS),
+            (format!("restore latest --data-dir {dir} --replace"), 3, "/plan/notices", V2_KEYS),
         ] {
-            let report = report(&place, &line, 3);
+            let report = report(&place, &line, code);
             assert_eq!(codes(report.pointer(list).unwrap()), [expected], "{line}");
         }
     }
