@@ -359,7 +359,7 @@ pub struct QuotaStatus {
     pub quota: u64,
     /// Bytes of the largest member's database file.
     pub size: u64,
-    /// Seconds until it is reached, if it goes on as it does; `None` when it does not grow.
+    /// Seconds until it is reached, if it goes on as it does; `None` without a forecast.
     pub seconds_left: Option<u64>,
     /// When this was reckoned.
     pub at: DateTime<Utc>,
