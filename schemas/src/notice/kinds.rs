@@ -187,6 +187,10 @@ notice_kinds! {
     PitrChecksumsVerified = "pitr.checksums_verified", Note;
     /// The HashKV matches that of a member.
     PitrHashVerified = "pitr.hash_verified", Note;
+    /// Leases that had ended before their TTL was recorded get a short TTL.
+    PitrLeaseEnded = "pitr.lease_ended", Note;
+    /// The TTL of some leases was not recorded, and is guessed.
+    PitrLeaseTtlUnknown = "pitr.lease_ttl_unknown", Note;
     /// The time of the next change.
     PitrNextChange = "pitr.next_change", Note;
     /// The next change was received late.
