@@ -20,6 +20,13 @@ pub struct StreamReport {
     /// What is archived without a gap, in order. Between two of a history are revisions that only
     /// snapshots may have.
     pub parts: Vec<StreamPart>,
+    /// Revisions between the parts that no part contains, first and last. Parts that overlap or
+    /// are adjacent have no gap.
+    #[serde(default)]
+    pub gaps: Vec<(Revision, Revision)>,
+    /// The first revision of the cluster after each restore.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restored: Vec<Revision>,
     /// The newest revision with a hash of the members, which a restore is compared with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hashed: Option<Revision>,
