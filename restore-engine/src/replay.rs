@@ -3,7 +3,7 @@
 //! Rows are ordered by revision, so that those of the archive go behind those of the snapshot. The
 //! new file is written in one pass, in memory of a fixed size.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{Seek, Write};
 use std::ops::ControlFlow;
 
@@ -15,9 +15,14 @@ use crate::error::{Error, Result};
 use crate::format::bolt::writer::Writer;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets::{self, meta};
-use crate::format::mvcc::{KeyValue, RowKey, TakeRow};
+use crate::format::mvcc::{RowKey, TakeRow};
 use crate::scan::hash::{Newest, PassingHash};
 use crate::scan::keys::Marks;
+
+mod leases;
+
+use leases::LeaseUsage;
+pub use leases::{ENDED_LEASE_TTL, GuessReason, GuessedTtl};
 
 /// Rows in order of revision, which follow those of a snapshot.
 pub trait RowSource {
@@ -31,6 +36,12 @@ pub trait RowSource {
     /// Leases that were told of beside the rows: id to time to live in seconds. They are known once
     /// the rows were given.
     fn leases(&self) -> &BTreeMap<i64, i64>;
+
+    /// Returns whether the lease had expired or been revoked when its TTL was requested. Like
+    /// [`RowSource::leases`], it is known once the rows were given.
+    fn has_lease_ended(&self, _id: i64) -> bool {
+        false
+    }
 }
 
 /// The moment that is written.
@@ -49,13 +60,6 @@ pub struct Moment {
     pub hashed: Option<(Revision, i64)>,
 }
 
-/// Time to live, in seconds, of leases that ended between the moment and its snapshot. Their keys
-/// must neither stay for ever nor be gone at once.
-const ENDED_LEASE: i64 = 60;
-/// Least time to live, in seconds, of leases that were granted so shortly before their cluster was
-/// lost that nobody had asked for theirs. They get the longest of all others, if that is more.
-const UNKNOWN_LEASE: i64 = 3600;
-
 /// A database that was written.
 #[derive(Debug)]
 pub struct Replayed<W> {
@@ -63,6 +67,8 @@ pub struct Replayed<W> {
     pub out: W,
     /// HashKV, where [`Moment::hashed`] asks for it.
     pub hash: Option<u32>,
+    /// Leases that have keys at the moment, and whose TTL was not recorded.
+    pub guessed_ttls: Vec<GuessedTtl>,
 }
 
 /// Writes `base` as the cluster was at a moment, with the rows and leases of `source` behind its
@@ -79,7 +85,9 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     progress: &dyn Progress,
 ) -> Result<Replayed<W>> {
     let mut out = Writer::create(out, base.page_size())?;
-    let (mut existing, mut hash, mut named) = (base.buckets()?, None, BTreeSet::new());
+    let (mut existing, mut hash) = (base.buckets()?, None);
+    let mut usage = LeaseUsage::default();
+    let mut guessed_ttls = Vec::new();
     existing.sort_by(|a, b| a.name.cmp(&b.name));
     progress.begin("replay", Some(base.size()));
     for bucket in &existing {
@@ -89,17 +97,13 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
                 let mut passing = Passing::new(base, bucket, source, moment)?;
                 write_rows(base, bucket, source, &mut passing, &mut out, progress)?;
                 hash = passing.hash.map(|hash| hash.value());
-                named = passing.leases;
+                usage = passing.leases;
             }
             buckets::LEASE => {
-                let ttl = if moment.at < moment.snapshot {
-                    ENDED_LEASE
-                } else {
-                    longest(base, bucket, source.leases())?.max(UNKNOWN_LEASE)
-                };
-                let mut all: BTreeMap<_, _> = named.iter().map(|id| (*id, ttl)).collect();
-                all.extend(source.leases());
-                let mut added: Vec<_> = all.iter().map(|(id, ttl)| lease_row(*id, *ttl)).collect();
+                let plan = usage.plan(base, bucket, source, moment)?;
+                guessed_ttls = plan.guessed;
+                let mut added: Vec<_> =
+                    plan.ttls.into_iter().map(|(id, ttl)| lease_row(id, ttl)).collect();
                 added.sort();
                 // That of the snapshot counts.
                 merge(base, bucket, &added, false, &mut out)?;
@@ -114,7 +118,7 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
         }
     }
     progress.end();
-    Ok(Replayed { out: out.finish()?, hash })
+    Ok(Replayed { out: out.finish()?, hash, guessed_ttls })
 }
 
 /// What is done with rows of bucket `key` as they pass.
@@ -126,7 +130,7 @@ struct Passing {
     /// After this revision, the snapshot may lack leases that rows name.
     leases_after: Revision,
     /// Those that they name.
-    leases: BTreeSet<i64>,
+    leases: LeaseUsage,
     /// Rows that have passed.
     number: u32,
 }
@@ -149,7 +153,7 @@ impl Passing {
         // Where no key is live, a compaction takes nothing away from the hash.
         let compacted = compacted.zip(newest.next()).filter(|(_, newest)| newest.any());
         let leases_after = if at < snapshot { Revision(0) } else { snapshot };
-        Ok(Self { at, compacted, hash, leases_after, leases: BTreeSet::new(), number: 0 })
+        Ok(Self { at, compacted, hash, leases_after, leases: LeaseUsage::default(), number: 0 })
     }
 
     /// Takes the next row. Whether it is written.
@@ -159,12 +163,8 @@ impl Passing {
         if let Some(hash) = &mut self.hash {
             hash.row(index, row, message);
         }
-        if row.main > self.leases_after
-            && !row.tombstone
-            && let Some(lease) = KeyValue::parse(message).map(|row| row.lease)
-            && lease != 0
-        {
-            self.leases.insert(lease);
+        if row.main > self.leases_after {
+            self.leases.record(row, message);
         }
         let left =
             |(up_to, newest): &(Revision, Newest)| row.main > *up_to || newest.is_newest(index);
@@ -229,17 +229,6 @@ fn merge<R: ReadAt, W: Write + Seek>(
         Ok(ControlFlow::Continue(()))
     })?;
     added.try_for_each(|(key, value)| out.row(key, value))
-}
-
-/// The longest time to live of leases that are known, in seconds.
-fn longest<R: ReadAt>(base: &Db<R>, bucket: &Bucket, told: &BTreeMap<i64, i64>) -> Result<i64> {
-    let mut longest = told.values().copied().max().unwrap_or_default();
-    base.scan(bucket, &mut |_, value| {
-        let ttl = Lease::decode(value).ok().and_then(|lease| lease.ttl);
-        longest = longest.max(ttl.unwrap_or_default());
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(longest)
 }
 
 /// A row of bucket `lease`; `ttl` is in seconds.

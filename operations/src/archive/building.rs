@@ -13,12 +13,14 @@ use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_restore_engine::replay::{Moment, Replayed, RowSource, replay};
+use etcdr_restore_engine::replay::{GuessReason, GuessedTtl, Moment, Replayed, RowSource, replay};
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
 use etcdr_schemas::stream::{SegmentHead, StreamHash};
-use etcdr_schemas::{Diagnose as _, ExitCode, Progress, Revision, RunningSha256, Sha256Digest};
+use etcdr_schemas::{
+    Diagnose as _, ExitCode, Notice, NoticeKind, Progress, Revision, RunningSha256, Sha256Digest,
+};
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -31,6 +33,8 @@ use super::moment::FoundMoment;
 const MOST_SILENT: usize = 3;
 /// Blocks at the end of a segment, of which one may tell it.
 const LAST_BLOCKS: usize = 2;
+/// Lease IDs that one notice lists.
+const MAX_LISTED_LEASES: usize = 5;
 
 /// What is taken from the repository to build a moment.
 struct Parts {
@@ -98,6 +102,7 @@ impl Finder<'_> {
                     _ => History::All,
                 },
                 proven,
+                guessed_ttls: done.guessed_ttls,
             })
         };
         spawn_blocking(work).await?
@@ -199,9 +204,16 @@ pub struct WrittenMoment {
     pub(crate) history: History,
     /// What a member had said last before that moment: the rows come to it.
     pub proven: Option<StreamHash>,
+    guessed_ttls: Vec<GuessedTtl>,
 }
 
 impl WrittenMoment {
+    /// Returns notes about the leases whose TTL had to be guessed.
+    #[must_use]
+    pub fn lease_notices(&self) -> Vec<Notice> {
+        self.guessed_ttls.iter().map(guessed_ttl_notice).collect()
+    }
+
     /// Where it can be read as long as this exists.
     #[must_use]
     pub fn path(&self) -> PathBuf {
@@ -225,6 +237,26 @@ impl WrittenMoment {
     /// When there is something of this name by now, or the disk fails. The file is deleted then.
     pub fn keep(self) -> Result<(), Error> {
         Ok(self.file.commit()?)
+    }
+}
+
+fn guessed_ttl_notice(GuessedTtl { reason, ttl, leases }: &GuessedTtl) -> Notice {
+    let listed = leases.iter().take(MAX_LISTED_LEASES).map(|id| format!("{id:016x}"));
+    let listed = listed.collect::<Vec<_>>().join(", ");
+    let subject = match leases.len() {
+        1 => format!("lease {listed}"),
+        ..=MAX_LISTED_LEASES => format!("leases {listed}"),
+        count => format!("{count} leases ({listed}, ...)"),
+    };
+
+    match reason {
+        GuessReason::Ended => NoticeKind::PitrLeaseEnded.with(format!(
+            "{subject} ended before the TTL was recorded: using a guessed TTL of {ttl} s"
+        )),
+        GuessReason::NotRecorded => NoticeKind::PitrLeaseTtlUnknown.with(format!(
+            "no TTL was recorded for {subject}: using a guessed TTL of {ttl} s. To release a lock \
+             sooner, revoke its lease with `etcdctl lease revoke`"
+        )),
     }
 }
 
@@ -398,6 +430,10 @@ impl Segments {
 impl RowSource for Segments {
     fn leases(&self) -> &BTreeMap<i64, i64> {
         &self.metadata.leases
+    }
+
+    fn has_lease_ended(&self, id: i64) -> bool {
+        self.metadata.ended_leases.contains(&id)
     }
 
     fn rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {

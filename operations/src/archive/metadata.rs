@@ -1,9 +1,10 @@
 //! What a segment has beside its rows: lines of JSON, each with the revision from which it was true
 //! (docs/format.md, "The stream").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_node::Client;
+use etcdr_restore_engine::replay::ENDED_LEASE_TTL;
 use etcdr_schemas::Revision;
 use serde_json::{Value, json};
 
@@ -17,6 +18,8 @@ const MOST_COMPACTIONS: usize = 1024;
 pub(super) struct SegmentMetadata {
     /// Times to live in seconds, by the id of the lease.
     pub leases: BTreeMap<i64, i64>,
+    /// Leases that had ended when a writer requested their TTL.
+    pub ended_leases: BTreeSet<i64>,
     pub compactions: Compactions,
 }
 
@@ -28,7 +31,11 @@ impl SegmentMetadata {
             let Ok(line) = serde_json::from_slice::<Value>(line) else { continue };
             let id = line["lease"].as_str().and_then(|id| u64::from_str_radix(id, 16).ok());
             if let (Some(id), Some(ttl)) = (id, line["ttl"].as_i64()) {
-                self.leases.insert(id.cast_signed(), ttl);
+                if line["ended"] == true {
+                    self.ended_leases.insert(id.cast_signed());
+                } else {
+                    self.leases.insert(id.cast_signed(), ttl);
+                }
             }
             if let (Some(at), Some(compacted)) = (line["at"].as_i64(), line["compacted"].as_i64()) {
                 self.compactions.note(Revision(at), Revision(compacted));
@@ -37,9 +44,25 @@ impl SegmentMetadata {
     }
 }
 
+/// The response of etcd to a request for the TTL of a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LeaseState {
+    /// The granted TTL in seconds.
+    Granted(i64),
+    /// The lease has expired or was revoked.
+    Ended,
+}
+
 /// The line of a lease that a change at this revision names.
-pub(super) fn lease(at: Revision, id: i64, ttl: i64) -> String {
-    let line = json!({ "at": at, "lease": format!("{id:x}"), "ttl": ttl });
+pub(super) fn lease(at: Revision, id: i64, state: LeaseState) -> String {
+    let id = format!("{id:x}");
+    let line = match state {
+        LeaseState::Granted(ttl) => json!({ "at": at, "lease": id, "ttl": ttl }),
+        // Older readers ignore `ended`, and use the short TTL.
+        LeaseState::Ended => {
+            json!({ "at": at, "lease": id, "ttl": ENDED_LEASE_TTL, "ended": true })
+        }
+    };
     format!("{line}\n")
 }
 
@@ -121,10 +144,23 @@ mod tests {
     }
 
     #[test]
+    fn an_ended_lease_does_not_replace_a_recorded_ttl() {
+        let states =
+            [(1, LeaseState::Granted(900)), (1, LeaseState::Ended), (2, LeaseState::Ended)];
+        let lines = states.map(|(id, state)| lease(Revision(7), id, state)).concat();
+
+        let mut metadata = SegmentMetadata::default();
+        metadata.read(format!("S{lines}").as_bytes());
+
+        assert_eq!(metadata.leases, BTreeMap::from([(1, 900)]));
+        assert_eq!(metadata.ended_leases, BTreeSet::from([1, 2]));
+    }
+
+    #[test]
     fn what_is_no_line_of_ours_is_passed_over() {
         let mut metadata = SegmentMetadata::default();
         metadata.read(b"R{\"at\":1,\"compacted\":1}");
-        let lease = lease(Revision(7), -2, 60);
+        let lease = lease(Revision(7), -2, LeaseState::Granted(60));
         metadata.read(format!("S\n{{\n[]\n{{\"at\":\"x\",\"compacted\":1}}\n{lease}\n").as_bytes());
         assert_eq!(metadata.leases, BTreeMap::from([(-2, 60)]));
         assert_eq!(metadata.compactions.last(), None);

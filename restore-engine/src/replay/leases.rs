@@ -1,0 +1,187 @@
+//! Chooses the TTL of each lease that the replayed rows name and the base snapshot lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use etcdr_schemas::ReadAt;
+use etcdr_schemas::pb::disk::Lease;
+use prost::Message as _;
+
+use super::{Moment, RowSource};
+use crate::error::Result;
+use crate::format::bolt::{Bucket, Db};
+use crate::format::mvcc::{KeyValue, RowKey};
+use crate::scan::fingerprint::Fingerprint;
+
+/// The TTL, in seconds, of a lease that ended before its TTL was recorded. Its keys expire soon,
+/// but a client that still holds the lease has time to renew it.
+pub const ENDED_LEASE_TTL: i64 = 60;
+/// The lower bound, in seconds, for a lease that may still have been alive when the archive ended.
+const MIN_UNKNOWN_LEASE_TTL: i64 = 3600;
+/// Leased keys that are tracked. The leases of further keys are assumed to be in use.
+const MAX_TRACKED_KEYS: usize = 1 << 19;
+
+/// Leases that got the same guessed TTL for the same reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GuessedTtl {
+    /// The reason why the TTL is not known.
+    pub reason: GuessReason,
+    /// The TTL in seconds.
+    pub ttl: i64,
+    /// The lease IDs, ascending.
+    pub leases: Vec<i64>,
+}
+
+/// The reason why the granted TTL of a lease is not known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum GuessReason {
+    /// The lease expired or was revoked first. It gets [`ENDED_LEASE_TTL`].
+    Ended,
+    /// Nothing was recorded. It gets the longest known TTL, so that no key expires too early.
+    NotRecorded,
+}
+
+/// The leases that rows name, and the keys that are attached to them.
+#[derive(Debug, Default)]
+pub(super) struct LeaseUsage {
+    named: BTreeSet<i64>,
+    lease_by_key: BTreeMap<[u8; 9], i64>,
+    untracked: BTreeSet<i64>,
+}
+
+/// The rows to add to the `lease` bucket.
+#[derive(Debug)]
+pub(super) struct LeasePlan {
+    /// TTLs in seconds, by lease ID.
+    pub(super) ttls: BTreeMap<i64, i64>,
+    /// Only leases with keys: the TTL of an empty lease has no effect on the data.
+    pub(super) guessed: Vec<GuessedTtl>,
+}
+
+impl LeaseUsage {
+    /// Records the next row of the `key` bucket.
+    pub(super) fn record(&mut self, row: RowKey, message: &[u8]) {
+        let Some(KeyValue { key, lease, .. }) = KeyValue::parse(message) else { return };
+        let is_leased = !row.tombstone && lease != 0;
+        if !is_leased && self.lease_by_key.is_empty() {
+            return;
+        }
+
+        let key = Fingerprint::of(key).to_bytes();
+        self.lease_by_key.remove(&key);
+        if !is_leased {
+            return;
+        }
+
+        self.named.insert(lease);
+        if self.lease_by_key.len() < MAX_TRACKED_KEYS {
+            self.lease_by_key.insert(key, lease);
+        } else {
+            self.untracked.insert(lease);
+        }
+    }
+
+    /// Plans the leases of a moment, given the `lease` bucket of the base snapshot.
+    pub(super) fn plan<R: ReadAt>(
+        &self,
+        base: &Db<R>,
+        bucket: &Bucket,
+        source: &dyn RowSource,
+        moment: Moment,
+    ) -> Result<LeasePlan> {
+        let mut missing = self.named.clone();
+        let mut longest = 0;
+        base.scan(bucket, &mut |id, value| {
+            if let Ok(id) = id.try_into() {
+                missing.remove(&i64::from_be_bytes(id));
+            }
+            let ttl = Lease::decode(value).ok().and_then(|lease| lease.ttl);
+            longest = longest.max(ttl.unwrap_or_default());
+            Ok(ControlFlow::Continue(()))
+        })?;
+
+        // A later snapshot has every lease that was still alive.
+        let has_ended = |id| moment.at < moment.snapshot || source.has_lease_ended(id);
+        Ok(self.choose_ttls(&missing, source.leases(), longest, &has_ended))
+    }
+
+    fn choose_ttls(
+        &self,
+        missing: &BTreeSet<i64>,
+        recorded: &BTreeMap<i64, i64>,
+        longest_in_base: i64,
+        has_ended: &dyn Fn(i64) -> bool,
+    ) -> LeasePlan {
+        let longest = recorded.values().copied().fold(longest_in_base, i64::max);
+        let in_use: BTreeSet<_> = self.lease_by_key.values().chain(&self.untracked).collect();
+        let mut ttls = recorded.clone();
+        let mut guessed = BTreeMap::<_, Vec<_>>::new();
+
+        for id in missing.iter().filter(|id| !recorded.contains_key(id)) {
+            let (reason, ttl) = if has_ended(*id) {
+                (GuessReason::Ended, ENDED_LEASE_TTL)
+            } else {
+                (GuessReason::NotRecorded, longest.max(MIN_UNKNOWN_LEASE_TTL))
+            };
+            ttls.insert(*id, ttl);
+            if in_use.contains(id) {
+                guessed.entry((reason, ttl)).or_default().push(*id);
+            }
+        }
+
+        let guessed =
+            guessed.into_iter().map(|((reason, ttl), leases)| GuessedTtl { reason, ttl, leases });
+        LeasePlan { ttls, guessed: guessed.collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_schemas::Revision;
+
+    use super::GuessReason::{Ended, NotRecorded};
+    use super::*;
+
+    const MONTH: i64 = 30 * 86_400;
+
+    /// Records a put with a lease (0 for none), or a deletion, of a one-byte key for each change.
+    fn usage(changes: &[(u8, Option<u8>)]) -> LeaseUsage {
+        let mut usage = LeaseUsage::default();
+        for (revision, (key, lease)) in (2..).zip(changes) {
+            let row = RowKey { main: Revision(revision), sub: 0, tombstone: lease.is_none() };
+            let mut message = vec![0x0a, 1, *key];
+            message.extend(lease.iter().flat_map(|lease| [0x30, *lease]));
+            usage.record(row, &message);
+        }
+        usage
+    }
+
+    #[test]
+    fn a_guessed_ttl_depends_on_what_is_known_and_is_reported_if_keys_use_it() {
+        let held: &[_] = &[(b'a', Some(1))];
+        let deleted: &[_] = &[(b'a', Some(1)), (b'a', None)];
+        let detached: &[_] = &[(b'a', Some(1)), (b'a', Some(0))];
+        let shared: &[_] = &[(b'a', Some(1)), (b'b', Some(1)), (b'a', None)];
+        // Changes, recorded TTL, whether the lease ended, longest TTL in the base; the result.
+        let cases = [
+            ("recorded", held, Some(5), false, MONTH, 5, None),
+            ("recorded, then ended", held, Some(900), true, MONTH, 900, None),
+            ("ended", held, None, true, MONTH, 60, Some(Ended)),
+            ("not recorded", held, None, false, MONTH, MONTH, Some(NotRecorded)),
+            ("not recorded, no long lease", held, None, false, 15, 3600, Some(NotRecorded)),
+            ("key deleted", deleted, None, true, MONTH, 60, None),
+            ("key detached", detached, None, false, 15, 3600, None),
+            ("one of two keys deleted", shared, None, true, MONTH, 60, Some(Ended)),
+        ];
+        for (name, changes, recorded, has_ended, longest, ttl, reason) in cases {
+            let usage = usage(changes);
+            let recorded = recorded.map(|ttl| (1, ttl)).into_iter().collect();
+
+            let plan = usage.choose_ttls(&usage.named, &recorded, longest, &|_| has_ended);
+
+            let guessed = reason.map(|reason| GuessedTtl { reason, ttl, leases: vec![1] });
+            assert_eq!(plan.ttls, BTreeMap::from([(1, ttl)]), "{name}");
+            assert_eq!(plan.guessed, Vec::from_iter(guessed), "{name}");
+        }
+    }
+}
