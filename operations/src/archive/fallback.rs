@@ -28,17 +28,20 @@ pub struct BuiltMoment {
     pub written: WrittenMoment,
     /// What is damaged, and was not used; and whether the cluster was set back.
     pub warnings: Vec<String>,
+    /// Information that does not affect the exit code, such as guessed lease TTLs.
+    pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
 }
 
-etcdr_schemas::has_notices!(BuiltMoment { warnings: Warning });
+etcdr_schemas::has_notices!(BuiltMoment { warnings: Warning, notes: Note });
 
 impl BuiltMoment {
     /// Creates the result, with a warning if the cluster was rolled back.
     pub(crate) fn new(found: FoundMoment, written: WrittenMoment) -> Self {
-        let rollback = found.set_back_warning();
-        Self { found, written, warnings: Vec::new(), notices: Vec::new() }.with_notices(rollback)
+        let notices = found.set_back_warning().into_iter().chain(written.lease_notices());
+        Self { found, written, warnings: Vec::new(), notes: Vec::new(), notices: Vec::new() }
+            .with_notices(notices)
     }
 }
 
