@@ -10,9 +10,11 @@ mod support;
 mod world;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{Error, FoundMoment};
-use etcdr_repository::Error as RepositoryError;
+use etcdr_operations::archive::{self, Error, Finder, FoundMoment, Gaps, HistoryQuestion};
+use etcdr_repository::{Error as RepositoryError, Identities};
+use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::Revision;
+use etcdr_schemas::report::PeriodKind;
 
 use world::Step::{Archived, Begun, Deleted, Flipped, Imported, Looked, Saved, Spoiled};
 use world::{After, Line, Step, World, after, at, live};
@@ -347,6 +349,36 @@ fn cases() -> Vec<Case> {
             92,
         ),
         case(
+            "a standby wrote on after the next history had begun",
+            and(&[Saved(OLD, 32, 32, 32), Begun(OLD, 1, after(7, 0, false))]),
+            &[
+                ("now", "40 of 7-0: 20 + 3, at 39"),
+                ("r28", "28 of 7-0: 20 + 2, at 17"),
+                ("r35", "35 of 7-0: 20 + 3, at 34"),
+                ("t35", "36 of 7-0: 20 + 3, at 35, next 36"),
+                ("r41", "none: 32.."),
+            ],
+            150,
+        ),
+        case(
+            "changes from before the next history do not extend it",
+            and(&[Saved(OLD, 60, 32, 32), Begun(OLD, 1, after(7, 0, false))]),
+            &[("now", "32 of 7-1: 32 + 0"), ("r35", "set back after 34")],
+            60,
+        ),
+        case(
+            "changes with other rows do not extend the next history",
+            and(&[Saved(OLDER_DISK, 32, 32, 32), Begun(OLDER_DISK, 1, after(7, 0, false))]),
+            &[("now", "32 of 7-1: 32 + 0"), ("r35", "set back after 34")],
+            60,
+        ),
+        case(
+            "the next history begins at the last revision",
+            and(&[Saved(OLD, 100, 40, 40), Begun(OLD, 1, after(7, 0, false))]),
+            &[("t70", "40 of 7-0: 20 + 3, at 39")],
+            30,
+        ),
+        case(
             "what is damaged",
             and(&[
                 Saved(OLD, 42, 40, 0),
@@ -536,4 +568,66 @@ async fn an_agent_that_packs_meanwhile_hides_nothing() {
         world.pack_meanwhile(live(OLD, 0, 21..=30, 10).packed()).await;
         assert_eq!(told(world.find(name).await), expected, "{name}");
     }
+}
+
+/// Returns the missing revisions as `stream status` reports them, the missing changes as `stream
+/// history` does, and the seconds of each gap on the agent's page.
+async fn gaps_of(world: &World) -> [Vec<(i64, i64)>; 3] {
+    let World { repository, cluster, .. } = world;
+    let numbers =
+        |gaps: Vec<(Revision, Revision)>| gaps.iter().map(|gap| (gap.0.0, gap.1.0)).collect();
+
+    let revisions = Gaps::of_revisions(&archive::survey(repository, cluster).await.unwrap());
+
+    let identities = Identities::none();
+    let finder = Finder::new(repository, cluster, &identities, world::now());
+    let selector = Selector { keys: vec![b"k".to_vec()], prefix: true, ..Selector::default() };
+    let question = HistoryQuestion { selector, since: at(0), to: None };
+    let history = archive::key_history(&finder, question).await.unwrap();
+    assert!(history.changes.is_sorted_by(|one, next| one.revision < next.revision), "duplicates");
+
+    let snapshots = repository.list(cluster).await.unwrap().ids;
+    let periods = archive::archived_times(repository, cluster, &snapshots).await.unwrap().periods;
+    let second = |time: DateTime<Utc>| (time - at(0)).num_seconds();
+    let times = periods.iter().filter(|period| period.kind == PeriodKind::Gap);
+    let times = times.map(|gap| (second(gap.from), second(gap.to))).collect();
+
+    [numbers(revisions.missing), numbers(history.missing), times]
+}
+
+#[tokio::test]
+async fn only_missing_revisions_are_gaps() {
+    // The first history ends with revision 40, and is complete up to second 41.
+    let next = |number: u16, second, revision| {
+        vec![Saved(OLD, second, revision, 0), Begun(OLD, number, after(7, number - 1, false))]
+    };
+    let with = |steps: Vec<Step>, segment| [steps, vec![Archived(segment)]].concat();
+    let none = || [vec![], vec![], vec![]];
+    let cases = [
+        ("one history", vec![], none()),
+        ("overlapping", with(next(1, 35, 35), live(OLD, 1, 36..=45, 35)), none()),
+        ("the same revision, later", with(next(1, 100, 40), live(OLD, 1, 41..=45, 200)), none()),
+        ("one within another", [next(1, 32, 32), next(2, 38, 38)].concat(), none()),
+        ("adjacent", next(1, 100, 41), [vec![], vec![(41, 41)], vec![(41, 100)]]),
+        (
+            "a gap",
+            with(next(1, 100, 50), live(OLD, 1, 51..=55, 200)),
+            [vec![(41, 49)], vec![(41, 50)], vec![(41, 100)]],
+        ),
+    ];
+    for (name, steps, expected) in cases {
+        let world = World::after(&[one_history(), steps].concat()).await;
+        assert_eq!(gaps_of(&world).await, expected, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn revisions_are_not_compared_across_a_restore() {
+    let restore = vec![Saved(RAISED, 60, 1_000_000_040, 0), Begun(RAISED, 0, after(7, 0, true))];
+    let world = World::after(&[one_history(), restore].concat()).await;
+
+    let histories = archive::survey(&world.repository, &world.cluster).await.unwrap();
+
+    let restored = vec![Revision(1_000_000_040)];
+    assert_eq!(Gaps::of_revisions(&histories), Gaps { missing: Vec::new(), restored });
 }

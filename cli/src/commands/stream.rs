@@ -1,7 +1,7 @@
 //! `etcdr stream`: what is archived between the snapshots.
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{self, Error, MomentName, SurveyedHistory};
+use etcdr_operations::archive::{self, Error, Gaps, MomentName, SurveyedHistory};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::Identities;
@@ -56,7 +56,9 @@ async fn status(global: &Global) -> Result<ExitCode> {
     let histories = archive::survey(&repository, cluster).await?;
     let parts = histories.iter().flat_map(SurveyedHistory::parts).collect();
     let hashed = histories.last().and_then(SurveyedHistory::hashed);
-    let report = StreamReport { cluster: cluster.clone(), at: context::now(), parts, hashed };
+    let Gaps { missing: gaps, restored } = Gaps::of_revisions(&histories);
+    let at = context::now();
+    let report = StreamReport { cluster: cluster.clone(), at, parts, gaps, restored, hashed };
     let memory = Memory::of(&global.settings);
     let gone = memory.missing_changes(&repository, cluster, report.at).await?;
     let say_gone = || gone.iter().for_each(|gone| output::notice(&gone.notice()));
@@ -101,13 +103,16 @@ fn human(report: &StreamReport) -> String {
         ..=60 => "",
         _ => "; since then there was no change, or it is not archived yet",
     };
-    let whole = match report.parts.len() {
-        1 => "with no gap",
+    let whole = match (report.gaps.as_slice(), report.restored.as_slice()) {
+        ([], []) => "with no gap",
+        ([], _) => "across a restore of the cluster",
         _ => "with gaps between these parts",
     };
+    let gaps = report.gaps.iter().map(|(first, last)| format!("\nmissing: @r{first} to @r{last}"));
+    let gaps: String = gaps.collect();
     let hashed = report.hashed.map(|at| format!("\nHashKV of etcd is recorded up to @r{at}"));
     let hashed = hashed.unwrap_or_default();
-    format!("archived up to {age} s ago, {whole}{since}\n{table}{hashed}")
+    format!("archived up to {age} s ago, {whole}{since}\n{table}{gaps}{hashed}")
 }
 
 /// What is archived without a gap, a row each.

@@ -35,6 +35,9 @@ use super::{Decided, Error, Undecided, coverage, lost, settled};
 use crate::trust::known::{KnownCluster, Unread, is_unusable};
 use crate::trust::memory::changes::SeenArchive;
 
+/// Earlier histories that are searched for a later revision than the newest history has.
+const MAX_OVERLAPPING: usize = 4;
+
 /// Finds a moment of the newest history that can have it; `None` where nothing is archived. What
 /// this machine has `seen` tells whether changes are gone that led there.
 pub(super) fn find(
@@ -233,9 +236,44 @@ fn newest_of_all(
     {
         return Ok(None);
     }
-    let found = found?;
+    let found = farthest(known, histories, found?)?;
     let set_back = lost::set_back(known, histories, &found)?;
     Ok(Some(FoundMoment { set_back, ..found }))
+}
+
+/// The newest moment of the newest history, or that of an earlier history that reaches farther.
+fn farthest(
+    known: &KnownCluster,
+    histories: &[History],
+    mut found: FoundMoment,
+) -> Decided<FoundMoment> {
+    let earlier = histories.iter().rev().skip(1);
+    for history in earlier.take_while(|one| one.continued_by.is_some()).take(MAX_OVERLAPPING) {
+        let last = lost::last_change(known, history.id)?;
+        if last.is_some_and(|last| last.revision > found.revision)
+            && overlaps_next(known, history)?
+            && let Ok(farther) = settled(find_in(known, history, MomentName::Now))?
+        {
+            found = farther;
+        }
+    }
+    Ok(found)
+}
+
+/// Returns whether an agent kept archiving the same cluster into a history after the next one had
+/// begun. Those changes may be the only copy. Changes that were received earlier can be from before
+/// an undetected rollback.
+fn overlaps_next(known: &KnownCluster, history: &History) -> Decided<bool> {
+    let Some(next) = history.continued_by.filter(|_| history.replaced.is_none()) else {
+        return Ok(false);
+    };
+    let last = lost::last_change(known, history.id)?;
+    if !last.is_some_and(|last| last.revision > next.revision() && last.at >= next.time()) {
+        return Ok(false);
+    }
+
+    let Some(snapshot) = of_member(known, history, &next)? else { return Ok(false) };
+    Ok(has_common_rows(known, history, snapshot, next.revision())? != Some(false))
 }
 
 /// The newest snapshot of exactly this revision, which no history may have: that of a cluster that
@@ -296,7 +334,7 @@ fn in_earlier_history(
         if cluster_id != own.cluster_id {
             return Err(Error::OtherCluster { wanted, cluster_id }.into());
         }
-        if matches!(wanted, MomentName::At(_)) {
+        if matches!(wanted, MomentName::At(_)) || overlaps_next(known, history)? {
             return Ok(Some(found));
         }
         let at = found.at.unwrap_or(found.base.time());

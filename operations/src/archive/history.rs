@@ -24,6 +24,9 @@ pub(super) struct History {
     pub(super) base: SnapshotId,
     /// That of the next one.
     pub(super) ended: Option<SnapshotId>,
+    /// The same snapshot, if the next history continues this one: it is of the same etcd cluster,
+    /// which was not rolled back. The two may overlap.
+    pub(super) continued_by: Option<SnapshotId>,
     /// When the next one began that has other rows.
     pub(super) replaced: Option<DateTime<Utc>>,
     /// What it has after this revision is not what the majority of the members held.
@@ -54,6 +57,11 @@ impl History {
                 id: record.history,
                 base: record.base,
                 ended: later.first().map(|one| one.base),
+                continued_by: later
+                    .first()
+                    .filter(|next| is_same_lineage(record, next))
+                    .filter(|next| next.after.as_ref().is_none_or(|it| it.agreed_until.is_none()))
+                    .map(|next| next.base),
                 replaced: later.iter().find(|one| is_apart(one)).map(|one| one.base.time()),
                 agreed_until: agreed_until(record.history, later),
                 apart: is_apart(record),
@@ -65,6 +73,11 @@ impl History {
     pub(super) fn window(&self) -> Window {
         Window::new(self.base, self.ended)
     }
+}
+
+/// Returns whether a revision means the same in a history and in the next one.
+pub(super) fn is_same_lineage(record: &HistoryRecord, next: &HistoryRecord) -> bool {
+    record.history.cluster_id == next.history.cluster_id && !is_apart(next)
 }
 
 fn is_apart(record: &HistoryRecord) -> bool {
@@ -263,7 +276,8 @@ mod tests {
             };
             let id = HistoryId { cluster_id, number: 1 };
             let (ended, replaced, agreed_until) = (None, None, Revision(i64::MAX));
-            let history = History { id, base, ended, replaced, agreed_until, apart };
+            let history =
+                History { id, base, ended, continued_by: None, replaced, agreed_until, apart };
             let found = match Follows::of(&history, &last) {
                 Follows::On => "on",
                 Follows::Restored => "restored",

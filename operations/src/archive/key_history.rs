@@ -10,13 +10,14 @@ use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Decoder, blocks_of};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
-use etcdr_schemas::stream::{HistoryId, HistoryRecord};
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
 use futures_util::{StreamExt as _, stream};
 use tokio::task::spawn_blocking;
 
 use super::Error;
 use super::finder::Finder;
+use super::gaps::Gaps;
+use super::history::is_same_lineage;
 use super::survey::{SurveyedHistory, SurveyedSegment, survey};
 use crate::trust::known::Times;
 
@@ -58,9 +59,15 @@ impl HistoryQuestion {
         histories: &'h [SurveyedHistory],
     ) -> Vec<(&'h SurveyedSegment, Revision)> {
         let mut wanted = Vec::new();
+        let mut previous = None;
         for history in histories {
-            // Of segments that overlap, the later ones begin where those before end.
+            // Of segments or histories that overlap, the later ones begin where those before end.
             let mut last = history.record.base.revision();
+            if let Some((record, reached)) = previous
+                && is_same_lineage(record, &history.record)
+            {
+                last = last.max(reached);
+            }
             for one in &history.segments {
                 let Ok(head) = &one.head else {
                     // It is read for what is wrong with it.
@@ -72,6 +79,7 @@ impl HistoryQuestion {
                     last = head.last;
                 }
             }
+            previous = Some((&history.record, last.min(history.agreed_until)));
         }
         wanted
     }
@@ -127,7 +135,7 @@ pub async fn key_history(
     let Finder { repository, cluster, identities, .. } = *finder;
     let question = Arc::new(question);
     let histories = survey(repository, cluster).await?;
-    let (missing, restored) = between(&histories, question.since);
+    let Gaps { missing, restored } = Gaps::of_changes(&histories, question.since);
     // What was never archived was not searched.
     let begun = histories.first().and_then(|first| Some(first.parts().first()?.from));
     let since = begun.map_or(question.since, |begun| begun.max(question.since));
@@ -176,33 +184,6 @@ pub async fn key_history(
         restored,
         newest: histories.last().map(|history| history.record.history.cluster_id),
     })
-}
-
-/// The revisions between parts that have no gap, since a time; and the first ones after restores of
-/// the cluster, before which nothing is missing.
-fn between(
-    histories: &[SurveyedHistory],
-    since: DateTime<Utc>,
-) -> (Vec<(Revision, Revision)>, Vec<Revision>) {
-    let (mut missing, mut restored) = (Vec::new(), Vec::new());
-    let mut last: Option<(HistoryId, Revision)> = None;
-    for history in histories {
-        let HistoryRecord { history: id, base, after, .. } = &history.record;
-        let apart = after.as_ref().is_some_and(|after| after.apart);
-        for part in history.parts() {
-            // The last change before a history is in its snapshot only.
-            let first = part.first.max(Revision(base.revision().0 + 1));
-            let before = last.replace((*id, part.last)).filter(|_| part.to >= since);
-            let Some((before, end)) = before else { continue };
-            if before != *id && (apart || before.cluster_id != id.cluster_id) {
-                restored.push(first);
-            } else if end.0 + 1 < first.0 {
-                missing.push((Revision(end.0 + 1), Revision(first.0 - 1)));
-            }
-        }
-    }
-    restored.dedup();
-    (missing, restored)
 }
 
 fn change(cluster_id: ClusterId, at: RowKey, row: &KeyValue<'_>, times: &Times) -> KeyChange {

@@ -128,7 +128,7 @@ fn times_of(known: &KnownCluster, snapshots: &[SnapshotId]) -> Result<ArchivedTi
     let histories = History::of(&records);
     let (mut all, mut periods) = (Vec::new(), Vec::new());
     for (history, (_, part)) in histories.iter().zip(&parts) {
-        let period = changes(part, &history.window().of(snapshots));
+        let period = changes(part, history, snapshots);
         periods.extend(period.clone().filter(|_| has_changes(part)));
         all.extend(period);
     }
@@ -146,11 +146,12 @@ fn ends_of(known: &KnownCluster, record: &HistoryRecord) -> Result<StreamPart, U
     let [Some(oldest), Some(newest)] = ends[..] else {
         return Ok(StreamPart::none(history, record.base));
     };
+    let follows_base = oldest.first.0 - 1 <= record.base.revision().0;
     Ok(StreamPart {
         history,
         first: oldest.first,
         last: newest.last,
-        from: oldest.from,
+        from: if follows_base { record.base.time().min(oldest.from) } else { oldest.from },
         to: newest.to,
         until: newest.until,
         segments: listed.len() as u64,
@@ -187,9 +188,15 @@ fn lost(histories: &[History], parts: &[StreamPart]) -> Option<(ClusterId, LastC
 
 /// What lies between periods that are in order.
 fn gaps(periods: &[TimelinePeriod]) -> Vec<TimelinePeriod> {
-    let pairs = periods.iter().zip(periods.iter().skip(1));
-    let apart = pairs.filter(|(before, after)| after.from > before.to);
-    apart.map(|(before, after)| period(PeriodKind::Gap, before.to, after.from, None)).collect()
+    let mut gaps = Vec::new();
+    let mut covered_until = None;
+    for next in periods {
+        if let Some(from) = covered_until.filter(|until| *until < next.from) {
+            gaps.push(period(PeriodKind::Gap, from, next.from, None));
+        }
+        covered_until = covered_until.max(Some(next.to));
+    }
+    gaps
 }
 
 /// The revisions of a gap that the snapshot after it still has.
@@ -255,23 +262,30 @@ fn covered(
     let records: Vec<_> = histories.iter().map(|one| &one.record).collect();
     let mut periods = Vec::new();
     for (history, line) in histories.iter().zip(History::of(&records)) {
-        let own = line.window().of(snapshots);
         for part in history.parts().iter().filter(|part| wanted(part)) {
             let within = |held: &&Revision| (part.first..=part.last).contains(held);
             let held = history.held.iter().filter(within).copied().collect();
-            periods.extend(changes(part, &own).map(|one| TimelinePeriod { held, ..one }));
+            periods
+                .extend(changes(part, &line, snapshots).map(|one| TimelinePeriod { held, ..one }));
         }
     }
     periods
 }
 
 /// The moments of a part, from the first snapshot that leads to it.
-fn changes(part: &StreamPart, snapshots: &[SnapshotId]) -> Option<TimelinePeriod> {
+fn changes(
+    part: &StreamPart,
+    history: &History,
+    snapshots: &[SnapshotId],
+) -> Option<TimelinePeriod> {
+    let snapshots = history.window().of(snapshots);
     let leads = |id: &&SnapshotId| (part.first.0 - 1..=part.last.0).contains(&id.revision().0);
     let base = snapshots.iter().filter(leads).min_by_key(|id| id.revision())?;
     let from = if base.revision() <= part.first { part.from } else { base.time() };
     let revisions = Some((base.revision().max(part.first), part.last));
-    let to = part.until.unwrap_or(part.to).max(from);
+    // No change is missing before a history that begins at a revision of this part.
+    let next = history.continued_by.filter(|next| next.revision() <= part.last);
+    let to = part.until.unwrap_or(part.to).max(from).max(next.map_or(from, |next| next.time()));
     Some(period(PeriodKind::Changes, from, to, revisions))
 }
 

@@ -125,8 +125,8 @@ pub(super) fn unchanged(
 ) -> Decided<()> {
     let window = history.window();
     let snapshots = known.snapshots()?.ids.iter();
-    let later =
-        snapshots.filter(|id| window.holds(id) && id.revision() == last && id.time() >= time);
+    let own = snapshots.filter(|id| window.holds(id) || history.continued_by == Some(**id));
+    let later = own.filter(|id| id.revision() == last && id.time() >= time);
     for id in later.take(MOST_ASKED) {
         let Ok(loaded) = known.manifest(id)? else { continue };
         if loaded.manifest.cluster_id == Some(history.id.cluster_id)
