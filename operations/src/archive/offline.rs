@@ -11,10 +11,9 @@ use tokio::time::sleep;
 
 use super::Error;
 use super::archiver::Archiver;
-use super::following::MOST_BEHIND;
 use super::leases::Leases;
 use super::metadata::Compactions;
-use super::received::Reader;
+use super::received::{MOST_BEHIND, Reader};
 use super::spool::{Spool, waits};
 use crate::trust;
 
@@ -84,7 +83,11 @@ impl<'a> Archiver<'a> {
     }
 
     /// Writes what has come since the newest segment.
-    async fn keep(&self, offline: &mut OfflineReader<'a>, spool: &mut Spool) -> Result<(), Error> {
+    pub(super) async fn keep(
+        &self,
+        offline: &mut OfflineReader<'a>,
+        spool: &mut Spool,
+    ) -> Result<(), Error> {
         offline.compactions.ask(&offline.client).await?;
         if !offline.same {
             // Others are told when the store answers, and begin a new history.

@@ -83,7 +83,8 @@ impl Location {
 
     /// Whether it is on this machine: a request costs no round trip, so reading ahead would only
     /// cost memory.
-    pub(crate) const fn is_local(&self) -> bool {
+    #[must_use]
+    pub const fn is_local(&self) -> bool {
         match self.0 {
             StoreKind::File(_) | StoreKind::Memory => true,
             StoreKind::S3(_) | StoreKind::Gcs(_) | StoreKind::Azure(_) => false,
