@@ -399,6 +399,8 @@ pub enum ArchiveSeen {
     Compared(StreamHash),
     /// Why it does not go on.
     Failed(String),
+    /// Changes that were reported as archived are no longer in the repository, and why.
+    Lost(String),
     /// Changes are not archived any more: that was configured.
     Off,
 }

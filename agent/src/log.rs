@@ -65,7 +65,7 @@ impl Log {
             }
             Event::Stream(seen) => {
                 let failed = match seen {
-                    ArchiveSeen::Failed(error) => vec![error.clone()],
+                    ArchiveSeen::Failed(error) | ArchiveSeen::Lost(error) => vec![error.clone()],
                     ArchiveSeen::Archived(_) | ArchiveSeen::Off => Vec::new(),
                     ArchiveSeen::Kept(_) | ArchiveSeen::Compared(_) => return,
                 };

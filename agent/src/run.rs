@@ -113,8 +113,6 @@ struct Shared {
     stored: tokio::sync::Notify,
     /// Who comes before this agent, and since when none of them has been heard of.
     silence: monitor::PeerSilence,
-    /// The same, of those that write the archive.
-    archive_silence: monitor::PeerSilence,
     /// Whether it answers.
     first_store: Arc<store_monitor::FirstStore>,
     /// How far the end is.
@@ -233,7 +231,6 @@ pub async fn run(
         captures: channel::Sender::new(0),
         stored: tokio::sync::Notify::new(),
         silence: monitor::PeerSilence::default(),
-        archive_silence: monitor::PeerSilence::default(),
         shutdown: channel::Sender::new(Shutdown::No),
     });
     let mut tasks = Tasks::default();

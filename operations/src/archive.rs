@@ -7,7 +7,8 @@
 //! - [`archiver`] is who archives, and with what; [`accounts`] takes a snapshot when users change.
 //! - [`following`] finds out where the archive goes on, and follows a member from there;
 //!   `beginning` is for where it cannot go on. `spool` keeps what the store does not take, and
-//!   `offline` goes on with that after a restart.
+//!   `offline` goes on with that after a restart. [`Backlog`] holds the changes of a watch that has
+//!   ended until they are stored, and `presence` checks that stored changes still exist.
 //! - [`coverage`] decides which segments lead from a snapshot to a revision (pure).
 //! - [`finder`] finds a revision or time. `finding` has the model and the steps of that, which are
 //!   pure: `history` says which lines of revisions there are, `times` what was there at a time,
@@ -23,6 +24,7 @@ use crate::trust::known::Unread;
 
 pub mod accounts;
 pub mod archiver;
+mod backlog;
 mod bases;
 mod beginning;
 mod building;
@@ -32,6 +34,7 @@ mod fallback;
 pub mod finder;
 mod finding;
 pub mod following;
+mod gaps;
 mod history;
 mod holding;
 mod joining;
@@ -44,6 +47,7 @@ mod moment;
 mod needed;
 mod offline;
 mod packing;
+mod presence;
 mod proving;
 mod received;
 pub(crate) mod records;
@@ -55,9 +59,11 @@ mod witness;
 mod writing;
 
 pub use archiver::{Archived, Archiver, BasePace};
+pub use backlog::Backlog;
 pub use building::WrittenMoment;
 pub use fallback::{BuiltMoment, MakeFile};
 pub use finder::{Finder, FoundMoment, LastChange, MomentName};
+pub use gaps::Gaps;
 pub use holding::{Held, hold, holds_of, holds_of_moment, release};
 pub(crate) use holding::{copy_hold, is_of_archive};
 pub use keeping::{kept_by_agents, prune};

@@ -341,6 +341,14 @@ impl Repository {
         Ok(found)
     }
 
+    /// Returns whether the record of a history exists, without reading it.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub async fn has_history(&self, cluster: &ClusterName, id: HistoryId) -> Result<bool> {
+        Ok(self.head(&layout::history(cluster, id)).await?.is_some())
+    }
+
     /// Begins a history, and signs its record where there is a key. `false` when another writer has
     /// begun it.
     ///

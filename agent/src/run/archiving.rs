@@ -2,46 +2,35 @@
 //! snapshot that the archive needs to go on from is taken at once.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use etcdr_operations::archive::accounts::Accounts;
-use etcdr_operations::archive::{Archived, Archiver, BasePace, Error};
+use etcdr_operations::archive::{Archived, Archiver, Backlog, BasePace, Error};
 use etcdr_operations::prune;
-use etcdr_operations::settings::Settings;
-use etcdr_repository::StoreFault;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{Hidden, Progress, SnapshotId};
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 use super::{Shared, capturing};
-use crate::claims;
 use crate::event::{ArchiveSeen, Event, MemberSeen};
 
-/// How often it is looked whether the history is still there: whoever can write to the store can
-/// delete it.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+mod turns;
+
+use turns::Turns;
 
 /// Archives until the agent stops.
 pub(super) async fn follow(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
-    let pace = BasePace::default();
+    let (pace, turns, mut backlog) = (BasePace::default(), Turns::default(), Backlog::default());
     let (mut changed, accounts) = (shared.settings.subscribe(), Accounts::default());
     while !*stop.borrow_and_update() {
         let settings = Arc::clone(&changed.borrow_and_update());
         if !settings.config.stream.enabled {
             return shared.emit(&Event::Stream(ArchiveSeen::Off));
         }
-        let rank = || rank(&shared);
-        let heard_other = || shared.archive_silence.heard();
         let hear = |archived: Archived| {
-            let before = shared.archived.send_replace(Some(archived));
-            if before.is_none_or(|before| before.history != archived.history) {
-                // What is lost, or can be restored, shows in the histories.
-                shared.stored.notify_one();
-            }
-            shared.emit(&Event::Stream(ArchiveSeen::Archived(archived)));
+            turns.record_progress(archived.writes);
+            report_progress(&shared, archived);
         };
         let compared = |said: &StreamHash| {
             shared.emit(&Event::Stream(ArchiveSeen::Compared(said.clone())));
@@ -52,6 +41,7 @@ pub(super) async fn follow(shared: Arc<Shared>, mut stop: watch::Receiver<bool>)
         };
         let failed =
             |error: &Error| shared.emit(&Event::Stream(ArchiveSeen::Failed(error.to_string())));
+        let may_begin = || turns.may_begin(&shared).boxed();
         let take_base = || pace.take(take_base(&shared)).boxed();
         let prune = || prune::old_changes(&settings, (shared.clock)()).boxed();
         let others = || other_members(&shared);
@@ -61,22 +51,49 @@ pub(super) async fn follow(shared: Arc<Shared>, mut stop: watch::Receiver<bool>)
             instance: &shared.identity.instance,
             clock: &*shared.clock,
             others: &others,
-            rank: &rank,
-            heard_other: &heard_other,
+            rank: &|| turns.rank(&shared),
+            heard_other: &|| turns.record_peer(),
+            may_begin: &may_begin,
             take_base: &take_base,
             prune: &prune,
             accounts: &|| accounts.seen(),
             compared: &compared,
             hear: &hear,
+            report_lost: &|error| report_lost(&shared, error),
         };
-        tokio::select! {
-            () = archiver.keep_on(stop.clone(), &failed) => {}
-            never = accounts.follow(&archiver) => match never {},
-            _ = changed.changed() => {}
-            () = own_member_is_back(&shared) => {}
-            () = history_is_gone(&shared, &settings) => {}
+
+        // The archiver is asked to end and is never dropped, so that it stores what it has read.
+        let (end, ended) = watch::channel(false);
+        let request_end = async {
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop) => {}
+                _ = changed.changed() => {}
+                () = own_member_is_back(&shared) => {}
+                never = accounts.follow(&archiver) => match never {},
+            }
+            end.send_replace(true);
+        };
+        tokio::join!(archiver.resume(&mut backlog, ended, &failed), request_end);
+        if stop.has_changed().is_err() {
+            return;
         }
     }
+}
+
+fn report_progress(shared: &Shared, archived: Archived) {
+    let before = shared.archived.send_replace(Some(archived));
+    if before.is_none_or(|before| before.history != archived.history) {
+        // What is lost, or can be restored, shows in the histories.
+        shared.stored.notify_one();
+    }
+    shared.emit(&Event::Stream(ArchiveSeen::Archived(archived)));
+}
+
+fn report_lost(shared: &Shared, error: &Error) {
+    shared.archived.send_replace(None);
+    // The store monitor reports what is missing.
+    shared.stored.notify_one();
+    shared.emit(&Event::Stream(ArchiveSeen::Lost(error.to_string())));
 }
 
 /// Whether the member beside this agent was silent when it was asked last.
@@ -101,49 +118,6 @@ async fn own_member_is_back(shared: &Shared) {
     if seen.await.is_err() {
         std::future::pending::<()>().await;
     }
-}
-
-/// Waits until the record of the history is gone that is written on, as when somebody has deleted
-/// what is archived. The monitor of the store says what is missing, and the archive goes on from
-/// what is left, or from a new snapshot.
-async fn history_is_gone(shared: &Shared, settings: &Settings) {
-    let cluster = &settings.config.cluster;
-    loop {
-        sleep(LOOK_EVERY).await;
-        let archived = *shared.archived.borrow();
-        let Some(Archived { history, .. }) = archived else { continue };
-        let looked = async {
-            let repository = settings.open().await?;
-            Ok::<_, Error>(repository.history(cluster, history).await?)
-        };
-        let is_gone = |error: &Error| match error {
-            Error::Repository(error) => error.store_fault() == Some(StoreFault::Missing),
-            _ => false,
-        };
-        if looked.await.is_err_and(|error| is_gone(&error)) {
-            shared.stored.notify_one();
-            return;
-        }
-    }
-}
-
-/// How many agents come before this one and may be alive. Each has one `takeover` to be heard of:
-/// there may be no agent beside the other members.
-pub(super) fn rank(shared: &Shared) -> usize {
-    let settings = shared.settings();
-    let config = &settings.config;
-    let rank = {
-        let members = shared.members.borrow();
-        let own = members.iter().find(|member| member.own).map(|member| member.id);
-        if members.is_empty() {
-            // Nobody is known yet: another one may come first.
-            usize::MAX
-        } else {
-            claims::rank(&members, own, config.capture.max_lag)
-        }
-    };
-    let waits = config.agent.takeover.0.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX));
-    if shared.archive_silence.since(rank).elapsed() >= waits { 0 } else { rank }
 }
 
 /// Takes a snapshot that the archive goes on from.

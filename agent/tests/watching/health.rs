@@ -288,6 +288,23 @@ fn with_a_stream_only_seconds_would_be_lost() {
 }
 
 #[test]
+fn deleted_changes_no_longer_count_as_archived() {
+    let status = healthy();
+    let history = etcdr_schemas::stream::HistoryId { cluster_id: ClusterId(7), number: 0 };
+    let until = Some(noon());
+    let archived =
+        Archived { history, durable: Revision(9), behind: 0, until, writes: true, compared: None };
+    status.apply(&Event::Stream(ArchiveSeen::Archived(archived)), noon());
+
+    status.apply(&Event::Stream(ArchiveSeen::Lost("deleted".to_owned())), noon());
+
+    let report = status.report(noon());
+    assert!(report.has_warning(&["stream.late"]));
+    let stream = report.stream.unwrap();
+    assert_eq!((stream.durable, stream.until), (None, None));
+}
+
+#[test]
 fn an_agent_that_knows_nothing_yet_claims_nothing() {
     let found = fresh("a").report(noon()).health.unwrap();
     assert_eq!((found.state, found.level), (State::Starting, Level::Warning));

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Status};
 use etcdr_repository::Repository;
 use etcdr_schemas::manifest::Member;
-use etcdr_schemas::stream::{AccountsState, HistoryId, SegmentWriter, StreamHash};
+use etcdr_schemas::stream::{AccountsState, HistoryId, SegmentHead, SegmentWriter, StreamHash};
 use etcdr_schemas::{MemberId, Revision, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
@@ -99,6 +99,9 @@ pub struct Archiver<'a> {
     pub rank: &'a (dyn Fn() -> usize + Send + Sync),
     /// Hears that another agent writes the archive too.
     pub heard_other: &'a (dyn Fn() + Send + Sync),
+    /// Returns whether this agent may take the base snapshot of a new history now. It is polled
+    /// while a history is needed, so that several agents do not all take one.
+    pub may_begin: &'a (dyn Fn() -> BoxFuture<'a, bool> + Send + Sync),
     /// Takes a snapshot.
     pub take_base: &'a TakeBase<'a>,
     /// Deletes changes that are too old, and says what comes of it.
@@ -109,6 +112,8 @@ pub struct Archiver<'a> {
     pub compared: &'a (dyn Fn(&StreamHash) + Send + Sync),
     /// Hears how far the archive is.
     pub hear: &'a (dyn Fn(Archived) + Send + Sync),
+    /// Is called when changes that were reported as archived are no longer in the repository.
+    pub report_lost: &'a (dyn Fn(&Error) + Send + Sync),
 }
 
 impl Archiver<'_> {
@@ -199,6 +204,18 @@ pub(super) struct Session {
     pub repository: Repository,
     pub client: Client,
     pub status: Status,
+}
+
+/// The position at which a writer continues a history.
+#[derive(Clone)]
+pub(super) struct Position {
+    pub(super) history: HistoryId,
+    /// The snapshot that leads to its newest moment.
+    pub(super) base: SnapshotId,
+    /// The revision before the first one that is written.
+    pub(super) after: Revision,
+    /// The newest segment, which begins there: its rows are compared.
+    pub(super) newest: Option<SegmentHead>,
 }
 
 /// The newest of these histories that is of the cluster that is watched.

@@ -2,14 +2,12 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Identities, Repository};
-use etcdr_schemas::stream::{
-    HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentHead, StreamHash,
-};
+use etcdr_schemas::stream::{HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, StreamHash};
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
 use futures_util::future::join;
 
 use super::Error;
-use super::archiver::{Archiver, Session, newest};
+use super::archiver::{Archiver, Position, Session, newest};
 use super::finder::Finder;
 use super::keeping::Keep;
 use super::received::Reader;
@@ -24,11 +22,7 @@ const MOST_BEGUN: usize = 4;
 
 /// A history that is written on, and the watch that begins at its end.
 pub(super) struct Joined<'a> {
-    pub(super) history: HistoryId,
-    /// The revision before the first one that is written.
-    pub(super) after: Revision,
-    /// The newest segment, which begins there: its rows are compared.
-    pub(super) newest: Option<SegmentHead>,
+    pub(super) position: Position,
     pub(super) reader: Reader<'a>,
 }
 
@@ -86,16 +80,31 @@ impl<'a> Archiver<'a> {
     }
 
     /// Begins a history with a new snapshot. The watch is opened before it is taken, so that
-    /// nothing lies between them, however long that takes.
-    pub(super) async fn begin(&self, session: &Session, why: Why) -> Result<Joined<'a>, Error> {
+    /// nothing lies between them, however long that takes. Returns `None` while it is another
+    /// agent's turn to begin one.
+    pub(super) async fn begin(
+        &self,
+        session: &Session,
+        why: Why,
+    ) -> Result<Option<Joined<'a>>, Error> {
+        // A standby whose member differs must not replace the history of a healthy writer.
+        if let Why::Parted(why) | Why::Outvoted(why) = &why
+            && (self.rank)() > 0
+        {
+            return Err(Error::NoBase { why: why.clone() });
+        }
+        if !(self.may_begin)().await {
+            return Ok(None);
+        }
+        self.create_history(session, why).await.map(Some)
+    }
+
+    async fn create_history(&self, session: &Session, why: Why) -> Result<Joined<'a>, Error> {
         let Session { repository, client, status } = session;
         // A new history keeps other rows apart.
         let apart = matches!(why, Why::Parted(_));
         let outvoted = matches!(why, Why::Outvoted(_));
         let (Why::Gap(why) | Why::Parted(why) | Why::Outvoted(why)) = why;
-        if (self.rank)() > 0 {
-            return Err(Error::NoBase { why });
-        }
         // Before the snapshot: another agent may begin the same one meanwhile.
         let cluster = &self.settings.config.cluster;
         let here = newest(repository.histories(cluster).await?, status);
@@ -109,7 +118,7 @@ impl<'a> Archiver<'a> {
         let mut reader = self.read(client, from).await?;
         // Changes are copied between repositories, and one name must not mean two histories.
         let elsewhere = newest_elsewhere(self.settings, status.cluster_id, (self.clock)());
-        let (base, elsewhere) = reader.during(join((self.take_base)(), elsewhere)).await?;
+        let (base, elsewhere) = reader.complete(join((self.take_base)(), elsewhere)).await;
         let base = base.map_err(|why| Error::NoBase { why })?;
         let own = here.max(elsewhere.map(|(history, _)| history));
         if base.revision() < from {
@@ -123,7 +132,7 @@ impl<'a> Archiver<'a> {
         };
         let (reached, now) = match (here, elsewhere) {
             (None, Some((_, reached))) => {
-                (reached, reader.during(client.current_revision()).await??)
+                (reached, reader.complete(client.current_revision()).await?)
             }
             _ => (reached_here, from),
         };
@@ -155,7 +164,8 @@ impl<'a> Archiver<'a> {
         if let Err(error) = keep.hold(repository, &config.cluster, base, self.agent).await {
             tracing::warn!(%error, snapshot = %base, "the stream's snapshot cannot be held");
         }
-        Ok(Joined { history, after: base.revision(), newest: None, reader })
+        let position = Position { history, base, after: base.revision(), newest: None };
+        Ok(Joined { position, reader })
     }
 }
 

@@ -1,17 +1,17 @@
 //! Goes on with a history that is there, where the member has the same changes.
 
 use etcdr_repository::{Identities, ListedSegment, Repository, StoreFault};
+use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
-use etcdr_schemas::{Revision, SnapshotId};
 
 use super::Error;
-use super::archiver::{Archiver, Session, newest};
+use super::archiver::{Archiver, Position, Session, newest};
 use super::bases::{goes_on, state};
 use super::beginning::Joined;
 use super::finder::Finder;
-use super::following::MOST_BEHIND;
-use super::moment::MomentName;
-use super::received::Reader;
+use super::moment::{FoundMoment, MomentName};
+use super::offline::OfflineReader;
+use super::received::MOST_BEHIND;
 use super::records::{FoundRecord, is_damage, record_of};
 
 /// Segments before the newest one that are compared.
@@ -22,11 +22,11 @@ const FARTHEST: i64 = 2000;
 impl<'a> Archiver<'a> {
     /// Goes on with the newest history of the cluster. The watch begins where the newest segment
     /// does, so that its rows can be compared with those that this member has. `offline` may have
-    /// read them already.
+    /// read them already; it is taken only on success.
     pub(super) async fn join(
         &self,
         session: &Session,
-        offline: Option<Reader<'a>>,
+        offline: &mut Option<OfflineReader<'a>>,
     ) -> Result<Joined<'a>, Error> {
         let Session { repository, client, status } = session;
         let cluster = &self.settings.config.cluster;
@@ -57,7 +57,7 @@ impl<'a> Archiver<'a> {
                 (base, base)
             }
         };
-        let base = self.is_whole(repository, history).await?;
+        let base = self.is_whole(repository, history).await?.base;
         // An answer that all members agree on: one that is behind for a moment does not count.
         let current = client.current_revision().await?;
         if current < last {
@@ -75,8 +75,9 @@ impl<'a> Archiver<'a> {
         if let Some(newest) = &newest {
             self.compare_before(session, &segments, newest, compacted).await?;
         }
-        if let Some(reader) = offline.filter(|reader| reader.after <= after) {
-            return Ok(Joined { history, after, newest, reader });
+        let position = Position { history, base, after, newest };
+        if let Some(OfflineReader { reader, .. }) = offline.take_if(|it| it.reader.after <= after) {
+            return Ok(Joined { position, reader });
         }
         if compacted > after {
             return no_base("etcd has compacted changes that must be compared".to_owned());
@@ -84,7 +85,9 @@ impl<'a> Archiver<'a> {
         if current.0 - after.0 > MOST_BEHIND {
             return no_base(format!("the stream ended at {last}, too far back to catch up"));
         }
-        Ok(Joined { history, after, newest, reader: self.read(client, after).await? })
+        let reader = self.read(client, after).await?;
+        *offline = None;
+        Ok(Joined { position, reader })
     }
 
     /// Compares what was archived before the newest segment. A cluster that was set back may have
@@ -127,13 +130,13 @@ impl<'a> Archiver<'a> {
         Ok(())
     }
 
-    /// Gives the snapshot that leads to the newest moment of a history, and fails where none does.
+    /// Returns the newest moment of a history, and fails if no snapshot leads to it.
     /// The record of the history is written again where it is lost.
     pub(super) async fn is_whole(
         &self,
         repository: &Repository,
         history: HistoryId,
-    ) -> Result<SnapshotId, Error> {
+    ) -> Result<FoundMoment, Error> {
         let (identities, now) = (&Identities::default(), (self.clock)());
         let cluster = &self.settings.config.cluster;
         if let Some(FoundRecord { record, lost: Some(why) }) =
@@ -148,7 +151,7 @@ impl<'a> Archiver<'a> {
             Err(Error::NotCovered { .. }) => {
                 Err(Error::NoBase { why: "the stream has a hole".to_owned() })
             }
-            found => found.map(|found| found.base),
+            found => found,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Changes as a member sends them, with the place that each has in etcd's database.
 
-use std::future::Future;
+use std::future::{Future, pending};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,9 @@ use tokio::time::{Interval, interval};
 use super::Error;
 use crate::Clock;
 
+/// Most revisions that a watch may begin behind: etcd reads a backlog again and again, and writes
+/// wait meanwhile (docs/format.md, "The stream").
+pub(super) const MOST_BEHIND: i64 = 5000;
 /// What a row takes in memory besides its message.
 const ROW: usize = 64;
 /// Least time between two entries of times, in milliseconds.
@@ -78,9 +81,14 @@ impl Rows {
         caught_up: Revision,
     ) -> Result<(), EngineError> {
         let millis = u64::try_from(now.timestamp_millis()).unwrap_or_default();
+        let (count, bytes) = (self.rows.len(), self.bytes);
         for Change { deletes, message } in changes {
-            let bad = EngineError::Stream { problem: "a change is no KeyValue" };
-            let row = KeyValue::parse(&message).ok_or(bad)?;
+            let Some(row) = KeyValue::parse(&message) else {
+                // The rows that remain get stored, so they must not end within a revision.
+                self.rows.truncate(count);
+                self.bytes = bytes;
+                return Err(EngineError::Stream { problem: "a change is no KeyValue" });
+            };
             let before = self.rows.last().filter(|last| last.at.main == row.mod_revision);
             let sub = before.map_or(0, |last| last.at.sub + 1);
             let at = RowKey { main: row.mod_revision, sub, tombstone: deletes };
@@ -119,6 +127,16 @@ impl Rows {
     /// The last revision.
     pub(super) fn last(&self) -> Option<Revision> {
         self.rows.last().map(|row| row.at.main)
+    }
+
+    /// The revision with which the rows reach `max_bytes`, or else the last one.
+    pub(super) fn last_within(&self, max_bytes: usize) -> Option<Revision> {
+        let mut bytes = 0;
+        let reached = self.rows.iter().find(|row| {
+            bytes += row.message.len() + ROW;
+            bytes >= max_bytes
+        });
+        reached.map(|row| row.at.main).or(self.last())
     }
 
     /// Takes out all up to a revision.
@@ -219,13 +237,14 @@ pub(super) enum Turn {
     GoesOn,
     /// What has come is written now.
     Over,
-    /// The same, and nothing is read after it.
-    Last,
 }
 
 /// Reads a watch while other work goes on: etcd must never wait for a reader.
 pub(super) struct Reader<'a> {
-    watch: Watch,
+    /// `None` once it has failed. The rows that were read remain.
+    watch: Option<Watch>,
+    /// A failure that [`Reader::complete`] has not returned.
+    deferred: Option<Error>,
     clock: &'a Clock,
     /// Most bytes that wait here.
     limit: u64,
@@ -240,14 +259,13 @@ pub(super) struct Reader<'a> {
     awake: DateTime<Utc>,
     /// Whether it stood still, and has not caught up since.
     slept: bool,
-    /// Whether it ended because the next changes come in an answer that is too large.
-    pub(super) met_too_large: bool,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn new(watch: Watch, after: Revision, clock: &'a Clock, limit: u64) -> Self {
         Self {
-            watch,
+            watch: Some(watch),
+            deferred: None,
             clock,
             limit,
             after,
@@ -257,7 +275,6 @@ impl<'a> Reader<'a> {
             beat: interval(AWAKE_EVERY),
             awake: clock(),
             slept: false,
-            met_too_large: false,
         }
     }
 
@@ -277,15 +294,23 @@ impl<'a> Reader<'a> {
     pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {
         tokio::pin!(work);
         loop {
-            let watched = tokio::select! {
+            tokio::select! {
                 done = &mut work => return Ok(done),
-                _ = self.beat.tick() => {
-                    self.wake();
-                    continue;
-                }
-                watched = self.watch.next() => watched?,
-            };
-            self.receive(watched)?;
+                read = self.read_next() => read?,
+            }
+        }
+    }
+
+    /// Like [`Reader::during`], for work without which the rows cannot be stored: it continues if
+    /// the watch fails, and the next read returns that failure.
+    pub(super) async fn complete<T>(&mut self, work: impl Future<Output = T>) -> T {
+        tokio::pin!(work);
+        match self.during(&mut work).await {
+            Ok(done) => done,
+            Err(error) => {
+                self.deferred = Some(error);
+                work.await
+            }
         }
     }
 
@@ -296,16 +321,11 @@ impl<'a> Reader<'a> {
     pub(super) async fn gather(&mut self, turn: impl Future<Output = Turn>) -> Result<Turn, Error> {
         tokio::pin!(turn);
         loop {
-            let watched = tokio::select! {
+            tokio::select! {
                 biased;
                 turn = &mut turn => return Ok(turn),
-                _ = self.beat.tick() => {
-                    self.wake();
-                    continue;
-                }
-                watched = self.watch.next() => watched?,
-            };
-            self.receive(watched)?;
+                read = self.read_next() => read?,
+            }
             if self.rows.bytes() as u64 > self.limit / ENOUGH {
                 return Ok(Turn::Over);
             }
@@ -318,12 +338,33 @@ impl<'a> Reader<'a> {
     /// As [`Reader::during`].
     pub(super) async fn until(&mut self, revision: Revision) -> Result<(), Error> {
         while self.reached < revision {
-            let watched = self.watch.next().await?;
-            self.receive(watched)?;
+            self.read_next().await?;
         }
         // It read all that there was.
         self.slept = false;
         Ok(())
+    }
+
+    /// Waits for the next response or heartbeat. After it has returned an error, it never returns.
+    async fn read_next(&mut self) -> Result<(), Error> {
+        if let Some(error) = self.deferred.take() {
+            return Err(error);
+        }
+        let Some(watch) = &mut self.watch else { return pending().await };
+
+        let watched = tokio::select! {
+            biased;
+            _ = self.beat.tick() => {
+                self.wake();
+                return Ok(());
+            }
+            watched = watch.next() => watched,
+        };
+        let received = watched.map_err(Error::from).and_then(|watched| self.receive(watched));
+        if received.is_err() {
+            self.watch = None;
+        }
+        received
     }
 
     fn receive(&mut self, watched: Watched) -> Result<(), Error> {
@@ -333,7 +374,6 @@ impl<'a> Reader<'a> {
                 return Err(Error::NoBase { why: format!("all before {at} is compacted") });
             }
             Watched::TooLarge => {
-                self.met_too_large = true;
                 let why = "etcd sends what has changed in one answer that is too large";
                 return Err(Error::NoBase { why: why.to_owned() });
             }
@@ -375,12 +415,48 @@ impl<'a> Reader<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::RangeInclusive;
+
     use super::*;
 
     fn change(revision: u8, deletes: bool) -> Change {
         let put = [0x0a, 1, b'k', 0x10, 1, 0x18, revision, 0x20, 1, 0x2a, 1, b'v'];
         let message = if deletes { vec![0x0a, 1, b'k', 0x18, revision] } else { put.to_vec() };
         Change { deletes, message: message.into() }
+    }
+
+    impl Rows {
+        /// One put with this lease for each revision.
+        pub(in crate::archive) fn of_leased_puts(revisions: RangeInclusive<u8>, lease: u8) -> Self {
+            let put = |revision| {
+                let message = [&change(revision, false).message[..], &[0x30, lease]].concat();
+                Change { deletes: false, message: message.into() }
+            };
+            let mut rows = Self::default();
+            rows.receive(revisions.map(put).collect(), DateTime::UNIX_EPOCH, Revision(0)).unwrap();
+            rows
+        }
+    }
+
+    #[test]
+    fn a_malformed_response_leaves_no_partial_revision() {
+        let mut rows = Rows::of_leased_puts(2..=3, 1);
+        let bytes = rows.bytes();
+        let malformed = Change { deletes: false, message: vec![0xff].into() };
+
+        let changes = vec![change(4, false), malformed];
+        assert!(rows.receive(changes, DateTime::UNIX_EPOCH, Revision(0)).is_err());
+
+        assert_eq!((rows.last(), rows.bytes()), (Some(Revision(3)), bytes));
+    }
+
+    #[test]
+    fn a_size_limit_cuts_between_revisions_and_never_yields_nothing() {
+        let rows = Rows::of_leased_puts(2..=5, 1);
+        let row = rows.bytes() / 4;
+        for (limit, last) in [(0, 2), (row, 2), (row + 1, 3), (4 * row, 5), (usize::MAX, 5)] {
+            assert_eq!(rows.last_within(limit), Some(Revision(last)), "{limit}");
+        }
     }
 
     #[test]

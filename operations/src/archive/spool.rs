@@ -10,11 +10,12 @@ use etcdr_repository::{
     Error as RepositoryError, Repository, SealedSegment, SigningKey, StoreFault,
 };
 use etcdr_restore_engine::outfile;
-use etcdr_schemas::stream::{HistoryId, MAX_SEGMENT_BYTES, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{HistoryId, MAX_SEGMENT_BYTES, SegmentHead};
 use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::{Instant, timeout};
 
-use super::Error;
+use super::survey::heads_of;
+use super::{Error, coverage};
 use crate::settings::Settings;
 
 /// What a request may take before its segment waits here instead.
@@ -113,7 +114,12 @@ impl Spool {
     /// Whether changes are written here: others wait already, or the store did not answer a moment
     /// ago.
     pub(super) fn comes_first(&self) -> bool {
-        !self.is_empty() || self.again.is_some_and(|again| Instant::now() < again)
+        !self.is_empty() || self.is_paused()
+    }
+
+    /// Returns whether a request to the store failed a moment ago.
+    pub(super) fn is_paused(&self) -> bool {
+        self.again.is_some_and(|again| Instant::now() < again)
     }
 
     /// Notes that the store did not answer.
@@ -159,13 +165,13 @@ impl Spool {
     ///
     /// # Errors
     /// [`Error::NoBase`] when others have written a part of the same changes, as a short segment
-    /// and as a long one: nobody has the rest then.
+    /// and as a long one. The file is kept under another name.
     pub(super) async fn send(
         &mut self,
         repository: &Repository,
     ) -> Result<Option<(HistoryId, Revision)>, Error> {
         let mut last = None;
-        if self.again.is_some_and(|again| Instant::now() < again) {
+        if self.is_paused() {
             return Ok(last);
         }
         while let Some(file) = self.files.front().cloned() {
@@ -177,7 +183,11 @@ impl Spool {
                     self.pause();
                     return Ok(last);
                 }
-                Err(error) => return Err(self.set_aside(&file, &error)),
+                Err(error) => {
+                    let place = self.set_aside(&file, "unread");
+                    let why = format!("{} cannot be read ({error})", place.display());
+                    return Err(Error::NoBase { why });
+                }
             };
             self.unread = 0;
             let head = segment.head();
@@ -187,7 +197,7 @@ impl Spool {
                 return Ok(last);
             };
             let reached = (head.history, head.last);
-            if !written && !is_there(repository, &segment).await? {
+            if !written && !is_there(repository, head).await? {
                 // Another agent has written fewer of them.
                 let (first, pack) = (head.first, segment.into_pack(self.key.as_ref())?);
                 match answered(file.size, repository.write_segment(&pack)).await? {
@@ -196,9 +206,14 @@ impl Spool {
                         return Ok(last);
                     }
                     Some(true) => {}
+                    // An earlier attempt may have succeeded without a response.
+                    Some(false) if is_there(repository, pack.head()).await? => {}
                     Some(false) => {
-                        self.forget();
-                        let why = format!("of the changes from revision {first} on a part is lost");
+                        let place = self.set_aside(&file, "unsent");
+                        let why = format!(
+                            "cannot store {}: shorter segments begin at revision {first}",
+                            place.display()
+                        );
                         return Err(Error::NoBase { why });
                     }
                 }
@@ -214,14 +229,13 @@ impl Spool {
 
     /// Gives the oldest file another name, and leaves it there: nothing else may have its changes,
     /// and the next ones must not wait for it.
-    fn set_aside(&mut self, file: &Waiting, error: &Error) -> Error {
+    fn set_aside(&mut self, file: &Waiting, reason: &str) -> PathBuf {
         self.unread = 0;
         self.files.pop_front();
         let folder = self.folder.clone().unwrap_or_default();
         let (path, aside) =
-            (folder.join(&file.name), folder.join(format!(".unread-{}", file.name)));
-        let place = if std::fs::rename(&path, &aside).is_ok() { aside } else { path };
-        Error::NoBase { why: format!("{} cannot be read ({error})", place.display()) }
+            (folder.join(&file.name), folder.join(format!(".{reason}-{}", file.name)));
+        if std::fs::rename(&path, &aside).is_ok() { aside } else { path }
     }
 
     /// Deletes the oldest file.
@@ -235,23 +249,80 @@ impl Spool {
     }
 }
 
-/// Whether another agent has written all that a segment has.
-async fn is_there(repository: &Repository, segment: &SealedSegment) -> Result<bool, Error> {
-    let SegmentHead { cluster, history, last, .. } = segment.head();
-    for kind in [SegmentKind::Live, SegmentKind::Pack] {
-        let listed = repository.segments_of(cluster, *history, kind).await?;
-        if let Some(other) = listed.iter().rfind(|one| one.first <= *last)
-            && repository.segment_head(other).await?.last >= *last
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Returns whether the repository has every revision of a segment.
+async fn is_there(repository: &Repository, head: &SegmentHead) -> Result<bool, Error> {
+    let before = Revision(head.first.0 - 1);
+    let listed = repository.segments(&head.cluster, head.history).await?;
+    let candidates = listed.get(coverage::between(&listed, before, head.last)).unwrap_or_default();
+
+    let stored = heads_of(repository, candidates.to_vec()).await?;
+    let heads = stored.iter().filter_map(|one| one.head.as_ref().ok());
+    let ranges: Vec<_> = heads.map(|head| (head.first, head.last)).collect();
+    Ok(coverage::way(&ranges, before, head.last).is_ok())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::RangeInclusive;
+
+    use etcdr_repository::{Location, StoreOptions};
+    use etcdr_schemas::stream::SegmentKind;
+    use etcdr_schemas::{MemberId, Sha256Digest};
+
     use super::*;
+    use crate::archive::received::Rows;
+
+    async fn segment(kind: SegmentKind, revisions: RangeInclusive<u8>) -> SealedSegment {
+        let head = serde_json::json!({
+            "format": 1, "kind": kind, "cluster": "default", "history": "0000000000000001-0000",
+            "first": 0, "last": 0, "rows": 0, "sum": { "crc32c": 0, "bytes": 0 },
+            "from": "2026-01-01T00:00:00Z", "to": "2026-01-01T00:00:00Z",
+            "writer": { "agent": "a", "instance": "1", "member": MemberId(1), "server": "3.6.0" },
+            "body": { "stored_size": 0, "stored_sha256": Sha256Digest::of(b""), "frames": 0 },
+        });
+        let head = serde_json::from_value(head).unwrap();
+        Rows::of_leased_puts(revisions, 1).seal(head, String::new(), None, None).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_file_is_deleted_only_if_all_its_revisions_are_stored() {
+        use SegmentKind::{Live, Pack};
+        // What other agents stored of revisions 10 to 20; the objects and files afterwards.
+        let cases = [
+            ("nothing", vec![], 1, 0),
+            ("all, in two segments", vec![(Live, 10..=12), (Live, 13..=25)], 2, 0),
+            ("the beginning", vec![(Live, 10..=12)], 2, 0),
+            ("both ends", vec![(Live, 10..=12), (Live, 16..=20)], 3, 0),
+            ("the beginning under both keys", vec![(Live, 10..=12), (Pack, 10..=15)], 2, 1),
+        ];
+        for (name, stored, objects, files) in cases {
+            let folder = tempfile::tempdir().unwrap();
+            let repository = empty_repository().await;
+            for (kind, revisions) in stored {
+                repository.write_segment(&segment(kind, revisions).await).await.unwrap();
+            }
+            let own = segment(Live, 10..=20).await;
+            let path = Some(folder.path().to_owned());
+            let mut spool = Spool { folder: path, limit: u64::MAX, ..Spool::default() };
+            assert!(spool.keep(&own));
+
+            let sent = spool.send(&repository).await;
+
+            let listed = repository.segments(&own.head().cluster, own.head().history).await;
+            assert_eq!(listed.unwrap().len(), objects, "{name}");
+            assert_eq!(folder.path().read_dir().unwrap().count(), files, "{name}");
+            assert_eq!(sent.is_ok(), files == 0, "{name}: {sent:?}");
+        }
+    }
+
+    async fn empty_repository() -> Repository {
+        let info = serde_json::json!({
+            "format": 1, "repository_id": "0123456789abcdef0123456789abcdef",
+            "created_at": "2026-01-01T00:00:00Z", "recipients": [], "unencrypted": true,
+        });
+        let info = serde_json::from_value(info).unwrap();
+        Repository::init(&Location::memory(), &StoreOptions::default(), info).await.unwrap()
+    }
 
     #[test]
     fn a_file_that_cannot_be_read_makes_way_and_stays() {
@@ -261,9 +332,7 @@ mod tests {
         let mut spool = Spool { folder: Some(folder.path().to_owned()), ..Spool::default() };
         spool.list().unwrap();
         let first = spool.files[0].clone();
-        let error = Error::Io(io::ErrorKind::PermissionDenied.into());
-        let said = spool.set_aside(&first, &error).to_string();
-        assert!(said.contains(".unread-1"), "{said}");
+        assert_eq!(spool.set_aside(&first, "unread"), folder.path().join(".unread-1"));
         let left = std::fs::read(folder.path().join(".unread-1")).unwrap();
         assert_eq!(left, b"the only changes");
         spool.list().unwrap();

@@ -133,6 +133,9 @@ impl State {
                 ..before
             },
             ArchiveSeen::Failed(error) => StreamStatus { error: Some(cut(error)), ..before },
+            ArchiveSeen::Lost(error) => {
+                StreamStatus { error: Some(cut(error)), lag: before.lag, ..StreamStatus::default() }
+            }
         };
         let late = status.until.is_none_or(|until| now - until > LATE);
         match &status.error {

@@ -62,12 +62,14 @@ impl Args {
             others: &Vec::new,
             rank: &rank,
             heard_other: &|| (),
+            may_begin: &|| async { true }.boxed(),
             take_base: &take_base,
             prune: &prune,
             accounts: &|| accounts.seen(),
             // What differs is in the log.
             compared: &|_| {},
             hear: &hear,
+            report_lost: &|error| tracing::error!(%error, "archived changes are missing"),
         };
         let failed = |error: &Error| {
             let next = error.diagnosis().next;
