@@ -1,5 +1,7 @@
 //! The stream: what is restored at any moment is what the cluster held then.
 
+mod backlog;
+mod deletion;
 mod faults;
 mod load;
 mod outages;

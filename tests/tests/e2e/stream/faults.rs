@@ -459,6 +459,39 @@ fn a_lease_that_ended_after_the_moment_ends_soon() {
     assert!(lasting(&place, &format!("@r{held}"), "then").into_keys().eq([60]));
 }
 
+/// The codes of the notes about guessed TTLs that a restore reports.
+fn lease_notes(place: &Backup, name: &str) -> Vec<String> {
+    let report = restore(place, &format!("notes-{name}"), &[name, "--output", "json"]).ok().json();
+    let notices = report["plan"]["notices"].as_array().unwrap().iter();
+    let codes = notices.filter_map(|notice| notice["code"].as_str());
+    codes.filter(|code| code.starts_with("pitr.lease")).map(str::to_owned).collect()
+}
+
+#[test]
+fn a_lock_whose_lease_ended_before_its_ttl_was_read_gets_a_short_ttl() {
+    const MONTH: u32 = 30 * 86_400;
+    let mut place = Backup::new();
+    let (cluster, mut agents) = archiving(&mut place, |_| ());
+    agents[0].kill();
+    cluster.ctl(&["put", "/session", "1", &lease_of(&cluster, MONTH)]);
+    let expiring = lease_of(&cluster, 2);
+    let revoked = lease(&cluster);
+    cluster.ctl(&["put", "/revoked", "1", &revoked]);
+    // Under load, the lease can expire before it is used.
+    let is_attached = cluster.ctl_at(cluster.endpoint(), &["put", "/expiring", "1", &expiring]);
+    let held = format!("@r{}", cluster.revision());
+    cluster.ctl(&["lease", "revoke", revoked.trim_start_matches("--lease=")]);
+    until("the lease expires", || cluster.ctl(&["get", "/expiring"]).is_empty(), String::new);
+    agents[0].start(&place);
+    archived(&cluster, &agents);
+
+    let ended = if is_attached.code == 0 { 2 } else { 1 };
+    let expected = BTreeMap::from([(60, ended), (i64::from(MONTH), 1)]);
+    assert_eq!(lasting(&place, &held, "held"), expected);
+    assert_eq!(lease_notes(&place, &held), ["pitr.lease_ended"]);
+    assert_eq!(lease_notes(&place, "now"), [""; 0], "no key has a guessed TTL any more");
+}
+
 /// The API servers of Kubernetes renew their addresses with a new lease every 10 seconds. Those of
 /// a cluster that is lost must not stay for years.
 #[test]
@@ -478,6 +511,8 @@ fn leases_of_the_last_seconds_before_a_total_loss_last_as_long_as_they_were_gran
     assert_eq!(found.len(), 2, "{found:?}");
     assert!(found.keys().all(|ttl| [77, 88, 3600].contains(ttl)), "{found:?}");
     assert_eq!(found.get(&77), Some(&1), "{found:?}");
+    let guessed = found.contains_key(&3600).then_some("pitr.lease_ttl_unknown");
+    assert_eq!(lease_notes(&place, "now"), guessed.as_slice());
 }
 
 /// Three agents and a store that is slow, answers with conflicts, and does what it says it has not
