@@ -15,6 +15,8 @@ use super::archiver::Archiver;
 
 /// A slower store is treated as unavailable, which says nothing about its content.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Opening the repository takes several requests.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The interval for checking the repository, the history record and the base snapshot.
 const ROOTS_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval for checking every segment since the base snapshot.
@@ -36,8 +38,8 @@ pub(super) struct Presence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Present,
-    /// A local repository is missing. Its file system may be mounted again.
-    Unmounted,
+    /// Objects are missing and the repository cannot be opened, as on an unmounted disk.
+    Unavailable,
     /// A remote repository is missing.
     RepositoryDeleted,
     /// The repository exists, but the newest changes cannot be restored.
@@ -76,7 +78,7 @@ impl Presence {
     /// Records that the repository can be opened.
     pub(super) const fn record_repository(&mut self) {
         match self.state {
-            State::Unmounted => self.state = State::Present,
+            State::Unavailable => self.state = State::Present,
             State::RepositoryDeleted => self.state = State::ChangesLost,
             State::Present | State::ChangesLost => {}
         }
@@ -101,8 +103,11 @@ impl Presence {
             return Ok(());
         }
 
-        self.check_repository(with, repository).await?;
-        let (Ok(found), true) = (found, self.has_repository()) else { return Ok(()) };
+        let is_open = self.check_repository(with, repository).await?;
+        if !is_open && matches!(found, Ok(false)) && self.state == State::Present {
+            self.state = State::Unavailable;
+        }
+        let (Ok(found), true) = (found, is_open) else { return Ok(()) };
         self.roots_checked = Instant::now();
         if found && self.verified.elapsed() < VERIFY_INTERVAL {
             return Ok(());
@@ -150,14 +155,16 @@ impl Presence {
         Ok(tokio::try_join!(has_segment, has_record, has_base)? == (true, true, true))
     }
 
+    /// Returns whether the repository can be opened.
     async fn check_repository(
         &mut self,
         with: &Archiver<'_>,
         repository: &Repository,
-    ) -> Result<(), Error> {
-        match timeout(PROBE_TIMEOUT, with.settings.open()).await {
+    ) -> Result<bool, Error> {
+        match timeout(OPEN_TIMEOUT, with.settings.open()).await {
             Ok(Ok(opened)) if is_same_repository(&opened, repository) => {
                 self.state = State::Present;
+                return Ok(true);
             }
             Ok(Ok(_)) => {
                 let error = self.lose(with, "the repository was initialized again".to_owned());
@@ -166,7 +173,7 @@ impl Presence {
             }
             Ok(Err(error)) if error.is_missing() => {
                 if repository.location().is_local() {
-                    self.state = State::Unmounted;
+                    self.state = State::Unavailable;
                 } else if self.state != State::RepositoryDeleted {
                     self.state = State::RepositoryDeleted;
                     (with.report_lost)(&error);
@@ -174,7 +181,7 @@ impl Presence {
             }
             Ok(Err(_)) | Err(_) => {}
         }
-        Ok(())
+        Ok(false)
     }
 
     fn lose(&mut self, with: &Archiver<'_>, why: String) -> Error {
