@@ -1,21 +1,9 @@
-//! The wire format of an SRV query and its response (RFC 1035, section 4, and RFC 2782).
+//! Encodes an SRV query (RFC 2782), and decodes its response.
 
 use std::io;
 
-const HEADER_BYTES: usize = 12;
-const MAX_LABEL_BYTES: u8 = 63;
-const MAX_NAME_BYTES: usize = 253;
-/// Labels and compression pointers in one name. The limit ends a loop of pointers.
-const MAX_NAME_PARTS: usize = 256;
-
-const TYPE_SRV: u16 = 33;
-const CLASS_INTERNET: u16 = 1;
-const IS_RESPONSE: u16 = 0x8000;
-const IS_TRUNCATED: u16 = 0x0200;
-const RECURSION_DESIRED: u16 = 0x0100;
-const RESPONSE_CODE: u16 = 0x000f;
-const NO_SUCH_NAME: u16 = 3;
-const POINTER: u8 = 0xc0;
+use simple_dns::rdata::{RData, SRV};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 
 /// One host that offers a service. Records sort by priority.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,102 +22,76 @@ pub(super) enum Response {
 
 pub(super) fn encode_query(name: &str, id: u16) -> io::Result<Vec<u8>> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "not a valid DNS name");
-    if name.len() > MAX_NAME_BYTES {
+    if name.split('.').any(str::is_empty) {
         return Err(invalid());
     }
+    let name = Name::new(name).map_err(|_| invalid())?;
 
-    let mut query = [id, RECURSION_DESIRED, 1, 0, 0, 0].map(u16::to_be_bytes).concat();
-    for label in name.split('.') {
-        let length = u8::try_from(label.len()).ok();
-        query.push(length.filter(|n| (1..=MAX_LABEL_BYTES).contains(n)).ok_or_else(invalid)?);
-        query.extend(label.as_bytes());
-    }
-    query.push(0);
-    query.extend([TYPE_SRV, CLASS_INTERNET].map(u16::to_be_bytes).concat());
-    Ok(query)
+    let mut query = Packet::new_query(id);
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    query.questions.push(Question::new(name, TYPE::SRV.into(), CLASS::IN.into(), false));
+    query.build_bytes_vec().map_err(io::Error::other)
 }
 
 pub(super) fn decode_response(query: &[u8], response: &[u8]) -> io::Result<Response> {
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed response");
-    let flags = read_u16(response, 2).ok_or_else(malformed)?;
-    if flags & IS_RESPONSE == 0 || read_u16(response, 0) != read_u16(query, 0) {
+    let query = Packet::parse(query).map_err(io::Error::other)?;
+
+    // The body of a truncated or negative response may be incomplete, so the header comes first.
+    let has_flag = |flag| header_buffer::has_flags(response, flag).unwrap_or(false);
+    if !has_flag(PacketFlag::RESPONSE) || header_buffer::id(response).ok() != Some(query.id()) {
         return Err(malformed());
     }
-    if flags & IS_TRUNCATED != 0 {
+    if has_flag(PacketFlag::TRUNCATION) {
         return Ok(Response::Truncated);
     }
 
-    match flags & RESPONSE_CODE {
-        0 => read_answers(query, response).map(Response::Records).ok_or_else(malformed),
-        NO_SUCH_NAME => Ok(Response::Records(Vec::new())),
-        code => Err(io::Error::other(format!("response code {code}"))),
+    match header_buffer::rcode(response).map_err(|_| malformed())? {
+        RCODE::NoError => {
+            read_answers(&query, response).map(Response::Records).ok_or_else(malformed)
+        }
+        RCODE::NameError => Ok(Response::Records(Vec::new())),
+        code => Err(io::Error::other(format!("response code {code:?}"))),
     }
 }
 
-// Offsets cannot overflow: each is a successful read's position plus a 16-bit length.
-fn read_answers(query: &[u8], response: &[u8]) -> Option<Vec<SrvRecord>> {
-    let question = response.get(HEADER_BYTES..query.len())?;
-    if !question.eq_ignore_ascii_case(query.get(HEADER_BYTES..)?) {
+fn read_answers(query: &Packet<'_>, response: &[u8]) -> Option<Vec<SrvRecord>> {
+    let response = Packet::parse(response).ok()?;
+    let question = |packet: &Packet<'_>| Some(packet.questions.first()?.qname.to_string());
+    if !question(&response)?.eq_ignore_ascii_case(&question(query)?) {
         return None;
     }
 
     let mut records = Vec::new();
-    let mut at = query.len();
-    for _ in 0..read_u16(response, 6)? {
-        // After the owner's name: type, class, TTL, length of the data, data.
-        let (_, fields) = read_name(response, at)?;
-        let data = fields + 10;
-        at = data + usize::from(read_u16(response, fields + 8)?);
-        if read_u16(response, fields)? != TYPE_SRV {
-            continue;
+    for answer in &response.answers {
+        let RData::SRV(SRV { priority, port, target, .. }) = &answer.rdata else { continue };
+        // The target becomes part of a URL, so only the characters of host names are accepted.
+        let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+        if !target.as_bytes().flatten().all(is_allowed) {
+            return None;
         }
-
-        let (target, _) = read_name(response, data + 6).filter(|(_, end)| *end == at)?;
         // The root as the target means that the service is not available.
-        if !target.is_empty() {
-            let priority = read_u16(response, data)?;
-            records.push(SrvRecord { priority, target, port: read_u16(response, data + 4)? });
+        if !target.get_labels().is_empty() {
+            records.push(SrvRecord {
+                priority: *priority,
+                target: target.to_string(),
+                port: *port,
+            });
         }
     }
     Some(records)
-}
-
-/// Returns a name and the offset that follows it. The name becomes part of a URL, so only the
-/// characters of host names are accepted.
-fn read_name(message: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
-    let mut labels = Vec::new();
-    let mut end = None;
-    for _ in 0..MAX_NAME_PARTS {
-        match *message.get(at)? {
-            0 => {
-                let name = Some(labels.join(".")).filter(|name| name.len() <= MAX_NAME_BYTES)?;
-                return Some((name, end.unwrap_or(at + 1)));
-            }
-            POINTER.. => {
-                end.get_or_insert(at + 2);
-                at = usize::from(read_u16(message, at)? & 0x3fff);
-            }
-            length @ ..=MAX_LABEL_BYTES => {
-                let label = message.get(at + 1..)?.get(..length.into())?;
-                let label = Some(label).filter(|label| label.iter().all(is_allowed))?;
-                labels.push(std::str::from_utf8(label).ok()?);
-                at += 1 + label.len();
-            }
-            _ => return None,
-        }
-    }
-    None
-}
-
-fn read_u16(message: &[u8], at: usize) -> Option<u16> {
-    message.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const TYPE_SRV: u16 = 33;
+    const CLASS_INTERNET: u16 = 1;
+    const IS_RESPONSE: u16 = 0x8000;
+    const IS_TRUNCATED: u16 = 0x0200;
+    const NO_SUCH_NAME: u16 = 3;
+    const POINTER: u8 = 0xc0;
     /// The offset of `test` in [`query`].
     const DOMAIN: u8 = 20;
 
