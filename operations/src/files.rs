@@ -5,9 +5,9 @@
 //! ```
 //! `names` and `identify` decide what a file is, and `stamps` and `dating` when it was taken.
 //! `fetch` makes a plain local file of it, and from there on the code for any snapshot file takes
-//! over. `choice` and `skipped` report doubts about the chosen file; `series` and `freshness` detect
-//! stale backups. Nothing is written among the files: reports of their drills and audits stay on
-//! this machine ([`Settings::open_reports`]).
+//! over. `choice` and `skipped` report doubts about the chosen file; `series` and `freshness`
+//! detect stale backups. Nothing is written among the files: reports of their drills and audits
+//! stay on this machine ([`Settings::open_reports`]).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,8 +117,8 @@ impl FileRepository {
             (
                 NoticeKind::ExternalInaccessible,
                 listing.inaccessible,
-                "objects or folders have an unusable name, may not be read, or are links that are not \
-                 followed",
+                "objects or folders have an unusable name, may not be read, or are links that \
+                 are not followed",
             ),
         ];
         let notes = notes.iter().filter(|(_, count, _)| *count > 0);

@@ -150,7 +150,7 @@ fn date_file(
             let gap = before.stamp().map(|earlier| least_gap(earlier.time, stamp.time));
             Some((written - before.listed.modified).abs()) < gap
         });
-        // A name that is ahead of the modification time is local, whether or not the file is a copy.
+        // A name that is ahead of the modification time is local, even if the file is a copy.
         if in_order && (!copied_together || steps <= 0) {
             let offset = TimeDelta::seconds(steps * ZONE_STEP);
             return match stamp.precision {

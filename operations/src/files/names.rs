@@ -264,7 +264,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn any_name_has_a_cluster_that_is_no_path(name in "(20[0-9]{2}|[0-9]{2}|[-+:/T]|.){0,40}") {
-            let _ = (is_named(&name), stamps::parse(&name).first().map(|it| series(&name, &it.span)));
+            let _ = is_named(&name);
+            let _ = stamps::parse(&name).first().map(|stamp| series(&name, &stamp.span));
             assert!(!cluster(&name).as_str().contains('/'));
         }
     }

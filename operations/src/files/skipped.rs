@@ -85,8 +85,8 @@ impl ClusterFiles {
         });
         let deltas = (self.deltas > 0).then(|| {
             NoticeKind::ExternalDeltasIgnored.with(format!(
-                "{} delta snapshot(s) of Gardener (Incr-…) are not read: a restore does not include \
-                 the changes after the full snapshot",
+                "{} delta snapshot(s) of Gardener (Incr-…) are not read: a restore does not \
+                 include the changes after the full snapshot",
                 self.deltas
             ))
         });

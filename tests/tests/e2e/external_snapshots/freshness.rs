@@ -50,7 +50,7 @@ fn status_and_audit_report_each_kind_of_stale_backup() {
     let (place, folder) = place();
     let [old, new, leases] = snapshots();
     let xz = [&b"\xfd7zXZ\0"[..], &[7; 300]].concat();
-    // The cluster, its files with their ages, the remarks of `status`, and the exit code of `audit`.
+    // The cluster, its files and their ages, the remarks of `status`, and `audit`'s exit code.
     let cases: [(&str, Files<'_>, &[&str], i32); 14] = [
         ("healthy", &[("e-@", new, 1), ("e-@", leases, 0)], &[], 0),
         ("idle", &[("e-@", old, 1), ("e-@", old, 0)], &["external.idle"], 0),
