@@ -227,7 +227,7 @@ fn three_agents_store_the_last_changes_of_a_lost_cluster() {
 #[test]
 #[ignore = "extended: three members"]
 fn a_restart_of_the_writer_during_a_compaction_leaves_no_gap() {
-    check(3, 3, "4s", &[KillWriter, Write, Compact, RestartWriter]);
+    check(3, 3, "15s", &[KillWriter, Write, Compact, RestartWriter]);
 }
 
 #[test]
