@@ -61,9 +61,23 @@ pub(crate) struct Resolved<T> {
 }
 
 impl<T> Resolved<T> {
-    /// Returns the exit code for a command that otherwise succeeded.
+    /// Returns the exit code for a command that otherwise succeeded, other than a restore.
+    ///
+    /// Doubts about what a snapshot contains do not count: scripts export and read suspect
+    /// snapshots on purpose. A point in time after a rollback counts, because it may not be the
+    /// one that was meant.
     pub(crate) fn code(&self) -> ExitCode {
-        exit_code(&self.notices)
+        let is_point_in_time =
+            self.notices.iter().any(|notice| notice.is(NoticeKind::PitrResolved));
+        let is_about_content = |notice: &Notice| {
+            notice.is(NoticeKind::SnapshotSuspect)
+                || notice.is(NoticeKind::ClusterStartedEmpty)
+                || notice.is(NoticeKind::RevisionWentBack) && !is_point_in_time
+        };
+
+        let mut notices = self.notices.clone();
+        notices.retain(|notice| !is_about_content(notice));
+        exit_code(&notices)
     }
 }
 
