@@ -41,6 +41,8 @@ pub struct Proposal {
     pub plan: RecoveryPlan,
     /// What the restore would warn of.
     pub warnings: Vec<String>,
+    /// How the point in time was built, such as the lease TTLs that were guessed.
+    pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
     /// Why changes that are archived after the snapshot are left out, where they are.
@@ -168,10 +170,16 @@ impl Proposing<'_> {
             given_up,
             planned_at: self.now,
         };
-        notices.retain(|notice| notice.is_warning() && !report.notices.contains(notice));
+        notices.retain(|notice| !report.notices.contains(notice));
         notices.extend(report.notices_at(NoticeLevel::Warning));
-        Ok(Proposal { plan, warnings: Vec::new(), notices: Vec::new(), left_out }
-            .with_notices(notices))
+        Ok(Proposal {
+            plan,
+            warnings: Vec::new(),
+            notes: Vec::new(),
+            notices: Vec::new(),
+            left_out,
+        }
+        .with_notices(notices))
     }
 
     /// Warns if a secondary repository has newer data. All nodes restore from the repository that
@@ -364,7 +372,7 @@ fn put_in_place(beside: &Path, etcd: &EtcdSettings) -> io::Result<()> {
     remove(beside)
 }
 
-etcdr_schemas::has_notices!(Proposal { warnings: Warning });
+etcdr_schemas::has_notices!(Proposal { warnings: Warning, notes: Note });
 
 #[cfg(test)]
 mod tests {
