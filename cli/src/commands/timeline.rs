@@ -3,12 +3,13 @@
 use chrono::{DateTime, Utc};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{archive, drill_reports, list};
-use etcdr_repository::Repository;
+use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::{PeriodKind, SnapshotSummary, TimelinePeriod, TimelineReport};
-use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::failure::Result;
 use crate::options::Global;
+use crate::resolve::{Lookup, MomentFlags};
 use crate::short_ids::ShortIds;
 use crate::{context, output};
 
@@ -21,6 +22,7 @@ pub(super) struct Args {}
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
+        note_newer_secondary(global).await;
         let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
         let (mut periods, _) = periods(global, &repository).await?;
         let most = drill_reports::MOST;
@@ -36,6 +38,16 @@ impl Args {
         output::print(global.output, report, human)?;
         Ok(code)
     }
+}
+
+/// The timeline shows one repository, but `now` may refer to another one.
+async fn note_newer_secondary(global: &Global) {
+    let resolver = Lookup::new(global, MomentFlags::default()).resolver;
+    let Some(name) = resolver.select(&SnapshotName::now()).await.secondary else { return };
+
+    let command = Subcommand::Timeline.args(["--repository"]).value(&name);
+    let text = message![format!("the repository {name} has newer data: "), command];
+    output::notices(&[NoticeKind::ReplicaNewest.with(text)], global.quiet);
 }
 
 /// What can be restored, by the time at which it begins, and the snapshots, the newest first.

@@ -82,6 +82,7 @@ fn relative_names_consider_every_repository() {
     failover.check(restore, "now --repository primary", 3, 0);
     failover.place.run(&["verify", "latest~3"]).ends_with(21);
     assert!(failover.plan_codes("latest").contains(&"replica.newest".to_owned()));
+    failover.place.run(&["timeline"]).ok().saying("etcdr timeline --repository second");
 }
 
 #[test]
