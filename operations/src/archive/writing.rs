@@ -30,7 +30,9 @@ use super::records::{FoundRecord, is_damage, record_of};
 use super::spool::{Spool, answered};
 use super::witness::Witness;
 use crate::capture::keeps_hashes;
+use crate::state::SeenChanges;
 use crate::trust;
+use crate::trust::memory::Memory;
 
 /// Rows of one segment, in bytes: a backlog can exceed what readers accept in one object.
 const MAX_SEGMENT_ROW_BYTES: usize = 64 << 20;
@@ -198,7 +200,8 @@ impl Writer {
         self.look_for_compaction().await?;
         self.keys.read_again(with).await?;
         if !self.spool.is_paused() {
-            self.presence.check(with, &self.repository, self.durable).await?;
+            let checked = self.presence.check(with, &self.repository, self.durable).await;
+            checked.inspect_err(|_| self.remember_stored(with))?;
         }
         // The agent that this one took over from may have restarted and begun a new history.
         if self.wrote_last && (with.rank)() > 0 && !self.spool.is_paused() {
@@ -221,6 +224,21 @@ impl Writer {
             return Err(Error::NoBase { why: "the store takes changes too slowly".to_owned() });
         }
         Ok(())
+    }
+
+    /// Records how far this writer had stored the history. The state directory otherwise has only
+    /// what the last listing showed, so the loss of later changes would never be reported.
+    fn remember_stored(&self, with: &Archiver<'_>) {
+        let Some(begun) = &self.begun else { return };
+        Memory::of(with.settings).note_changes(SeenChanges {
+            repository_id: self.repository.id().to_owned(),
+            cluster: self.cluster.clone(),
+            history: self.history,
+            base: begun.base,
+            last: self.durable,
+            at: (with.clock)(),
+            accepted: false,
+        });
     }
 
     /// Writes all rows to the store or the spool after the watch has ended. Rows remain if neither

@@ -171,6 +171,23 @@ impl Memory {
         }
     }
 
+    /// Records changes that this host has stored, unless later ones of their history are known.
+    pub(crate) fn note_changes(&self, stored: SeenChanges) {
+        let before = self.archive(stored.at);
+        let is_same_history = |seen: &&mut SeenChanges| {
+            (&seen.repository_id, &seen.cluster) == (&stored.repository_id, &stored.cluster)
+                && seen.line() == stored.line()
+        };
+
+        let mut seen = before.all.clone();
+        match seen.iter_mut().find(is_same_history) {
+            Some(known) if known.last >= stored.last => return,
+            Some(known) => *known = SeenChanges { accepted: known.accepted, ..stored },
+            None => seen.push(stored),
+        }
+        self.remember(&before, &Compared { gone: Vec::new(), seen });
+    }
+
     /// Accepts that changes after a snapshot are gone; `false` when none are known.
     pub(super) fn accept_changes(&self, base: &SnapshotId) -> std::io::Result<bool> {
         let Some(folder) = &self.folder else { return Ok(false) };
