@@ -111,6 +111,7 @@ fn assert_whole(place: &Backup, written: &Written) {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn every_moment_that_an_earlier_version_wrote_is_there() {
     for written in &WRITTEN {
         let place = opened(written);

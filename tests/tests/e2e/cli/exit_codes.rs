@@ -11,6 +11,7 @@ use crate::{one_member_cluster, place_with_snapshot};
 const NOBODY: &str = "20200101T000000Z-r00000000000000000001-00000000";
 
 #[test]
+#[ignore = "extended: runs every command"]
 fn a_name_that_does_not_exist_is_an_error_of_every_verb() {
     let (place, _) = place_with_snapshot(versions::newest());
     let cases = [

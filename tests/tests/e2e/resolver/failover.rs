@@ -101,6 +101,7 @@ fn a_missing_or_empty_primary_repository_does_not_hide_the_second() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_later_snapshot_with_a_lower_revision_is_reported_and_not_chosen() {
     let mut failover = Failover::new();
     failover.save("primary");
@@ -152,6 +153,7 @@ mod timing {
     use super::*;
 
     #[test]
+    #[ignore = "extended: waits for a timeout"]
     fn an_unreachable_secondary_costs_one_short_wait_and_a_note() {
         let (mut place, _) = crate::place_with_snapshot(etcdr_tests::versions::newest());
         // It accepts connections, and never responds.

@@ -75,6 +75,7 @@ fn a_save_and_a_restore_report_v2_keys_and_an_empty_snapshot() {
 }
 
 #[test]
+#[ignore = "extended: starts etcd several times"]
 fn v2_keys_are_found_in_the_wal_and_in_the_raft_snapshot_of_a_data_directory() {
     // With the lower count, a raft snapshot follows the v2 write.
     for snapshot_count in [10_000, 2] {

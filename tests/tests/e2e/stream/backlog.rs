@@ -185,6 +185,7 @@ fn start_agent(place: &Backup, cluster: &Cluster, member: usize, interval: &str)
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn a_reload_after_a_compaction_loses_nothing() {
     check(1, 1, "60s", &[Write, Compact, Reload]);
 }
