@@ -34,6 +34,7 @@
 //!   [`undelete`] puts objects of Kubernetes back that were deleted. [`drill`] restores into a
 //!   sandbox, starts real etcd on it, and compares.
 //! - [`recover`] brings the control plane of a host back that [`kubeadm`] has set up.
+//! - [`maintenance`] compacts and defragments a live cluster.
 //! - [`archive`] archives every change, and finds any moment again.
 //! - [`member`] looks after the etcd member of this machine: whether its data are sound, and how it
 //!   joins its cluster again when they are lost.
@@ -116,6 +117,7 @@ pub mod key_pairs;
 pub mod keys;
 pub mod kubeadm;
 pub mod list;
+pub mod maintenance;
 pub mod member;
 mod notify;
 pub mod prune;

@@ -8,7 +8,7 @@ use etcdr_schemas::config::DefragmentConfig;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::{MemberId, Revision, Subcommand};
 
-use crate::event::{MemberSeen, MemberState};
+use super::{MemberSeen, MemberState};
 
 /// Revisions by which a member may be behind the newest one: more, and it may be receiving a
 /// snapshot from the leader, during which no member may be defragmented.
