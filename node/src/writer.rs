@@ -168,6 +168,20 @@ impl<'c> Maintenance<'c> {
         let _: pb::CompactionResponse = self.connection.unary(call::COMPACT, request).await?;
         Ok(())
     }
+
+    /// Disarms the NOSPACE alarm that `member` raised. Other alarms stay active.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn disarm_no_space(&self, member: MemberId) -> Result<(), Error> {
+        // Values of etcd's `AlarmAction` and `AlarmType`.
+        const DEACTIVATE: i32 = 2;
+        const NOSPACE: i32 = 1;
+
+        let request = pb::AlarmRequest { action: DEACTIVATE, member_id: member.0, alarm: NOSPACE };
+        let _: pb::AlarmResponse = self.connection.unary(call::ALARM, request).await?;
+        Ok(())
+    }
 }
 
 // Calls that change who belongs to a cluster: for a node that lost its data, and for people.

@@ -152,6 +152,11 @@ pub enum Error {
         path: PathBuf,
     },
 
+    // Maintenance.
+    /// Space could not be reclaimed in etcd.
+    #[error(transparent)]
+    Reclaim(#[from] crate::reclaim::Failure),
+
     // Audits.
     /// Stopped before the first snapshot was checked.
     #[error("the audit was stopped while it read manifests")]

@@ -34,7 +34,8 @@
 //!   [`undelete`] puts objects of Kubernetes back that were deleted. [`drill`] restores into a
 //!   sandbox, starts real etcd on it, and compares.
 //! - [`recover`] brings the control plane of a host back that [`kubeadm`] has set up.
-//! - [`maintenance`] compacts and defragments a live cluster.
+//! - [`maintenance`] compacts and defragments a live cluster, and [`reclaim`] uses it to end a
+//!   NOSPACE alarm.
 //! - [`archive`] archives every change, and finds any moment again.
 //! - [`member`] looks after the etcd member of this machine: whether its data are sound, and how it
 //!   joins its cluster again when they are lost.
@@ -114,6 +115,7 @@ pub mod host_files;
 pub mod import;
 pub mod inspect;
 pub mod key_pairs;
+mod key_prefix;
 pub mod keys;
 pub mod kubeadm;
 pub mod list;
@@ -121,6 +123,7 @@ pub mod maintenance;
 pub mod member;
 mod notify;
 pub mod prune;
+pub mod reclaim;
 pub mod recover;
 pub mod replicas;
 mod reports;

@@ -77,9 +77,20 @@ pub async fn defragment(
     situation: &(dyn Fn() -> Situation + Sync),
     emit: &mut (dyn FnMut(RoundEvent) + Send),
 ) -> Round {
-    let (mut done, mut round) = (BTreeSet::new(), Round::default());
+    continue_round(members, config, situation, &mut BTreeSet::new(), emit).await
+}
+
+/// Like [`defragment`], but skips the members in `done` and adds those that it defragments.
+pub(crate) async fn continue_round(
+    members: &Members,
+    config: &DefragmentConfig,
+    situation: &(dyn Fn() -> Situation + Sync),
+    done: &mut BTreeSet<MemberId>,
+    emit: &mut (dyn FnMut(RoundEvent) + Send),
+) -> Round {
+    let mut round = Round::default();
     loop {
-        let (member, more) = match next(members, config, situation, &done).await {
+        let (member, more) = match next(members, config, situation, done).await {
             Ok(Some(next)) => next,
             Ok(None) => {
                 if done.is_empty() {
@@ -401,17 +412,19 @@ impl Members {
     /// How many snapshots a member streams now, to any client; `None`, and a line for `debug`, when
     /// its metrics cannot be read or do not say.
     pub async fn snapshot_streams(&self, member: MemberId) -> Option<u64> {
-        let asked = async {
-            let (_, options, url) = self.find(member).await?;
-            Ok::<_, ReachError>(Metrics::read(&options, url).await?.snapshot_streams)
-        };
-        let reason = match asked.await {
+        let reason = match self.metrics(member).await.map(|metrics| metrics.snapshot_streams) {
             Ok(Some(count)) => return Some(count),
             Ok(None) => "they do not count calls".to_owned(),
             Err(error) => error.to_string(),
         };
         tracing::debug!(%member, reason, "its metrics do not say whether it streams a snapshot");
         None
+    }
+
+    /// Reads the Prometheus metrics of one member.
+    pub(crate) async fn metrics(&self, member: MemberId) -> Result<Metrics, ReachError> {
+        let (_, options, url) = self.find(member).await?;
+        Ok(Metrics::read(&options, url).await?)
     }
 
     /// A connection to one member, how it was made, and where its metrics are when not at its

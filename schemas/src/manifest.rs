@@ -268,6 +268,14 @@ pub struct Alarm {
     pub kind: String,
 }
 
+impl Alarm {
+    /// Returns whether a database has reached its quota, so that the cluster refuses writes.
+    #[must_use]
+    pub fn is_no_space(&self) -> bool {
+        self.kind == "NOSPACE"
+    }
+}
+
 /// A manifest that cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

@@ -50,6 +50,7 @@ impl Diagnose for Error {
             Self::Engine(error) => error.diagnosis(),
             Self::Repository(error) => error.diagnosis(),
             Self::Object(error) => error.diagnosis(),
+            Self::Reclaim(failure) => failure.diagnosis(),
             Self::Damaged { source, .. }
             | Self::DamagedSegment { source, .. }
             | Self::NoDrill(source) => source.diagnosis(),

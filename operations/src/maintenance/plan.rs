@@ -56,40 +56,43 @@ pub enum Refusal {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not defragmented: ")?;
-        match self {
-            Self::NotMine => f.write_str("another agent does it"),
-            Self::NoClaims => write!(
-                f,
-                "the store does not keep the condition of writes, so no claim excludes another \
-                 agent; `{}` begins a round by hand",
-                Subcommand::AgentDefragment.command()
-            ),
-            Self::Capturing => f.write_str("a snapshot is being taken"),
-            Self::CapturingBy(agent, schedule) => {
-                let schedule = schedule.as_deref().map(|name| format!("schedule {name}"));
-                let what = schedule.unwrap_or_else(|| "on demand".to_owned());
-                write!(f, "a snapshot is being taken by agent {agent} ({what})")
-            }
-            Self::Streaming(id, 1) => {
-                write!(f, "a snapshot is being taken from member {id}, by whomever")
-            }
-            Self::Streaming(id, count) => {
-                write!(f, "{count} snapshots are being taken from member {id}, by whomever")
-            }
-            Self::NotSeen(why) => write!(f, "the members cannot be asked: {why}"),
-            Self::NotStarted(id) => write!(f, "member {id} was added and has not started"),
-            Self::Unreachable(id, why) => write!(f, "member {id} does not answer: {why}"),
-            Self::Complains(id, what) => write!(f, "member {id} reports: {what}"),
-            Self::Alarm(id, kind) => write!(f, "member {id} has raised alarm {kind}"),
-            Self::Behind(id, by) => write!(f, "member {id} is {by} revisions behind"),
-            Self::Leaders(0) => f.write_str("no member says that it leads"),
-            Self::Leaders(count) => write!(f, "{count} members say that they lead"),
-        }
+        write!(f, "not defragmented: {}", self.cause())
     }
 }
 
 impl Refusal {
+    /// The check that failed, without its consequence.
+    pub(crate) fn cause(&self) -> String {
+        match self {
+            Self::NotMine => "another agent does it".to_owned(),
+            Self::NoClaims => format!(
+                "the store does not keep the condition of writes, so no claim excludes another \
+                 agent; `{}` begins a round by hand",
+                Subcommand::AgentDefragment.command()
+            ),
+            Self::Capturing => "a snapshot is being taken".to_owned(),
+            Self::CapturingBy(agent, schedule) => {
+                let schedule = schedule.as_deref().map(|name| format!("schedule {name}"));
+                let what = schedule.unwrap_or_else(|| "on demand".to_owned());
+                format!("a snapshot is being taken by agent {agent} ({what})")
+            }
+            Self::Streaming(id, 1) => {
+                format!("a snapshot is being taken from member {id}, by whomever")
+            }
+            Self::Streaming(id, count) => {
+                format!("{count} snapshots are being taken from member {id}, by whomever")
+            }
+            Self::NotSeen(why) => format!("the members cannot be asked: {why}"),
+            Self::NotStarted(id) => format!("member {id} was added and has not started"),
+            Self::Unreachable(id, why) => format!("member {id} does not answer: {why}"),
+            Self::Complains(id, what) => format!("member {id} reports: {what}"),
+            Self::Alarm(id, kind) => format!("member {id} has raised alarm {kind}"),
+            Self::Behind(id, by) => format!("member {id} is {by} revisions behind"),
+            Self::Leaders(0) => "no member says that it leads".to_owned(),
+            Self::Leaders(count) => format!("{count} members say that they lead"),
+        }
+    }
+
     /// Whether it is over as soon as somebody is done who takes a snapshot, or does the same.
     #[must_use]
     pub const fn passes(&self) -> bool {
@@ -129,7 +132,7 @@ pub fn order(
     if situation.capturing {
         return Err(Refusal::Capturing);
     }
-    if let Some(alarm) = alarms.iter().find(|alarm| alarm.kind != "NOSPACE") {
+    if let Some(alarm) = alarms.iter().find(|alarm| !alarm.is_no_space()) {
         return Err(Refusal::Alarm(alarm.member_id, alarm.kind.clone()));
     }
     let states = healthy(members)?;

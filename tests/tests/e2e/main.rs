@@ -21,6 +21,7 @@ mod node;
 mod open;
 mod packaging;
 mod prune;
+mod reclaim;
 mod recover;
 mod repository;
 mod resolver;

@@ -1,0 +1,99 @@
+//! The reasons why space cannot be reclaimed, each with its advice.
+
+use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Revision, Subcommand, message};
+
+use super::name_of;
+use crate::maintenance::{MemberSeen, Refusal};
+
+const SAFE: &str = "No key was changed or deleted, and every step can be repeated.";
+
+/// Why space was not reclaimed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Failure {
+    /// A member does not respond.
+    #[error("cannot reclaim space: member {member} is unreachable: {cause}")]
+    Unreachable {
+        /// Its name.
+        member: String,
+        /// The error of the connection.
+        cause: String,
+    },
+    /// Another safety check failed.
+    #[error("cannot reclaim space: {}", .0.cause())]
+    Unhealthy(Refusal),
+    /// A member was not defragmented, or did not catch up afterwards.
+    #[error("cannot defragment member {member}: {cause}")]
+    Defragment {
+        /// Its name.
+        member: String,
+        /// The error.
+        cause: String,
+    },
+    /// The revisions that the change archive has not stored yet fill the quota.
+    #[error(
+        "cannot reclaim enough space: the change archive has stored revision {archived} of \
+         {current}, and compacting further would leave a gap in it"
+    )]
+    ArchiveBehind {
+        /// The last stored revision.
+        archived: Revision,
+        /// The revision of the cluster.
+        current: Revision,
+    },
+    /// A member raised the alarm again each time.
+    #[error("cannot disarm the NOSPACE alarm: etcd raises it again")]
+    AlarmReturned,
+    /// A signal stopped the work.
+    #[error("interrupted while reclaiming space")]
+    Interrupted,
+}
+
+impl Failure {
+    pub(super) fn refused(refusal: Refusal, seen: &[MemberSeen]) -> Self {
+        match refusal {
+            Refusal::Unreachable(id, cause) => {
+                Self::Unreachable { member: name_of(id, seen), cause }
+            }
+            other => Self::Unhealthy(other),
+        }
+    }
+}
+
+impl Diagnose for Failure {
+    fn diagnosis(&self) -> Diagnosis {
+        let advice = match self {
+            Self::Unreachable { member, .. } => message![
+                format!("Start member {member}, or run "),
+                Subcommand::Recover,
+                " on its host. Then run this command again."
+            ],
+            Self::Unhealthy(refusal) if refusal.passes() => {
+                message!["Run this command again when the snapshot has finished."]
+            }
+            Self::Unhealthy(_) => message![
+                "Run ",
+                Subcommand::Recover,
+                " to diagnose the cluster. Run this command again when all members are healthy."
+            ],
+            Self::Defragment { .. } => message![
+                "Check that member's log, and that its disk has space for a second copy of the \
+                 live data. Then run this command again."
+            ],
+            Self::ArchiveBehind { .. } => message![
+                "Run ",
+                Subcommand::Status,
+                " to see why the archive is behind. Run this command again when it has caught up."
+            ],
+            Self::AlarmReturned => message![
+                "Check --quota-backend-bytes on every member, and stop the client that fills the \
+                 database. Then run this command again."
+            ],
+            Self::Interrupted => {
+                let advice = "Run the same command again.";
+                return Diagnosis::permanent(ExitCode::Interrupted, SAFE, advice);
+            }
+        };
+        Diagnosis::transient(ExitCode::Failed, SAFE, advice)
+    }
+}
