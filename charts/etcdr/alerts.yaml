@@ -229,7 +229,7 @@ groups:
         annotations:
           summary: etcd cluster {{ $labels.etcd_cluster }} has raised alarm {{ $labels.kind }}
           runbook: >-
-            NOSPACE: etcd refuses writes. Compact, defragment, then disarm the alarm. CORRUPT:
+            NOSPACE: etcd refuses writes. Run `etcdr recover --reclaim-space` on a host. CORRUPT:
             find the member that differs and replace it. Do not disarm this alarm before that.
       - alert: EtcdQuotaSoon
         expr: >-

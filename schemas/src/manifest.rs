@@ -12,7 +12,7 @@ use crate::claim::Trigger;
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, ClusterName, MemberId, RaftIndex, SnapshotId, Term};
 use crate::revision::Revision;
-use crate::{Notice, NoticeKind};
+use crate::{Message, Notice, NoticeKind, Subcommand, message};
 
 /// The manifest format that this version writes and the only one that it reads.
 pub const FORMAT: u32 = 1;
@@ -273,6 +273,32 @@ impl Alarm {
     #[must_use]
     pub fn is_no_space(&self) -> bool {
         self.kind == "NOSPACE"
+    }
+
+    /// Returns what to do about the alarm.
+    #[must_use]
+    pub fn advice(&self) -> Message {
+        if self.is_no_space() {
+            let reclaim = Subcommand::Recover.args(["--reclaim-space"]);
+            message!["Run ", reclaim, " on an etcd host to compact, defragment and disarm it."]
+        } else {
+            message![
+                "Run ",
+                Subcommand::Recover,
+                " on that member's host to replace its data. Do not disarm the alarm first."
+            ]
+        }
+    }
+
+    /// Returns the alarm as a warning, with its effect and advice if etcd refuses writes.
+    #[must_use]
+    pub fn notice(&self) -> Notice {
+        let raised = format!("member {} has alarm {}", self.member_id, self.kind);
+        NoticeKind::EtcdAlarm.with(if self.is_no_space() {
+            message![raised, ", so etcd is refusing writes. "].then(self.advice())
+        } else {
+            raised.into()
+        })
     }
 }
 

@@ -180,6 +180,7 @@ fn quota(html: &mut Html, report: &StatusReport) {
         return card(html, "Quota", "", "–", "not known");
     };
     let main = match seen.seconds_left {
+        _ if report.refuses_writes() => "Writes refused".to_owned(),
         None => "No forecast".to_owned(),
         Some(0) => "Reached".to_owned(),
         Some(left) => format!("{} left", span(left)),

@@ -226,13 +226,8 @@ pub(super) static NO_QUORUM: ConditionKind = urgent("cluster.no_quorum", || {
 .explaining(&[Cause::NoQuorum, Cause::OwnSilent, Cause::Silent, Cause::Etcd]);
 pub(super) static MEMBER_ERRORS: ConditionKind =
     mild("member.errors", || message!["Look into etcd's log of that member."]);
-pub(super) static ALARM: ConditionKind = urgent("etcd.alarm", || {
-    message![
-        "NOSPACE: compact, defragment, then ",
-        Message::code("etcdctl alarm disarm"),
-        ". CORRUPT: replace the member, never disarm first."
-    ]
-});
+pub(super) static ALARM: ConditionKind =
+    urgent("etcd.alarm", || message!["Run ", Subcommand::Recover, " on an etcd host."]);
 pub(super) static QUOTA: ConditionKind = mild("quota.soon", || {
     message![
         "Compact and defragment, find what grows with ",

@@ -13,7 +13,9 @@ use etcdr_schemas::report::{
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, message};
 
-use super::conditions::{COPIES_LATE, DAMAGED, MAX_SHOWN, OVER_AGE, OWN_MEMBER, STORE, WENT_BACK};
+use super::conditions::{
+    ALARM, COPIES_LATE, DAMAGED, MAX_SHOWN, OVER_AGE, OWN_MEMBER, QUOTA, STORE, WENT_BACK,
+};
 use super::health::{health, state_of};
 use super::state::State;
 use super::{About, Limits};
@@ -76,10 +78,22 @@ pub(super) fn report(
         refused_config: state.refused.clone(),
         warnings: Vec::new(),
     };
-    warnings.sort_by_key(|one| state_of(&report, one));
+    warnings.sort_by_key(|one| (state_of(&report, one), one.code != ALARM.code));
     warnings.truncate(MAX_SHOWN);
-    let report = StatusReport { warnings, ..report };
+    let report = without_outdated_forecast(StatusReport { warnings, ..report });
     StatusReport { health: Some(health(&report, about.admin.as_deref())), ..report }
+}
+
+/// etcd raises the NOSPACE alarm before the database reaches the quota, and keeps it after the
+/// database has shrunk. Until it is disarmed, no time is left, whatever the size.
+fn without_outdated_forecast(mut report: StatusReport) -> StatusReport {
+    if report.refuses_writes() {
+        report.warnings.retain(|warning| warning.code != QUOTA.code);
+        if let Some(quota) = &mut report.quota {
+            quota.seconds_left = Some(0);
+        }
+    }
+    report
 }
 
 /// The code and the text of a reason why the agent is not ready.

@@ -1,12 +1,15 @@
 //! The worst that is the matter decides: the first card of the page, its colour, the browser's
 //! title, the verdict of `etcdr status` and its exit code.
 
+use std::time::Duration;
+
 use chrono::TimeDelta;
 use etcdr_agent::event::{ArchiveSeen, Event, MemberSeen};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
 use etcdr_operations::archive::Archived;
 use etcdr_operations::key_pairs::{KeyFault, KeyPair};
+use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
     CertificateStatus, HealthLevel as Level, HealthState as State, Level as Depth, StatusReport,
     Verdict,
@@ -209,6 +212,29 @@ fn the_worst_that_is_the_matter_decides_what_everybody_says() {
         assert_eq!(green, found.level == Level::Good, "{name}: {text}");
         let urgent: Vec<bool> = report.warnings.iter().map(|one| one.urgent).collect();
         assert!(urgent.is_sorted_by(|a, b| a >= b), "{name}: urgent things stand first");
+    }
+}
+
+#[test]
+fn no_forecast_is_shown_while_etcd_refuses_writes() {
+    let alarm = Alarm { member_id: members()[0].id, kind: "NOSPACE".to_owned() };
+    for left in [None, Some(Duration::from_secs(240))] {
+        let status = healthy();
+        status.apply(&Event::Alarms(vec![alarm.clone()]), before(1));
+        status.apply(&Event::Quota { quota: 2 << 30, size: 2000 << 20, left }, noon());
+        status.apply(&certificate(-1), noon());
+
+        let report = status.report(noon());
+        let text = plain(&pages::render(&report));
+        assert!(text.contains("etcd is refusing writes") && text.contains("Writes refused"));
+        assert!(!text.contains("min left") && !report.has_warning(&["quota.soon"]), "{text}");
+        assert_eq!(report.quota.unwrap().seconds_left, Some(0));
+        assert_eq!(report.health.unwrap().command.unwrap(), "etcdr recover --reclaim-space");
+
+        status.apply(&Event::Alarms(Vec::new()), noon());
+        let report = status.report(noon());
+        assert_eq!(report.has_warning(&["quota.soon"]), left.is_some());
+        assert_eq!(report.quota.unwrap().seconds_left, left.map(|left| left.as_secs()));
     }
 }
 

@@ -9,7 +9,7 @@ use etcdr_agent::pages::format::{proven, relative, span};
 use etcdr_agent::status::health;
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::report::{Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus};
-use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_schemas::{ExitCode, NoticeKind, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -272,14 +272,23 @@ fn checks(report: &StatusReport) -> Vec<String> {
         let line = format!("proven             {}", proven(drills, report.at));
         lines.push(prose::hanging(&line, HANG));
     }
-    if let Some(seen) = &report.quota {
-        let left = seen
-            .seconds_left
-            .map_or("no forecast".to_owned(), |left| format!("{} left", span(left)));
-        let (size, quota) = (output::bytes(seen.size), output::bytes(seen.quota));
-        lines.push(format!("quota              {size} of {quota}, {left}"));
-    }
+    lines.extend(quota(report));
     lines
+}
+
+/// The size of the database against its quota, with the time that is left.
+fn quota(report: &StatusReport) -> Option<String> {
+    let usage = report.quota.as_ref();
+    let usage = usage
+        .map(|seen| format!("{} of {}, ", output::bytes(seen.size), output::bytes(seen.quota)));
+
+    let state = if report.refuses_writes() {
+        format!("WRITES ARE REFUSED: {}", Subcommand::Recover.args(["--reclaim-space"]))
+    } else {
+        let left = report.quota.as_ref()?.seconds_left;
+        left.map_or("no forecast".to_owned(), |left| format!("{} left", span(left)))
+    };
+    Some(prose::hanging(&format!("quota              {}{state}", usage.unwrap_or_default()), HANG))
 }
 
 fn newest(report: &StatusReport) -> String {

@@ -106,12 +106,7 @@ pub(crate) async fn examine(source: &Source) -> Health {
     let status = source.status();
     let mut warnings = Vec::from_iter(v2_keys.then(v2_store::warning));
     let raised = alarms.unwrap_or_else(|| status.map(reported_alarms).unwrap_or_default());
-    for alarm in &raised {
-        warnings.push(
-            NoticeKind::EtcdAlarm
-                .with(format!("member {} has alarm {}", alarm.member_id, alarm.kind)),
-        );
-    }
+    warnings.extend(raised.iter().map(Alarm::notice));
     let reports = status.map_or(&[][..], |status| &status.errors);
     let own = |error: &&String| !error.contains(ALARM) && !error.contains("no leader");
     warnings.extend(

@@ -87,8 +87,10 @@ impl Examination<'_> {
                 .iter()
                 .map(|alarm| format!("{} on {}", alarm.kind, alarm.member_id))
                 .collect();
-            let next = "Look at the cluster before you trust its snapshots.";
-            self.note("etcd.alarms", Checked::Warning, raised.join(", "), Some(next.into()));
+            // Space cannot be reclaimed while another alarm is active.
+            let worst = health.alarms.iter().min_by_key(|alarm| alarm.is_no_space());
+            let next = worst.map(etcdr_schemas::manifest::Alarm::advice);
+            self.note("etcd.alarms", Checked::Warning, raised.join(", "), next);
         } else if let Some(failed) = unasked(health, Question::Alarms) {
             self.optional("etcd.alarms", failed);
         } else {

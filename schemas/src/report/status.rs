@@ -362,7 +362,8 @@ pub struct QuotaStatus {
     pub quota: u64,
     /// Bytes of the largest member's database file.
     pub size: u64,
-    /// Seconds until it is reached, if it goes on as it does; `None` without a forecast.
+    /// Seconds until it is reached, if it goes on as it does; `None` without a forecast. 0 while
+    /// a NOSPACE alarm is active.
     pub seconds_left: Option<u64>,
     /// When this was reckoned.
     pub at: DateTime<Utc>,
@@ -412,6 +413,12 @@ impl StatusReport {
     #[must_use]
     pub fn has_warning(&self, codes: &[&str]) -> bool {
         self.warnings.iter().any(|warning| codes.contains(&warning.code.as_str()))
+    }
+
+    /// Returns whether a NOSPACE alarm is active.
+    #[must_use]
+    pub fn refuses_writes(&self) -> bool {
+        self.alarms.iter().any(Alarm::is_no_space)
     }
 
     /// Returns the warnings except for the one that `health` is based on.

@@ -114,8 +114,12 @@ impl State {
         for alarm in &self.alarms {
             let seen = self.members.iter().find(|one| one.id == alarm.member_id);
             let name = seen.map_or_else(|| alarm.member_id.to_string(), called);
-            let text = format!("Member {name} has raised alarm {}.", alarm.kind);
-            self.conditions.raise(&kinds::ALARM, subject(alarm), text, now);
+            let text = if alarm.is_no_space() {
+                format!("etcd is refusing writes: member {name} has raised alarm NOSPACE.")
+            } else {
+                format!("Member {name} has raised alarm {}.", alarm.kind)
+            };
+            self.conditions.raise_with(&kinds::ALARM, subject(alarm), text, alarm.advice(), now);
         }
     }
 }

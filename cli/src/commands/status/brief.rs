@@ -6,7 +6,7 @@ use etcdr_schemas::report::{
     Health, HealthLevel, HealthState, MemberStatus, StatusReport, StatusWarning,
 };
 
-use super::{HANG, changes, newest, without_agent};
+use super::{HANG, changes, newest, quota, without_agent};
 use crate::prose;
 
 /// Lines of a terminal, without the prompt before and after.
@@ -46,6 +46,7 @@ fn summary(report: &StatusReport) -> Vec<String> {
     if !members.is_empty() {
         lines.push(prose::hanging(&format!("members            {members}"), HANG));
     }
+    lines.extend(quota(report).filter(|_| report.refuses_writes()));
     let next = report.schedules.iter().filter_map(|one| one.next).min();
     lines.extend(next.map(|next| format!("next snapshot      {}", relative(next, report.at))));
     lines
