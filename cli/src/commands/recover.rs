@@ -68,6 +68,10 @@ pub(super) struct Args {
     #[arg(long)]
     files: bool,
 
+    /// Compact and defragment etcd, and disarm its NOSPACE alarm
+    #[arg(long)]
+    reclaim_space: bool,
+
     /// Show every step, too, and change nothing
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
