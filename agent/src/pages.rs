@@ -19,6 +19,7 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use chrono::{DateTime, Utc};
 use etcdr_operations::Clock;
+use etcdr_schemas::Subcommand;
 use etcdr_schemas::escape;
 use etcdr_schemas::report::Named as _;
 use etcdr_schemas::secrets::hide_in_json;
@@ -160,7 +161,13 @@ async fn readyz(State(pages): State<Pages>) -> (StatusCode, String) {
     if report.ready {
         return (StatusCode::OK, "ready\n".to_owned());
     }
-    let lines = report.not_ready.iter().map(|reason| format!("{}\n", escape(reason)));
+    let lines = report.not_ready.iter().zip(&report.not_ready_codes).map(|(reason, code)| {
+        if code == "member.own_down" {
+            format!("{}. Run `{}` on the host\n", escape(reason), Subcommand::Recover.command())
+        } else {
+            format!("{}\n", escape(reason))
+        }
+    });
     (StatusCode::SERVICE_UNAVAILABLE, lines.collect())
 }
 

@@ -201,26 +201,29 @@ pub(super) static UNCHECKED: ConditionKind = mild("verify.unchecked", || {
 pub(super) static MEMBER: ConditionKind =
     mild("member.down", || message!["Check that member's process, network and certificates."]);
 pub(super) static OWN_MEMBER: ConditionKind = urgent("member.own_down", || {
-    message!["Check the etcd process beside this agent, and etcd.* in the configuration."]
+    message![
+        "Run ",
+        Subcommand::Recover,
+        " on this host to diagnose the member. If etcd is running, check etcd.* in the \
+         configuration."
+    ]
 })
 .explaining(&[Cause::Etcd]);
-/// The advice where no member answers. etcd serves nobody until it has quorum, when it was started
-/// without.
+/// The advice when no member responds.
 pub(super) fn no_member_advice() -> Message {
     message![
-        "Check the etcd processes, and the network between the machines. A member that was started \
-         again while the others are gone answers nobody: to save what it holds, stop it, and ",
-        Subcommand::SnapshotImport.args(["DATA-DIR/member/snap/db"]),
-        "."
+        "Run ",
+        Subcommand::Recover,
+        " on an etcd host. It finds the cause and lists what can be restored, and changes nothing \
+         without --yes."
     ]
 }
 
 pub(super) static NO_QUORUM: ConditionKind = urgent("cluster.no_quorum", || {
     message![
-        "Start the members that do not answer. Until then every snapshot may be the last chance: \
-         it is taken all the same, and marked suspect. If they are lost for good: ",
-        Subcommand::Restore.args(["now"]),
-        " gives the newest moment that is archived."
+        "Start the members that do not respond. If they are lost, run ",
+        Subcommand::Recover,
+        " on a surviving host. Until then, snapshots are still taken and are marked suspect."
     ]
 })
 .explaining(&[Cause::NoQuorum, Cause::OwnSilent, Cause::Silent, Cause::Etcd]);

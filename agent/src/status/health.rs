@@ -187,9 +187,9 @@ fn command(
     let copies = report.copies.iter().filter(|copy| copy.newest.is_some());
     let copy = report.newest.repository.iter().chain(copies.map(|copy| &copy.repository)).next();
     Some(match state {
-        // Whoever answers holds what no snapshot has.
-        HealthState::NoQuorum | HealthState::NoSnapshot | HealthState::OverTarget => save(),
-        HealthState::EtcdDown | HealthState::WentBack => Subcommand::Timeline.command(),
+        HealthState::EtcdDown | HealthState::NoQuorum => Subcommand::Recover.command(),
+        HealthState::NoSnapshot | HealthState::OverTarget => save(),
+        HealthState::WentBack => Subcommand::Timeline.command(),
         HealthState::StoreFailed => Subcommand::ConfigCheck.command(),
         HealthState::RepositoryGone => match copy {
             Some(copy) => Subcommand::SnapshotList.args(["--repository"]).value(copy),

@@ -76,20 +76,20 @@ pub fn stories() -> Vec<Story> {
     };
     vec![
         story("all is well", vec![], State::OnTarget, Level::Good, [old, ""]),
-        story("etcd is down", nobody(), State::EtcdDown, Level::Lost, [old, "etcdr timeline"]),
+        story("etcd is down", nobody(), State::EtcdDown, Level::Lost, [old, "etcdr recover"]),
         story(
             "etcd is down, and the store too",
             [nobody(), vec![store_failed("503", false)]].concat(),
             State::EtcdDown,
             Level::Lost,
-            [old, "etcdr timeline"],
+            [old, "etcdr recover"],
         ),
         story(
             "no quorum",
             vec![silent(&[0, 2]), quorum(false, 1)],
             State::NoQuorum,
             Level::Lost,
-            [old, save],
+            [old, "etcdr recover"],
         ),
         story(
             "one member is down",

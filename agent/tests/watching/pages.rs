@@ -243,6 +243,7 @@ async fn not_ready_is_not_dead_and_says_why() {
     assert!(ready.starts_with("HTTP/1.1 503"), "{ready}");
     let (_, body) = ready.split_once("\r\n\r\n").unwrap();
     assert_eq!(body.lines().count(), 2, "{body:?}");
+    assert_eq!(body.matches("`etcdr recover`").count(), 1, "{body:?}");
     assert!(ask(&served, "GET /livez").await.starts_with("HTTP/1.1 200"));
 }
 

@@ -141,18 +141,22 @@ impl Args {
     }
 }
 
-/// Says what the repository has, for people, where one is configured.
+/// Prints the state of the repository and of etcd when no agent responds.
 async fn say_without_agent(global: &Global) {
-    if global.output != OutputFormat::Table || !global.names_repository() {
+    if global.output != OutputFormat::Table {
         return;
     }
-    match without_agent::notes(global).await {
-        Ok(notes) => notes.iter().for_each(output::notice),
-        Err(error) => output::notice(
-            &NoticeKind::StatusRepositoryUnreachable
-                .with(format!("the repository gives no answer: {error:#}")),
-        ),
+
+    if global.names_repository() {
+        match without_agent::notes(global).await {
+            Ok(notes) => notes.iter().for_each(output::notice),
+            Err(error) => output::notice(
+                &NoticeKind::StatusRepositoryUnreachable
+                    .with(format!("the repository gives no answer: {error:#}")),
+            ),
+        }
     }
+    without_agent::etcd_notices(&global.settings).await.iter().for_each(output::notice);
 }
 
 /// Where a line that is too long goes on.

@@ -349,6 +349,8 @@ notice_kinds! {
     StateNotWritten = "state.not_written", Note;
     /// The local state cannot be read.
     StateUnreadable = "state.unreadable", Note;
+    /// etcd is down, has no quorum, or was not checked.
+    StatusEtcdUnavailable = "status.etcd_unavailable", Note;
     /// The identity that a restore needs.
     StatusIdentityNeeded = "status.identity_needed", Note;
     /// The latest recovery point in the repository.

@@ -28,6 +28,7 @@ mod resolver;
 mod restore;
 mod snapshot_get;
 mod snapshot_save;
+mod status;
 mod storage;
 mod stream;
 mod undelete;

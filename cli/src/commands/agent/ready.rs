@@ -48,7 +48,8 @@ fn line(warning: &StatusWarning, knows_recipients: bool, through: Option<&str>) 
             if knows_recipients && command.is(Subcommand::Init) {
                 command.remove_flag("--recipient");
             }
-            if let Some(through) = through {
+            // `recover` runs on the host, and `kubectl exec` needs the etcd that is down.
+            if let Some(through) = through.filter(|_| !command.is(Subcommand::Recover)) {
                 command.program = format!("{through} {}", command.program);
             }
         });
@@ -80,6 +81,7 @@ mod tests {
                 Some("ssh a"),
                 "`ssh a etcdr init --repository b` fixes `it",
             ),
+            (message!["Run ", Subcommand::Recover], true, Some("ssh a"), "Run `etcdr recover`"),
             (
                 message!["See `etcdr init --recipient AGE`"],
                 true,

@@ -2,8 +2,11 @@
 //! would bring back, and the key that it needs.
 
 use etcdr_agent::pages::format::{moment, relative};
+use etcdr_operations::maintenance::{Members, Probe, quorum_of};
+use etcdr_operations::settings::Settings;
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::manifest::Encryption;
+use etcdr_schemas::config::EtcdConfig;
+use etcdr_schemas::manifest::{Alarm, Encryption};
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
 use crate::commands::timeline::periods;
@@ -37,6 +40,30 @@ pub(super) async fn notes(global: &Global) -> Result<Vec<Notice>> {
         }
     }
     Ok(notes)
+}
+
+/// Queries the configured etcd, and points to `recover` unless it is healthy.
+pub(super) async fn etcd_notices(settings: &Settings) -> Vec<Notice> {
+    let point_to_recover = |problem: String| {
+        let text = message![problem, ". Run ", Subcommand::Recover, " on an etcd host"];
+        vec![NoticeKind::StatusEtcdUnavailable.with(text)]
+    };
+    // The default has no certificates, so a failure would not show that etcd is down.
+    if settings.config.etcd == EtcdConfig::default() {
+        return point_to_recover("etcd may be down too".to_owned());
+    }
+
+    match probe(settings).await {
+        Err(error) => point_to_recover(format!("cannot query etcd: {error}")),
+        Ok(Probe { members, alarms }) => match quorum_of(&members) {
+            Some(quorum) if !quorum.held => point_to_recover(format!("etcd has {quorum}")),
+            _ => alarms.iter().map(Alarm::notice).collect(),
+        },
+    }
+}
+
+async fn probe(settings: &Settings) -> Result<Probe, etcdr_operations::Error> {
+    Ok(Members::through(settings.own_member()?).probe(&[]).await?)
 }
 
 /// Whose identity a restore needs. Recipients are public, and stand at the head of the identity's

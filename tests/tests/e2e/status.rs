@@ -1,0 +1,69 @@
+//! `status` and the readiness probe name the command that repairs etcd, with or without an agent.
+
+use etcdr_tests::backup::Backup;
+use etcdr_tests::etcd::Cluster;
+use etcdr_tests::fleet::{Agent, until};
+use etcdr_tests::process::Said;
+use etcdr_tests::versions::newest;
+
+use crate::reclaim::SmallCluster;
+
+const RECLAIM: &str = "etcdr recover --reclaim-space";
+const RECOVER: &str = "Run `etcdr recover";
+
+fn run(place: &Backup, agent: &Agent, args: &[&str]) -> Said {
+    place.run(&[args, &["--config", agent.file().to_str().unwrap()]].concat())
+}
+
+/// Joins wrapped lines.
+fn unwrapped(said: &Said) -> String {
+    let all = format!("{} {}", said.stdout_text(), said.stderr);
+    all.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn a_full_etcd_points_to_reclaiming_space_and_a_dead_one_to_recover() {
+    let mut place = Backup::new();
+    let mut small = SmallCluster::new(newest(), 1, &[]);
+    place.watch(&small.cluster);
+    let mut agent = Agent::new(&place, "one", small.cluster.endpoint(), "@yearly");
+    agent.config["maintenance"]["every"] = "1s".into();
+    agent.write();
+    let healthy = unwrapped(&run(&place, &agent, &["status"]));
+    assert!(!healthy.contains("etcdr recover"), "{healthy}");
+
+    small.fill(|_| "/hot".to_owned());
+    for command in [&["status"][..], &["snapshot", "save"]] {
+        let text = unwrapped(&run(&place, &agent, command));
+        assert!(text.contains("etcd is refusing writes") && text.contains(RECLAIM), "{text}");
+    }
+
+    agent.start(&place);
+    let status = || unwrapped(&run(&place, &agent, &["status"]));
+    until("the agent reports the alarm", || status().contains("WRITES ARE REFUSED"), status);
+    assert!(status().contains(RECLAIM) && !status().contains(" left"), "{}", status());
+
+    small.cluster.kill();
+    until("etcd is down", || status().contains("Begin with: etcdr recover"), status);
+    until("the agent is not ready", || agent.get("/readyz").0 == 503, status);
+    let ready = unwrapped(&run(&place, &agent, &["agent", "ready", "--through", "kubectl exec"]));
+    assert!(ready.contains(RECOVER), "{ready}");
+
+    agent.kill();
+    let text = unwrapped(&run(&place, &agent, &["status"]).ends_with(1));
+    assert!(text.contains("cannot query etcd") && text.contains(RECOVER), "{text}");
+}
+
+#[test]
+#[ignore = "extended: three members"]
+fn without_an_agent_a_lost_quorum_points_to_recover() {
+    let place = Backup::new();
+    let mut cluster = Cluster::new(newest(), 3, &place.dir().join("live"));
+    let agent = Agent::new(&place, "absent", cluster.endpoint(), "@yearly");
+    cluster.kill_member(1);
+    cluster.kill_member(2);
+
+    let text = unwrapped(&run(&place, &agent, &["status"]).ends_with(1));
+
+    assert!(text.contains("etcd has no quorum") && text.contains(RECOVER), "{text}");
+}
