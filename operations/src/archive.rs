@@ -18,6 +18,7 @@
 //!   has happened to a key, [`timeline()`] which moments can be restored, and [`prune`] deletes
 //!   what is too old, except for moments that are held ([`hold`]); [`needed()`] says which
 //!   snapshots must stay for the rest.
+//! - [`last_mass_deletion`] finds the revision before a deletion in a key history (pure).
 
 pub use crate::Error;
 use crate::trust::known::Unread;
@@ -30,6 +31,7 @@ mod beginning;
 mod building;
 pub mod check;
 pub mod coverage;
+mod deletions;
 mod fallback;
 pub mod finder;
 mod finding;
@@ -61,6 +63,7 @@ mod writing;
 pub use archiver::{Archived, Archiver, BasePace};
 pub use backlog::Backlog;
 pub use building::WrittenMoment;
+pub use deletions::{Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion};
 pub use fallback::{BuiltMoment, MakeFile};
 pub use finder::{Finder, FoundMoment, LastChange, MomentName};
 pub use gaps::Gaps;

@@ -37,6 +37,14 @@ const MAX_KEY: usize = 2048;
 /// much older than the change has made an earlier one.
 const SAME_WRITE: TimeDelta = TimeDelta::seconds(30);
 
+/// Which changes of the selected keys are reported.
+#[derive(Clone, Copy)]
+pub(super) struct Filter {
+    pub(super) keeps: fn(&KeyChange) -> bool,
+    /// Beyond this number, the oldest changes are dropped.
+    pub(super) max_changes: usize,
+}
+
 /// Which keys or objects, and in which period.
 #[derive(Debug, Clone)]
 pub struct HistoryQuestion {
@@ -91,6 +99,7 @@ impl HistoryQuestion {
         cluster_id: ClusterId,
         segment: &OpenSegment,
         after: Revision,
+        filter: Filter,
     ) -> Result<Vec<KeyChange>, Error> {
         let (mut block, mut times, mut wanted) = (Vec::new(), Times::default(), None);
         // What tells of the rows comes after them.
@@ -113,12 +122,13 @@ impl HistoryQuestion {
                 let row = KeyValue::parse(message)
                     .filter(|row| at.main > after && self.selector.fits(row.key));
                 let change = row.map(|row| change(cluster_id, at, &row, &times));
+                let change = change.filter(filter.keeps);
                 found.extend(change.filter(|change| self.overlaps(change.at, change.at)));
                 Ok(())
             };
             Decoder::of_one_block().block(&block, &mut take)?;
             // One more than is reported shows that there were more.
-            found.drain(..found.len().saturating_sub(MOST + 1));
+            found.drain(..found.len().saturating_sub(filter.max_changes + 1));
         }
         Ok(found)
     }
@@ -131,6 +141,14 @@ impl HistoryQuestion {
 pub async fn key_history(
     finder: &Finder<'_>,
     question: HistoryQuestion,
+) -> Result<KeyHistoryReport, Error> {
+    filtered_history(finder, question, Filter { keeps: |_| true, max_changes: MOST }).await
+}
+
+pub(super) async fn filtered_history(
+    finder: &Finder<'_>,
+    question: HistoryQuestion,
+    filter: Filter,
 ) -> Result<KeyHistoryReport, Error> {
     let Finder { repository, cluster, identities, .. } = *finder;
     let question = Arc::new(question);
@@ -147,7 +165,8 @@ pub async fn key_history(
             let found = async move {
                 let (head, segment) = repository.open_segment(&one.listed, identities).await?;
                 let cluster_id = head.history.cluster_id;
-                spawn_blocking(move || question.changes(cluster_id, &segment, after)).await?
+                spawn_blocking(move || question.changes(cluster_id, &segment, after, filter))
+                    .await?
             };
             async move { (one, found.await) }
         })
@@ -166,8 +185,8 @@ pub async fn key_history(
             }
             found => changes.extend(found?),
         }
-        if changes.len() > MOST {
-            changes.drain(..changes.len() - MOST);
+        if changes.len() > filter.max_changes {
+            changes.drain(..changes.len() - filter.max_changes);
             cut = true;
         }
     }

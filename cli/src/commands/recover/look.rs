@@ -5,18 +5,16 @@ use std::path::{Path, PathBuf};
 
 use chrono::TimeDelta;
 use etcdr_agent::pages::format::relative;
-use etcdr_operations::archive::{HistoryQuestion, MomentName, key_history};
+use etcdr_operations::archive::{MomentName, deletion_history, last_mass_deletion};
 use etcdr_operations::data_loss::{self, potential_data_loss};
 use etcdr_operations::kubeadm::Host;
 use etcdr_operations::recover::{self, Journal, Members, Recovery, SavedFiles, Survey};
 use etcdr_repository::Repository;
-use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::quote;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
 
 use crate::commands::restore::targets::is_of_this_host;
-use crate::commands::stream::history::last_deletions;
 use crate::commands::timeline::periods;
 use crate::context;
 use crate::failure::Result;
@@ -25,8 +23,6 @@ use crate::resolve::finder;
 
 /// How far back deletions are looked for, to offer the moment before them.
 const DELETIONS_OF: TimeDelta = TimeDelta::hours(6);
-/// Fewer deleted keys than these are no disaster: controllers delete all the time.
-const MANY: usize = 10;
 /// Snapshots in which the lost files of a host are looked for: other hosts may have taken most.
 const SEARCHED: usize = 200;
 /// Where packages and distributions keep etcd's data.
@@ -190,17 +186,13 @@ impl Backups {
         let mut moments: Vec<_> = [before, Some(newest)].into_iter().flatten().collect();
         // Whoever has more since was restored, or has gone on.
         moments.sort_by_key(|moment| Reverse(moment.revision));
-        let selector =
-            Selector { keys: vec![b"/registry/".to_vec()], prefix: true, ..Selector::default() };
-        let question = HistoryQuestion { selector, since: now - DELETIONS_OF, to: None };
         // Without a key nobody can read them; that is said when it is needed.
-        if let Ok(history) = key_history(&finder, question).await
-            && let Some(deletions) =
-                last_deletions(&history, true).filter(|one| one.keys.len() >= MANY)
+        if let Ok(history) = deletion_history(&finder, now - DELETIONS_OF).await
+            && let Some(deletions) = last_mass_deletion(&history)
         {
-            let namespace = common_namespace(&deletions.keys);
-            let objects =
-                namespace.map_or("/registry/ --prefix".into(), |one| format!("-n {}", quote(one)));
+            let namespace = deletions.namespace.as_deref();
+            let words = deletions.undelete_arguments();
+            let objects = words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ");
             self.undelete = Some(format!("etcdr undelete @r{} {objects}", deletions.before));
             let place = namespace.map(|name| format!(" of namespace {name}")).unwrap_or_default();
             let what = format!("before {} keys{place} were deleted", deletions.keys.len());
@@ -212,35 +204,5 @@ impl Backups {
             });
         }
         self.moments = moments;
-    }
-}
-
-/// The namespace that all keys are of: `/registry/KIND/NAMESPACE/NAME`, where the kind may have
-/// several parts.
-fn common_namespace<'k>(keys: &[&'k str]) -> Option<&'k str> {
-    let namespace = |key: &&'k str| {
-        let inside = || key.rsplit('/').nth(1).filter(|_| key.matches('/').count() > 3);
-        key.strip_prefix("/registry/namespaces/").or_else(inside)
-    };
-    // Addresses of services and volumes go with a namespace, and are of none.
-    let mut all = keys.iter().filter_map(namespace);
-    all.next().filter(|first| all.all(|other| other == *first))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_namespace_is_named_where_all_keys_are_of_one() {
-        let rows: [(&[&str], _); 4] = [
-            (&["/registry/pods/shop/a", "/registry/services/specs/shop/b"], Some("shop")),
-            (&["/registry/pods/shop/a", "/registry/pods/blog/b"], None),
-            (&["/registry/ipaddresses/10.0.0.1", "/registry/namespaces/shop"], Some("shop")),
-            (&[], None),
-        ];
-        for (keys, expected) in rows {
-            assert_eq!(common_namespace(keys), expected);
-        }
     }
 }

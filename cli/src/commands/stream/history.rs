@@ -1,17 +1,14 @@
 //! `etcdr stream history`: what has happened to a key.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::{Finder, HistoryQuestion, key_history};
+use etcdr_operations::archive::{Deletion, Finder, HistoryQuestion, key_history, last_deletion};
 use etcdr_operations::get::{self, Found, KeySource, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
-use etcdr_schemas::{
-    ClusterId, ExitCode, Notice, NoticeKind, Revision, Subcommand, SuggestedCommand, message,
-};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
 
 use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
@@ -19,9 +16,6 @@ use crate::failure::Result;
 use crate::options::{Global, duration};
 use crate::resolve::finder;
 use crate::{context, output, times};
-
-/// Longest time between two deletions of one mistake.
-const ONE_MISTAKE: TimeDelta = TimeDelta::minutes(1);
 
 /// Show when a key was changed and deleted, from the archived changes
 ///
@@ -135,74 +129,30 @@ async fn why_none(
     }))
 }
 
-/// Deletions one after the other: one mistake.
-pub(in crate::commands) struct Deletions<'r> {
-    /// The etcd cluster.
-    pub(in crate::commands) cluster_id: ClusterId,
-    /// The last revision before them.
-    pub(in crate::commands) before: Revision,
-    /// When the first one was received.
-    pub(in crate::commands) at: DateTime<Utc>,
-    /// The keys, the last one first.
-    pub(in crate::commands) keys: Vec<&'r str>,
-}
-
-/// The last deletion of a key; with `prefix`, of all keys that begin so, with those just before it.
-pub(in crate::commands) fn last_deletions(
-    report: &KeyHistoryReport,
-    prefix: bool,
-) -> Option<Deletions<'_>> {
-    let last = report.changes.last().filter(|last| last.deleted || prefix)?;
-    let mut deletions = report.changes.iter().rev().filter(|change| change.deleted);
-    let mut first = deletions.next()?;
-    let mut keys = vec![first.key.as_str()];
-    for earlier in deletions {
-        if !prefix || first.at - earlier.at > ONE_MISTAKE || earlier.cluster_id != last.cluster_id {
-            break;
-        }
-        first = earlier;
-        keys.push(&earlier.key);
-    }
-    let before = Revision(begun_at(report, first).0 - 1);
-    Some(Deletions { cluster_id: first.cluster_id, before, at: first.at, keys })
-}
-
 /// How to read what was there before it was deleted.
 fn before_deletion(report: &KeyHistoryReport, selector: &Selector) -> Option<Notice> {
     let several = !selector.is_single();
-    let Deletions { cluster_id, before, keys, .. } = last_deletions(report, several)?;
+    if !several && !report.changes.last()?.deleted {
+        return None;
+    }
+
+    let Deletion { cluster_id, before, keys } = last_deletion(report)?;
     // The same revision can be there in two clusters.
     let other = Some(cluster_id).filter(|id| report.newest != Some(*id));
     let other = other.map(|id| format!("@{id}")).unwrap_or_default();
     let command = Subcommand::SnapshotGet.command().value(format!("@r{before}{other}"));
     let command = selector.words().iter().fold(command, SuggestedCommand::value);
     let command = command.args(selector.prefix.then_some("--prefix"));
-    let what = match (several, keys.len()) {
+    let what = match (several, keys) {
         (false, _) => "it was deleted".to_owned(),
         (true, 1) => "the last deletion".to_owned(),
-        (true, count) => format!("the last {count} deletions"),
+        (true, count) => format!("{count} keys were deleted"),
     };
     Some(NoticeKind::HistoryBeforeDeletion.with(message![
         command,
         " shows what was there before ",
         what
     ]))
-}
-
-/// Where the harm of a deletion and those after it began: Kubernetes marks an object first, and a
-/// namespace is empty before it goes.
-fn begun_at(report: &KeyHistoryReport, first: &KeyChange) -> Revision {
-    let (mut begun, mut ends) = (first.revision, BTreeSet::new());
-    for change in report.changes.iter().rev().filter(|one| one.cluster_id == first.cluster_id) {
-        if change.deleted && change.revision >= first.revision {
-            ends.insert(&change.key);
-        } else if change.deleting && ends.contains(&change.key) {
-            begun = begun.min(change.revision);
-        } else {
-            ends.remove(&change.key);
-        }
-    }
-    begun
 }
 
 fn human(report: &KeyHistoryReport) -> String {
@@ -245,7 +195,7 @@ fn changes(report: &KeyHistoryReport) -> String {
 
 #[cfg(test)]
 mod tests {
-    use etcdr_schemas::{ClusterId, ClusterName};
+    use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
     use super::*;
 

@@ -1,0 +1,144 @@
+//! Follows each key from the request to delete it to its removal from etcd.
+
+use std::collections::BTreeMap;
+
+use chrono::TimeDelta;
+use etcdr_restore_engine::kubernetes::ObjectKey;
+use etcdr_schemas::report::KeyChange;
+
+/// Resources that controllers, expiring leases and finished jobs delete in a healthy cluster.
+const ROUTINE_RESOURCES: [&str; 19] = [
+    "certificatesigningrequests",
+    "ciliumendpoints.cilium.io",
+    "ciliumidentities.cilium.io",
+    "controllerrevisions",
+    "csistoragecapacities",
+    "endpoints",
+    "endpointslices",
+    "events",
+    "ipaddresses",
+    "ipamhandles.crd.projectcalico.org",
+    "jobs",
+    "leases",
+    "masterleases",
+    "peerserverleases",
+    "pods",
+    "replicasets",
+    "resourceclaims",
+    "resourceslices",
+    "volumeattachments",
+];
+
+/// The longest pause within the deletion of a namespace: twice the default grace period of a pod.
+const MAX_NAMESPACE_PAUSE: TimeDelta = TimeDelta::seconds(60);
+
+/// The deletion of one key.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Removal<'h> {
+    /// The object, if the key names one.
+    pub(super) object: Option<ObjectKey<'h>>,
+    /// The update that set the deletion timestamp, or else the removal itself.
+    pub(super) start: &'h KeyChange,
+    /// The removal; `None` for a namespace or definition that is still terminating.
+    pub(super) end: Option<&'h KeyChange>,
+    key: &'h str,
+}
+
+impl<'h> Removal<'h> {
+    fn new(start: &'h KeyChange, end: Option<&'h KeyChange>) -> Self {
+        let key = end.unwrap_or(start).key.as_str();
+        Self { object: ObjectKey::parse(key.as_bytes()), start, end, key }
+    }
+
+    pub(super) const fn key(&self) -> &'h str {
+        self.key
+    }
+
+    /// The namespace of the object. A Namespace belongs to itself.
+    pub(super) fn namespace(&self) -> Option<&'h str> {
+        namespace_of(&self.object?)
+    }
+
+    pub(super) fn is_namespace(&self) -> bool {
+        self.object.is_some_and(|object| object.is_namespace())
+    }
+
+    /// Whether Kubernetes deletes other objects because this one is deleted.
+    pub(super) fn is_container(&self) -> bool {
+        self.object.is_some_and(|object| object.is_namespace() || object.is_definition())
+    }
+}
+
+/// Returns the removals in one timeline, in the order in which they started.
+pub(super) fn removals(changes: &[KeyChange]) -> Vec<Removal<'_>> {
+    let mut terminating: BTreeMap<&str, &KeyChange> = BTreeMap::new();
+    let mut unmarked = UnmarkedNamespaces::default();
+    let mut all = Vec::new();
+    for change in changes {
+        let inferred_start = unmarked.follow(change);
+        if change.deleted {
+            let start = terminating.remove(change.key.as_str()).or(inferred_start);
+            all.push(Removal::new(start.unwrap_or(change), Some(change)));
+        } else if change.deleting {
+            terminating.entry(&change.key).or_insert(change);
+        } else {
+            terminating.remove(change.key.as_str());
+        }
+    }
+
+    // A namespace that is stuck on a finalizer has already lost everything else.
+    let unfinished = terminating.into_values().map(|start| Removal::new(start, None));
+    all.extend(unfinished.filter(Removal::is_container));
+    all.sort_by_key(|removal| (removal.start.revision, !removal.is_container()));
+    all
+}
+
+/// Infers where the deletion of a namespace began if its deletion timestamp is unreadable, as with
+/// encryption at rest: at the first of its updates and deletions that follow without a long pause.
+#[derive(Default)]
+struct UnmarkedNamespaces<'h> {
+    /// The first and the last change of each namespace's current run.
+    runs: BTreeMap<&'h str, (&'h KeyChange, &'h KeyChange)>,
+}
+
+impl<'h> UnmarkedNamespaces<'h> {
+    /// Returns the start of the run if `change` removes a namespace.
+    fn follow(&mut self, change: &'h KeyChange) -> Option<&'h KeyChange> {
+        let object = ObjectKey::parse(change.key.as_bytes())?;
+        let namespace = namespace_of(&object)?;
+        let is_update = object.is_namespace() && change.version > 1;
+        if !is_update && (!change.deleted || is_routine(&change.key)) {
+            return None;
+        }
+
+        let run = self.runs.remove(namespace);
+        let run = run.filter(|(_, last)| change.at - last.at <= MAX_NAMESPACE_PAUSE);
+        let first = run.map_or(change, |(first, _)| first);
+        if object.is_namespace() && change.deleted {
+            return Some(first);
+        }
+        self.runs.insert(namespace, (first, change));
+        None
+    }
+}
+
+fn namespace_of<'k>(object: &ObjectKey<'k>) -> Option<&'k str> {
+    if object.is_namespace() { Some(object.name) } else { object.namespace }
+}
+
+/// Returns whether a healthy cluster deletes keys like this one all the time.
+pub(super) fn is_routine(key: &str) -> bool {
+    ObjectKey::parse(key.as_bytes()).is_some_and(|object| {
+        let is_token = (object.resource, object.namespace) == ("secrets", Some("kube-system"))
+            && object.name.starts_with("bootstrap-token-");
+        is_token || ROUTINE_RESOURCES.contains(&object.full_resource().as_str())
+    })
+}
+
+/// Returns whether a change can be part of a mass deletion.
+pub(super) fn is_relevant(change: &KeyChange) -> bool {
+    if change.deleted || change.deleting {
+        return !is_routine(&change.key);
+    }
+    ObjectKey::parse(change.key.as_bytes()).is_some_and(|object| object.is_namespace())
+}

@@ -1,0 +1,237 @@
+use chrono::TimeDelta;
+use etcdr_restore_engine::kubernetes::ObjectKey;
+use etcdr_schemas::ClusterName;
+
+use super::*;
+
+/// Builds a history from steps such as `5.5 mark namespaces/shop` or `9 delete secrets/shop/s*12`:
+/// the second, the action and the key. `*12` stands for twelve keys. The step that starts with `>`
+/// is where the expected deletion begins; the revision before it is returned.
+fn history(steps: &str, with_churn: bool) -> (KeyHistoryReport, Option<Revision>) {
+    let mut changes: Vec<KeyChange> = Vec::new();
+    let mut expected = None;
+    for step in steps.split(';') {
+        let words: Vec<_> = step.trim().trim_start_matches('>').split(' ').collect();
+        let millis = words[0].parse::<f64>().unwrap() * 1000.0;
+        let at =
+            DateTime::UNIX_EPOCH + TimeDelta::milliseconds(millis.to_string().parse().unwrap());
+        if with_churn {
+            for kind in ["events/shop", "leases/kube-system", "masterleases", "pods/ci", "jobs/ci"]
+            {
+                push(&mut changes, at, "delete", &format!("{kind}/churn*11"));
+            }
+            push(&mut changes, at, "delete", "secrets/kube-system/bootstrap-token-*11");
+        }
+        if step.trim().starts_with('>') {
+            expected = Some(Revision(changes.last().map_or(0, |last| last.revision.0)));
+        }
+        push(&mut changes, at, words[1], words[2]);
+    }
+
+    let report = KeyHistoryReport {
+        cluster: ClusterName::default(),
+        key: "/registry/".to_owned(),
+        since: DateTime::UNIX_EPOCH,
+        until: None,
+        to: None,
+        damaged: Vec::new(),
+        changes,
+        cut: false,
+        missing: Vec::new(),
+        restored: Vec::new(),
+        newest: Some(ClusterId(1)),
+    };
+    (report, expected)
+}
+
+fn push(changes: &mut Vec<KeyChange>, at: DateTime<Utc>, action: &str, keys: &str) {
+    let keys = match keys.split_once('*') {
+        Some((stem, count)) => {
+            (0..count.parse().unwrap()).map(|n: u32| format!("{stem}{n}")).collect()
+        }
+        None => vec![keys.to_owned()],
+    };
+    for key in keys {
+        changes.push(KeyChange {
+            cluster_id: ClusterId(1),
+            revision: Revision(changes.last().map_or(0, |last| last.revision.0) + 1),
+            at,
+            late: false,
+            key: format!("/registry/{key}"),
+            deleted: action == "delete",
+            deleting: action == "mark",
+            version: match action {
+                "delete" => 0,
+                "create" => 1,
+                _ => 2,
+            },
+            size: 1,
+            manager: None,
+            lease: None,
+        });
+    }
+}
+
+/// The name, the steps, the number of keys and the arguments for `undelete`.
+const CASES: &[(&str, &str, usize, &str)] = &[
+    ("only churn", "0 delete pods/shop/p*50; 1 delete replicasets/shop/r*20", 0, ""),
+    ("nine objects", "0 delete secrets/shop/s*9", 0, ""),
+    ("ten objects", ">0 delete secrets/shop/s*10", 10, "-n shop"),
+    ("a few now and then", "0 delete secrets/a/s*6; 30 delete secrets/a/t*6", 0, ""),
+    ("a slow script", ">0 delete secrets/a/s*6; 4 delete configmaps/a/c*6", 12, "-n a"),
+    ("an empty namespace", ">0 mark namespaces/a; 5 delete namespaces/a", 1, "-n a"),
+    (
+        "a namespace with long pauses",
+        "0 update namespaces/a; >1 mark namespaces/a; 6 delete secrets/a/s*12; 7 mark namespaces/a;
+         200 delete configmaps/a/c*12; 400 delete namespaces/a",
+        25,
+        "-n a",
+    ),
+    ("a stuck namespace", ">0 mark namespaces/a; 5 delete secrets/a/s*2", 3, "-n a"),
+    (
+        "an encrypted namespace",
+        "0 create namespaces/a; >1 update namespaces/a; 6 delete secrets/a/s*12;
+         40 update namespaces/a; 40 delete namespaces/a",
+        13,
+        "-n a",
+    ),
+    (
+        "a namespace that was removed with etcdctl",
+        "0 update namespaces/a; >100 delete secrets/a/s*3; 100 delete namespaces/a",
+        4,
+        "-n a",
+    ),
+    (
+        "unrelated deletions around a namespace",
+        "0 delete secrets/a/old; 4.5 delete secrets/b/x; >5 mark namespaces/a; 10 delete secrets/a/s;
+         10 delete secrets/b/y; 20 delete namespaces/a; 21 delete secrets/b/z",
+        2,
+        "-n a",
+    ),
+    ("two namespaces in turn", "0 delete secrets/a/s*12; >3 delete secrets/b/s*11", 11, "-n b"),
+    (
+        "two namespace deletions that overlap",
+        "0 mark namespaces/a; >3 mark namespaces/b; 5 delete secrets/a/s*12;
+         8 delete secrets/b/s*2; 13 delete namespaces/b; 40 delete namespaces/a",
+        3,
+        "-n b",
+    ),
+    ("a small deletion later", ">0 delete secrets/a/s*12; 3 delete secrets/b/s", 12, "-n a"),
+    (
+        "two namespaces in one command",
+        ">0 mark namespaces/a; 0.25 mark namespaces/b; 5 delete secrets/a/s; 5 delete secrets/b/s;
+         9 delete namespaces/a; 9 delete namespaces/b",
+        4,
+        "/registry/namespaces/a /registry/namespaces/b /registry/secrets/a/ /registry/secrets/b/ \
+         --prefix",
+    ),
+    (
+        "one kind in all namespaces",
+        ">0 delete secrets/a/s*4; 0.5 delete secrets/b/s*4; 1.25 delete secrets/c/s*4",
+        12,
+        "/registry/secrets/a/ /registry/secrets/b/ /registry/secrets/c/ --prefix",
+    ),
+    (
+        "cluster-scoped objects",
+        ">0 delete clusterroles/r*20; 0 delete health",
+        21,
+        "/registry/clusterroles/ /registry/health --prefix",
+    ),
+    (
+        "finalizers",
+        ">0 mark example.com/widgets/a/w*10; 90 delete example.com/widgets/a/w*10",
+        10,
+        "-n a",
+    ),
+    (
+        "a definition",
+        ">0 mark apiextensions.k8s.io/customresourcedefinitions/mice.a.io;
+         3 delete a.io/mice/a/m*10; 30 delete a.io/mice/b/m*10;
+         31 delete apiextensions.k8s.io/customresourcedefinitions/mice.a.io",
+        21,
+        "/registry/a.io/mice/a/ /registry/a.io/mice/b/ \
+         /registry/apiextensions.k8s.io/customresourcedefinitions/mice.a.io --prefix",
+    ),
+    (
+        "volumes that follow their claims",
+        ">0 mark namespaces/a; 5 mark persistentvolumeclaims/a/c*12;
+         36 delete persistentvolumeclaims/a/c*12; 41 delete namespaces/a;
+         50 delete persistentvolumes/v*12",
+        13,
+        "-n a",
+    ),
+    (
+        "a namespace that is deleted twice",
+        "0 mark namespaces/a; 5 delete namespaces/a; 6 create namespaces/a; >8 mark namespaces/a;
+         13 delete secrets/a/s; 14 delete namespaces/a",
+        2,
+        "-n a",
+    ),
+    (
+        "objects of a namespace that was created again",
+        "0 mark namespaces/a; 5 delete namespaces/a; 6 create namespaces/a;
+         >9 delete secrets/a/s*10",
+        10,
+        "-n a",
+    ),
+];
+
+#[test]
+fn the_revision_just_before_the_last_mass_deletion_is_found() {
+    for (name, steps, keys, arguments) in CASES {
+        for with_churn in [false, true] {
+            let (mut history, expected) = history(steps, with_churn);
+            let found = last_mass_deletion(&history);
+            assert_eq!(found.as_ref().map(|found| found.before), expected, "{name}");
+
+            if let Some(found) = &found {
+                assert_eq!(found.keys.len(), *keys, "{name}");
+                assert_eq!(found.undelete_arguments().join(" "), *arguments, "{name}");
+                assert_eq!(last_deletion(&history).unwrap().before, found.before, "{name}");
+            }
+
+            history.changes.retain(is_relevant);
+            assert_eq!(last_mass_deletion(&history), found, "{name}, filtered");
+        }
+    }
+}
+
+#[test]
+fn no_revision_is_offered_from_a_truncated_or_replaced_history() {
+    let (complete, _) = history("0 update secrets/a/x; 60 delete secrets/a/s*12", false);
+    assert!(last_mass_deletion(&KeyHistoryReport { cut: true, ..complete.clone() }).is_some());
+
+    let mut truncated = KeyHistoryReport { cut: true, ..complete.clone() };
+    truncated.changes.drain(..2);
+    assert_eq!(last_mass_deletion(&truncated), None);
+
+    let restored = KeyHistoryReport { newest: Some(ClusterId(2)), ..complete.clone() };
+    assert_eq!(last_mass_deletion(&restored), None);
+    assert_eq!(last_deletion(&restored).unwrap().cluster_id, ClusterId(1));
+
+    let mut rolled_back = complete.clone();
+    rolled_back.changes.push(complete.changes[0].clone());
+    assert_eq!(last_mass_deletion(&rolled_back), None);
+}
+
+#[test]
+fn without_a_mass_deletion_the_last_deliberate_one_is_found() {
+    let cases = [
+        ("0 delete secrets/a/x; >30 delete secrets/b/y*2; 40 delete pods/b/p", 2),
+        ("0 delete pods/a/p; >30 delete pods/a/q*3", 3),
+        ("0 delete secrets/a/x; 1 create secrets/a/x; >2 delete secrets/a/x", 1),
+    ];
+    for (steps, keys) in cases {
+        let (history, expected) = history(steps, false);
+        let found = last_deletion(&history).unwrap();
+        assert_eq!((Some(found.before), found.keys), (expected, keys), "{steps}");
+    }
+}
+
+#[test]
+fn routine_resources_are_matched_with_their_group() {
+    assert!(is_routine("/registry/services/endpoints/a/web"));
+    assert!(ObjectKey::parse(b"/registry/example.com/jobs/a/x").is_some());
+    assert!(!is_routine("/registry/example.com/jobs/a/x"));
+    assert!(!is_routine("/registry/secrets/a/bootstrap-token-x"));
+}
