@@ -35,6 +35,7 @@ mod capturing;
 mod copying;
 pub(crate) mod drilling;
 mod duties;
+mod host_files;
 mod monitor;
 mod pauses;
 mod requests;
@@ -305,6 +306,10 @@ fn start_tasks(tasks: &mut Tasks, shared: &Arc<Shared>, stop: &channel::Receiver
             let follow = move || copying::follow_changes(own, name, stopped).boxed();
             tasks.start(&format!("_changes-{}", repository.name), follow);
         }
+    }
+    if !shared.settings().config.files.is_empty() {
+        let (shared, stop) = (Arc::clone(shared), stop.clone());
+        tasks.start("_files", move || host_files::follow(shared, stop).boxed());
     }
     let archiving: (&str, Monitor) =
         ("_stream", |shared, stop| archiving::follow(shared, stop).boxed());

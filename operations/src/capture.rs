@@ -13,9 +13,10 @@ use etcdr_restore_engine::facts::ImageFacts;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::Trigger;
 use etcdr_schemas::config::CaptureConfig;
-use etcdr_schemas::manifest::{self, ImageKind, Manifest, Source as ManifestSource};
+use etcdr_schemas::manifest::{self, FilesArchive, ImageKind, Manifest, Source as ManifestSource};
 use etcdr_schemas::{
-    ClusterName, HasNotices as _, MemberId, Message, Notice, NoticeKind, Progress, message,
+    ClusterName, HasNotices as _, MemberId, Message, Notice, NoticeKind, Progress, SnapshotId,
+    message,
 };
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -335,9 +336,7 @@ impl Saving<'_> {
         warnings.extend(
             unasked.iter().map(|failed| NoticeKind::EtcdQueryFailed.with(failed.sentence())),
         );
-        let SaveRequest { cluster, files, seal, .. } = self.request;
-        let (files, unsaved) =
-            host_files::store(self.repository, cluster, &id, files, seal.recipients.as_ref()).await;
+        let (files, unsaved) = self.store_host_files(&id).await;
         warnings.extend(unsaved);
         let recorded = bounded(&warnings);
         warnings.splice(
@@ -387,6 +386,13 @@ impl Saving<'_> {
         let without_quorum = health.lost().is_some();
         Ok(Saved { without_quorum, stages, ..Saved::new(manifest, succession) }
             .with_notices(warnings.into_iter().chain(facts.empty_note())))
+    }
+
+    async fn store_host_files(&self, id: &SnapshotId) -> (Option<FilesArchive>, Vec<Notice>) {
+        let SaveRequest { cluster, files, seal, trigger, .. } = self.request;
+        let agent = trigger.as_ref().map(|trigger| trigger.agent.clone());
+        host_files::store(self.repository, cluster, id, files, seal.recipients.as_ref(), agent)
+            .await
     }
 
     /// Makes the snapshot exist. When the time is over, the request may still reach the store:

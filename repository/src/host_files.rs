@@ -82,7 +82,8 @@ impl Repository {
             return Err(Error::damaged(&key, "the archive would be larger than is read"));
         }
         self.create(&key, &sealed).await?;
-        Ok(FilesArchive { key: key.to_string(), size, sha256: Sha256Digest::of(&sealed) })
+        let sha256 = Sha256Digest::of(&sealed);
+        Ok(FilesArchive { key: key.to_string(), size, sha256, host: None, fingerprint: None })
     }
 
     /// Returns the encrypted archive of a snapshot, checked against its manifest; `None` where it

@@ -107,7 +107,7 @@ impl Repository {
         progress: &dyn Progress,
     ) -> Result<u64, TransferError> {
         let mut objects = original.objects().map_err(TransferError::Source)?;
-        if let Some(FilesArchive { key, size, sha256 }) = original.manifest.files.clone() {
+        if let Some(FilesArchive { key, size, sha256, .. }) = original.manifest.files.clone() {
             match source.sealed_host_files(&original.manifest).await {
                 Ok(_) => objects.push(Stored { key: key.into(), size, sha256 }),
                 Err(error @ Error::Damaged { .. }) => {

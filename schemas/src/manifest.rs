@@ -185,6 +185,14 @@ pub struct FilesArchive {
     pub size: u64,
     /// SHA-256 of the stored object.
     pub sha256: Sha256Digest,
+    /// The host that the files are from: the name of the agent, or else the host name. Absent in
+    /// manifests of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// Changes whenever one of the files does. It is computed from paths, inode numbers and change
+    /// times, never from contents or sizes. Absent in manifests of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<Sha256Digest>,
 }
 
 /// How an image is packed: compressed, then encrypted.

@@ -319,7 +319,9 @@ impl Rotation<'_> {
         if files.is_empty() {
             return Ok(None);
         }
-        repository.store_host_files(self.cluster, id, files, recipients).await.map(Some)
+        let FilesArchive { key, size, sha256, .. } =
+            repository.store_host_files(self.cluster, id, files, recipients).await?;
+        Ok(old.files.clone().map(|old| FilesArchive { key, size, sha256, ..old }))
     }
 
     /// What an earlier run has written in the place of a snapshot, where it is whole and really is

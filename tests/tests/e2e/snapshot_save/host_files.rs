@@ -64,8 +64,14 @@ fn files_are_saved_copied_rotated_and_deleted_with_their_snapshot() {
     place.run(&["snapshot", "delete", &first, "--force", "--yes"]).ok();
     place.run(&["keygen", "--dir", &place.path("new")]).ok();
     let [old, new] = ["keys", "new"].map(|dir| place.path(&format!("{dir}/identity.txt")));
+    let origin = || {
+        let files = place.json(&["snapshot", "show", "latest"])["manifest"]["files"].clone();
+        ["host", "fingerprint"].map(|field| files[field].as_str().unwrap().to_owned())
+    };
+    let before_rotation = origin();
     place.run(&["key", "replace", &place.path("new/recipient.txt")]).ok();
     place.run(&["key", "rotate", "--identity", &old, "--identity", &new]).ok();
+    assert_eq!(origin(), before_rotation);
     assert_exported(&place, "three", &["--identity", &new]);
     place.run(&["snapshot", "export", "latest", "--files", &place.path("no")]).ends_with(12);
 
