@@ -51,7 +51,8 @@ etcd:
   nodeLabel: node-role.kubernetes.io/control-plane
 
 # Saves what a new machine needs with each snapshot, encrypted: kubeadm's authorities, keys, manifests
-# and encryption configuration, or the token of k3s and RKE2. Who holds the identity then holds the cluster.
+# and encryption configuration, or the token and configuration of k3s and RKE2. Who holds the identity then
+# holds the cluster. On kubeadm, the agent mounts /etc/kubernetes and /var/lib/kubelet for this.
 files:
   enabled: true
   # Further folders of the hosts, such as that of an encryption configuration outside of /etc/kubernetes.

@@ -56,6 +56,11 @@ spec:
         - name: kubernetes
           mountPath: /etc/kubernetes
           readOnly: true
+        - name: kubelet
+          mountPath: /var/lib/kubelet
+          readOnly: true
+          # Otherwise this pod would keep the volumes of other pods mounted.
+          mountPropagation: HostToContainer
         - name: run
           mountPath: /run/etcdr
         - name: state
@@ -68,6 +73,11 @@ spec:
     - name: kubernetes
       hostPath:
         path: /etc/kubernetes
+        type: Directory
+    # The kubelet's configuration and certificates, for `files`.
+    - name: kubelet
+      hostPath:
+        path: /var/lib/kubelet
         type: Directory
     # `etcdr status` on the host reaches the agent there.
     - name: run

@@ -24,23 +24,25 @@ nodeLabel: node-role.kubernetes.io/etcd
 
 {{/*
 What a new machine needs besides etcd's data: `paths` are saved, and `mounts` (with their types) let the
-agent see them. Not all of /var/lib/kubelet: the volumes of every pod are there.
+agent see them. The kubelet's whole directory is mounted because instance-config.yaml may be absent: mounting
+that file alone would either fail or create it on the host.
 */}}
 {{- define "etcdr.hostFiles" -}}
 {{- $paths := list }}
 {{- $mounts := dict }}
 {{- if .Values.files.enabled }}
 {{- if eq .Values.platform "kubeadm" }}
-{{- $mounts = dict "/var/lib/kubelet/config.yaml" "File" "/var/lib/kubelet/kubeadm-flags.env" "File" "/var/lib/kubelet/pki" "Directory" }}
-{{- $paths = keys $mounts | sortAlpha }}
-{{- $_ := set $mounts "/etc/kubernetes" "Directory" }}
-{{- range list "pki" "manifests" "admin.conf" "controller-manager.conf" "kubelet.conf" "scheduler.conf" }}
+{{- $mounts = dict "/etc/kubernetes" "Directory" "/var/lib/kubelet" "Directory" }}
+{{- range list "config.yaml" "instance-config.yaml" "kubeadm-flags.env" "pki" }}
+{{- $paths = append $paths (print "/var/lib/kubelet/" .) }}
+{{- end }}
+{{- range list "pki" "manifests" "admin.conf" "super-admin.conf" "controller-manager.conf" "kubelet.conf" "scheduler.conf" }}
 {{- $paths = append $paths (print "/etc/kubernetes/" .) }}
 {{- end }}
 {{- else if ne .Values.platform "custom" }}
 {{- $server := printf "/var/lib/rancher/%s/server" .Values.platform }}
-{{- $mounts = dict $server "Directory" }}
-{{- $paths = list (print $server "/token") }}
+{{- $mounts = dict $server "Directory" "/etc/rancher" "Directory" }}
+{{- $paths = list (print $server "/token") (print "/etc/rancher/" .Values.platform) "/etc/rancher/node/password" }}
 {{- end }}
 {{- range .Values.files.folders }}
 {{- $_ := set $mounts . "Directory" }}

@@ -92,6 +92,8 @@ source}: (dict "root" $ "workload" "agent"). One with a `key` is left out if an 
 {{- range include "etcdr.directories" . | fromJsonArray }}
   {{- $mount := dict "name" .name "mountPath" .path }}
   {{- if .readOnly }}{{ $_ := set $mount "readOnly" true }}{{ end }}
+  {{- /* Otherwise this pod would keep the volumes of other pods mounted after the kubelet unmounts them. */}}
+  {{- if eq .path "/var/lib/kubelet" }}{{ $_ := set $mount "mountPropagation" "HostToContainer" }}{{ end }}
   {{- $mounts = append $mounts $mount }}
 {{- end }}
 {{- $mounts = concat $mounts (.root.Values.extraVolumeMounts | default list) }}

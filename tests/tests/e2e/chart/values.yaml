@@ -96,6 +96,23 @@
             requiredDuringSchedulingIgnoredDuringExecution:
               nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/etcd}]}]
 
+- name: host files of kubeadm
+  values: {}
+  expect:
+    release/agent.yaml:
+      files: [/var/lib/kubelet/instance-config.yaml, /etc/kubernetes/super-admin.conf, /etc/kubernetes/pki]
+    pod/release:
+      spec:
+        containers:
+          - volumeMounts: [{mountPath: /var/lib/kubelet, readOnly: true, mountPropagation: HostToContainer}]
+        volumes: {not: [{hostPath: {path: /var/lib/kubelet/instance-config.yaml}}]}
+
+- name: host files of RKE2
+  values: {platform: rke2}
+  expect:
+    release/agent.yaml: {files: [/var/lib/rancher/rke2/server/token, /etc/rancher/rke2, /etc/rancher/node/password]}
+    pod/release: {spec: {containers: [{volumeMounts: [{mountPath: /etc/rancher, readOnly: true}]}]}}
+
 - name: credentials
   values: {repository: {credentials: store}, prune: {enabled: true, credentials: deleter}}
   expect:
