@@ -63,7 +63,8 @@ fn without_an_agent_a_lost_quorum_points_to_recover() {
     cluster.kill_member(1);
     cluster.kill_member(2);
 
-    let text = unwrapped(&run(&place, &agent, &["status"]).ends_with(1));
-
-    assert!(text.contains("etcd has no quorum") && text.contains(RECOVER), "{text}");
+    // The survivor reports its leader until the election timeout has passed.
+    let status = || unwrapped(&run(&place, &agent, &["status"]).ends_with(1));
+    let points_to_recover = |text: String| text.contains("no quorum") && text.contains(RECOVER);
+    until("the lost quorum is reported", || points_to_recover(status()), status);
 }
