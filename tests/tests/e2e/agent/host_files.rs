@@ -36,6 +36,13 @@ fn snapshots_of(place: &Backup, host: &str) -> Vec<String> {
     ids
 }
 
+/// An extra snapshot can serve an overdue tick, so only the tick's claim shows that it is done.
+fn is_tick_done(place: &Backup) -> bool {
+    let claims = place.objects().into_iter().filter(|key| key.contains("/claims/often"));
+    let mut texts = claims.filter_map(|key| fs::read_to_string(place.object(&key)).ok());
+    texts.any(|text| text.contains("\"done\""))
+}
+
 fn saved_file(place: &Backup, id: &str, host: &str) -> String {
     let folder = place.path(&format!("export-{id}"));
     place.run(&["snapshot", "export", id, "--files", &folder]).ok();
@@ -54,7 +61,7 @@ fn every_host_is_saved_after_start_after_a_change_and_after_a_prune() {
     let state = || format!("{:?}", counts());
 
     until("every host is saved", || !counts().contains(&0), state);
-    until("the tick is done", || !etcdr_tests::fleet::by_tick(&place).is_empty(), state);
+    until("the tick is done", || is_tick_done(&place), state);
     sleep(QUIET_TIME);
     let first = counts();
     assert!(first.iter().sum::<usize>() <= 4, "one for each host, and the tick: {first:?}");
