@@ -4,6 +4,7 @@ mod backlog;
 mod deletion;
 mod faults;
 mod load;
+mod mass_deletion;
 mod outages;
 mod point_in_time;
 pub(crate) mod retention;
