@@ -52,6 +52,7 @@ pub fn databases_in_use() -> Vec<PathBuf> {
 
 /// Whether a process runs a program of this name with this argument, in a container or outside.
 #[must_use]
+#[deprecated(note = "use `ProcessFilter::is_running`")]
 pub fn runs(program: &str, argument: &str) -> bool {
     processes().any(|pid| has_command(pid, program, argument))
 }
@@ -59,6 +60,7 @@ pub fn runs(program: &str, argument: &str) -> bool {
 /// Asks the processes that run a program with this argument to end (SIGTERM). Gives how many there
 /// were.
 #[must_use]
+#[deprecated(note = "use `ProcessFilter::terminate`")]
 pub fn ask_to_end(program: &str, argument: &str) -> usize {
     let asked = |pid: &Pid| {
         // The number may be another process's by the time of the signal; a handle is not.

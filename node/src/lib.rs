@@ -65,6 +65,7 @@ mod watch;
 mod writer;
 
 mod cluster;
+mod host_process;
 mod lasting;
 mod leftovers;
 mod locate;
@@ -78,9 +79,12 @@ pub use cluster::free_urls;
 pub use cluster::{ClusterOptions, LocalCluster, MemberSpec, ServerTls, socket_peer_url};
 pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
+pub use host_process::ProcessFilter;
 pub use http::read_v2_root;
 pub use lasting::{Holder, LastingMember, LastingStart, MemberStarter, become_member};
-pub use leftovers::{ask_to_end, databases_in_use, end_processes_in, runs};
+#[expect(deprecated, reason = "kept for compatibility")]
+pub use leftovers::{ask_to_end, runs};
+pub use leftovers::{databases_in_use, end_processes_in};
 pub use locate::{EtcdBinary, Tool};
 pub use metrics::{Histogram, Metrics, MetricsError};
 pub use options::ConnectOptions;

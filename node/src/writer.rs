@@ -174,11 +174,24 @@ impl<'c> Maintenance<'c> {
     /// # Errors
     /// Those of any call.
     pub async fn disarm_no_space(&self, member: MemberId) -> Result<(), Error> {
-        // Values of etcd's `AlarmAction` and `AlarmType`.
-        const DEACTIVATE: i32 = 2;
         const NOSPACE: i32 = 1;
+        self.disarm(member, NOSPACE).await
+    }
 
-        let request = pb::AlarmRequest { action: DEACTIVATE, member_id: member.0, alarm: NOSPACE };
+    /// Disarms the CORRUPT alarm that names `member`. Other alarms stay active.
+    ///
+    /// # Errors
+    /// Those of any call.
+    pub async fn disarm_corrupt(&self, member: MemberId) -> Result<(), Error> {
+        const CORRUPT: i32 = 2;
+        self.disarm(member, CORRUPT).await
+    }
+
+    /// `alarm` is a value of etcd's `AlarmType`.
+    async fn disarm(&self, member: MemberId, alarm: i32) -> Result<(), Error> {
+        const DEACTIVATE: i32 = 2;
+
+        let request = pb::AlarmRequest { action: DEACTIVATE, member_id: member.0, alarm };
         let _: pb::AlarmResponse = self.connection.unary(call::ALARM, request).await?;
         Ok(())
     }

@@ -1,0 +1,205 @@
+//! Finds and signals the control-plane processes of this host, in a container or outside one.
+//!
+//! A name alone never identifies etcd or an API server, because pods may run other instances.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+
+use crate::leftovers::{entries, of, processes};
+
+const MAX_COMMAND_LINE_BYTES: u64 = 64 << 10;
+/// The state of a listening socket in `/proc/net/tcp`.
+const LISTEN: &str = "0A";
+
+/// Selects the processes that run `program` and meet at least one of the other conditions.
+#[derive(Debug, Clone, Default)]
+pub struct ProcessFilter {
+    /// The file name of the executable.
+    pub program: String,
+    /// A file that the process has open, under any path.
+    pub open_file: Option<PathBuf>,
+    /// Addresses of which the process listens on at least one.
+    pub listen_addresses: Vec<SocketAddr>,
+    /// Arguments that the process has, all of them, while running in the host's network namespace.
+    /// An empty list matches every process there.
+    pub arguments: Option<Vec<String>>,
+}
+
+impl ProcessFilter {
+    /// Selects every process of `program` in the host's network namespace.
+    #[must_use]
+    pub fn in_host_network(program: &str) -> Self {
+        Self { program: program.to_owned(), arguments: Some(Vec::new()), ..Self::default() }
+    }
+
+    /// Returns whether any process matches.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        processes().any(|pid| self.matches(pid))
+    }
+
+    /// Sends SIGTERM to the matching processes.
+    pub fn terminate(&self) {
+        self.signal(Signal::TERM);
+    }
+
+    /// Sends SIGKILL to the matching processes.
+    pub fn kill(&self) {
+        self.signal(Signal::KILL);
+    }
+
+    fn signal(&self, signal: Signal) {
+        for pid in processes().filter(|pid| self.matches(*pid)) {
+            // A PID can be reused before the signal is sent, but a pidfd cannot.
+            let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
+            if self.matches(pid) {
+                // This only fails if the process has exited.
+                let _ = pidfd_send_signal(process, signal);
+            }
+        }
+    }
+
+    fn matches(&self, pid: Pid) -> bool {
+        let command_line = command_line(pid);
+        if !self.has_program(pid, &command_line) {
+            return false;
+        }
+
+        let has_arguments = self.arguments.as_ref().is_some_and(|arguments| {
+            arguments.iter().all(|argument| command_line.contains(argument))
+        });
+        has_arguments && is_in_host_network(pid) || self.has_open_file(pid) || self.listens(pid)
+    }
+
+    fn has_program(&self, pid: Pid, command_line: &[String]) -> bool {
+        let executable = fs::read_link(of(pid).join("exe")).unwrap_or_default();
+        // The kernel appends this after a package upgrade has replaced the file.
+        let executable = executable.as_os_str().as_bytes();
+        let executable = executable.strip_suffix(b" (deleted)").unwrap_or(executable);
+
+        let paths = [Some(OsStr::from_bytes(executable)), command_line.first().map(OsStr::new)];
+        let mut names = paths.into_iter().flatten().filter_map(|path| Path::new(path).file_name());
+        names.any(|name| *name == *self.program)
+    }
+
+    fn has_open_file(&self, pid: Pid) -> bool {
+        let Some(wanted) = self.open_file.as_deref().and_then(file_id) else { return false };
+        entries(&of(pid).join("fd")).any(|descriptor| file_id(&descriptor) == Some(wanted))
+    }
+
+    fn listens(&self, pid: Pid) -> bool {
+        if self.listen_addresses.is_empty() {
+            return false;
+        }
+
+        let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(fs::read_to_string);
+        let sockets: Vec<PathBuf> = tables
+            .iter()
+            .flatten()
+            .flat_map(|table| table.lines().filter_map(listening_socket))
+            .filter(|(bound, _)| self.listen_addresses.iter().any(|own| conflicts(*own, *bound)))
+            .map(|(_, inode)| format!("socket:[{inode}]").into())
+            .collect();
+
+        let mut targets = entries(&of(pid).join("fd")).filter_map(|fd| fs::read_link(fd).ok());
+        targets.any(|target| sockets.contains(&target))
+    }
+}
+
+fn command_line(pid: Pid) -> Vec<String> {
+    let mut bytes = Vec::new();
+    if let Ok(file) = File::open(of(pid).join("cmdline")) {
+        // A process that exits meanwhile has no command line.
+        let _ = file.take(MAX_COMMAND_LINE_BYTES).read_to_end(&mut bytes);
+    }
+    bytes.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
+}
+
+fn file_id(path: &Path) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+fn is_in_host_network(pid: Pid) -> bool {
+    let own = file_id(Path::new("/proc/self/ns/net"));
+    own.is_some() && own == file_id(&of(pid).join("ns/net"))
+}
+
+/// Returns whether two servers could not listen on these addresses at the same time.
+fn conflicts(first: SocketAddr, second: SocketAddr) -> bool {
+    let [first_ip, second_ip] = [first, second].map(|address| address.ip().to_canonical());
+    first.port() == second.port()
+        && (first_ip == second_ip || first_ip.is_unspecified() || second_ip.is_unspecified())
+}
+
+/// Parses a line of `/proc/net/tcp` or `tcp6` into the address and inode of a listening socket.
+fn listening_socket(line: &str) -> Option<(SocketAddr, &str)> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { return None };
+    let (address, port) = local.split_once(':')?;
+
+    let mut bytes = Vec::new();
+    for start in (0..address.len()).step_by(8) {
+        let word = u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?;
+        #[expect(clippy::host_endian_bytes, reason = "the kernel prints words in host order")]
+        bytes.extend(word.to_ne_bytes());
+    }
+    let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
+        Ok(v4) => IpAddr::from(v4),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
+    };
+    Some((SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?), inode))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::os::fd::OwnedFd;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test needs a process to find")]
+    fn a_process_is_identified_by_more_than_its_name() {
+        let [held, other] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let [listener, unrelated] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let address = listener.local_addr().unwrap();
+        let seconds = format!("600.{}", address.port());
+        let mut child = Command::new("sleep")
+            .arg(&seconds)
+            .stdin(OwnedFd::from(listener))
+            .stdout(held.reopen().unwrap())
+            .spawn()
+            .unwrap();
+
+        let sleep = || ProcessFilter { program: "sleep".into(), ..ProcessFilter::default() };
+        let file = |path: &Path| ProcessFilter { open_file: Some(path.into()), ..sleep() };
+        let listening = |address| ProcessFilter { listen_addresses: vec![address], ..sleep() };
+        let argument = |text: &str| ProcessFilter { arguments: Some(vec![text.into()]), ..sleep() };
+        let with_ip = |ip: &str| SocketAddr::new(ip.parse().unwrap(), address.port());
+        let rows = [
+            (sleep(), false),
+            (file(held.path()), true),
+            (file(other.path()), false),
+            (ProcessFilter { program: "etcd".into(), ..file(held.path()) }, false),
+            (listening(address), true),
+            (listening(with_ip("::")), true),
+            (listening(with_ip("127.0.0.2")), false),
+            (listening(unrelated.local_addr().unwrap()), false),
+            (argument(&seconds), true),
+            (argument("--no-such-flag"), false),
+        ];
+        let found = rows.each_ref().map(|(filter, _)| filter.is_running());
+
+        file(held.path()).kill();
+        assert!(!child.wait().unwrap().success());
+        assert_eq!(found, rows.map(|(_, expected)| expected));
+    }
+}
