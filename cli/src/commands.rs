@@ -179,6 +179,7 @@ impl Command {
             Self::Audit(args) => args.layer(over),
             Self::Drill(args) => args.layer(over),
             Self::Undelete(args) => args.layer(over),
+            Self::Recover(_) => recover::Args::layer(over),
             Self::Prune(args) => args.layer(over),
             Self::Copy(args) => args.layer(over),
             Self::Repository(command) => command.layer(over),

@@ -108,13 +108,6 @@ impl Global {
         Ok(Self { settings, selected_repository: Some(name), ..self.clone() })
     }
 
-    /// Drops the identities that came from a pipe, which another process cannot read again.
-    pub(crate) fn without_piped_identities(&self) -> Self {
-        let mut global = self.clone();
-        global.identity.retain(|path| is_reusable(path));
-        global
-    }
-
     /// These flags, for another command that works on the same. What the environment says, it says
     /// there, too.
     pub(crate) fn typed(&self) -> Vec<OsString> {

@@ -18,3 +18,17 @@ pub(crate) fn file_in(directory: &Path) -> Result<OutFile, Error> {
 pub(crate) fn temporary() -> Result<OutFile, Error> {
     file_in(&std::env::temp_dir())
 }
+
+/// Creates a temporary file on the disk that holds or will hold `data_dir`, so that a restore can
+/// use it without copying. Without a directory, it is created in the system's temporary directory.
+pub(crate) fn file_near(data_dir: Option<&Path>) -> Result<OutFile, Error> {
+    let Some(data_dir) = data_dir else { return temporary() };
+    let existing = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+
+    // The data directory may be a mount point, and must still look empty.
+    if let Some(file) = OutFile::unseen(&existing.join("moment"))? {
+        return Ok(file.with_write_behind()?);
+    }
+    let parent = if existing == data_dir { existing.parent() } else { Some(existing) };
+    Ok(file_in(parent.unwrap_or(existing))?.with_write_behind()?)
+}

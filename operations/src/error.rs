@@ -15,7 +15,7 @@ use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, Sna
 
 use crate::archive::MomentName;
 use crate::member::survivor::Survivor;
-use crate::recover::PATIENCE;
+use crate::recover::{POD_TIMEOUT, RecoverError};
 use crate::trust::memory::changes::MissingChanges;
 
 mod diagnosis;
@@ -480,22 +480,23 @@ pub enum Error {
     },
 
     // A host's recovery.
+    /// A recovery cannot proceed.
+    #[error(transparent)]
+    Recover(#[from] RecoverError),
     /// Another recovery holds the lock.
-    #[error("another `etcdr recover` runs on this host")]
+    #[error("another `etcdr recover` is running on this host")]
     RecoveryRuns,
     /// Other members answer.
-    #[error("etcd still runs on {}, and two clusters must not live at once", .0.join(", "))]
+    #[error("refusing to create a second cluster: etcd is still running on {}", .0.join(", "))]
     OthersRun(Vec<String>),
     /// The cluster was restored on another host.
-    #[error(
-        "the cluster was restored at {0}, and the old data of this host would make a second one"
-    )]
+    #[error("refusing to start etcd on its old data: the cluster was restored at {0}")]
     RestoredAt(String),
     /// Other members are silent, and may run where this host does not reach them.
-    #[error("nobody has confirmed that etcd is stopped on {}", .0.join(", "))]
+    #[error("cannot tell whether etcd is stopped on {}", .0.join(", "))]
     OthersUnconfirmed(Vec<String>),
     /// The API server lacks keys of encryption at rest.
-    #[error("the API server of this host cannot read what is encrypted with {}", .0.join(", "))]
+    #[error("this host's API server could not read the values that need {}", .0.join(", "))]
     UnknownKeys(Vec<String>),
     /// A file without which the control plane does not start.
     #[error("{} is missing, and no snapshot has it", .0.display())]
@@ -509,7 +510,7 @@ pub enum Error {
         free: u64,
     },
     /// There is nothing to go back to.
-    #[error("no recovery has moved data aside on this host")]
+    #[error("nothing to undo: no recovery has moved data aside on this host")]
     NothingToUndo,
     /// A file of this machine.
     #[error("{}: {source}", path.display())]
@@ -522,19 +523,19 @@ pub enum Error {
     /// The journal or a manifest cannot be written.
     #[error(transparent)]
     HostWrite(etcdr_restore_engine::Error),
-    /// The manifest of etcd has no flags where kubeadm writes them.
-    #[error("the manifest of etcd cannot be changed: it has no line with --name")]
+    /// The flags in the manifest of etcd cannot be edited.
+    #[error("cannot set --initial-cluster in etcd.yaml")]
     OtherManifest,
     /// The kubelet did not end a pod.
-    #[error("{program} still runs {} s after its manifest was taken away", PATIENCE.as_secs())]
+    #[error("{program} is still running {} s after it was told to stop", POD_TIMEOUT.as_secs())]
     StillRuns {
         /// The program.
         program: &'static str,
     },
     /// The kubelet did not start a pod, or it does not work.
     #[error(
-        "{program} does not answer {} s after its manifest was put back: {reason}",
-        PATIENCE.as_secs()
+        "{program} is not ready {} s after its manifest was put back: {reason}",
+        POD_TIMEOUT.as_secs()
     )]
     PodSilent {
         /// The program.
@@ -552,8 +553,8 @@ pub enum Error {
     },
     /// etcd runs on something else than what was restored.
     #[error(
-        "etcd has other data than was restored: its HashKV at revision {revision} is {found}, and \
-         not {wanted}"
+        "etcd is not running on the restored data: its HashKV at revision {revision} is {found} \
+         instead of {wanted}"
     )]
     OtherData {
         /// The revision.

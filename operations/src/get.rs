@@ -25,9 +25,7 @@ use tokio::task::spawn_blocking;
 pub use crate::Error;
 use crate::archive::{Finder, FoundMoment};
 
-mod at_rest;
-
-pub use at_rest::EncryptionConfig;
+pub use crate::at_rest::EncryptionConfig;
 
 /// Bytes of keys and values that are held at once.
 pub(crate) const MOST_HELD: usize = 64 << 20;

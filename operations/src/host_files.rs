@@ -56,7 +56,7 @@ pub(crate) fn collect(paths: &[PathBuf]) -> Collected {
     let api_server = all.files.values().find(|file| file.path.ends_with(API_SERVER));
     let api_server = api_server.and_then(StaticPod::saved);
     for path in api_server.iter().flat_map(StaticPod::files) {
-        all.add(Path::new(path), fs::metadata(path));
+        all.add(&path, fs::metadata(&path));
     }
     all.move_files_out_of_links();
     all

@@ -1,194 +1,133 @@
-//! A control-plane host as kubeadm sets it up. etcd and the API server are static pods: their
-//! manifests say where data, keys and addresses are, and the kubelet runs what lies in that folder.
-//!
-//! kubeadm writes one flag a line (`    - --name=cp1`). Only these lines are read and changed, so
-//! comments, order and everything else of a manifest stay as they are.
+//! A control-plane host as kubeadm sets it up. etcd and the API server are static pods, whose
+//! manifests name the data directory, the keys and the addresses.
 
-use std::fs::File;
-use std::io::{self, Read as _};
-use std::ops::Range;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use etcdr_node::ConnectOptions;
-use etcdr_repository::{FileContent, HostFile};
+use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_schemas::MemberId;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::report::EncryptionKey;
 
-/// Where kubeadm puts manifests.
+use crate::at_rest::EncryptionConfig;
+
+mod static_pod;
+
+pub use static_pod::StaticPod;
+
+/// kubeadm's directory of static pod manifests.
 pub const MANIFESTS: &str = "/etc/kubernetes/manifests";
+/// The file name of etcd's manifest.
+pub const ETCD: &str = "etcd.yaml";
+/// The file name of the API server's manifest.
+pub const API_SERVER: &str = "kube-apiserver.yaml";
 
-/// Upper bound of a manifest, in bytes.
-const MAX_MANIFEST: u64 = 1 << 20;
-
-/// The manifest of a static pod.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StaticPod {
-    text: String,
-}
-
-/// The flag in a line: its name, and where its value is.
-fn flag_in(line: &str) -> Option<(&str, Range<usize>)> {
-    let item = line.trim_start().strip_prefix("- ")?.trim_start();
-    let flag = item.trim_start_matches(['"', '\'']);
-    let (name, rest) = flag.strip_prefix("--")?.split_once('=')?;
-    let end = match item.chars().next() {
-        Some(quote @ ('"' | '\'')) => rest.find(quote)?,
-        _ => rest.find(" #").unwrap_or(rest.len()),
-    };
-    let (begin, value) = (line.len() - rest.len(), rest.get(..end)?.trim_end());
-    Some((name, begin..begin + value.len()))
-}
-
-impl StaticPod {
-    /// Reads a manifest; `None` where there is none.
-    ///
-    /// # Errors
-    /// When it cannot be read, or is no text.
-    pub fn read(path: &Path) -> io::Result<Option<Self>> {
-        let file = match File::open(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            file => file?,
-        };
-        let mut text = String::new();
-        file.take(MAX_MANIFEST).read_to_string(&mut text)?;
-        Ok(Some(Self { text }))
-    }
-
-    /// A manifest that was saved with a snapshot.
-    pub(crate) fn saved(file: &HostFile) -> Option<Self> {
-        let FileContent::Bytes(bytes) = &file.content else { return None };
-        Some(Self { text: String::from_utf8(bytes.clone()).ok()? })
-    }
-
-    /// The manifest.
-    #[must_use]
-    pub fn text(&self) -> &str {
-        &self.text
-    }
-
-    /// The flags, each with its value.
-    fn flags(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
-        let flag = |line| flag_in(line).and_then(|(name, at)| Some((name, line.get(at)?)));
-        self.text.lines().filter_map(flag)
-    }
-
-    /// The value of a flag; the last one counts, as for the program.
-    #[must_use]
-    pub fn flag(&self, name: &str) -> Option<&str> {
-        self.flags().rfind(|(found, _)| *found == name).map(|(_, value)| value)
-    }
-
-    /// A flag as the program gets it.
-    pub(crate) fn argument(&self, name: &str) -> String {
-        format!("--{name}={}", self.flag(name).unwrap_or_default())
-    }
-
-    /// The files that flags name: keys, certificates, configurations.
-    pub(crate) fn files(&self) -> impl Iterator<Item = &str> {
-        let is_file = |name: &str| {
-            let ends = ["file", "config", "certificate", "key"];
-            ends.iter().any(|end| name.ends_with(end)) && !name.contains("log")
-        };
-        let file = move |(name, value): (_, &str)| is_file(name) && value.starts_with('/');
-        self.flags().filter(move |flag| file(*flag)).map(|(_, value)| value)
-    }
-
-    /// This manifest with another value of a flag. One that is not there yet follows `after`;
-    /// `None` where neither is there.
-    #[must_use]
-    pub fn with_flag(&self, name: &str, new: &str, after: &str) -> Option<Self> {
-        let at = if self.flag(name).is_some() { name } else { after };
-        let (mut text, mut changed) = (String::new(), false);
-        for line in self.text.split_inclusive('\n') {
-            let found = flag_in(line).filter(|(found, _)| *found == at).map(|(_, value)| value);
-            let mut line = line.to_owned();
-            if let Some(value) = found {
-                changed = true;
-                if at == name {
-                    line.replace_range(value, new);
-                } else {
-                    let indent = line.len() - line.trim_start().len();
-                    line = format!("{line}{}- --{name}={new}\n", " ".repeat(indent));
-                }
-            }
-            text.push_str(&line);
-        }
-        changed.then_some(Self { text })
-    }
-}
-
-/// What the manifests of a control-plane host say.
+/// The configuration of a control-plane host, according to its static pod manifests.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// That of etcd.
+    /// The manifest of etcd.
     pub etcd: StaticPod,
-    /// That of the API server; none where it is gone.
+    /// The manifest of the API server, if this host has one.
     pub api_server: Option<StaticPod>,
-    /// Name of the member.
+    /// The name of the member.
     pub name: String,
-    /// Its data directory.
+    /// The data directory, as a path on the host.
     pub data_dir: PathBuf,
-    /// Where its log is, if not there.
+    /// The WAL directory on the host, if it is outside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Where its peers reach it.
+    /// The advertised peer URLs, separated by commas.
     pub peer_urls: String,
 }
 
 impl Host {
-    /// Reads the manifests in these folders, of which the first that has one counts. `None` where
-    /// no etcd of kubeadm is.
+    /// Reads each manifest from the first of `folders` that has it. Returns `None` if there is no
+    /// manifest for etcd.
     ///
     /// # Errors
-    /// When one cannot be read.
+    /// Fails if a manifest cannot be read, and with [`io::ErrorKind::InvalidData`] if it does not
+    /// show where etcd keeps its data.
     pub fn read(folders: &[&Path]) -> io::Result<Option<Self>> {
         let read = |name: &str| {
             let mut found = folders.iter().map(|folder| StaticPod::read(&folder.join(name)));
             found.find_map(Result::transpose).transpose()
         };
-        let api_server = read(API_SERVER)?;
-        Ok(read(ETCD)?.and_then(|etcd| Self::new(etcd, api_server)))
+        let Some(etcd) = read(ETCD)? else { return Ok(None) };
+
+        let host = Self::new(etcd, read(API_SERVER)?);
+        host.map(Some).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 
-    /// `None` where the manifest of etcd is not as kubeadm writes it.
-    pub(crate) fn new(etcd: StaticPod, api_server: Option<StaticPod>) -> Option<Self> {
-        Some(Self {
-            name: etcd.flag("name")?.into(),
-            data_dir: etcd.flag("data-dir")?.into(),
-            wal_dir: etcd.flag("wal-dir").map(PathBuf::from),
-            peer_urls: etcd.flag("initial-advertise-peer-urls")?.into(),
+    /// Returns the reason if the manifest of etcd is not supported.
+    pub(crate) fn new(etcd: StaticPod, api_server: Option<StaticPod>) -> Result<Self, String> {
+        if etcd.flag("config-file").is_some() {
+            return Err(format!("{ETCD} uses --config-file, which overrides all other flags"));
+        }
+
+        let required = |name: &str| match etcd.flag(name) {
+            Some(value) if !value.contains("$(") => Ok(value.to_owned()),
+            _ => Err(format!("{ETCD} has no literal value for --{name}")),
+        };
+        let on_host = |path: &Path| {
+            let reason = format!("in {ETCD}, {} is not on a hostPath volume", path.display());
+            etcd.host_path(path).ok_or(reason)
+        };
+
+        let container_dir = PathBuf::from(required("data-dir")?);
+        let data_dir = on_host(&container_dir)?;
+        // The WAL can also be moved by mounting a volume over its default location.
+        let wal_dir = etcd.flag("wal-dir").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let wal_dir = on_host(&wal_dir.unwrap_or_else(|| container_dir.join("member/wal")))?;
+
+        Ok(Self {
+            name: required("name")?,
+            peer_urls: required("initial-advertise-peer-urls")?,
+            wal_dir: (wal_dir != data_dir.join("member/wal")).then_some(wal_dir),
+            data_dir,
             etcd,
             api_server,
         })
     }
 
-    /// Its member as the only one of a cluster, as `--initial-cluster` has it.
+    /// Returns the `--initial-cluster` value for a cluster of only this member.
     #[must_use]
     pub fn alone(&self) -> String {
         let urls = self.peer_urls.split(',').map(|url| format!("{}={url}", self.name));
         urls.collect::<Vec<_>>().join(",")
     }
 
-    /// How the member of this host is reached, with the keys that kubeadm made for health checks.
+    /// Returns whether `member` has a peer URL of this host.
+    pub(crate) fn is_member(&self, member: &Member) -> bool {
+        self.peer_urls.split(',').any(|own| member.peer_urls.iter().any(|url| url == own))
+    }
+
+    /// Returns the URL at which other hosts reach this member as clients.
+    pub(crate) fn client_url(&self) -> String {
+        let advertised = self.etcd.flag("advertise-client-urls");
+        let first = advertised.and_then(|urls| urls.split(',').next());
+        first.map_or_else(|| self.connect().endpoint, str::to_owned)
+    }
+
+    /// Returns the options for connecting to this member with kubeadm's health-check certificate.
     #[must_use]
     pub fn connect(&self) -> ConnectOptions {
         let urls = self.etcd.flag("listen-client-urls").unwrap_or_default();
+        let urls = urls.replace("//0.0.0.0:", "//127.0.0.1:");
         let local = urls.split(',').find(|url| url.contains("//127.0.0.1:"));
         let endpoint = local.or_else(|| urls.split(',').next()).filter(|url| !url.is_empty());
-        let cacert = self.etcd.flag("trusted-ca-file").map(PathBuf::from);
-        let folder = cacert.as_deref().and_then(Path::parent).map(Path::to_owned);
-        let key =
-            |ending| folder.as_ref().map(|dir| dir.join(format!("healthcheck-client.{ending}")));
+
+        let cacert = self.etcd.path_flag("trusted-ca-file");
+        let sibling = |name: &str| cacert.as_ref().map(|path| path.with_file_name(name));
         ConnectOptions {
-            cacert,
-            cert: key("crt"),
-            key: key("key"),
+            cert: sibling("healthcheck-client.crt"),
+            key: sibling("healthcheck-client.key"),
+            cacert: cacert.clone(),
             ..ConnectOptions::new(endpoint.unwrap_or("https://127.0.0.1:2379"))
         }
     }
 
-    /// The members that the manifest names, with clients on the port of this one. It may be out of
-    /// date, and has no ids.
+    /// Returns the members in `--initial-cluster`, assuming that they use this member's client
+    /// port. The list may be outdated, and has no IDs.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         let endpoint = self.connect().endpoint;
@@ -207,16 +146,18 @@ impl Host {
         pairs.split(',').filter_map(member).collect()
     }
 
-    /// The certificates that the pods show.
+    fn pods(&self) -> impl Iterator<Item = &StaticPod> {
+        std::iter::once(&self.etcd).chain(&self.api_server)
+    }
+
+    /// Returns the certificates that etcd and the API server present.
     #[must_use]
     pub fn certificates(&self) -> Vec<PathBuf> {
         let flags = ["cert-file", "peer-cert-file", "tls-cert-file", "etcd-certfile"];
-        let pods = std::iter::once(&self.etcd).chain(&self.api_server);
-        let found = pods.flat_map(|pod| flags.iter().filter_map(|flag| pod.flag(flag)));
-        found.map(PathBuf::from).collect()
+        self.pods().flat_map(|pod| flags.iter().filter_map(|flag| pod.path_flag(flag))).collect()
     }
 
-    /// Where the API server of this host answers, and who signed its certificate.
+    /// Returns the URL of this host's API server, and the CA certificate to verify it with.
     #[must_use]
     pub fn api_url(&self) -> Option<(String, PathBuf)> {
         let pod = self.api_server.as_ref()?;
@@ -224,139 +165,141 @@ impl Host {
         let address =
             if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
         let port = pod.flag("secure-port").unwrap_or("6443");
-        let authority = pod.flag("client-ca-file")?;
-        Some((format!("https://{address}:{port}"), PathBuf::from(authority)))
+        Some((format!("https://{address}:{port}"), pod.path_flag("client-ca-file")?))
     }
 
-    /// The file that says how the API server encrypts what it stores.
+    /// Returns the path of the `EncryptionConfiguration` inside the API server's container.
     #[must_use]
+    #[deprecated(note = "use `encryption_config_on_host`")]
     pub fn encryption_config(&self) -> Option<&Path> {
-        let pod = self.api_server.as_ref()?;
-        pod.flag("encryption-provider-config").map(Path::new)
+        self.api_server.as_ref()?.flag("encryption-provider-config").map(Path::new)
     }
 
-    /// Files that both pods name and that are not there: authorities, keys, the encryption
-    /// configuration.
+    /// Returns the path of the API server's `EncryptionConfiguration` on the host.
+    #[must_use]
+    pub fn encryption_config_on_host(&self) -> Option<PathBuf> {
+        self.api_server.as_ref()?.path_flag("encryption-provider-config")
+    }
+
+    /// Returns the files that the flags of etcd and the API server name and that do not exist.
     #[must_use]
     pub fn missing_files(&self) -> Vec<PathBuf> {
-        let pods = std::iter::once(&self.etcd).chain(&self.api_server);
-        let mut missing: Vec<_> = pods
-            .flat_map(StaticPod::files)
-            .map(PathBuf::from)
-            .filter(|file| !file.exists())
-            .collect();
+        let mut missing: Vec<_> =
+            self.pods().flat_map(StaticPod::files).filter(|file| !file.exists()).collect();
         missing.sort();
         missing.dedup();
         missing
     }
+
+    /// Identifies the etcd that holds this data directory or uses this member's addresses.
+    pub(crate) fn etcd_process(&self) -> ProcessFilter {
+        let flags = ["listen-client-urls", "listen-peer-urls"];
+        let urls = flags.iter().filter_map(|flag| self.etcd.flag(flag));
+        ProcessFilter {
+            program: "etcd".to_owned(),
+            open_file: Some(self.data_dir.join("member/snap/db")),
+            listen_addresses: urls.flat_map(|list| list.split(',')).filter_map(address).collect(),
+            arguments: Some(self.etcd.arguments()).filter(|arguments| !arguments.is_empty()),
+        }
+    }
+
+    /// Identifies this host's API server. One that is shutting down no longer listens, so it is
+    /// also recognized by its arguments.
+    pub(crate) fn api_server_process(&self) -> Option<ProcessFilter> {
+        let pod = self.api_server.as_ref()?;
+        let ip = pod.flag("bind-address").and_then(|text| text.parse().ok());
+        let port = pod.flag("secure-port").and_then(|text| text.parse().ok());
+        let ip = ip.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+
+        Some(ProcessFilter {
+            program: "kube-apiserver".to_owned(),
+            open_file: None,
+            listen_addresses: vec![SocketAddr::new(ip, port.unwrap_or(6443))],
+            arguments: Some(pod.arguments()).filter(|arguments| !arguments.is_empty()),
+        })
+    }
 }
 
-/// Keys that values of a store are sealed with and that an API server does not know, by its file of
-/// `--encryption-provider-config`.
+/// Parses one of etcd's listen URLs, whose host is an IP address or `localhost`.
+fn address(url: &str) -> Option<SocketAddr> {
+    let (_, address) = url.trim_end_matches('/').split_once("://")?;
+    address.replace("localhost", &Ipv4Addr::LOCALHOST.to_string()).parse().ok()
+}
+
+/// Returns the keys in `needed` whose names are not in an `EncryptionConfiguration` file.
 #[must_use]
+#[deprecated(note = "a name proves little; decrypt a value with `EncryptionConfig::open`")]
 pub fn unknown_keys(config: Option<&Path>, needed: &[EncryptionKey]) -> Vec<String> {
-    let config = config.and_then(|file| StaticPod::read(file).ok().flatten());
-    let text = config.map(|config| config.text).unwrap_or_default();
-    let names =
-        text.lines().filter_map(|line| line.trim_start_matches([' ', '-']).strip_prefix("name:"));
-    let names: Vec<_> = names.map(|name| name.trim().trim_matches(['"', '\''])).collect();
-    let unknown = needed.iter().filter(|one| !names.contains(&one.key.as_str()));
-    unknown.map(|one| format!("{} {} ({} values)", one.provider, one.key, one.values)).collect()
+    let config = config.and_then(|file| EncryptionConfig::read(file).ok()).unwrap_or_default();
+    let unknown = needed.iter().filter(|needed| !config.has_key_named(&needed.key));
+    unknown.map(|key| format!("{} {} ({} values)", key.provider, key.key, key.values)).collect()
 }
 
-/// Whether a file belongs to a certificate authority or to the key of service accounts.
+/// Returns whether a file belongs to a CA or to the service account signing key.
 #[must_use]
 pub fn is_authority(file: &Path) -> bool {
     let name = file.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
     name == "sa" || name == "ca" || name.ends_with("-ca")
 }
 
-/// Whether a file that a flag names was made once for the whole cluster: kubeadm makes only the
-/// certificates of a host anew.
+/// Returns whether a file that a flag names is the same on every host. kubeadm can only regenerate
+/// a host's own certificates.
 pub(crate) fn is_shared(file: &Path) -> bool {
     is_authority(file) || !file.extension().is_some_and(|end| end == "crt" || end == "key")
 }
 
-/// The manifest of etcd.
-pub const ETCD: &str = "etcd.yaml";
-/// The manifest of the API server.
-pub const API_SERVER: &str = "kube-apiserver.yaml";
-
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
 
-    const POD: &str = "spec:\n  containers:\n  - command:\n    - etcd\n    \
-        - --name=cp1 # the host\n    - \"--data-dir=/var/lib/etcd\"\n    \
-        # - --name=other\n    - --initial-cluster=cp1=https://10.0.0.1:2380\n    \
-        - --cert-file=/no/such/server.crt\n    - --etcd-prefix=/registry\n    \
-        - --log-file=/var/log/a\n    image: etcd\n";
-
-    #[test]
-    fn flags_are_read_and_changed_where_they_stand() {
-        let pod = StaticPod { text: POD.to_owned() };
-        let read = [
-            ("name", Some("cp1")),
-            ("data-dir", Some("/var/lib/etcd")),
-            ("initial-cluster", Some("cp1=https://10.0.0.1:2380")),
-            ("initial-cluster-state", None),
-        ];
-        for (name, value) in read {
-            assert_eq!(pod.flag(name), value, "{name}");
-        }
-        // The flag, its new value, and the lines that are new.
-        let changes = [
-            ("name", "cp2", "    - --name=cp2 # the host\n"),
-            ("data-dir", "/d", "    - \"--data-dir=/d\"\n"),
-            ("initial-cluster", "a=b,c=d", "    - --initial-cluster=a=b,c=d\n"),
-            ("initial-cluster-state", "existing", "    - --initial-cluster-state=existing\n"),
-        ];
-        for (name, value, line) in changes {
-            let changed = pod.with_flag(name, value, "initial-cluster").unwrap();
-            assert_eq!(changed.flag(name), Some(value));
-            let new: Vec<_> =
-                changed.text.split_inclusive('\n').filter(|line| !POD.contains(line)).collect();
-            assert_eq!(new, [line]);
-            let gone = POD.lines().filter(|line| !changed.text.contains(line)).count();
-            assert_eq!(gone, usize::from(pod.flag(name).is_some()), "{name}");
-        }
-        assert_eq!(pod.with_flag("a", "b", "c"), None);
-        assert_eq!(pod.files().collect::<Vec<_>>(), ["/no/such/server.crt"]);
+    fn host(flags: &str, mount: &str) -> Result<Host, String> {
+        let etcd = format!(
+            "spec:
+              containers:
+              - command: [etcd, --name=cp1, '--initial-advertise-peer-urls=https://h:2380', {flags}]
+                volumeMounts: [{{name: data, mountPath: {mount}}}, {{name: pki, mountPath: /pki}}]
+              volumes:
+              - {{name: data, hostPath: {{path: /restored}}}}
+              - {{name: pki, hostPath: {{path: /ssl}}}}"
+        );
+        Host::new(StaticPod::parse(&etcd).unwrap(), None)
     }
 
     #[test]
-    fn a_host_says_how_it_is_reached() {
-        let folder = tempfile::tempdir().unwrap();
-        let host = || Host::read(&[Path::new("/no/such"), folder.path()]).unwrap();
-        assert!(host().is_none());
-        let etcd = "- --name=cp1\n- --data-dir=/d\n- --initial-advertise-peer-urls=https://h:2380\n\
-            - --listen-client-urls=https://127.0.0.1:2379,https://10.0.0.1:2379\n\
-            - --trusted-ca-file=/pki/etcd/ca.crt\n";
-        fs::write(folder.path().join(ETCD), etcd).unwrap();
-        let api =
-            "- --advertise-address=fd00::1\n- --secure-port=6444\n- --client-ca-file=/pki/ca.crt\n";
-        fs::write(folder.path().join(API_SERVER), api).unwrap();
-        let host = host().unwrap();
+    fn a_manifest_gives_the_directories_on_the_host_or_is_rejected() {
+        let rows = [
+            ("--data-dir=/d", "/d", Ok(("/restored", None))),
+            ("--data-dir=/d/e, --wal-dir=/d/w", "/d", Ok(("/restored/e", Some("/restored/w")))),
+            ("--data-dir=/d", "/other", Err("not on a hostPath")),
+            ("--data-dir=/d, --wal-dir=/w", "/d", Err("not on a hostPath")),
+            ("--data-dir=/d, --config-file=/pki/etcd.conf", "/d", Err("--config-file")),
+            ("'--data-dir=/d/$(POD)'", "/d", Err("no literal value for --data-dir")),
+            ("--debug", "/d", Err("no literal value for --data-dir")),
+        ];
+        for (flags, mount, expected) in rows {
+            match (host(flags, mount), expected) {
+                (Ok(host), Ok((data_dir, wal_dir))) => assert_eq!(
+                    (host.data_dir, host.wal_dir),
+                    (data_dir.into(), wal_dir.map(PathBuf::from))
+                ),
+                (Err(reason), Err(part)) => assert!(reason.contains(part), "{reason}"),
+                (found, _) => panic!("{flags}: {found:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_host_is_reached_through_the_addresses_and_files_of_its_manifests() {
+        let flags = "--data-dir=/d, --trusted-ca-file=/pki/etcd/ca.crt, \
+            '--listen-client-urls=https://10.0.0.1:2379,https://127.0.0.1:2379'";
+        let api_server = "[--advertise-address=fd00::1, --secure-port=6444, --client-ca-file=/ca]";
+        let host = Host { api_server: StaticPod::parse(api_server), ..host(flags, "/d").unwrap() };
+
         let connect = host.connect();
         assert_eq!(connect.endpoint, "https://127.0.0.1:2379");
-        assert_eq!(connect.cert.unwrap(), Path::new("/pki/etcd/healthcheck-client.crt"));
-        let (url, _) = host.api_url().unwrap();
-        assert_eq!(url, "https://[fd00::1]:6444");
-        let key = |name: &str| EncryptionKey {
-            provider: "aescbc:v1".into(),
-            key: name.into(),
-            values: 2,
-        };
-        let needed = [key("old"), key("new")];
-        assert_eq!(unknown_keys(host.encryption_config(), &needed).len(), 2);
-        let config = folder.path().join("encryption.yaml");
-        fs::write(&config, "- aescbc:\n    keys:\n    - name: new\n      secret: x\n").unwrap();
-        let api = format!("{api}- --encryption-provider-config={}\n", config.display());
-        let host = Host { api_server: Some(StaticPod { text: api }), ..host };
-        let unknown = unknown_keys(host.encryption_config(), &needed);
-        assert_eq!(unknown, ["aescbc:v1 old (2 values)"]);
-        assert_eq!(host.missing_files().len(), 2);
+        assert_eq!(connect.cert.unwrap(), Path::new("/ssl/etcd/healthcheck-client.crt"));
+        assert_eq!(host.api_url().unwrap().0, "https://[fd00::1]:6444");
+        assert_eq!(host.missing_files(), ["/ca", "/ssl/etcd/ca.crt"].map(PathBuf::from));
+        assert_eq!(host.etcd_process().listen_addresses.len(), 2);
     }
 }

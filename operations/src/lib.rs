@@ -21,8 +21,8 @@
 //!   what earlier audits found; [`inspect`] shows what a snapshot holds, as far as it can be read.
 //! - [`keys`] tells whom snapshots are encrypted to, and tries the identities at hand.
 //! - [`drill_reports`] keeps what drills proved, and reads it for whoever shows it.
-//! - [`list`] shows what there is, with what is known of each. [`prune`] deletes what the retention
-//!   does not keep.
+//! - [`list`] shows what there is, with what is known of each, and [`timeline`] the periods that
+//!   can be restored. [`prune`] deletes what the retention does not keep.
 //! - [`files`] reads a folder of other programs' snapshot files as a repository; [`clusters`] tells
 //!   how the backups of all clusters are.
 //! - [`copy`] brings snapshots into another repository, byte by byte; [`replicas`] asks the other
@@ -34,6 +34,7 @@
 //!   [`undelete`] puts objects of Kubernetes back that were deleted. [`drill`] restores into a
 //!   sandbox, starts real etcd on it, and compares.
 //! - [`recover`] brings the control plane of a host back that [`kubeadm`] has set up.
+//!   [`this_host`] recognizes its addresses.
 //! - [`maintenance`] compacts and defragments a live cluster, and [`reclaim`] uses it to end a
 //!   NOSPACE alarm.
 //! - [`archive`] archives every change, and finds any moment again.
@@ -98,6 +99,7 @@ use chrono::{DateTime, Utc};
 pub mod alias;
 mod anomalies;
 pub mod archive;
+mod at_rest;
 pub mod audit;
 mod byte_size;
 pub mod capture;
@@ -133,6 +135,8 @@ pub mod schedule;
 pub mod settings;
 pub mod state;
 pub mod stop;
+pub mod this_host;
+pub mod timeline;
 pub mod trust;
 pub mod undelete;
 pub mod verify;

@@ -22,6 +22,7 @@ mod node;
 mod notice;
 mod objects;
 mod prune;
+mod recover;
 mod restore;
 mod snapshot;
 mod status;
@@ -67,11 +68,14 @@ pub use prune::{
     DeleteReport, HoldReport, PruneAction, PruneOutcome, PruneReason, PruneReport, PruneRule,
     PruneTotals, PrunedSnapshot, SweptKind, SweptObject,
 };
+pub use recover::{
+    Instead, RecoverInstruction, RecoverMember, RecoverMoment, RecoverReport, RecoverSource,
+    RecoverStep,
+};
 pub use restore::{
-    CheckStep, DanglingLeases, DropReason, DroppedKeys, History, Instead, KubernetesFacts,
-    MemberCommand, MovedAside, Placeholder, PlannedBump, PlannedExpiry, PlannedMember,
-    PlannedRebuild, Rebuilt, RecoverMoment, RecoverReport, RecoverStep, RestorePlan,
-    RestoreReceipt,
+    CheckStep, DanglingLeases, DropReason, DroppedKeys, History, KubernetesFacts, MemberCommand,
+    MovedAside, Placeholder, PlannedBump, PlannedExpiry, PlannedMember, PlannedRebuild, Rebuilt,
+    RestorePlan, RestoreReceipt,
 };
 pub use snapshot::{
     ExportReport, FileList, FileState, SavedFileReport, SignatureState, SnapshotFile, SnapshotList,

@@ -4,21 +4,19 @@ mod command;
 mod content;
 pub(super) mod like_etcdutl;
 mod render;
-pub(super) mod targets;
+mod targets;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::ArgGroup;
-use etcdr_operations::archive::{self, BuiltMoment};
-use etcdr_operations::kubeadm::Host;
+use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::resolve::{BuildOptions, Reference, Resolution};
 use etcdr_operations::restore::{self, Fallback, Opened, Planned};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
-use etcdr_schemas::report::{History, RestorePlan, RestoreReceipt};
+use etcdr_schemas::report::{History, RestorePlan};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, Revision, TargetVersion};
 use tokio::time::Instant;
 
@@ -260,7 +258,7 @@ impl Args {
         let data_dir = (!self.dry_run).then(|| self.targets.first_dir()).transpose()?;
         let options = BuildOptions {
             history: self.history(true),
-            file: &|| file_for(data_dir.as_deref()),
+            file: &|| scratch::file_near(data_dir.as_deref()),
             progress: &resolver.progress,
         };
         let began = Instant::now();
@@ -301,58 +299,4 @@ impl Args {
             ..RestoreOptions::new(command, cluster, self.targets.token()?, targets, context::now())
         })
     }
-}
-
-/// Restores the data directory of a kubeadm host in place, as a cluster of one member. `bump` is
-/// added to the revision instead of choosing one from the backups.
-pub(super) async fn in_place(
-    global: &Global,
-    reference: &Reference,
-    bump: Option<i64>,
-    host: &Host,
-    token: &str,
-    stop: &StopFlag,
-) -> Result<RestoreReceipt> {
-    // A half-deleted directory does not show whether etcd has its WAL elsewhere.
-    let wal_dir = host.wal_dir.clone().unwrap_or_else(|| host.data_dir.join("member/wal"));
-    let args = Args {
-        snapshot: None,
-        file: if let Reference::Path(path) = reference { Some(path.clone()) } else { None },
-        skip_hash_check: false,
-        bump_revision: bump.map_or(Bump::AUTO, Bump::By),
-        mark_compacted: bump.is_some(),
-        target_version: None,
-        dry_run: false,
-        replace: true,
-        fallback: false,
-        moment: MomentFlags::default(),
-        targets: TargetFlags {
-            data_dir: Some(host.data_dir.clone()),
-            all_members: None,
-            name: Some(host.name.clone()),
-            initial_cluster: Some(host.alone()),
-            initial_cluster_token: Some(token.to_owned()),
-            initial_advertise_peer_urls: Some(host.peer_urls.clone()),
-            wal_dir: Some(wal_dir),
-        },
-        content: ContentFlags::for_kubernetes(),
-        like_etcdutl: false,
-    };
-
-    let (planned, _database) = args.plan(global, reference, Vec::new()).await?;
-    let progress = progress::for_stderr(global.quiet);
-    Ok(planned.carry_out(Arc::new(context::now), progress, stop).await?)
-}
-
-/// A file for the database of a moment, on the disk that the data directory is on, or will be: what
-/// is written there need not be copied.
-fn file_for(data_dir: Option<&Path>) -> Result<OutFile, archive::Error> {
-    let Some(data_dir) = data_dir else { return scratch::temporary() };
-    let there = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
-    // The directory itself may be a disk of its own, and must stay empty for all who look.
-    if let Some(file) = OutFile::unseen(&there.join("moment"))? {
-        return Ok(file.with_write_behind()?);
-    }
-    let beside = if there == data_dir { there.parent() } else { Some(there) };
-    Ok(scratch::file_in(beside.unwrap_or(there))?.with_write_behind()?)
 }

@@ -1,10 +1,9 @@
 //! `etcdr timeline`: which moments can be restored.
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{archive, drill_reports, list};
-use etcdr_repository::{Repository, SnapshotName};
-use etcdr_schemas::report::{PeriodKind, SnapshotSummary, TimelinePeriod, TimelineReport};
+use etcdr_operations::{archive, drill_reports, timeline};
+use etcdr_repository::SnapshotName;
+use etcdr_schemas::report::{PeriodKind, TimelinePeriod, TimelineReport};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::failure::Result;
@@ -24,7 +23,7 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         note_newer_secondary(global).await;
         let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
-        let (mut periods, _) = periods(global, &repository).await?;
+        let (mut periods, _) = timeline::read(&global.settings, &repository, now).await?;
         let most = drill_reports::MOST;
         match drill_reports::of_cluster(&global.settings, &repository, cluster, most, now).await {
             Ok(drills) => archive::note_drills(&mut periods, &drills.history),
@@ -48,19 +47,6 @@ async fn note_newer_secondary(global: &Global) {
     let command = Subcommand::Timeline.args(["--repository"]).value(&name);
     let text = message![format!("the repository {name} has newer data: "), command];
     output::notices(&[NoticeKind::ReplicaNewest.with(text)], global.quiet);
-}
-
-/// What can be restored, by the time at which it begins, and the snapshots, the newest first.
-pub(super) async fn periods(
-    global: &Global,
-    repository: &Repository,
-) -> Result<(Vec<TimelinePeriod>, Vec<SnapshotSummary>)> {
-    let (cluster, memory) = (&global.cluster, Memory::of(&global.settings));
-    let keys = global.settings.drill_public_keys()?;
-    let listed = list::snapshots(repository, cluster, &memory, &keys, context::now()).await?;
-    let snapshots = listed.list.snapshots;
-    let histories = archive::survey(repository, cluster).await?;
-    Ok((archive::timeline(&snapshots, &histories), snapshots))
 }
 
 fn human(report: &TimelineReport) -> String {

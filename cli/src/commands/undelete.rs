@@ -79,10 +79,9 @@ impl Args {
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let host = Host::read(&[MANIFESTS.as_ref()]).ok().flatten();
-        // The manifest names a path in the container, which the host need not have.
-        let of_host = || host.as_ref()?.encryption_config().filter(|path| path.exists());
-        let encryption =
-            objects::encryption_config(self.encryption_config.as_deref().or_else(of_host))?;
+        let of_host = host.as_ref().and_then(Host::encryption_config_on_host);
+        let path = self.encryption_config.clone().or(of_host.filter(|path| path.exists()));
+        let encryption = objects::encryption_config(path.as_deref())?;
         let target = self.transfer.target()?;
         let (objects, code) = match &self.source {
             Some(source) => self.read(global, source, &encryption).await?,

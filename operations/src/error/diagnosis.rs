@@ -355,15 +355,12 @@ impl Diagnose for Error {
                 "Use the same version of etcdr on all nodes. If they do, somebody has forged the \
                  plan: delete its `plan.json` from the repository.",
             ),
-            Self::RecoveryRuns => permanent(Claimed, NOT_STOPPED, "Wait until it has ended."),
+            Self::Recover(error) => error.diagnosis(),
+            Self::RecoveryRuns => permanent(Claimed, NOT_STOPPED, "Wait for it to finish."),
             Self::OthersRun(_) => permanent(
                 NotCovered,
                 NOT_STOPPED,
-                message![
-                    "Run ",
-                    Subcommand::Recover.args(["--stop", "--yes"]),
-                    " on each of these hosts, then this command again."
-                ],
+                "Run this command without --yes. It prints the command for each host.",
             ),
             Self::RestoredAt(url) => permanent(
                 NotCovered,
@@ -377,56 +374,51 @@ impl Diagnose for Error {
             Self::OthersUnconfirmed(_) => permanent(
                 NotCovered,
                 NOT_STOPPED,
-                message![
-                    "Run ",
-                    Subcommand::Recover.args(["--stop", "--yes"]),
-                    " on each of these hosts. Where they cannot write to the repository, add \
-                     --others-stopped here. For a dead host, keep it switched off, and add \
-                     --give-up HOST."
-                ],
+                "An unreachable host may only be cut off. If you have stopped etcd on all of \
+                 them, add --others-stopped. For a lost host, add --give-up HOST and keep it \
+                 switched off.",
             ),
             Self::UnknownKeys(_) => permanent(
                 Key,
                 NOT_STOPPED,
                 message![
-                    "Put these keys into the file of --encryption-provider-config, or name another \
-                     moment. ",
+                    "Add these keys to the file of --encryption-provider-config, or choose another \
+                     source. ",
                     Subcommand::SnapshotExport.args(["NAME", "--files", "DIR"]),
-                    " has the file of then."
+                    " writes the file that was saved with a snapshot."
                 ],
             ),
             Self::NoRoom { .. } => {
-                permanent(Failed, NOT_STOPPED, "Make room on the disk of the data directory.")
+                permanent(Failed, NOT_STOPPED, "Free up space on the disk of the data directory.")
             }
             Self::MissingFile(_) | Self::NothingToUndo => permanent(
                 NotCovered,
                 NOT_STOPPED,
-                message![Subcommand::Recover, " says what can be done."],
+                message!["Run ", Subcommand::Recover, " to see what can be done."],
             ),
             Self::HostFile { .. } | Self::HostWrite(_) => {
-                permanent(Failed, MOVED_ASIDE, "Mend that, and run the command again: it goes on.")
+                permanent(Failed, MOVED_ASIDE, "Fix the file, then run the command again.")
             }
             Self::OtherManifest => permanent(
                 Failed,
                 MOVED_ASIDE,
-                "Restore by hand: docs/how-to/restore-kubernetes.md.",
+                "Restore manually: docs/how-to/restore-kubernetes.md.",
             ),
             Self::StillRuns { .. } | Self::PodSilent { .. } => permanent(
                 Failed,
                 MOVED_ASIDE,
-                "Look at the kubelet (`journalctl -u kubelet`) and at the log in /var/log/pods, \
-                 then run the command again: it goes on.",
+                "Check `journalctl -u kubelet` and the pod's log in /var/log/pods. Then run the \
+                 command again to continue.",
             ),
             Self::Join { .. } => permanent(
                 Failed,
                 MOVED_ASIDE,
-                "Is the first host restored, and does it answer there? Then run the command \
-                 again: it goes on.",
+                "Check the URL and that etcd is serving there, then run the command again.",
             ),
             Self::OtherData { .. } => permanent(
                 Failed,
                 MOVED_ASIDE,
-                "Stop: find out which data directory etcd uses. The API server is still stopped.",
+                "Find out which data directory etcd uses. The API server is still stopped.",
             ),
         }
     }
@@ -472,8 +464,8 @@ const NOTHING_LEFT: &str = "A drill changes neither the repository nor the live 
 const COPY_GONE: &str = "Neither the repository nor the live cluster was changed, and the copy is \
     gone.";
 const NOT_STARTED: &str = "Nothing was changed, and no etcd was started.";
-const NOT_STOPPED: &str = "This command has stopped nothing, and replaced nothing.";
-const MOVED_ASIDE: &str = "Nothing is deleted: what was replaced lies beside it.";
+const NOT_STOPPED: &str = "Nothing was stopped or replaced.";
+const MOVED_ASIDE: &str = "Nothing was deleted: any replaced data is next to the new data.";
 
 fn list_files() -> Message {
     message![Subcommand::SnapshotList, " shows the files, and the id of each."]

@@ -294,6 +294,22 @@ impl Others {
         self.members.iter().find(same).map(|member| member.id)
     }
 
+    /// Returns the member that has the peer URLs of `own`.
+    pub(crate) fn member_at(&self, own: &Returning) -> Option<&Member> {
+        self.members.iter().find(|member| {
+            let mut urls = member.peer_urls.clone();
+            urls.sort();
+            urls == own.peer_urls
+        })
+    }
+
+    /// Returns the step that will follow once the member `own.lost` has been stopped.
+    pub(crate) fn next_once_stopped(&self, own: &Returning) -> Result<Step, Obstacle> {
+        let mut serving = self.serving.clone();
+        serving.retain(|id| Some(*id) != own.lost);
+        next_step(own, self.cluster_id, &self.members, &serving)
+    }
+
     /// Their cluster.
     #[must_use]
     pub const fn cluster_id(&self) -> ClusterId {

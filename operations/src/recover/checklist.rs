@@ -1,23 +1,19 @@
-//! Asks the API server of a restored cluster what needs a person: objects are as they were then,
-//! and the machines, volumes and services that they name are as they are now.
-
-use std::fs;
-use std::path::Path;
-use std::time::Duration;
+//! Asks the API server of a restored cluster what needs attention. Its objects are from the
+//! recovery point, but the machines, volumes and services that they refer to have moved on.
 
 use etcdr_repository::BoxError;
 use serde_json::Value;
 
+use super::api_server::ApiServer;
+use super::findings::first_few;
 use crate::kubeadm::Host;
 
-/// Upper bound of an answer, in bytes.
-const MAX_ANSWER: usize = 32 << 20;
-/// Objects of a kind that are looked at.
+/// The number of objects of a kind that are checked.
 const MAX_OBJECTS: usize = 500;
 
 struct Check {
     path: &'static str,
-    /// Whether an object needs a look, on the host of this name.
+    /// Whether an object needs attention, given the name of this host.
     applies: fn(&Value, &str) -> bool,
     advice: &'static str,
 }
@@ -26,32 +22,32 @@ const CHECKS: [Check; 6] = [
     Check {
         path: "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations",
         applies: refuses_when_down,
-        advice: "check that the pods of these validating webhooks run, or writes are refused",
+        advice: "Check that these validating webhooks are running, or writes will fail",
     },
     Check {
         path: "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations",
         applies: refuses_when_down,
-        advice: "check that the pods of these mutating webhooks run, or writes are refused",
+        advice: "Check that these mutating webhooks are running, or writes will fail",
     },
     Check {
         path: "/api/v1/nodes",
         applies: |node, host| node["metadata"]["name"] != host,
-        advice: "restart the kubelet of the other nodes, and delete those whose machine is gone",
+        advice: "Restart the kubelet on nodes that do not rejoin etcd, and delete lost nodes",
     },
     Check {
         path: "/apis/apiregistration.k8s.io/v1/apiservices",
         applies: |api, _| items(&api["status"]["conditions"]).any(|one| one["status"] == "False"),
-        advice: "look at these aggregated APIs, which are not available",
+        advice: "Check these aggregated APIs, which are unavailable",
     },
     Check {
         path: "/api/v1/persistentvolumes",
         applies: |_, _| true,
-        advice: "compare the volumes with those that your provider has now",
+        advice: "Compare these volumes with those that your provider has now",
     },
     Check {
         path: "/api/v1/services",
         applies: |service, _| service["spec"]["type"] == "LoadBalancer",
-        advice: "compare the load balancers with those that your provider has now",
+        advice: "Compare these load balancers with those that your provider has now",
     },
 ];
 
@@ -67,49 +63,31 @@ impl Check {
     fn finding(&self, list: &Value, host: &str) -> Option<String> {
         let found = items(&list["items"]).filter(|object| (self.applies)(object, host));
         let names: Vec<_> = found.filter_map(|one| one["metadata"]["name"].as_str()).collect();
-        let mut shown = super::some_of(&names);
+        let mut shown = first_few(&names);
         if list["metadata"]["continue"].as_str().is_some_and(|more| !more.is_empty()) {
-            shown += &format!(" (only {MAX_OBJECTS} were looked at)");
+            shown += &format!(" (only {MAX_OBJECTS} were checked)");
         }
         (!shown.is_empty()).then(|| format!("{}: {shown}", self.advice))
     }
 }
 
-/// Returns what a person has to do, a sentence each.
-pub async fn checklist(host: &Host) -> Vec<String> {
-    run(host).await.unwrap_or_else(|error| {
-        let receipt = format!("{}.etcdr-receipt.txt", host.data_dir.display());
-        vec![format!("go through the checklist in {receipt}, which could not be run: {error}")]
-    })
+/// Returns what the operator has to do, one sentence each.
+pub(super) async fn run(host: &Host, api_server: &ApiServer) -> Vec<String> {
+    findings(host, api_server).await.unwrap_or_else(|error| vec![manual_checklist(host, &error)])
 }
 
-async fn run(host: &Host) -> Result<Vec<String>, BoxError> {
-    let Some((url, authority)) = host.api_url() else { return Ok(Vec::new()) };
-    let (client, mut found) = (client(host, &authority)?, Vec::new());
+pub(super) fn manual_checklist(host: &Host, error: &BoxError) -> String {
+    let receipt = format!("{}.etcdr-receipt.txt", host.data_dir.display());
+    format!("Go through the checklist in {receipt}, which could not be run: {error}")
+}
+
+async fn findings(host: &Host, api_server: &ApiServer) -> Result<Vec<String>, BoxError> {
+    let mut found = Vec::new();
     for check in &CHECKS {
-        let request = client.get(format!("{url}{}?limit={MAX_OBJECTS}", check.path));
-        let (mut answer, mut body) = (request.send().await?.error_for_status()?, Vec::new());
-        while let Some(chunk) = answer.chunk().await? {
-            body.extend_from_slice(&chunk);
-            if body.len() > MAX_ANSWER {
-                return Err(format!("the answer for {} is too long", check.path).into());
-            }
-        }
+        let body = api_server.get(&format!("{}?limit={MAX_OBJECTS}", check.path)).await?;
         found.extend(check.finding(&serde_json::from_slice(&body)?, &host.name));
     }
     Ok(found)
-}
-
-/// A client of the API server, with the certificate that kubeadm gives it for the kubelets: an API
-/// server may refuse anonymous requests.
-pub(super) fn client(host: &Host, authority: &Path) -> Result<reqwest::Client, BoxError> {
-    let authorities = reqwest::Certificate::from_pem_bundle(&fs::read(authority)?)?;
-    let mut client = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(5));
-    let read = |flag| fs::read(host.api_server.as_ref()?.flag(flag)?).ok();
-    if let Some(pair) = read("kubelet-client-certificate").zip(read("kubelet-client-key")) {
-        client = client.identity(reqwest::Identity::from_pem(&[pair.0, pair.1].join(&b'\n'))?);
-    }
-    Ok(client.tls_certs_only(authorities).build()?)
 }
 
 #[cfg(test)]

@@ -1,204 +1,256 @@
-//! The members of the cluster: who answers, and who has declared that it stopped. Two clusters must
-//! never live at once. The declarations are those of [`crate::member::recover`].
+//! Finds the members of the cluster, and the state of each.
 
-use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_node::{Client, ConnectOptions};
-use etcdr_schemas::manifest::{Alarm, Manifest, Member};
-use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT};
-use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision};
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use etcdr_node::{Client, ConnectOptions, Error as NodeError};
+use etcdr_restore_engine::kubernetes::Metadata;
+use etcdr_schemas::manifest::{Alarm, Member};
+use etcdr_schemas::pb::etcd::RangeRequest;
+use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 use futures_util::future::join_all;
+use reqwest::Url;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
-use super::Error;
-use crate::kubeadm::Host;
-use crate::settings::Settings;
+/// The UID of this namespace identifies a Kubernetes cluster. etcd's cluster ID does not: a host
+/// that loses its data bootstraps an empty cluster with the same ID.
+pub(super) const KUBE_SYSTEM: &str = "/registry/namespaces/kube-system";
 
-/// How long a declaration counts: the host may have been started by hand since.
-const VALID_FOR: TimeDelta = TimeDelta::hours(12);
-/// Most members that are asked.
 const MAX_MEMBERS: usize = 32;
+const TCP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What a member says.
+/// What a member reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// Its cluster.
-    pub cluster_id: ClusterId,
-    /// Its id.
-    pub member_id: MemberId,
-    /// The revision that its cluster agrees on; `None` without a quorum.
-    pub revision: Option<Revision>,
-    /// What its cluster has raised.
-    pub alarms: Vec<Alarm>,
-    /// The members that it knows.
-    pub members: Vec<Member>,
+pub(super) struct MemberStatus {
+    pub(super) cluster_id: ClusterId,
+    pub(super) member_id: MemberId,
+    pub(super) revision: Revision,
+    pub(super) raft_term: Term,
+    pub(super) raft_index: RaftIndex,
+    /// The UID of `kube-system`.
+    pub(super) cluster_uid: Option<String>,
+    pub(super) alarms: Vec<Alarm>,
+    pub(super) members: Vec<Member>,
 }
 
-/// The members as etcd and a snapshot list them: one that lost its data may have begun a cluster of
-/// its own, while the others go on.
-#[derive(Debug, Clone)]
-pub struct Members {
-    /// What the member of this host says, or why it does not answer.
-    pub own: Result<Answer, String>,
-    /// The others, with the answer of each that runs.
-    pub others: Vec<(Member, Option<Answer>)>,
-    /// The cluster, and this host's member in it.
-    ids: (Option<ClusterId>, Option<Member>),
+/// The state of a member. Only the last two suggest that it is down.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum MemberState {
+    /// It serves linearizable reads.
+    Serving(MemberStatus),
+    /// It responds, but has no quorum.
+    NoQuorum(MemberStatus),
+    /// Its port is open, but requests time out. etcd does this until it first reaches a quorum.
+    NotReady,
+    /// Its port is open, but it cannot be queried, for example without a client certificate.
+    Unqueryable(String),
+    /// Its host is up, and refuses the connection.
+    Refused,
+    /// Its host is down, or on the other side of a partition.
+    Unreachable,
 }
 
-impl Members {
-    /// Asks the member of this host, and all others.
-    pub async fn ask(
-        connect: &ConnectOptions,
-        host: Option<&Host>,
-        snapshot: Option<&Manifest>,
-    ) -> Self {
-        let name = host.map(|host| &host.name);
-        let listed =
-            snapshot.map(|snapshot| snapshot.members.clone()).filter(|all| !all.is_empty());
-        let listed = listed.or_else(|| host.map(Host::members)).unwrap_or_default();
-        let own = ask(connect).await.map_err(|error| error.to_string());
-        let answer = own.as_ref().ok();
-        let mut all = answer.map(|own| own.members.clone()).unwrap_or_default();
-        for member in listed.into_iter().take(MAX_MEMBERS) {
-            if all.iter().all(|known| known.name != member.name) {
-                all.push(member);
-            }
+impl MemberState {
+    pub(super) const fn status(&self) -> Option<&MemberStatus> {
+        match self {
+            Self::Serving(status) | Self::NoQuorum(status) => Some(status),
+            _ => None,
         }
-        let own_id = answer.map(|own| own.member_id);
-        let (here, mut others): (Vec<_>, Vec<_>) = all
-            .into_iter()
-            .partition(|member| Some(&member.name) == name || Some(member.id) == own_id);
-        // One without a name has never started.
-        others.retain(|member| !member.name.is_empty());
-        let others = join_all(others.into_iter().take(MAX_MEMBERS).map(|member| async move {
-            let Some(url) = member.client_urls.first() else { return (member, None) };
-            // This host may have taken over the address of a dead one.
-            let answer = ask(&connect.at(url)).await.ok();
-            (member, answer.filter(|answer| Some(answer.member_id) != own_id))
-        }));
-        let cluster_id = snapshot.and_then(|snapshot| snapshot.cluster_id);
-        let ids = (cluster_id.or(answer.map(|own| own.cluster_id)), here.into_iter().next());
-        Self { others: others.await, own, ids }
     }
 
-    /// Where another member serves all that the cluster is known to have had.
-    #[must_use]
-    pub fn serving_at(&self, known: Option<Revision>) -> Option<&str> {
-        self.others.iter().find_map(|(member, answer)| {
-            let revision = answer.as_ref()?.revision?;
-            member.client_urls.first().filter(|_| Some(revision) >= known).map(String::as_str)
-        })
+    pub(super) const fn serving(&self) -> Option<&MemberStatus> {
+        if let Self::Serving(status) = self { Some(status) } else { None }
     }
 
-    /// Whether a member answers for another cluster than that of this host.
-    #[must_use]
-    pub fn are_split(&self) -> bool {
-        let mut answers = self.others.iter().filter_map(|(_, answer)| answer.as_ref());
-        self.own.as_ref().is_ok_and(|own| answers.any(|other| other.cluster_id != own.cluster_id))
+    /// Returns whether a process is listening on the member's port.
+    pub(super) const fn is_running(&self) -> bool {
+        !matches!(self, Self::Refused | Self::Unreachable)
     }
 
-    /// Checks that no member answers for another cluster than `own`, that of this host's data.
-    ///
-    /// # Errors
-    /// [`Error::RestoredAt`].
-    pub fn check_same_cluster(&self, own: Option<ClusterId>) -> Result<(), Error> {
-        let other = self.others.iter().find_map(|(member, answer)| {
-            let differs = answer.as_ref()?.cluster_id != own?;
-            member.client_urls.first().filter(|_| differs)
-        });
-        other.map_or(Ok(()), |url| Err(Error::RestoredAt(url.clone())))
+    /// Returns the stable code for reports.
+    pub(super) const fn code(&self) -> &'static str {
+        match self {
+            Self::Serving(_) => "serving",
+            Self::NoQuorum(_) => "no_quorum",
+            Self::NotReady => "not_ready",
+            Self::Unqueryable(_) => "unqueryable",
+            Self::Refused => "refused",
+            Self::Unreachable => "unreachable",
+        }
     }
 
-    /// Declares in the repository that the etcd of this host has stopped. `false` where it is in no
-    /// list of members, or nobody would believe it.
-    ///
-    /// # Errors
-    /// When the repository cannot be written.
-    pub async fn declare_stopped(
-        &self,
-        settings: &Settings,
-        now: DateTime<Utc>,
-    ) -> Result<bool, Error> {
-        let (Some(cluster_id), Some(own)) = &self.ids else { return Ok(false) };
-        // An earlier declaration stays where nothing may be deleted: it is checked below.
-        let _ = self.withdraw(settings).await;
-        let others = self.others.iter().map(|(member, _)| member);
-        let loss = LossDeclaration {
-            format: RECOVERY_FORMAT,
-            cluster_id: *cluster_id,
-            member_id: own.id,
-            members: others.chain([own]).cloned().collect(),
-            raft_index: RaftIndex::default(),
-            repository_id: None,
-            why: "its etcd was stopped for a recovery".to_owned(),
-            declared_at: now,
+    /// Returns a predicate for a sentence about the member.
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Serving(_) => "is serving".to_owned(),
+            Self::NoQuorum(_) => "is running without quorum".to_owned(),
+            Self::NotReady => "is running, but not serving requests".to_owned(),
+            Self::Unqueryable(reason) => format!("is running, but cannot be queried: {reason}"),
+            Self::Refused => "is not running (connection refused)".to_owned(),
+            Self::Unreachable => "is unreachable".to_owned(),
+        }
+    }
+}
+
+/// A member on another host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Peer {
+    pub(super) member: Member,
+    pub(super) state: MemberState,
+    /// Whether it has left the cluster, as a restore makes every other member do.
+    pub(super) is_former: bool,
+}
+
+impl Peer {
+    pub(super) fn url(&self) -> &str {
+        self.member.client_urls.first().map_or("", String::as_str)
+    }
+}
+
+/// Returns whether two entries of member lists refer to the same host. Names do not show
+/// that, because a clone at other addresses may use the same ones.
+pub(super) fn is_same_host(first: &Member, second: &Member) -> bool {
+    first.peer_urls.iter().any(|url| second.peer_urls.contains(url))
+}
+
+/// Merges member lists. For each host, the first entry applies.
+pub(super) fn merge(listed: impl IntoIterator<Item = Member>) -> Vec<Member> {
+    let mut merged: Vec<Member> = Vec::new();
+    // A member without a name has never started.
+    for member in listed.into_iter().filter(|member| !member.name.is_empty()) {
+        if merged.len() < MAX_MEMBERS && !merged.iter().any(|known| is_same_host(known, &member)) {
+            merged.push(member);
+        }
+    }
+    merged
+}
+
+/// Queries all of `members` at once.
+pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) -> Vec<Peer> {
+    let query_peer = async |member: Member| {
+        let state = match member.client_urls.first() {
+            Some(url) => query(&connect.at(url)).await,
+            None => MemberState::Unreachable,
         };
-        let (repository, key) = (settings.open().await?, settings.signing_key()?);
-        if key.is_none() && repository.checks_signatures() {
-            return Ok(false);
-        }
-        repository.declare_loss(&settings.config.cluster, &loss, key.as_ref()).await?;
-        Ok(self.declared(settings, now).await?.contains(&own.id))
+        Peer { member, state, is_former: false }
+    };
+    join_all(members.into_iter().map(query_peer)).await
+}
+
+/// Determines the state of one member.
+pub(super) async fn query(connect: &ConnectOptions) -> MemberState {
+    // Without certificates the client fails before it connects, so the port is tried separately.
+    if let Some(state) = closed_port(&connect.endpoint).await {
+        return state;
     }
 
-    /// Takes the declaration of this host back.
-    ///
-    /// # Errors
-    /// When it cannot be deleted.
-    pub async fn withdraw(&self, settings: &Settings) -> Result<(), Error> {
-        let (Some(cluster_id), Some(own)) = &self.ids else { return Ok(()) };
-        let repository = settings.open().await?;
-        Ok(repository.withdraw_loss(&settings.config.cluster, *cluster_id, own.id).await?)
-    }
-
-    /// The members that have declared lately that they stopped.
-    ///
-    /// # Errors
-    /// When the repository cannot be read.
-    pub async fn declared(
-        &self,
-        settings: &Settings,
-        now: DateTime<Utc>,
-    ) -> Result<Vec<MemberId>, Error> {
-        let (Some(cluster_id), _) = self.ids else { return Ok(Vec::new()) };
-        let losses = settings.open().await?.losses(&settings.config.cluster, cluster_id).await?;
-        let valid = losses.iter().filter(|loss| (now - loss.declared_at).abs() < VALID_FOR);
-        Ok(valid.map(|loss| loss.member_id).collect())
-    }
-
-    /// Checks that no other member runs. Nobody's word counts for one that answers.
-    ///
-    /// # Errors
-    /// [`Error::OthersRun`], [`Error::OthersUnconfirmed`].
-    pub fn check_stopped(&self, is_confirmed: impl Fn(&Member) -> bool) -> Result<(), Error> {
-        let (mut running, mut unconfirmed) = (Vec::new(), Vec::new());
-        for (member, answer) in &self.others {
-            if answer.is_some() {
-                running.push(member.name.clone());
-            } else if !is_confirmed(member) {
-                unconfirmed.push(member.name.clone());
-            }
+    match read_status(connect).await {
+        Ok(state) => state,
+        Err(NodeError::Timeout { .. } | NodeError::Unavailable { .. }) => MemberState::NotReady,
+        Err(NodeError::Connect { .. }) if connect.endpoint.starts_with("unix") => {
+            MemberState::Refused
         }
-        running.sort();
-        unconfirmed.sort();
-        if !running.is_empty() {
-            return Err(Error::OthersRun(running));
-        }
-        if unconfirmed.is_empty() { Ok(()) } else { Err(Error::OthersUnconfirmed(unconfirmed)) }
+        // An etcd in a crash loop may have exited meanwhile.
+        Err(error) => closed_port(&connect.endpoint)
+            .await
+            .unwrap_or_else(|| MemberState::Unqueryable(error.to_string())),
     }
 }
 
-async fn ask(connect: &ConnectOptions) -> Result<Answer, etcdr_node::Error> {
+/// Returns the state of a member whose TCP port does not accept connections.
+async fn closed_port(endpoint: &str) -> Option<MemberState> {
+    if endpoint.starts_with("unix") {
+        return None;
+    }
+    let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
+    let url = Url::parse(&format!("tcp://{address}")).ok()?;
+    let address = format!("{}:{}", url.host_str()?, url.port()?);
+
+    match timeout(TCP_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Ok(_)) => None,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+            Some(MemberState::Refused)
+        }
+        Ok(Err(_)) | Err(_) => Some(MemberState::Unreachable),
+    }
+}
+
+async fn read_status(connect: &ConnectOptions) -> Result<MemberState, NodeError> {
     let client = Client::connect(connect).await?;
-    let status = client.status().await?;
-    let (mut revision, mut alarms) = (None, Vec::new());
-    // A member that has just lost the others still names the last leader.
-    if status.leader.is_some() {
-        revision = client.current_revision().await.ok();
+    let reply = client.status().await?;
+    // A member that has just lost quorum still names its last leader.
+    let agreed_revision =
+        if reply.leader.is_some() { client.current_revision().await.ok() } else { None };
+
+    let status = MemberStatus {
+        cluster_id: reply.cluster_id,
+        member_id: reply.member_id,
+        revision: agreed_revision.unwrap_or(reply.revision),
+        raft_term: reply.raft_term,
+        raft_index: reply.raft_index,
+        cluster_uid: cluster_uid(&client).await,
+        alarms: reply.errors.iter().filter_map(|error| parse_alarm(error)).collect(),
+        members: client.member_list(false).await.unwrap_or_default(),
+    };
+    Ok(match agreed_revision {
+        Some(_) => MemberState::Serving(status),
+        None => MemberState::NoQuorum(status),
+    })
+}
+
+async fn cluster_uid(client: &Client) -> Option<String> {
+    let key = KUBE_SYSTEM.as_bytes().into();
+    let request = RangeRequest { key, serializable: true, ..RangeRequest::default() };
+    uid_of(&client.range(request).await.ok()?.kvs.first()?.value)
+}
+
+/// Returns the UID of a stored Kubernetes object, unless it is encrypted.
+pub(super) fn uid_of(value: &[u8]) -> Option<String> {
+    Some(Metadata::of(value).uid).filter(|uid| !uid.is_empty())
+}
+
+/// Parses `memberID:7 alarm:CORRUPT` from a member's status. Unlike the alarm list, the status is
+/// available without quorum.
+fn parse_alarm(error: &str) -> Option<Alarm> {
+    let field = |name: &str| error.split_whitespace().find_map(|word| word.strip_prefix(name));
+    let member_id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
+    Some(Alarm { member_id: MemberId(member_id), kind: field("alarm:")?.to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_port_that_is_open_never_counts_as_stopped() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut connect =
+            ConnectOptions::new(format!("https://{}", listener.local_addr().unwrap()));
+        connect.dial_timeout = Duration::from_millis(200);
+        connect.cacert = Some("/no/such/ca.crt".into());
+        assert_eq!(query(&connect).await.code(), "unqueryable");
+
+        let mut plain = ConnectOptions::new(connect.endpoint.replace("https", "http"));
+        (plain.dial_timeout, plain.command_timeout) = (connect.dial_timeout, connect.dial_timeout);
+        assert_eq!(query(&plain).await.code(), "not_ready");
+
+        // Nothing listens on port 1.
+        assert_eq!(query(&connect.at("https://127.0.0.1:1")).await.code(), "refused");
     }
-    if revision.is_some() {
-        alarms = client.alarms().await.unwrap_or_default();
+
+    #[test]
+    fn alarms_are_read_from_the_status() {
+        let rows = [
+            ("memberID:7 alarm:NOSPACE ", Some((7, "NOSPACE"))),
+            ("alarm:CORRUPT", Some((0, "CORRUPT"))),
+            ("etcdserver: no leader", None),
+        ];
+        for (error, expected) in rows {
+            let alarm = parse_alarm(error);
+            assert_eq!(alarm.as_ref().map(|alarm| (alarm.member_id.0, &*alarm.kind)), expected);
+        }
     }
-    let members = client.member_list(false).await.unwrap_or_default();
-    let (cluster_id, member_id) = (status.cluster_id, status.member_id);
-    Ok(Answer { cluster_id, member_id, revision, alarms, members })
 }

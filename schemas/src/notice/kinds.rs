@@ -225,12 +225,18 @@ notice_kinds! {
     PruneObjectsKept = "prune.objects_kept", Warning;
     /// The deletion log is not signed.
     PruneUnsigned = "prune.unsigned", Warning;
+    /// The change archive was not protected from the compaction.
+    RecoverArchiveIgnored = "recover.archive_ignored", Warning;
     /// An abandoned host must stay off the network.
     RecoverFenceHost = "recover.fence_host", Warning;
+    /// A check failed that would also block the recovery.
+    RecoverPreflightFailed = "recover.preflight_failed", Warning;
     /// This host may still be recorded as stopped.
     RecoverResumeNotRecorded = "recover.resume_not_recorded", Warning;
     /// The current data could not be saved before the restore.
     RecoverSaveFailed = "recover.save_failed", Warning;
+    /// The newest source is corrupt, so an older one is used.
+    RecoverSourceSkipped = "recover.source_skipped", Warning;
     /// The stop of this host could not be recorded in the repository.
     RecoverStopNotRecorded = "recover.stop_not_recorded", Note;
     /// The list of stopped hosts cannot be read.

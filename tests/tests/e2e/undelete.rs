@@ -117,7 +117,7 @@ fn what_could_not_live_there_is_refused() {
 }
 
 /// `{}` by `openssl enc -aes-128-cbc`, with the key `0123456789abcdef`.
-const SEALED: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxx\
+pub(crate) const SEALED: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxx\
     \xc9\xa9\x92\xb1\x07\x94\x0e\x63\xf1\x68\x9e\x1a\x8c\xbd\x95\x8a";
 /// The same of an object with a deletion timestamp.
 const SEALED_AND_MARKED: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxx\

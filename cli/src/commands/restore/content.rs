@@ -65,11 +65,6 @@ enum HistoryArg {
 }
 
 impl ContentFlags {
-    /// Returns the flags of `--kubernetes`.
-    pub(super) fn for_kubernetes() -> Self {
-        Self { kubernetes: true, ..Self::default() }
-    }
-
     /// What was typed; `history` counts where nothing was said of it.
     pub(super) fn selection(&self, history: History) -> Selection {
         Selection {

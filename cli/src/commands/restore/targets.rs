@@ -1,8 +1,8 @@
 //! Which members a restore writes, and where: from the flags to the engine's types.
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 
+use etcdr_operations::this_host;
 use etcdr_restore_engine::facts::FormerMember;
 use etcdr_restore_engine::membership::{self, InitialCluster};
 use etcdr_restore_engine::plan::Target;
@@ -118,7 +118,10 @@ impl TargetFlags {
         let named = |member: &&FormerMember| {
             !member.name.is_empty() && self.name.as_ref().is_none_or(|name| *name == member.name)
         };
-        let here = |member: &&FormerMember| member.peer_urls.iter().any(|url| is_of_this_host(url));
+        let host_name = machine_name();
+        let here = |member: &&FormerMember| {
+            member.peer_urls.iter().any(|url| this_host::has_url(&host_name, url))
+        };
         let mut found = former.iter().filter(named).filter(here);
         found.next().filter(|_| found.next().is_none()).cloned()
     }
@@ -166,27 +169,6 @@ fn alone(member: &FormerMember) -> String {
     let pairs: Vec<_> =
         member.peer_urls.iter().map(|url| format!("{}={url}", member.name)).collect();
     pairs.join(",")
-}
-
-/// Whether the host of a URL is this machine: its name, or an address that it has.
-pub(in crate::commands) fn is_of_this_host(url: &str) -> bool {
-    let host = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let host = host.rsplit_once(':').map_or(host, |(host, _)| host).trim_matches(['[', ']']);
-    match host.parse::<IpAddr>() {
-        Ok(address) => has_address(address),
-        Err(_) => {
-            let own = machine_name();
-            host == "localhost" || host == own || host.split('.').next() == Some(own.as_str())
-        }
-    }
-}
-
-/// Whether this machine has an address: nobody else's can be bound, unless the system lets any.
-fn has_address(address: IpAddr) -> bool {
-    /// An address for documents, which no machine has.
-    const NOBODYS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-    let binds = |address: IpAddr| UdpSocket::bind((address, 0)).is_ok();
-    binds(address) && !binds(NOBODYS)
 }
 
 fn all(root: &std::path::Path, cluster: &InitialCluster) -> Vec<Target> {

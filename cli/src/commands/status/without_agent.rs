@@ -4,12 +4,12 @@
 use etcdr_agent::pages::format::{moment, relative};
 use etcdr_operations::maintenance::{Members, Probe, quorum_of};
 use etcdr_operations::settings::Settings;
+use etcdr_operations::timeline;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::EtcdConfig;
 use etcdr_schemas::manifest::{Alarm, Encryption};
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
-use crate::commands::timeline::periods;
 use crate::context;
 use crate::failure::Result;
 use crate::options::Global;
@@ -20,7 +20,7 @@ pub(super) async fn notes(global: &Global) -> Result<Vec<Notice>> {
     let selected = Lookup::new(global, MomentFlags::default()).select(&SnapshotName::now()).await?;
     let global = &selected.global;
     let (repository, cluster, now) = (global.open().await?, &global.cluster, context::now());
-    let (periods, snapshots) = periods(global, &repository).await?;
+    let (periods, snapshots) = timeline::read(&global.settings, &repository, now).await?;
     let Some(until) = periods.last().map(|last| last.to) else {
         return Ok(vec![
             NoticeKind::StatusNoRecoveryPoint

@@ -68,10 +68,22 @@ impl EncryptionConfig {
     /// # Errors
     /// When it cannot be read, or is no such configuration.
     pub fn read(path: &Path) -> io::Result<Self> {
-        let text = io::read_to_string(File::open(path)?.take(MAX_FILE))?;
+        Self::parse(&io::read_to_string(File::open(path)?.take(MAX_FILE))?)
+    }
+
+    pub(crate) fn parse(text: &str) -> io::Result<Self> {
         // The parser's own message would quote lines with keys.
-        serde_saphyr::from_str(&text)
-            .map_err(|_| io::Error::other("it is no EncryptionConfiguration"))
+        serde_saphyr::from_str(text)
+            .map_err(|_| io::Error::other("it is not an EncryptionConfiguration"))
+    }
+
+    /// Returns whether any provider has a key or a KMS plugin with this name.
+    pub(crate) fn has_key_named(&self, name: &str) -> bool {
+        self.resources.iter().flat_map(|rule| &rule.providers).any(|provider| {
+            let lists = [&provider.aescbc, &provider.aesgcm, &provider.secretbox];
+            let mut keys = lists.into_iter().flatten().flat_map(|list| &list.keys);
+            keys.any(|key| key.name == name) || provider.kms.iter().any(|kms| kms.name == name)
+        })
     }
 
     /// The value as the API server reads it; `None` where it cannot. A value of a KMS plugin that

@@ -1,0 +1,398 @@
+//! Reads and edits a static pod manifest.
+//!
+//! A manifest is a Pod in YAML or JSON. Its flags name paths inside the container, which volume
+//! mounts map to the host.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use etcdr_repository::{FileContent, HostFile};
+use serde_json::Value;
+
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+/// Limits what `$(VARIABLE)` references can expand to.
+const MAX_WORD_BYTES: usize = 64 << 10;
+/// The names of kubeadm's containers, which are also the names of their executables.
+const PROGRAMS: [&str; 4] = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
+
+/// The manifest of a static pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StaticPod {
+    text: String,
+    document: Value,
+    /// The JSON pointer to the main container.
+    container: String,
+    /// The command and its arguments, with variables expanded.
+    words: Vec<String>,
+    /// The flags from the environment, followed by those from the command line.
+    flags: Vec<(String, String)>,
+}
+
+impl StaticPod {
+    /// Reads a manifest. Returns `None` if the file does not exist.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, and with [`io::ErrorKind::InvalidData`] if it is neither
+    /// YAML nor JSON.
+    pub fn read(path: &Path) -> io::Result<Option<Self>> {
+        let file = match File::open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        let text = io::read_to_string(file.take(MAX_MANIFEST_BYTES))?;
+
+        let invalid = format!("{} is not valid YAML or JSON", path.display());
+        Self::parse(&text).map(Some).ok_or(io::Error::new(io::ErrorKind::InvalidData, invalid))
+    }
+
+    /// Parses a manifest that was saved with a snapshot.
+    pub(crate) fn saved(file: &HostFile) -> Option<Self> {
+        let FileContent::Bytes(bytes) = &file.content else { return None };
+        Self::parse(str::from_utf8(bytes).ok()?)
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let source = text.trim_start_matches('\u{feff}');
+        let document: Value =
+            serde_json::from_str(source).ok().or_else(|| serde_saphyr::from_str(source).ok())?;
+        let pointer = main_container(&document);
+        let container = document.pointer(&pointer).unwrap_or(&Value::Null);
+
+        let variables: Vec<_> = items(&container["env"])
+            .filter_map(|entry| Some((entry["name"].as_str()?, entry["value"].as_str()?)))
+            .collect();
+        let words: Vec<_> = command(container).map(|word| expand(word, &variables)).collect();
+        let from_environment = variables.iter().filter_map(|(name, value)| {
+            let flag = name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-");
+            Some((flag, expand(value, &variables)))
+        });
+        let flags = from_environment.chain(flags_in(&words)).collect();
+
+        Some(Self { text: text.to_owned(), document, container: pointer, words, flags })
+    }
+
+    /// Returns the text of the manifest.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns the value of a flag, or of its `ETCD_*` variable. The last occurrence applies.
+    #[must_use]
+    pub fn flag(&self, name: &str) -> Option<&str> {
+        self.flags.iter().rfind(|(found, _)| found == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the arguments that the container's process is started with.
+    pub(crate) fn arguments(&self) -> Vec<String> {
+        self.words.iter().skip(1).cloned().collect()
+    }
+
+    /// Returns the name of the pod.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.document["metadata"]["name"].as_str()
+    }
+
+    /// Maps a path in the container to the host. Returns `None` unless it is on a `hostPath`
+    /// volume. A container without any mounts is taken to see the host's file system.
+    pub(crate) fn host_path(&self, path: &Path) -> Option<PathBuf> {
+        let container = self.document.pointer(&self.container).unwrap_or(&Value::Null);
+        let mounts = &container["volumeMounts"];
+        if items(mounts).next().is_none() {
+            return path.is_absolute().then(|| path.to_owned());
+        }
+
+        let containing = items(mounts).filter_map(|mount| {
+            Some((mount, path.strip_prefix(mount["mountPath"].as_str()?).ok()?))
+        });
+        let (mount, rest) = containing.min_by_key(|(_, rest)| rest.components().count())?;
+        if mount.get("subPathExpr").is_some() {
+            return None;
+        }
+
+        let volume = self.volumes().find(|volume| volume["name"] == mount["name"])?;
+        let root = Path::new(volume["hostPath"]["path"].as_str()?);
+        let mounted = root.join(mount["subPath"].as_str().unwrap_or_default());
+        // Collecting the components removes a trailing slash.
+        Some(mounted.join(rest).components().collect())
+    }
+
+    /// Returns the host's path for the value of a flag.
+    pub(crate) fn path_flag(&self, name: &str) -> Option<PathBuf> {
+        self.host_path(Path::new(self.flag(name)?))
+    }
+
+    /// Returns the host's paths of the keys, certificates and configuration files in the flags.
+    pub(crate) fn files(&self) -> impl Iterator<Item = PathBuf> {
+        let is_file = |name: &str| {
+            let endings = ["file", "config", "certificate", "key"];
+            endings.iter().any(|ending| name.ends_with(ending)) && !name.contains("log")
+        };
+        let files = self.flags.iter().filter(move |(name, _)| is_file(name));
+        files.filter_map(|(_, value)| self.host_path(Path::new(value)))
+    }
+
+    /// Returns the `hostPath` volumes that the kubelet does not create if they are missing.
+    pub(crate) fn required_host_paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.volumes().map(|volume| &volume["hostPath"]).filter_map(|volume| {
+            let is_created = volume["type"].as_str().is_some_and(|kind| kind.ends_with("OrCreate"));
+            volume["path"].as_str().filter(|_| !is_created).map(PathBuf::from)
+        })
+    }
+
+    fn volumes(&self) -> impl Iterator<Item = &Value> {
+        items(&self.document["spec"]["volumes"])
+    }
+
+    /// Returns this manifest with a flag set to `new`. A new flag is placed after the flag `after`.
+    /// Returns `None` if the manifest has neither.
+    ///
+    /// Comments and layout are preserved if the manifest has one flag per line, as kubeadm writes
+    /// it. Any other manifest is rewritten as JSON.
+    #[must_use]
+    pub fn with_flag(&self, name: &str, new: &str, after: &str) -> Option<Self> {
+        let anchor = [name, after].into_iter().find(|flag| self.flag(flag).is_some())?;
+        let mut document = self.document.clone();
+        set_flag(document.pointer_mut(&self.container)?, name, new, after)?;
+
+        Self::parse(&edit_lines(&self.text, name, new, anchor))
+            .filter(|edited| edited.document == document)
+            .or_else(|| Self::parse(&serde_json::to_string_pretty(&document).ok()?))
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Returns the JSON pointer to the control-plane container, ignoring sidecars.
+fn main_container(document: &Value) -> String {
+    // A bare list of arguments stands for its container.
+    if document.is_array() {
+        return String::new();
+    }
+
+    let containers = || items(&document["spec"]["containers"]);
+    let is_program = |word: &str| PROGRAMS.contains(&word.rsplit('/').next().unwrap_or(word));
+    let index = containers()
+        .position(|container| container["name"].as_str().is_some_and(is_program))
+        .or_else(|| containers().position(|found| command(found).next().is_some_and(is_program)));
+    format!("/spec/containers/{}", index.unwrap_or(0))
+}
+
+fn command(container: &Value) -> impl Iterator<Item = &str> {
+    let lists = [container, &container["command"], &container["args"]];
+    lists.into_iter().flat_map(items).filter_map(Value::as_str)
+}
+
+/// Replaces `$(NAME)` as the kubelet does. Unknown variables stay as they are.
+fn expand(word: &str, variables: &[(&str, &str)]) -> String {
+    let mut parts = word.split("$(");
+    let mut expanded = parts.next().unwrap_or_default().to_owned();
+
+    for part in parts {
+        let known = part.split_once(')').and_then(|(name, rest)| {
+            Some([variables.iter().rfind(|(found, _)| *found == name)?.1, rest])
+        });
+        expanded.extend(known.filter(|_| expanded.len() < MAX_WORD_BYTES).unwrap_or(["$(", part]));
+    }
+    expanded
+}
+
+/// Splits `--name=value` or `--name`. Go's flag parser also accepts a single dash.
+fn split_flag(word: &str) -> Option<(&str, Option<&str>)> {
+    let flag = word.strip_prefix('-')?.trim_start_matches('-');
+    Some(flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value))))
+}
+
+fn flags_in(words: &[String]) -> impl Iterator<Item = (String, String)> {
+    words.iter().enumerate().filter_map(|(index, word)| {
+        let (name, value) = split_flag(word)?;
+        let next = words.get(index + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
+        Some((name.to_owned(), value.or(next).unwrap_or("true").to_owned()))
+    })
+}
+
+/// Sets a flag wherever the container defines it. etcd exits if a flag is set twice, in its
+/// environment and on its command line.
+fn set_flag(container: &mut Value, name: &str, new: &str, after: &str) -> Option<()> {
+    let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+    let mut entries = container.get_mut("env").and_then(Value::as_array_mut).into_iter().flatten();
+    if let Some(entry) = entries.find(|entry| entry["name"] == *variable) {
+        *entry = serde_json::json!({"name": variable, "value": new});
+        return Some(());
+    }
+
+    let mut lists: Vec<&mut Vec<Value>> = match container {
+        Value::Array(words) => vec![words],
+        other => other
+            .as_object_mut()?
+            .iter_mut()
+            .filter(|(field, _)| *field == "command" || *field == "args")
+            .filter_map(|(_, list)| list.as_array_mut())
+            .collect(),
+    };
+    let word = Value::from(format!("--{name}={new}"));
+
+    let mut is_set = false;
+    for words in &mut lists {
+        for range in occurrences(words, name).into_iter().rev() {
+            words.splice(range, [word.clone()]);
+            is_set = true;
+        }
+    }
+    if !is_set {
+        let index = lists.iter().position(|words| !occurrences(words, after).is_empty());
+        let words = lists.get_mut(index.unwrap_or(0))?;
+        let position = occurrences(words, after).last().map_or(words.len(), |range| range.end);
+        words.insert(position, word);
+    }
+    Some(())
+}
+
+/// Returns the words that make up each occurrence of a flag.
+fn occurrences(words: &[Value], name: &str) -> Vec<Range<usize>> {
+    let word = |index: usize| words.get(index).and_then(Value::as_str);
+    let occurrence = |index: usize| {
+        let (_, value) = split_flag(word(index)?).filter(|(found, _)| *found == name)?;
+        let takes_next = value.is_none() && word(index + 1).is_some_and(|w| !w.starts_with('-'));
+        Some(index..index + 1 + usize::from(takes_next))
+    };
+    (0..words.len()).filter_map(occurrence).collect()
+}
+
+/// Changes the line of the flag `anchor`, or adds a line after it if `name` is another flag.
+fn edit_lines(text: &str, name: &str, new: &str, anchor: &str) -> String {
+    let mut edited = String::new();
+    for line in text.split_inclusive('\n') {
+        let mut line = line.to_owned();
+        match value_range(&line, anchor) {
+            Some(range) if anchor == name => line.replace_range(range, new),
+            Some(_) => {
+                let indent = " ".repeat(line.len() - line.trim_start().len());
+                line = format!("{line}{indent}- --{name}={new}\n");
+            }
+            None => {}
+        }
+        edited.push_str(&line);
+    }
+    edited
+}
+
+/// Locates the value in a line such as `- --name=value # comment`.
+fn value_range(line: &str, name: &str) -> Option<Range<usize>> {
+    let item = line.trim_start().strip_prefix("- ")?.trim_start();
+    let flag = item.trim_start_matches(['"', '\'']).strip_prefix("--")?;
+    let rest = flag.strip_prefix(name)?.strip_prefix('=')?;
+
+    let end = match item.chars().next() {
+        Some(quote @ ('"' | '\'')) => rest.find(quote)?,
+        _ => rest.find(" #").unwrap_or(rest.len()),
+    };
+    let start = line.len() - rest.len();
+    Some(start..start + rest.get(..end)?.trim_end().len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KUBEADM: &str = "spec:\n  containers:\n  - command:\n    - etcd\n    \
+        - --name=cp1 # the host\n    - \"--data-dir=/var/lib/etcd\"\n    \
+        # - --name=other\n    - --initial-cluster=cp1=https://10.0.0.1:2380\n    \
+        - --cert-file=/no/such/server.crt\n    - --etcd-prefix=/registry\n    \
+        - --log-file=/var/log/a\n    image: etcd\n";
+
+    #[test]
+    fn editing_a_manifest_of_kubeadm_changes_one_line() {
+        let pod = StaticPod::parse(KUBEADM).unwrap();
+        let rows = [
+            ("name", "cp2", "    - --name=cp2 # the host\n"),
+            ("data-dir", "/d", "    - \"--data-dir=/d\"\n"),
+            ("initial-cluster", "a=b,c=d", "    - --initial-cluster=a=b,c=d\n"),
+            ("initial-cluster-state", "existing", "    - --initial-cluster-state=existing\n"),
+        ];
+        for (name, value, line) in rows {
+            let edited = pod.with_flag(name, value, "initial-cluster").unwrap();
+            assert_eq!(edited.flag(name), Some(value));
+
+            let lines = edited.text.split_inclusive('\n');
+            assert_eq!(lines.filter(|line| !KUBEADM.contains(line)).collect::<Vec<_>>(), [line]);
+            let removed = KUBEADM.lines().filter(|line| !edited.text.contains(line)).count();
+            assert_eq!(removed, usize::from(pod.flag(name).is_some()), "{name}");
+        }
+        assert_eq!(pod.with_flag("a", "b", "c"), None);
+        assert_eq!(pod.files().collect::<Vec<_>>(), [Path::new("/no/such/server.crt")]);
+    }
+
+    #[test]
+    fn flags_are_read_and_set_in_every_form_that_the_kubelet_and_etcd_accept() {
+        let containers = [
+            "[{command: [etcd, --name=a, --initial-cluster=x]}]",
+            "[{command: [etcd], args: [--name, a, -initial-cluster, x, --debug]}]",
+            "[{command: [/bin/etcd, --name=b, --initial-cluster=x, --name=a]}]",
+            "[{name: etcd, command: [etcd], env: [{name: ETCD_NAME, value: a}, \
+             {name: ETCD_INITIAL_CLUSTER, value: x}]}]",
+            "[{command: [etcd, '--name=$(N)', --initial-cluster=x], env: [{name: 'N', value: a}]}]",
+            "\n  - command:\n    - sidecar\n    - --initial-cluster=s\n  \
+             - name: etcd\n    args:\n    - --name=a\n    - --initial-cluster=x\n  \
+             - command:\n    - sidecar\n    - --name=s\n",
+        ];
+        let json = r#"{"spec":{"containers":[{"command":["etcd","--name=a",
+            "--initial-cluster=x"]}]}}"#;
+        let texts = containers.map(|list| format!("spec:\n  containers: {list}"));
+        let windows = format!("\u{feff}{}", texts[5].replace('\n', "\r\n"));
+
+        for text in texts.into_iter().chain([json.to_owned(), windows]) {
+            let pod = StaticPod::parse(&text).expect(&text);
+            assert_eq!([pod.flag("name"), pod.flag("initial-cluster")], [Some("a"), Some("x")]);
+
+            let edited = pod.with_flag("initial-cluster", "y", "name").unwrap();
+            let edited = edited.with_flag("initial-cluster-state", "z", "initial-cluster").unwrap();
+            let edited = StaticPod::parse(edited.text()).unwrap();
+            let values = ["name", "initial-cluster", "initial-cluster-state"];
+            assert_eq!(values.map(|name| edited.flag(name)), ["a", "y", "z"].map(Some), "{text}");
+
+            let count = edited.flags.iter().filter(|(name, _)| name == "initial-cluster").count();
+            assert_eq!(count, 1, "{text}");
+            assert_eq!(edited.text.contains("cluster=s"), text.contains("cluster=s"), "{text}");
+        }
+    }
+
+    #[test]
+    fn container_paths_are_mapped_to_the_host() {
+        let pod = StaticPod::parse(
+            "spec:
+              containers:
+              - volumeMounts:
+                - {name: data, mountPath: /var/lib/etcd/}
+                - {name: disk, mountPath: /var/lib/etcd/member/wal, subPath: wal}
+                - {name: file, mountPath: /etc/e.yaml}
+                - {name: memory, mountPath: /tmp}
+              volumes:
+              - {name: data, hostPath: {path: /restored, type: DirectoryOrCreate}}
+              - {name: disk, hostPath: {path: /ssd, type: Directory}}
+              - {name: file, hostPath: {path: /keys/enc.yaml}}
+              - {name: memory, emptyDir: {}}",
+        );
+        let pod = pod.unwrap();
+        let rows = [
+            ("/var/lib/etcd", Some("/restored")),
+            ("/var/lib/etcd/default", Some("/restored/default")),
+            ("/var/lib/etcd/member/wal", Some("/ssd/wal")),
+            ("/etc/e.yaml", Some("/keys/enc.yaml")),
+            ("/var/lib/etcd2", None),
+            ("/tmp/etcd", None),
+            ("default.etcd", None),
+        ];
+        for (path, expected) in rows {
+            let found = pod.host_path(Path::new(path));
+            assert_eq!(found.as_deref().and_then(Path::to_str), expected, "{path}");
+        }
+
+        let required: Vec<_> = pod.required_host_paths().collect();
+        assert_eq!(required, ["/ssd", "/keys/enc.yaml"].map(PathBuf::from));
+    }
+}

@@ -1,0 +1,156 @@
+//! Errors of a recovery.
+
+use std::path::PathBuf;
+
+use etcdr_schemas::ExitCode::{Damaged, Failed, NotCovered};
+use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcommand, message};
+
+const UNCHANGED: &str = "Nothing was stopped or replaced.";
+const DATA_KEPT: &str = "This host's data was not replaced.";
+const NOTHING_DELETED: &str = "Nothing was deleted: any replaced data is next to the new data.";
+
+/// The reason why a recovery cannot proceed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoverError {
+    /// A static pod manifest cannot be interpreted.
+    #[error("cannot recover this host: {0}")]
+    UnsupportedManifest(String),
+    /// The kubelet would start a pod from a second manifest.
+    #[error("cannot stop the control plane: the kubelet also runs the copy {}", .0.display())]
+    DuplicateManifest(PathBuf),
+    /// There is neither a backup nor an intact local database.
+    #[error("cannot restore: found no backup and no intact database on this host")]
+    NoSource,
+    /// A directory has no readable database.
+    #[error("cannot restore {}: it contains no database that can be read", .0.display())]
+    NoDatabase(PathBuf),
+    /// The source failed verification.
+    #[error("cannot restore {name}: it is corrupt: {finding}")]
+    CorruptSource {
+        /// The source.
+        name: String,
+        /// The first finding.
+        finding: String,
+    },
+    /// The cluster to join is not serving, or does not accept the member.
+    #[error("cannot join the cluster at {url}: {reason}")]
+    CannotJoin {
+        /// The client URL.
+        url: String,
+        /// The obstacle.
+        reason: String,
+    },
+    /// The cluster to join is not the one that this host belongs to.
+    #[error("refusing to join the cluster at {url}: {reason}")]
+    WrongCluster {
+        /// The client URL.
+        url: String,
+        /// The evidence.
+        reason: String,
+    },
+    /// Joining would discard writes that only this host has.
+    #[error(
+        "refusing to join: this host has data up to revision {local}, but the restored cluster \
+         only has the writes up to revision {seed}"
+    )]
+    NewerLocalData {
+        /// The revision of this host's database.
+        local: Revision,
+        /// The newest revision that the restoring host had.
+        seed: Revision,
+    },
+    /// etcd started, but not on the restored data.
+    #[error(
+        "etcd is not running on the restored data: it reports cluster {} at revision {}, but the \
+         restore created cluster {} at revision {}",
+        found.0, found.1, expected.0, expected.1
+    )]
+    NotRestoredData {
+        /// The cluster ID and revision that etcd reports.
+        found: (ClusterId, Revision),
+        /// The cluster ID and revision in the receipt.
+        expected: (ClusterId, Revision),
+    },
+    /// The outcome could not be checked.
+    #[error("cannot confirm the recovery: {0}")]
+    Unconfirmed(String),
+    /// The database is still too large after compaction and defragmentation.
+    #[error(
+        "cannot reclaim enough space: the database still needs {size} of its {quota} quota\
+         {largest}"
+    )]
+    QuotaTooSmall {
+        /// The size of the database, formatted.
+        size: String,
+        /// The quota, formatted.
+        quota: String,
+        /// A clause that names the largest prefixes, or nothing.
+        largest: String,
+        /// A quota in bytes that leaves free space.
+        suggested_quota: u64,
+    },
+}
+
+impl Diagnose for RecoverError {
+    fn diagnosis(&self) -> Diagnosis {
+        let (code, safe, next) = match self {
+            Self::UnsupportedManifest(_) => (
+                NotCovered,
+                UNCHANGED,
+                "Fix the manifest, or restore manually: docs/how-to/restore-kubernetes.md.".into(),
+            ),
+            Self::DuplicateManifest(_) => (
+                NotCovered,
+                UNCHANGED,
+                "Move the copy out of the manifests directory, then run the command again.".into(),
+            ),
+            Self::NoSource | Self::NoDatabase(_) => (NotCovered, UNCHANGED, list_sources()),
+            Self::CorruptSource { .. } => (Damaged, UNCHANGED, list_sources()),
+            Self::CannotJoin { .. } => (
+                Failed,
+                NOTHING_DELETED,
+                "Check the URL and that etcd is serving there, then run the command again.".into(),
+            ),
+            Self::WrongCluster { .. } => (
+                NotCovered,
+                DATA_KEPT,
+                message!["Run ", Subcommand::Recover, " on that host to see what it needs."],
+            ),
+            Self::NewerLocalData { .. } => (
+                NotCovered,
+                DATA_KEPT,
+                message![
+                    "To keep these writes, restore this host instead: ",
+                    Subcommand::Recover.args(["--restore"]),
+                    " prints the commands. To give them up, add --rollback."
+                ],
+            ),
+            Self::NotRestoredData { .. } => (
+                Failed,
+                NOTHING_DELETED,
+                "Check which directory etcd.yaml mounts, and that no other etcd uses its ports. \
+                 Then run the command again."
+                    .into(),
+            ),
+            Self::Unconfirmed(_) => {
+                (Failed, NOTHING_DELETED, "Fix the cause, then run the command again.".into())
+            }
+            Self::QuotaTooSmall { suggested_quota, .. } => (
+                Failed,
+                "No key was deleted. The NOSPACE alarm is still active.",
+                message![
+                    "Set ",
+                    Message::code(format!("--quota-backend-bytes={suggested_quota}")),
+                    " in etcd.yaml (or etcd's configuration) on one host at a time, then run the \
+                     command again."
+                ],
+            ),
+        };
+        Diagnosis::permanent(code, safe, next)
+    }
+}
+
+fn list_sources() -> Message {
+    message!["Run ", Subcommand::Recover.args(["--restore"]), " to list the other sources."]
+}

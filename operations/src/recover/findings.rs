@@ -1,0 +1,185 @@
+//! Describes the [`Facts`] for the report (pure).
+
+use std::borrow::Borrow;
+use std::path::PathBuf;
+
+use etcdr_schemas::Revision;
+use etcdr_schemas::report::{RecoverMember, RecoverReport};
+
+use super::diagnosis::Situation;
+use super::facts::Facts;
+use super::local::LocalDatabase;
+use super::members::MemberState;
+use super::plan::Source;
+use super::target::is_restored_above;
+
+/// Returns a report with everything that does not depend on the plan.
+pub(super) fn report(facts: &Facts, situation: Situation) -> RecoverReport {
+    RecoverReport {
+        host: facts.name.clone(),
+        situation: situation.code().to_owned(),
+        found: sentences(facts),
+        members: members(facts),
+        ..RecoverReport::default()
+    }
+}
+
+pub(super) fn sentences(facts: &Facts) -> Vec<String> {
+    let mut found = vec![format!("etcd on this host {}", describe_member(facts, &facts.own))];
+    for peer in &facts.peers {
+        let former = if peer.is_former { ", which is no longer a member," } else { "" };
+        found.push(format!("{}{former} {}", peer.member.name, describe_member(facts, &peer.state)));
+    }
+
+    let directory = facts.data_dir.display();
+    found.push(match &facts.data {
+        Some(data) => describe_database(facts, data),
+        None => format!("{directory} has no database"),
+    });
+    if let Some(data) = &facts.data
+        && let (Some(cluster_id), Some((term, index))) = (data.cluster_id, data.raft_position)
+    {
+        let (term, index) = (term.0, index.0);
+        found.push(format!("Its WAL ends at term {term}, index {index} of cluster {cluster_id}"));
+    }
+
+    found.extend(describe_host(facts));
+    if let Some(journal) = facts.unfinished() {
+        let started = journal.began_at.format("%F %T UTC");
+        found.push(format!("A recovery that started at {started} is unfinished"));
+    } else if facts.is_only_stopped {
+        found.push("This host was stopped for a recovery; --undo starts it again".to_owned());
+    }
+    if facts.are_backups_of_clone {
+        found.push("The newest backups are from a clone at other addresses".to_owned());
+    }
+    found.extend(facts.backups.notes.iter().cloned());
+    found
+}
+
+fn describe_member(facts: &Facts, state: &MemberState) -> String {
+    let Some(status) = state.status() else { return state.describe() };
+    let mut text = format!("{} at revision {}", state.describe(), status.revision);
+
+    if facts.own_cluster_id().is_some_and(|own| own != status.cluster_id) {
+        text += &format!(", in another etcd cluster ({})", status.cluster_id);
+    }
+    let backups = facts.backup_revision().filter(|known| status.revision < *known);
+    if facts.is_foreign(status.cluster_uid.as_deref()) {
+        text += ", with the data of another Kubernetes cluster";
+    } else if let Some(known) = backups.filter(|_| state.serving().is_some()) {
+        text += &format!(", but the backups reach revision {known}");
+    }
+
+    let mut alarms: Vec<_> = status.alarms.iter().map(|alarm| alarm.kind.as_str()).collect();
+    alarms.sort_unstable();
+    alarms.dedup();
+    if !alarms.is_empty() {
+        text += &format!("; alarms: {}", alarms.join(", "));
+    }
+    text
+}
+
+fn describe_host(facts: &Facts) -> Vec<String> {
+    let health = &facts.health;
+    let lists = [
+        ("Expired certificates", &health.expired),
+        ("Missing files that no snapshot has", &health.missing),
+        ("Missing files that a snapshot has", &health.restorable),
+        ("CA files or tokens that differ from the saved ones", &health.other_authorities),
+        ("Missing hostPath volumes of static pods", &health.missing_mounts),
+        ("Copies of manifests that the kubelet also runs", &health.duplicate_manifests),
+    ];
+    let lists = lists.into_iter().filter(|(_, files)| !files.is_empty());
+    let mut found: Vec<_> =
+        lists.map(|(what, files)| format!("{what}: {}", paths(files))).collect();
+
+    if let Some(free) = health.free_bytes.filter(|_| health.is_disk_full()) {
+        let directory = facts.data_dir.display();
+        found.push(format!("The disk of {directory} is full: {} KiB are free", free >> 10));
+    }
+    if health.is_kubelet_stopped && facts.own.serving().is_none() {
+        found.push("The kubelet is not running".to_owned());
+    }
+    if facts.host.is_none() {
+        found.push("This host has no etcd.yaml from kubeadm".to_owned());
+    }
+    found
+}
+
+fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
+    let directory = database.directory().display();
+    if let Some(corruption) = &database.corruption {
+        return format!("{directory} is corrupt: {corruption}");
+    }
+
+    let revision = database.revision.unwrap_or_default();
+    let comparison = match facts.backup_revision().map(|known| revision.0.saturating_sub(known.0)) {
+        _ if facts.is_foreign(database.cluster_uid.as_deref()) => {
+            ", of another Kubernetes cluster".to_owned()
+        }
+        None => String::new(),
+        Some(0) => ", like the backups".to_owned(),
+        Some(ahead @ 1..) => format!(", {ahead} ahead of the backups"),
+        Some(behind) => format!(", {} behind the backups", behind.unsigned_abs()),
+    };
+    format!("{directory} is at revision {revision}{comparison}")
+}
+
+/// Describes the databases on this host that `--from` accepts.
+pub(super) fn local_databases(facts: &Facts) -> Vec<String> {
+    let databases = facts.data.iter().chain(&facts.copies);
+    databases.map(|database| describe_database(facts, database)).collect()
+}
+
+/// Describes the source of a restore, and what it gives up.
+pub(super) fn describe_source(facts: &Facts, source: &Source) -> String {
+    let revision = source.revision.map(|at| format!(" (revision {at})")).unwrap_or_default();
+    let known = facts.known_revision().unwrap_or_default();
+
+    let loss = match source.revisions_given_up(facts) {
+        0 => "the most recent data known to this host".to_owned(),
+        _ if is_restored_above(known, source.revision.unwrap_or(Revision(0))) => {
+            format!(
+                "which predates a restore, and gives up all later writes up to revision {known}"
+            )
+        }
+        1 => "which gives up 1 newer revision".to_owned(),
+        count => format!("which gives up {count} newer revisions"),
+    };
+    format!("The source is {}{revision}, {loss}", source.name())
+}
+
+fn members(facts: &Facts) -> Vec<RecoverMember> {
+    let describe = |name: &str, state: &MemberState| RecoverMember {
+        name: name.to_owned(),
+        state: state.code().to_owned(),
+        cluster_id: state.status().map(|status| status.cluster_id),
+        revision: state.status().map(|status| status.revision),
+        raft_term: state.status().map(|status| status.raft_term),
+        raft_index: state.status().map(|status| status.raft_index),
+    };
+
+    let mut own = describe(&facts.name, &facts.own);
+    if let Some(data) = facts.data.as_ref().filter(|_| facts.own.status().is_none()) {
+        own.cluster_id = data.cluster_id;
+        own.revision = data.intact_revision();
+        (own.raft_term, own.raft_index) = data.raft_position.unzip();
+    }
+
+    let peers = facts.peers.iter().map(|peer| describe(&peer.member.name, &peer.state));
+    std::iter::once(own).chain(peers).collect()
+}
+
+pub(super) fn paths(files: &[PathBuf]) -> String {
+    first_few(&files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>())
+}
+
+/// Lists the first few names, and counts the rest.
+pub(super) fn first_few(names: &[impl Borrow<str>]) -> String {
+    let (shown, rest) = names.split_at(names.len().min(3));
+    match rest.len() {
+        0 => shown.join(", "),
+        count => format!("{} and {count} more", shown.join(", ")),
+    }
+}

@@ -1,0 +1,25 @@
+//! The name and the addresses of this host.
+
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+
+/// Returns whether the host in `url` is `host_name`, `localhost`, or an address of this host.
+#[must_use]
+pub fn has_url(host_name: &str, url: &str) -> bool {
+    let host = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let host = host.rsplit_once(':').map_or(host, |(host, _)| host).trim_matches(['[', ']']);
+    match host.parse::<IpAddr>() {
+        Ok(address) => has_address(address),
+        Err(_) => {
+            host == "localhost" || host == host_name || host.split('.').next() == Some(host_name)
+        }
+    }
+}
+
+/// Only local addresses can be bound, unless the system allows binding any address.
+fn has_address(address: IpAddr) -> bool {
+    /// An address that is reserved for documentation.
+    const UNASSIGNED: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+    let can_bind = |address: IpAddr| UdpSocket::bind((address, 0)).is_ok();
+    can_bind(address) && !can_bind(UNASSIGNED)
+}

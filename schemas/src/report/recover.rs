@@ -1,0 +1,126 @@
+//! The report of `etcdr recover`.
+
+use chrono::{DateTime, Utc};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::objects::Comparison;
+use crate::ids::{ClusterId, RaftIndex, Term};
+use crate::revision::Revision;
+
+/// `etcdr recover`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecoverReport {
+    /// The name of this host's member.
+    pub host: String,
+    /// The diagnosis as a stable code, such as `quorum_lost`.
+    #[serde(default)]
+    pub situation: String,
+    /// The findings, one sentence each.
+    pub found: Vec<String>,
+    /// The state of each member, starting with this host's.
+    #[serde(default)]
+    pub members: Vec<RecoverMember>,
+    /// What to do if a restore is not the right action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instead: Option<Instead>,
+    /// The recovery points in the repository, highest revision first.
+    pub moments: Vec<RecoverMoment>,
+    /// The databases on this host that a recovery can start from, one sentence each.
+    pub survivors: Vec<String>,
+    /// The data that is restored, or would be restored with `--yes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<RecoverSource>,
+    /// The keys that a restore removes and brings back, if a source is named or with `--dry-run`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comparison: Option<Comparison>,
+    /// With `--dry-run`: the steps that `--yes` would run.
+    pub plan: Vec<String>,
+    /// The steps that were run; empty if nothing was changed.
+    pub steps: Vec<RecoverStep>,
+    /// Whether this host's control plane was recovered and confirmed to work.
+    pub running: bool,
+    /// What remains to be done, in order.
+    pub next: Vec<String>,
+    /// The commands to run next, in order, each with its host.
+    #[serde(default)]
+    pub instructions: Vec<RecoverInstruction>,
+}
+
+/// The state of an etcd member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecoverMember {
+    /// The member's name.
+    pub name: String,
+    /// `serving`, `no_quorum`, `not_ready`, `unqueryable`, `refused` or `unreachable`.
+    pub state: String,
+    /// The ID of its cluster. For this host, this and the next fields may come from the disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<ClusterId>,
+    /// Its revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Revision>,
+    /// Its last raft term.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft_term: Option<Term>,
+    /// Its last raft index.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft_index: Option<RaftIndex>,
+}
+
+/// The data that a recovery restores.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecoverSource {
+    /// A name for `--to`, or a directory for `--from`.
+    pub name: String,
+    /// Its revision, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Revision>,
+    /// The number of revisions between it and the newest known data. This includes the revision
+    /// bump of any restore in between.
+    pub revisions_given_up: u64,
+}
+
+/// Commands to run on one host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecoverInstruction {
+    /// The member name of the host; absent if the explanation says where to run the commands.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// The explanation.
+    pub why: String,
+    /// The commands, quoted for a POSIX shell. Stop at the first one that fails.
+    pub commands: Vec<String>,
+}
+
+/// An alternative to a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Instead {
+    /// The reason, and anything else that must be done.
+    pub why: String,
+    /// The command.
+    pub command: String,
+}
+
+/// A recovery point in the repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecoverMoment {
+    /// The name to pass to `--to`.
+    pub name: String,
+    /// Its time.
+    pub at: DateTime<Utc>,
+    /// Its revision, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Revision>,
+    /// A description.
+    pub what: String,
+}
+
+/// A completed step of a recovery.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecoverStep {
+    /// What was done.
+    pub what: String,
+    /// How long it took.
+    pub milliseconds: u64,
+}

@@ -1,0 +1,170 @@
+//! Recoveries of a cluster with three members.
+
+use std::fs;
+
+use etcdr_tests::fleet::until;
+use etcdr_tests::namespaces::isolated;
+use etcdr_tests::network::Bridge;
+use etcdr_tests::process::{Running, finish};
+use serde_json::Value;
+
+use super::host::{Host, STOPPED};
+
+/// Runs a test on three hosts whose key has the value "one", which is in a snapshot.
+fn on_three_hosts(test: impl FnOnce(&mut [Host], &str)) {
+    isolated(|| {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let Some(network) = Bridge::new(3, log.path()) else { return };
+        let mut hosts = Host::several(&network);
+        hosts[0].put("one");
+        let id = hosts[0].save();
+        test(&mut hosts, &id);
+    });
+}
+
+/// Types the one command per host that the first host has printed.
+fn follow_on_all(hosts: &[Host], report: &Value) {
+    let mut joins: Vec<_> = hosts[1..]
+        .iter()
+        .map(|host| {
+            let log = host.place.dir().join("join.log");
+            Running::start(&mut host.typed(report, &hosts[0]), &log)
+        })
+        .collect();
+    for join in &joins {
+        until("the host stops", || join.log().contains(STOPPED), || join.log());
+    }
+
+    let restored = hosts[0].follow(report);
+    assert!(matches!(restored.code, 0 | 3), "{restored:?}");
+    for join in &mut joins {
+        assert_eq!(join.wait(), 0, "{}", join.log());
+    }
+}
+
+/// Checks that all hosts are voting members of one cluster with the same data.
+fn assert_one_cluster(hosts: &[Host], value: &str) {
+    let members = hosts[0].ctl(&["member", "list"]).ok().stdout_text();
+    let voters = members.lines().filter(|line| line.contains("started") && line.ends_with("false"));
+    assert_eq!(voters.count(), 3, "{members}");
+
+    hosts[2].ctl(&["put", "b", value]).ok();
+    assert!(hosts.iter().all(|host| host.value() == value));
+    let state = |host: &Host| {
+        let hash = host.ctl(&["endpoint", "hashkv", "-w", "json"]).json()[0]["HashKV"].take();
+        [&hash["header"]["cluster_id"], &hash["header"]["revision"], &hash["hash"]]
+            .map(|number| number.as_u64().unwrap())
+    };
+    assert!(hosts.iter().all(|host| state(host) == state(&hosts[0])));
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn a_rollback_and_its_undo_take_one_command_per_host() {
+    on_three_hosts(|hosts, id| {
+        hosts[0].put("two");
+        let preview = hosts[0].report(&["--to", id, "--restore"], 0);
+        hosts[0].follow(&preview).ends_with(21).saying("still running on cp1, cp2");
+
+        follow_on_all(hosts, &preview);
+        assert_one_cluster(hosts, "one");
+        // Repeating a join that has finished stops nothing.
+        finish(&mut hosts[1].typed(&preview, &hosts[0]), &[]).ok();
+        assert_eq!(hosts[1].value(), "one");
+
+        follow_on_all(hosts, &hosts[0].report(&["--undo"], 0));
+        assert_one_cluster(hosts, "two");
+    });
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn a_survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
+    on_three_hosts(|hosts, _| {
+        hosts[0].put("two");
+        hosts[0].flush();
+        hosts.iter_mut().for_each(Host::power_off);
+        hosts[0].reconnect();
+        hosts[0].power_on();
+
+        hosts[0].run(&["--yes"]).ends_with(21).saying("stopped on cp1, cp2");
+        let preview = hosts[0].diagnosed("quorum_lost");
+        hosts[0].follow(&preview).ends_with(3).saying("keep cp2 off the network");
+        assert_eq!(hosts[0].value(), "two");
+
+        // The two come back, regain their quorum, and take a write.
+        for host in &mut hosts[1..] {
+            host.reconnect();
+            host.power_on();
+        }
+        hosts[1].wait_for_etcd();
+        hosts[1].put("stale");
+        let url = hosts[0].endpoint.clone();
+        hosts[1].run(&["--join", &url, "--yes"]).ends_with(21).saying("--rollback");
+        assert_eq!(hosts[1].value(), "stale");
+
+        let from_restored_side = hosts[0].diagnosed("stale_peers");
+        hosts[1].follow(&hosts[1].diagnosed("replaced")).ok();
+        finish(&mut hosts[2].typed(&from_restored_side, &hosts[0]), &[]).ok();
+        assert_one_cluster(hosts, "two");
+    });
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn a_lost_member_rejoins_wherever_the_command_was_killed() {
+    on_three_hosts(|hosts, _| {
+        let url = hosts[0].endpoint.clone();
+        let words = ["--join", &url, "--yes"];
+        assert_eq!(hosts[2].report(&words, 3)["situation"], "healthy");
+
+        hosts[2].kubelet = None;
+        fs::write(hosts[2].database(), "not a database").unwrap();
+        hosts[2].power_on();
+        assert_eq!(hosts[0].diagnosed("peer_down")["instructions"][0]["host"], "cp2");
+        assert_eq!(hosts[2].diagnosed("member_lost")["situation"], "member_lost");
+        hosts[2].run(&["--join", "http://127.0.0.1:1", "--yes"]).ends_with(1).saying("cannot join");
+
+        for step in [STOPPED, "Found cluster"] {
+            hosts[2].kill_after(step, &words);
+            assert_eq!(hosts[1].value(), "one");
+        }
+        hosts[2].run(&words).ok();
+        assert_one_cluster(hosts, "one");
+    });
+}
+
+/// The hosts are stopped first, and join after the restore.
+#[test]
+#[ignore = "extended: slow"]
+fn only_a_recent_declaration_counts_and_a_host_that_was_only_cut_off_blocks_the_restore() {
+    on_three_hosts(|hosts, _| {
+        let stopped = hosts[1].report(&["--stop", "--yes"], 0);
+        assert!(!stopped["next"].to_string().contains("--others-stopped"), "{stopped:#}");
+        hosts[2].power_off();
+        let words = ["--restore", "--give-up", "cp2", "--yes"];
+
+        let key = hosts[0].place.objects().into_iter().find(|key| key.contains("/lost/")).unwrap();
+        let file = hosts[0].place.object(&key);
+        let mut declaration: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        declaration["declared_at"] = "2020-01-01T00:00:00Z".into();
+        fs::write(&file, declaration.to_string()).unwrap();
+        hosts[0].run(&words).ends_with(21).saying("stopped on cp1");
+        hosts[1].run(&["--stop", "--yes"]).ok();
+
+        hosts[0].kill_after(STOPPED, &words);
+        hosts[2].reconnect();
+        hosts[2].power_on();
+        let state = || hosts[0].run(&["--output", "json"]).json()["members"][2]["state"].take();
+        until("cp2 is back", || state() == "not_ready", || state().to_string());
+        hosts[0].run(&words).ends_with(21).saying("still running on cp2");
+        hosts[2].run(&["--stop", "--yes"]).ok();
+
+        let restored = hosts[0].report(&["--yes"], 3);
+        hosts[1].run(&["--undo", "--yes"]).ends_with(21).saying("was restored at");
+        for host in &hosts[1..] {
+            finish(&mut host.typed(&restored, &hosts[0]), &[]).ok();
+        }
+        assert_one_cluster(hosts, "one");
+    });
+}
