@@ -177,7 +177,6 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
     let content = content.digest();
     let cluster = NewCluster::new(options.initial_cluster.clone(), &options.token, &content)?;
     check_targets(&cluster, &options.targets)?;
-    let bytes_per_member = facts.db_size.saturating_add(SLACK_PER_MEMBER);
     let profile = rebuild.as_ref().is_some_and(|rebuild| rebuild.kubernetes);
     let keeps_leases = !options.selection.drop_leases;
     let checklist = profile.then(|| kubernetes::checklist(None, bump.is_some(), keeps_leases));
@@ -192,7 +191,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         members: planned_members(&cluster, &options.targets),
         bump,
         steps: Vec::new(),
-        bytes_per_member,
+        bytes_per_member: facts.db_size.saturating_add(SLACK_PER_MEMBER),
         warnings: Vec::new(),
         notes: Vec::new(),
         notices: Vec::new(),
@@ -201,6 +200,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         comparison: None,
         member_commands: Vec::new(),
         join_commands: commands::joins(&cluster, &source.members),
+        salvage: None,
     };
     report.steps = steps(&report, &source, &options);
     report.add_notices([cluster.notices(), source.warnings(options.keep_alarms)].concat());

@@ -23,6 +23,7 @@ mod notice;
 mod objects;
 mod prune;
 mod restore;
+mod salvage;
 mod snapshot;
 mod status;
 mod stream;
@@ -72,6 +73,10 @@ pub use restore::{
     MemberCommand, MovedAside, Placeholder, PlannedBump, PlannedExpiry, PlannedMember,
     PlannedRebuild, Rebuilt, RecoverMoment, RecoverReport, RecoverStep, RestorePlan,
     RestoreReceipt,
+};
+pub use salvage::{
+    RejectedBase, ReplayStop, RevisionRange, Salvage, SalvageAdvice, SalvageBase, StopReason,
+    WalPosition,
 };
 pub use snapshot::{
     ExportReport, FileList, FileState, SavedFileReport, SignatureState, SnapshotFile, SnapshotList,

@@ -212,6 +212,7 @@ fn empty(subject: String, form: Form, file_size: u64) -> InspectReport {
         log: None,
         raft_snapshot: None,
         recovery: None,
+        advice: None,
         findings: Vec::new(),
         ok: true,
     }

@@ -321,6 +321,22 @@ notice_kinds! {
     RestoreWalMoved = "restore.wal_moved", Note;
     /// The revision of the etcd cluster was rolled back.
     RevisionWentBack = "revision.went_back", Warning;
+    /// A backup has later revisions than the WAL.
+    SalvageBackupNewer = "salvage.backup_newer", Warning;
+    /// The result of a WAL replay could not be compared with the backups.
+    SalvageBackupsUnchecked = "salvage.backups_unchecked", Note;
+    /// The database is damaged or outdated, and the WAL is replayed on another base.
+    SalvageBase = "salvage.base", Warning;
+    /// Records of a damaged database are lost.
+    SalvageDataLoss = "salvage.data_loss", Warning;
+    /// WAL entries were replayed.
+    SalvageReplayed = "salvage.replayed", Note;
+    /// The WAL replay stopped early, so later writes may be lost.
+    SalvageStopped = "salvage.stopped", Warning;
+    /// Replayed entries may not have been committed.
+    SalvageUncommitted = "salvage.uncommitted", Note;
+    /// The WAL is damaged or unreadable.
+    SalvageWalDamaged = "salvage.wal_damaged", Warning;
     /// The schedules are paused for this agent only.
     SchedulePaused = "schedule.paused", Note;
     /// The schedules are paused for all agents.

@@ -4,7 +4,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Finding;
+use super::{Finding, SalvageAdvice};
 use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
 use crate::manifest::{Alarm, Member};
 use crate::revision::Revision;
@@ -51,6 +51,9 @@ pub struct InspectReport {
     /// What is left; of a damaged database only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
+    /// How to recover the most data; only for a data directory that no etcd is running on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<SalvageAdvice>,
     /// What is wrong; empty for a sound one.
     pub findings: Vec<Finding>,
     /// Whether nothing is damaged.

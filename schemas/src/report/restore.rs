@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::objects::Comparison;
-use super::{EncryptionKey, OfflineHash};
+use super::{EncryptionKey, OfflineHash, Salvage};
 use crate::Notice;
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, MemberId};
@@ -64,6 +64,9 @@ pub struct RestorePlan {
     /// one of several.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub join_commands: Vec<MemberCommand>,
+    /// What replaying a WAL recovered; absent if the source has no WAL or it was not replayed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub salvage: Option<Salvage>,
 }
 
 /// A command of a shell, for one member.

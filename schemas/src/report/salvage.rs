@@ -1,0 +1,135 @@
+//! What replaying a member's WAL recovers, and what it cannot recover.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::MessagePart;
+use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
+use crate::revision::Revision;
+
+/// The result of replaying a WAL on a base.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Salvage {
+    /// The database that the replay starts from.
+    pub base: SalvageBase,
+    /// The consistent index of the base.
+    pub base_index: RaftIndex,
+    /// The revision of the base.
+    pub base_revision: Revision,
+    /// The index of the last entry that the result contains.
+    pub last_index: RaftIndex,
+    /// The revision of the result.
+    pub revision: Revision,
+    /// The number of replayed entries that the WAL does not record as committed.
+    pub uncommitted_entries: u64,
+    /// Why the replay stopped early; absent if it reached the end of an intact WAL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop: Option<ReplayStop>,
+    /// Revisions that are known to have existed and are missing or incomplete in the result.
+    pub lost_revisions: Vec<RevisionRange>,
+    /// The bases that could not be used.
+    pub rejected_bases: Vec<RejectedBase>,
+}
+
+/// A database that a WAL can be replayed on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum SalvageBase {
+    /// `member/snap/db`.
+    Database,
+    /// The same tree, ignoring its corrupt freelist.
+    DatabaseWithoutFreelist,
+    /// A `*.snap.db` file that the leader sent.
+    SnapDb,
+    /// The tree of the previous bbolt transaction.
+    OlderMetaPage,
+    /// An empty database, for a WAL that contains the cluster's whole history.
+    Empty,
+    /// A snapshot of the same cluster.
+    Snapshot,
+    /// Every readable record of a corrupt database. No WAL is replayed on it.
+    ReadableRecords,
+}
+
+/// A base that could not be used.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RejectedBase {
+    /// The kind of base.
+    pub base: SalvageBase,
+    /// Why it was rejected.
+    pub reason: String,
+}
+
+/// Why a replay stopped before the end of the WAL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ReplayStop {
+    /// The kind of problem.
+    pub reason: StopReason,
+    /// The problem and its location.
+    pub message: String,
+    /// The number of later entries that are known to exist. Corruption can hide more.
+    pub entries_left: u64,
+}
+
+/// A kind of problem that stops a replay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum StopReason {
+    /// The WAL is missing or cannot be read.
+    Unreadable,
+    /// A record is corrupt.
+    CorruptRecord,
+    /// A record was only partly written.
+    TornRecord,
+    /// There is data after the apparent end of a segment.
+    DataAfterEnd,
+    /// Entries are missing.
+    Gap,
+    /// The WAL does not belong to the base.
+    Mismatch,
+    /// The effect of a request cannot be reproduced exactly.
+    NotReproducible,
+    /// A backup contradicts the uncommitted entries.
+    Overwritten,
+    /// The base is incomplete, so requests could have other effects than they had in etcd.
+    IncompleteBase,
+}
+
+/// An inclusive range of revisions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RevisionRange {
+    /// The first revision.
+    pub first: Revision,
+    /// The last revision.
+    pub last: Revision,
+}
+
+/// The owner and the end of a WAL. Of two members, the one with the higher last term, and then the
+/// higher last index, has the newer log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WalPosition {
+    /// The member that wrote it.
+    pub member_id: MemberId,
+    /// Its cluster.
+    pub cluster_id: ClusterId,
+    /// The term of the last readable entry.
+    pub last_term: Term,
+    /// The index of the last readable entry.
+    pub last_index: RaftIndex,
+    /// The highest recorded commit index.
+    pub commit: RaftIndex,
+}
+
+/// What can be recovered from a data directory, and how.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SalvageAdvice {
+    /// The position of its WAL, if any of it is readable.
+    pub wal: Option<WalPosition>,
+    /// What the directory yields without a backup and without `--allow-data-loss`.
+    pub salvage: Option<Salvage>,
+    /// The command that recovers the most, and what it would lose.
+    pub next: String,
+    /// The parts of `next`; absent if it is plain text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub next_parts: Vec<MessagePart>,
+}
