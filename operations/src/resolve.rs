@@ -28,7 +28,7 @@ mod selection;
 
 pub use access::Keys;
 pub use local::DATABASE;
-pub(crate) use local::{database_path, wal_notice};
+pub(crate) use local::{database_path, wal_notices};
 pub(crate) use query::base_warnings;
 pub use query::{BuildOptions, Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;

@@ -54,7 +54,16 @@ kinds! {
         "etcd 3.5 does not mind, 3.6 does. Before 3.6, run etcd 3.5.26 or a later 3.5 on all \
          members, and then restart each of them once more: this corrects their databases.";
     /// The log's last record is torn.
-    WAL_TORN = "wal.torn", Notice, "etcd cuts it off at its next start.";
+    WAL_TORN = "wal.torn", Notice,
+        "etcd truncates it at its next start, unless `wal.length` is reported too.";
+    /// The length of the log's last record exceeds its segment.
+    WAL_LENGTH = "wal.length", Warning,
+        "If etcd does not start, restore this data directory with `etcdr restore --file DIR`.",
+        [(Subcommand::Restore, &["--file", "DIR"])];
+    /// There is data after the apparent end of the log.
+    WAL_TRAILING = "wal.trailing", Warning,
+        "Copy the data directory before starting etcd: it erases that data, which may include \
+         acknowledged writes.";
     /// The log's commit is not among its entries.
     WAL_COMMIT = "wal.commit", Damage, RESTORE_AGAIN;
     /// The database is older than the raft snapshot.

@@ -6,6 +6,7 @@ pub mod facts;
 pub(crate) mod fields;
 pub mod membership;
 pub mod mvcc;
+pub(crate) mod request;
 pub mod segment;
 pub mod snap;
 pub mod wal;

@@ -31,7 +31,9 @@ mod staging;
 mod targets;
 
 pub use build::SourceBytes;
-pub use old_member::{OldMember, old_member, requests_after};
+#[expect(deprecated, reason = "it remains part of the public API")]
+pub use old_member::requests_after;
+pub use old_member::{OldMember, Unapplied, old_member, unapplied_entries};
 pub use receipt::receipt_paths;
 pub use targets::{Remarks, free_space};
 

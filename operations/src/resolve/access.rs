@@ -10,7 +10,7 @@ use etcdr_schemas::report::{FileState, History, InspectReport, Level, VerifyRepo
 use etcdr_schemas::{Hidden, Notice, NoticeKind, Progress, SnapshotId};
 use tokio::task::spawn_blocking;
 
-use super::local::{PlainFile, database_path, wal_notice};
+use super::local::{PlainFile, database_path, wal_notices};
 use super::{BuildOptions, Reference, Resolution, Resolver, Source};
 use crate::archive::{BuiltMoment, FoundMoment, MakeFile};
 use crate::files::FetchedFile;
@@ -207,8 +207,8 @@ impl Resolver<'_> {
             }
             Source::File(path) | Source::DataDirectory(path) => {
                 let label = path.display().to_string();
-                let database = database_path(path)?;
-                notices.extend(wal_notice(&database));
+                let database = database_path(path.clone())?;
+                notices.extend(wal_notices(&path));
 
                 let plain = self.plain_file(&database, new_file).await?;
                 check_digest(&plain.path(), &label, notices).await?;

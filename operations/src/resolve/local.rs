@@ -7,8 +7,8 @@ use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir;
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_restore_engine::restore::requests_after;
-use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_restore_engine::restore::{Unapplied, unapplied_entries};
+use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
@@ -66,15 +66,37 @@ pub(crate) fn database_path(path: PathBuf) -> Result<PathBuf, Error> {
     Ok(path.join(DATABASE))
 }
 
-/// Returns a note if the WAL beside a member's database has requests that the database lacks.
-pub(crate) fn wal_notice(database: &Path) -> Option<Notice> {
-    let count = if database.ends_with("snap/db") { requests_after(database) } else { 0 };
-    (count > 0).then(|| {
-        NoticeKind::RestoreChangesOnlyInWal.with(format!(
-            "The last {count} requests are only in the log beside {}, and are not restored: etcd \
-             was killed before it wrote them to its database. Start and stop etcd on a copy of the \
-             whole data directory, and they are in the copy's database.",
-            database.display()
+/// Reports requests that are only in the WAL beside a member's database, and damage to that WAL.
+/// `path` is a data directory, or any file. A database file need not have a WAL beside it.
+pub(crate) fn wal_notices(path: &Path) -> Vec<Notice> {
+    let database = if path.is_dir() { path.join(DATABASE) } else { path.to_owned() };
+    let member = database.ancestors().nth(2).filter(|_| database.ends_with("snap/db"));
+    let Some(member) = member.filter(|member| path.is_dir() || member.join("wal").exists()) else {
+        return Vec::new();
+    };
+    let Some(Unapplied { requests, damage }) = unapplied_entries(&database) else {
+        return Vec::new();
+    };
+
+    let left_out = (requests > 0).then(|| {
+        let data_dir = member.parent().filter(|_| member.ends_with("member")).unwrap_or(member);
+        let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+        let restore = Subcommand::Restore.args(["--file"]).value(data_dir.display());
+        NoticeKind::RestoreChangesOnlyInWal.with(message![
+            format!(
+                "The last {requests} requests are only in the log (WAL) beside {}, and are not \
+                 included. ",
+                database.display()
+            ),
+            restore.args(["--data-dir", "NEW-DIR"]),
+            " replays them."
+        ])
+    });
+    let damaged = damage.map(|damage| {
+        NoticeKind::SalvageWalDamaged.with(format!(
+            "Cannot tell which writes are missing from the database: {}.",
+            damage.message
         ))
-    })
+    });
+    left_out.into_iter().chain(damaged).collect()
 }

@@ -7,12 +7,12 @@ use etcdr_restore_engine::check::v2_store::v2_keys_beside;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::SourceBytes;
 use etcdr_restore_engine::stream::Source;
-use etcdr_schemas::SnapshotId;
+use etcdr_schemas::{Notice, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use super::{Chunks, Error, Opened};
 use crate::files::FetchedFile;
-use crate::resolve::{database_path, wal_notice};
+use crate::resolve::{database_path, wal_notices};
 
 /// Opens a snapshot file, a copy of `member/snap/db`, plain or packed, or the data directory of a
 /// stopped member. With `skip_hash_check`, the digest at its end is not believed.
@@ -33,20 +33,25 @@ pub async fn open_file_with(
     skip_hash_check: bool,
     identities: Identities,
 ) -> Result<Opened, Error> {
+    let given = path.clone();
     let path = database_path(path)?;
     let label = path.display().to_string();
     let (inspected, keys) = (path.clone(), identities.clone());
     let inspect = move || inspect_file(label, &inspected, skip_hash_check, &keys);
     let source = spawn_blocking(inspect).await??;
     let bytes = SourceBytes::Chunks(Box::new(unpack::open_with(&path, &identities)?) as Chunks);
-    let note = wal_notice(&path);
+    let left_out = spawn_blocking(move || wal_notices(&given)).await?;
 
     Ok(Opened {
         source,
         bytes,
         highest_seen: None,
         taken_at: None,
-        notices: note.into_iter().chain(v2_keys_beside(&path)).collect(),
+        notices: left_out
+            .into_iter()
+            .map(Notice::into_warning)
+            .chain(v2_keys_beside(&path))
+            .collect(),
     })
 }
 

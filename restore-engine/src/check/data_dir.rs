@@ -21,6 +21,9 @@ use crate::format::buckets;
 use crate::format::snap::{self, SnapFacts};
 use crate::format::wal::{self, ENTRY_CONF_CHANGE, LogFacts};
 
+/// etcd 3.4 and 3.5.0 to 3.5.4 reject a WAL frame of this length instead of truncating it.
+const OLD_MAX_FRAME_BYTES: u64 = 10 << 20;
+
 /// What the check of a data directory found.
 #[derive(Debug, Clone)]
 pub struct DataDir {
@@ -116,8 +119,15 @@ fn examine(
 /// # Errors
 /// [`Error::Local`] when the database cannot be opened.
 pub fn is_in_use(data_dir: &Path) -> Result<bool> {
-    let db = data_dir.join("member/snap/db");
-    Ok(db.is_file() && Lock::try_exclusive(&db)?.is_none())
+    is_database_locked(&data_dir.join("member/snap/db"))
+}
+
+/// Returns whether a running etcd holds the lock on a database file.
+///
+/// # Errors
+/// [`Error::Local`] when the file exists and cannot be opened.
+pub fn is_database_locked(database: &Path) -> Result<bool> {
+    Ok(database.is_file() && Lock::try_exclusive(database)?.is_none())
 }
 
 pub(crate) fn member_unknown(member: MemberId) -> Finding {
@@ -203,6 +213,18 @@ pub(crate) fn between(
     if let Some((path, offset)) = &log.torn {
         let message = format!("{} ends in a torn record at byte {offset}", path.display());
         add(findings::WAL_TORN, "log", message);
+    }
+    if let Some(length) = log.overlong_frame {
+        let versions = if length >= OLD_MAX_FRAME_BYTES {
+            "3.4 and 3.5.0 to 3.5.6"
+        } else {
+            "3.5.5 and 3.5.6"
+        };
+        let message = format!(
+            "the last record claims {length} bytes: etcd {versions} will not start (max entry \
+             size limit exceeded)"
+        );
+        add(findings::WAL_LENGTH, "log", message);
     }
     let commit = log.state.commit;
     let mark = log.snapshot_marks.iter().rev().find(|(index, _)| *index <= commit);

@@ -15,7 +15,7 @@ use etcdr_schemas::report::inspect::{
     DigestState, Form, InspectReport, LogFacts, MetaPage, OtherMeta, RaftSnapshotFacts, Recovery,
     Space,
 };
-use etcdr_schemas::report::{Finding, Level, Severity};
+use etcdr_schemas::report::{Finding, Level, Severity, StopReason};
 use etcdr_schemas::{ClusterId, Hidden, MemberId, Progress, RaftIndex, ReadAt, Term};
 
 use super::data_dir::{self, Changes, between, member_unknown};
@@ -27,7 +27,7 @@ use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, Meta, meta};
 use crate::format::snap::SnapFacts;
-use crate::format::wal;
+use crate::format::wal::{self, survey::Survey};
 use crate::{findings, stream};
 use census::Census;
 use keys::{Leaf, PrefixNames, Reader};
@@ -321,8 +321,10 @@ pub fn data_dir(
     if let Some((facts, raw, changes)) = log {
         report.cluster.id = Some(facts.cluster_id);
         report.cluster.id_from = Some("log".to_owned());
-        let index = report.space.as_ref().map(|_| report.raft.consistent_index.unwrap_or_default());
+        // In a damaged database, a missing index may only be unreadable.
+        let index = report.raft.consistent_index.or(report.ok.then(RaftIndex::default));
         damage.extend(between(&raw, snap, index));
+        damage.extend(trailing_data(wal_dir.unwrap_or(&inner), &raw));
         let listed = report.cluster.members.iter().map(|member| (member.id, member.learner));
         let listed: data_dir::Listed = listed.collect();
         if !listed.is_empty() {
@@ -338,6 +340,20 @@ pub fn data_dir(
     report.findings.extend(damage);
     judge(&mut report);
     Ok(report)
+}
+
+/// Reports data that a starting etcd would take for the end of the log, and erase.
+fn trailing_data(wal_dir: &Path, log: &wal::LogFacts) -> Option<Finding> {
+    // The log of a running member grows while it is read.
+    if Survey::is_locked(wal_dir) {
+        return None;
+    }
+    let survey = Survey::of(wal_dir);
+    let damage = survey.first_damage()?;
+    let last = log.entries.map_or(0, |(_, last)| last);
+    let has_later_entries = survey.position().is_some_and(|wal| wal.last_index.0 > last);
+    (damage.reason == StopReason::DataAfterEnd || has_later_entries)
+        .then(|| findings::WAL_TRAILING.at("log", damage.message.clone()))
 }
 
 fn missing(error: &Error) -> bool {
@@ -426,14 +442,14 @@ struct Spots {
 }
 
 /// A medium whose bad spots read as zeros.
-struct Tolerant<R> {
+pub(crate) struct Tolerant<R> {
     inner: R,
     is_damage: IsDamage,
     spots: Mutex<Spots>,
 }
 
 impl<R: ReadAt> Tolerant<R> {
-    fn new(inner: R, is_damage: IsDamage) -> Self {
+    pub(crate) fn new(inner: R, is_damage: IsDamage) -> Self {
         Self { inner, is_damage, spots: Mutex::default() }
     }
 

@@ -18,6 +18,9 @@ use prost::Message;
 use super::membership::NewCluster;
 use crate::error::{Error, Result};
 
+mod resync;
+pub mod survey;
+
 // Layout of a WAL segment (FORMATS.md 4.4).
 //
 // A segment is a sequence of frames. A frame is a little-endian 64-bit length field, a protobuf
@@ -160,13 +163,15 @@ pub struct Segment<R> {
     crc: u32,
     last: bool,
     torn: Option<u64>,
+    /// The end of the last frame that was read, according to its length field.
+    end: u64,
 }
 
 impl<R: Read> Segment<R> {
     /// Reads `size` bytes of `input`. `crc` is the running checksum of the segments before, and
     /// `last` says that none follow, which is the only place where a torn record is no damage.
     pub const fn new(input: R, path: PathBuf, size: u64, crc: u32, last: bool) -> Self {
-        Self { input, path, size, offset: 0, crc, last, torn: None }
+        Self { input, path, size, offset: 0, crc, last, torn: None, end: 0 }
     }
 
     /// The running checksum.
@@ -197,6 +202,7 @@ impl<R: Read> Segment<R> {
         self.fill(&mut field)?;
         let Some(length) = FrameLength::parse(field) else { return Ok(None) };
         let frame = length.record + length.padding;
+        self.end = self.offset.saturating_add(HEADER as u64 + frame);
         if frame > left - HEADER as u64 {
             return self.short_frame("a record");
         }
@@ -292,6 +298,8 @@ pub struct LogFacts {
     pub last_snapshot: WalSnapshot,
     /// Segment and offset of a torn tail.
     pub torn: Option<(PathBuf, u64)>,
+    /// The length of the torn frame, if it extends past the end of its segment.
+    pub overlong_frame: Option<u64>,
 }
 
 /// Names of the segments of `dir`, in sequence.
@@ -299,6 +307,18 @@ pub struct LogFacts {
 /// # Errors
 /// [`Error::Wal`] for a gap in the sequence and for a directory without segments.
 pub fn segment_names(dir: &Path) -> Result<Vec<PathBuf>> {
+    let names = list_segments(dir)?;
+    if let Some(gap) = names.windows(2).find_map(|pair| match pair {
+        [(a, _), (b, _)] if a.checked_add(1) != Some(*b) => Some(*a),
+        _ => None,
+    }) {
+        return Err(damaged_dir(dir, format!("the segment after sequence {gap:x} is missing")));
+    }
+    Ok(names.into_iter().map(|(_, path)| path).collect())
+}
+
+/// Returns the sequence numbers and paths of the segments in order. There is at least one.
+fn list_segments(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
     let io = |source| Error::io("read", dir, source);
     let mut names = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(io)? {
@@ -315,13 +335,7 @@ pub fn segment_names(dir: &Path) -> Result<Vec<PathBuf>> {
     if names.is_empty() {
         return Err(damaged_dir(dir, "there is no WAL segment in it".to_owned()));
     }
-    if let Some((gap, _)) = names.windows(2).find_map(|pair| match pair {
-        [(a, _), (b, path)] if a.checked_add(1) != Some(*b) => Some((*a, path)),
-        _ => None,
-    }) {
-        return Err(damaged_dir(dir, format!("the segment after sequence {gap:x} is missing")));
-    }
-    Ok(names.into_iter().map(|(_, path)| path).collect())
+    Ok(names)
 }
 
 fn parse_name(name: &str) -> Option<u64> {
@@ -362,6 +376,7 @@ pub fn read_log(dir: &Path, on_entry: &mut dyn FnMut(Entry) -> Result<()>) -> Re
         }
         crc = segment.crc();
         facts.torn = segment.torn().map(|offset| (path.clone(), offset));
+        facts.overlong_frame = (segment.end > size).then(|| segment.end - segment.offset);
     }
     Ok(facts)
 }

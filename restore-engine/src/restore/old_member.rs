@@ -1,11 +1,12 @@
 //! What the member says of itself whose data directory a restore replaces.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::BufReader;
+use std::ops::ControlFlow;
 use std::path::Path;
 
 use etcdr_schemas::pb::disk::WalMetadata;
+use etcdr_schemas::report::StopReason;
 use etcdr_schemas::{ClusterId, MemberId, Revision};
 use prost::Message as _;
 
@@ -13,12 +14,11 @@ use super::targets::{SNAP, WAL};
 use crate::disk::local::LocalFile;
 use crate::error::Result;
 use crate::format::bolt::Db;
+use crate::format::buckets;
 use crate::format::facts::{self, FormerMember};
+use crate::format::request::Proposal;
+use crate::format::wal::survey::{Damage, Survey};
 use crate::format::wal::{RecordKind, Segment, segment_names};
-use crate::format::{buckets, wal};
-
-/// Most requests that are counted; etcd writes its database after 10,000 at the latest.
-const MOST_COUNTED: usize = 1 << 20;
 
 /// The member of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,23 +51,39 @@ pub fn old_member(data_dir: &Path, wal_dir: Option<&Path>) -> Option<OldMember> 
 /// Requests in the log beside a database that the database does not have: what etcd had not written
 /// to it yet when it was killed.
 #[must_use]
+#[deprecated(note = "use `unapplied_entries`, which also reports an unreadable WAL")]
 pub fn requests_after(database: &Path) -> u64 {
-    let index = || {
-        let db = Db::open(LocalFile::open(database).ok()?).ok()?;
-        facts::facts(&db).ok()?.raft_index
-    };
-    let log = database.parent().and_then(Path::parent).map(|member| member.join("wal"));
-    let (Some(index), Some(log)) = (index(), log) else { return 0 };
-    let mut after = BTreeSet::new();
-    let read = wal::read_log(&log, &mut |entry| {
-        // A leader begins with an entry without a request.
-        let request = entry.index > index.0 && entry.data.is_some_and(|data| !data.is_empty());
-        if request && after.len() < MOST_COUNTED {
-            after.insert(entry.index);
-        }
-        Ok(())
+    unapplied_entries(database).map_or(0, |unapplied| unapplied.requests)
+}
+
+/// What the WAL beside a member's database has beyond that database.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unapplied {
+    /// The number of readable requests that can change data, committed or not.
+    pub requests: u64,
+    /// The damage, if there may be more requests.
+    pub damage: Option<Damage>,
+}
+
+/// Compares `snap/db` with the WAL beside it. Returns `None` if the database cannot be read.
+#[must_use]
+pub fn unapplied_entries(database: &Path) -> Option<Unapplied> {
+    let db = Db::open(LocalFile::open(database).ok()?).ok()?;
+    let index = facts::facts(&db).ok()?.raft_index.unwrap_or_default().0;
+    let wal = Survey::of(&database.parent()?.parent()?.join("wal"));
+    let tail = wal.tail(index);
+
+    let mut requests = 0;
+    let counted = wal.read(&tail, index.saturating_add(1)..=tail.last, &mut |entry| {
+        let proposal = Proposal::decode(entry);
+        requests += u64::from(proposal.is_none_or(|proposal| proposal.request.can_change_data()));
+        Ok(ControlFlow::Continue(()))
     });
-    read.map_or(0, |log| after.range(..=log.state.commit).count() as u64)
+    let unreadable = counted
+        .err()
+        .map(|error| Damage { reason: StopReason::Unreadable, message: error.to_string() });
+    let damage = unreadable.or(tail.damage).or_else(|| wal.first_damage().cloned());
+    Some(Unapplied { requests, damage })
 }
 
 /// Whose log it is: each segment begins with that.

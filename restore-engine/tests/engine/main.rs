@@ -10,3 +10,4 @@ mod rebuild;
 mod restore;
 mod semantic;
 mod support;
+mod wal_damage;

@@ -426,7 +426,7 @@ fn table() -> impl Iterator<Item = &'static Defect> {
 }
 
 /// Codes that other tests plant, with the place.
-const ELSEWHERE: [(&str, &str); 23] = [
+const ELSEWHERE: [(&str, &str); 25] = [
     // The file cannot be opened: database/defects.rs.
     ("bolt.meta.size", "database/defects.rs"),
     ("bolt.meta.root", "database/defects.rs"),
@@ -450,6 +450,8 @@ const ELSEWHERE: [(&str, &str); 23] = [
     ("members.differ", "restore.rs"),
     // Whole data directories, and files on a bad disk: inspecting.
     ("wal.damaged", "inspect.rs"),
+    ("wal.length", "wal_damage.rs"),
+    ("wal.trailing", "wal_damage.rs"),
     ("snap.damaged", "inspect.rs"),
     ("directory.incomplete", "inspect.rs"),
     ("medium.unreadable", "inspect.rs"),

@@ -2,6 +2,7 @@
 
 #![allow(dead_code, reason = "each test binary uses its own part of this")]
 
+pub(crate) mod log;
 pub(crate) mod victim;
 
 use std::fmt::Write as _;
