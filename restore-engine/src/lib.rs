@@ -23,6 +23,7 @@
 //!   `semantic`), and what it holds (`inspect`).
 //! - [`replay`]: a database at one revision, from a snapshot and the rows that followed it
 //!   ([`segment`]).
+//! - [`salvage`]: a database with the effects of a member's WAL, and what is left of a corrupt one.
 //! - [`kubernetes`]: the objects in the rows, what is known of each release, and the checklist
 //!   after a restore.
 //! - [`mod@plan`] and [`restore`]: a restore, first decided without touching anything, then carried
@@ -87,6 +88,7 @@ pub mod kubernetes;
 pub mod plan;
 pub mod replay;
 pub mod restore;
+pub mod salvage;
 pub mod scan;
 pub mod stream;
 

@@ -3,7 +3,7 @@
 //! Rows are ordered by revision, so that those of the archive go behind those of the snapshot. The
 //! new file is written in one pass, in memory of a fixed size.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
 use std::ops::ControlFlow;
 
@@ -24,6 +24,9 @@ mod leases;
 use leases::LeaseUsage;
 pub use leases::{ENDED_LEASE_TTL, GuessReason, GuessedTtl};
 
+/// The rows of a small bucket.
+pub type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
+
 /// Rows in order of revision, which follow those of a snapshot.
 pub trait RowSource {
     /// Gives every row up to a revision to `visit`, and may give some after it. It is called
@@ -41,6 +44,11 @@ pub trait RowSource {
     /// [`RowSource::leases`], it is known once the rows were given.
     fn has_lease_ended(&self, _id: i64) -> bool {
         false
+    }
+
+    /// Returns the rows that replace one of etcd's small buckets, if the source knows them exactly.
+    fn bucket(&self, _name: &[u8]) -> Option<&BucketRows> {
+        None
     }
 }
 
@@ -85,14 +93,22 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     progress: &dyn Progress,
 ) -> Result<Replayed<W>> {
     let mut out = Writer::create(out, base.page_size())?;
-    let (mut existing, mut hash) = (base.buckets()?, None);
+    let existing = base.buckets()?;
+    let mut hash = None;
     let mut usage = LeaseUsage::default();
     let mut guessed_ttls = Vec::new();
-    existing.sort_by(|a, b| a.name.cmp(&b.name));
+    let replaced = buckets::ALL.into_iter().filter(|name| source.bucket(name).is_some());
+    let names: BTreeSet<_> =
+        existing.iter().map(|old| old.name.as_slice()).chain(replaced).collect();
     progress.begin("replay", Some(base.size()));
-    for bucket in &existing {
-        out.bucket(&bucket.name)?;
-        match bucket.name.as_slice() {
+    for name in names {
+        out.bucket(name)?;
+        if let Some(rows) = source.bucket(name) {
+            rows.iter().try_for_each(|(key, value)| out.row(key, value))?;
+            continue;
+        }
+        let Some(bucket) = existing.iter().find(|old| old.name == name) else { continue };
+        match name {
             buckets::KEY => {
                 let mut passing = Passing::new(base, bucket, source, moment)?;
                 write_rows(base, bucket, source, &mut passing, &mut out, progress)?;

@@ -14,7 +14,7 @@ use crate::format::buckets::display;
 use crate::{Error, Result};
 
 /// Transaction number of a fresh database.
-const FIRST_TXID: u64 = 1;
+pub(crate) const FIRST_TXID: u64 = 1;
 
 /// Writes a whole database: buckets in order of their names, rows in key order.
 #[derive(Debug)]

@@ -1,0 +1,25 @@
+//! Recovers a member's last writes by replaying its WAL on a database, without etcd.
+//!
+//! ```text
+//! Base::open ─▶ check ─▶ agreement with the WAL ─▶ Replay::run ─▶ write ─▶ database file
+//! ```
+//! This module provides the steps. The caller decides which [`Base`] to trust. A replay has exactly
+//! the effects that etcd had, or it stops: FORMATS.md 9 lists the cases. When no base is intact,
+//! [`write_readable_records`] copies what is left of a database.
+//!
+//! The source is only read. Memory is bounded: entries are replayed in batches, and each batch
+//! loads only the keys that it uses.
+
+mod apply;
+mod auth;
+mod base;
+mod bcrypt;
+mod halt;
+mod keys;
+mod members;
+mod replay;
+mod spool;
+mod tables;
+
+pub use base::{Base, Condition, is_unusable_database, newest_revision_on_any_page};
+pub use replay::{Replay, ReplayLimits};

@@ -1,0 +1,210 @@
+//! Opens and checks the databases that a WAL can be replayed on.
+
+use std::io::{self, Cursor};
+use std::path::Path;
+
+use etcdr_schemas::report::{Finding, SalvageBase, Severity};
+use etcdr_schemas::stream::RowSum;
+use etcdr_schemas::{Progress, ReadAt, Revision};
+
+use crate::check::inspect::disk_damage;
+use crate::check::semantic::{self, Examined, kinds};
+use crate::check::structure::strays;
+use crate::disk::local::LocalFile;
+use crate::format::bolt::meta::{self, Meta};
+use crate::format::bolt::writer::{FIRST_TXID, Writer};
+use crate::format::bolt::{Bucket, Db, Problem, ScanBudget};
+use crate::format::buckets;
+use crate::format::facts::{ImageFacts, facts_and_key_bucket};
+use crate::format::mvcc::RowKey;
+use crate::{Error, Result};
+
+/// The page size of a new database, and of one without a valid meta page.
+pub(super) const DEFAULT_PAGE_SIZE: u32 = 4096;
+const CHECK_BUDGET: ScanBudget =
+    ScanBudget { workers: 2, answers: 1 << 20, table: semantic::KEY_TABLE };
+
+/// A database that a WAL can be replayed on.
+pub struct Base {
+    kind: SalvageBase,
+    db: Db<Box<dyn ReadAt>>,
+    facts: ImageFacts,
+    key_bucket: Bucket,
+    /// The checksum of its rows, once it has been checked.
+    sum: Option<RowSum>,
+}
+
+/// The result of checking a base. Each problem is described by its first finding.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Condition {
+    /// No damage was found.
+    Intact,
+    /// Revisions are missing above the compact revision, as after a restore that excluded keys.
+    HasHoles(String),
+    /// Every record is readable, but some contradict each other, or one meta page is invalid.
+    Questionable(String),
+    /// Pages or records are unreadable.
+    Corrupt(String),
+}
+
+impl Base {
+    /// Opens the file at `path` in the way that `kind` specifies. Returns `None` if the file has no
+    /// such view: it stores no freelist, or has no older meta page.
+    ///
+    /// # Errors
+    /// Fails if the file, its meta pages or its root cannot be read.
+    pub fn open(kind: SalvageBase, path: &Path, scratch_dir: &Path) -> Result<Option<Self>> {
+        let file = LocalFile::open(path)?;
+        let metas = meta::discover(&file)?;
+        let meta = match kind {
+            SalvageBase::DatabaseWithoutFreelist => metas.chosen.freelist.map(|_| metas.chosen),
+            SalvageBase::OlderMetaPage => metas.pair.into_iter().flatten().min_by_key(|m| m.txid),
+            _ => return Self::new(kind, Box::new(file), scratch_dir).map(Some),
+        };
+
+        let Some(meta) = meta else { return Ok(None) };
+        let view = WithMeta { file, meta: Meta { freelist: None, ..meta } };
+        Self::new(kind, Box::new(view), scratch_dir).map(Some)
+    }
+
+    /// Returns the database of a member that has never applied an entry.
+    ///
+    /// # Errors
+    /// Does not fail in practice: the database is written to memory.
+    pub fn empty(scratch_dir: &Path) -> Result<Self> {
+        let mut writer = Writer::create(Cursor::new(Vec::new()), DEFAULT_PAGE_SIZE)?;
+        for name in buckets::ALL {
+            writer.bucket(name)?;
+            if name == buckets::AUTH {
+                writer.row(buckets::auth::REVISION, &1u64.to_be_bytes())?;
+            }
+        }
+        Self::new(SalvageBase::Empty, Box::new(writer.finish()?.into_inner()), scratch_dir)
+    }
+
+    fn new(kind: SalvageBase, source: Box<dyn ReadAt>, scratch_dir: &Path) -> Result<Self> {
+        let db = Db::open(source)?.with_scratch_dir(Some(scratch_dir));
+        let (facts, key_bucket) = facts_and_key_bucket(&db)?;
+        Ok(Self { kind, db, facts, key_bucket, sum: None })
+    }
+
+    /// Runs the structural and the semantic check.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn check(&mut self, progress: &dyn Progress) -> Result<Condition> {
+        let scratch_dir = self.db.scratch_dir();
+        let Examined { structure, semantic } =
+            semantic::examine_with(self.db.source(), None, CHECK_BUDGET, scratch_dir, progress)?;
+        let is_readable = semantic.as_ref().is_some_and(|semantic| semantic.contents.is_some());
+        self.sum = semantic.as_ref().map(|semantic| semantic.sum);
+
+        let mut findings = structure.findings;
+        findings.extend(semantic.into_iter().flat_map(|semantic| semantic.findings));
+        let first = |wanted: &dyn Fn(&Finding) -> bool| {
+            let found = findings.iter().find(|finding| wanted(finding));
+            found.map(|found| format!("{} at {}: {}", found.code, found.place, found.message))
+        };
+        let damage = first(&|finding| finding.severity == Severity::Damage);
+        if !is_readable {
+            return Ok(Condition::Corrupt(damage.unwrap_or_else(|| "it is unreadable".to_owned())));
+        }
+
+        let invalid_meta = first(&|finding| finding.code == Problem::OneMeta.code());
+        let holes = [kinds::REVISION_GAP.code, kinds::ROW_SUB.code];
+        let hole = first(&|finding| holes.contains(&finding.code.as_str()));
+        let questionable = damage.or(invalid_meta).map(Condition::Questionable);
+        Ok(questionable.or(hole.map(Condition::HasHoles)).unwrap_or(Condition::Intact))
+    }
+
+    /// Returns its kind.
+    #[must_use]
+    pub const fn kind(&self) -> SalvageBase {
+        self.kind
+    }
+
+    /// Returns its revision, raft position and members.
+    #[must_use]
+    pub const fn facts(&self) -> &ImageFacts {
+        &self.facts
+    }
+
+    /// Returns its consistent index, or 0 if it has none.
+    #[must_use]
+    pub fn index(&self) -> u64 {
+        self.facts.raft_index.unwrap_or_default().0
+    }
+
+    /// Returns whether etcdr wrote it and etcd has never opened it. Such a database, for example an
+    /// exported point in time, does not correspond to its consistent index.
+    #[must_use]
+    pub const fn is_rebuilt(&self) -> bool {
+        self.db.meta().txid <= FIRST_TXID
+    }
+
+    pub(super) const fn db(&self) -> &Db<Box<dyn ReadAt>> {
+        &self.db
+    }
+
+    pub(super) const fn key_bucket(&self) -> &Bucket {
+        &self.key_bucket
+    }
+
+    pub(super) const fn sum(&self) -> Option<RowSum> {
+        self.sum
+    }
+
+    pub(super) fn row(&self, row: RowKey) -> Result<Option<Vec<u8>>> {
+        self.db.get(&self.key_bucket, &row.encode())
+    }
+}
+
+/// Returns the highest revision on any leaf page of a database file, reachable or not.
+#[must_use]
+pub fn newest_revision_on_any_page(path: &Path) -> Option<Revision> {
+    let file = LocalFile::open(path).ok()?;
+    strays(&file, page_size(&file)).ok()?.newest
+}
+
+pub(super) fn page_size(file: &impl ReadAt) -> u32 {
+    meta::discover(file).map_or(DEFAULT_PAGE_SIZE, |metas| metas.chosen.page_size)
+}
+
+/// A database file in which both meta pages read as `meta`.
+pub(super) struct WithMeta<R> {
+    pub(super) file: R,
+    pub(super) meta: Meta,
+}
+
+impl<R: ReadAt> ReadAt for WithMeta<R> {
+    fn size(&self) -> u64 {
+        self.file.size()
+    }
+
+    fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buf, offset)?;
+        let page_size = u64::from(self.meta.page_size);
+        for page in (0..2).filter(|_| offset < 2 * page_size) {
+            for (at, byte) in (page * page_size..).zip(self.meta.encode(page)) {
+                let position = at.checked_sub(offset).and_then(|at| usize::try_from(at).ok());
+                if let Some(target) = position.and_then(|position| buf.get_mut(position)) {
+                    *target = byte;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether an error means that a database file is missing, corrupt or on a bad sector.
+#[must_use]
+pub fn is_unusable_database(error: &Error) -> bool {
+    match error {
+        Error::Local { source, .. } => source.kind() == io::ErrorKind::NotFound,
+        Error::Read { source, .. } => disk_damage(source),
+        Error::NotBolt { .. } | Error::Page { .. } | Error::NotEtcd { .. } | Error::Row { .. } => {
+            true
+        }
+        _ => false,
+    }
+}

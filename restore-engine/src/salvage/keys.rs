@@ -1,0 +1,199 @@
+//! The current versions of the keys that a batch of entries uses.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::Bound;
+use std::rc::Rc;
+
+use crate::format::mvcc::{KeyValue, RowKey};
+use crate::format::request::{KeyRange, Operation, Proposal, Request};
+
+/// The memory that a key takes in [`Keys`], apart from its bytes.
+const KEY_OVERHEAD_BYTES: usize = 160;
+
+/// The keys that a batch of entries reads or writes.
+#[derive(Debug, Default)]
+pub(super) struct Wanted {
+    keys: HashSet<Box<[u8]>>,
+    /// Disjoint ranges by their start. An end of `None` is open.
+    ranges: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The keys that are attached to these leases.
+    leases: HashSet<i64>,
+    bytes: usize,
+}
+
+impl Wanted {
+    /// Returns the memory that the named keys will take.
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn add(&mut self, proposal: &Proposal<'_>) {
+        // A user needs write permission for every key of a lease to attach another one.
+        let checks_leases = !matches!(proposal.caller.user, b"" | b"root");
+        match &proposal.request {
+            Request::LeaseRevoke { id } => self.add_lease(*id),
+            Request::Kv(operation) => operation.for_each(&mut |operation| match operation {
+                Operation::Put(put) => {
+                    self.add_range(KeyRange::single(put.key));
+                    self.add_lease(if checks_leases { put.lease } else { 0 });
+                }
+                Operation::Delete { range, .. } => self.add_range(*range),
+                Operation::Txn(txn) => {
+                    txn.compares.iter().for_each(|compare| self.add_range(compare.range));
+                }
+                Operation::Range { .. } => {}
+            }),
+            _ => {}
+        }
+    }
+
+    pub(super) fn contains(&self, kv: &KeyValue<'_>) -> bool {
+        let is_in_range = || {
+            let up_to_key = (Bound::Unbounded, Bound::Included(kv.key));
+            let nearest = self.ranges.range::<[u8], _>(up_to_key).next_back();
+            nearest.is_some_and(|(_, end)| end.as_deref().is_none_or(|end| kv.key < end))
+        };
+        self.keys.contains(kv.key) || self.leases.contains(&kv.lease) || is_in_range()
+    }
+
+    fn add_lease(&mut self, id: i64) {
+        if id != 0 && self.leases.insert(id) {
+            self.bytes += KEY_OVERHEAD_BYTES;
+        }
+    }
+
+    fn add_range(&mut self, range: KeyRange<'_>) {
+        if range.is_inverted() || range.end.is_empty() && self.keys.contains(range.key) {
+            return;
+        }
+        self.bytes += range.key.len() + range.end.len() + KEY_OVERHEAD_BYTES;
+        if range.end.is_empty() {
+            self.keys.insert(range.key.into());
+            return;
+        }
+
+        // Absorb every range that overlaps or touches the new one, from the last to the first.
+        let mut start = range.key.to_vec();
+        let mut end = range.limit();
+        loop {
+            let upper = end.as_deref().map_or(Bound::Unbounded, Bound::Included);
+            let nearest = self.ranges.range::<[u8], _>((Bound::Unbounded, upper)).next_back();
+            let touching = nearest.filter(|(_, to)| to.as_ref().is_none_or(|to| *to >= start));
+            let Some((from, to)) = touching.map(|(from, to)| (from.clone(), to.clone())) else {
+                break;
+            };
+            self.ranges.remove(&from);
+            start = start.min(from);
+            end = end.zip(to).map(|(end, to)| end.max(to));
+        }
+        self.ranges.insert(start, end);
+    }
+}
+
+/// The newest version of a live key, without its value.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Version {
+    pub(super) create_revision: i64,
+    pub(super) mod_revision: i64,
+    pub(super) version: i64,
+    pub(super) lease: i64,
+    pub(super) location: Location,
+}
+
+/// Where the row of a version is.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Location {
+    Base { sub: i64 },
+    Spool { offset: u64 },
+}
+
+impl Default for Location {
+    fn default() -> Self {
+        Self::Base { sub: 0 }
+    }
+}
+
+/// Live keys, and the leases that they are attached to.
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    live: BTreeMap<Rc<[u8]>, Version>,
+    attached: BTreeSet<(i64, Rc<[u8]>)>,
+    bytes: usize,
+}
+
+impl Keys {
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<&Version> {
+        self.live.get(key)
+    }
+
+    /// Returns the keys of a range, in order.
+    pub(super) fn range<'a>(
+        &'a self,
+        range: KeyRange<'a>,
+    ) -> impl Iterator<Item = (&'a Rc<[u8]>, &'a Version)> {
+        let from_start = self.live.range::<[u8], _>((Bound::Included(range.key), Bound::Unbounded));
+        from_start.take_while(move |(key, _)| range.contains(key))
+    }
+
+    /// Returns the keys of a lease, in order.
+    pub(super) fn attached_to(&self, lease: i64) -> impl Iterator<Item = &Rc<[u8]>> {
+        let from_lease = self.attached.range((lease, Rc::from([]))..);
+        from_lease.take_while(move |(id, _)| *id == lease).map(|(_, key)| key)
+    }
+
+    /// Records the next row of a key.
+    pub(super) fn record(&mut self, row: RowKey, kv: &KeyValue<'_>, location: Location) {
+        let old = self.live.remove_entry(kv.key);
+        if let Some((key, old)) = &old {
+            self.attached.remove(&(old.lease, Rc::clone(key)));
+            self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
+        }
+        if row.tombstone {
+            return;
+        }
+
+        let key = old.map_or_else(|| Rc::from(kv.key), |(key, _)| key);
+        if kv.lease != 0 {
+            self.attached.insert((kv.lease, Rc::clone(&key)));
+        }
+        self.bytes += key.len() + KEY_OVERHEAD_BYTES;
+        let version = Version {
+            create_revision: kv.create_revision.0,
+            mod_revision: row.main.0,
+            version: kv.version,
+            lease: kv.lease,
+            location,
+        };
+        self.live.insert(key, version);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn merged_ranges_contain_exactly_the_keys_of_their_parts(
+            parts in proptest::collection::vec((1u8..12, proptest::option::of(0u8..12)), 0..6),
+        ) {
+            let parts = parts.iter().map(|(key, end)| ([*key], Vec::from_iter(*end)));
+            let parts: Vec<_> = parts.collect();
+            let ranges: Vec<_> = parts.iter().map(|(key, end)| KeyRange { key, end }).collect();
+            let mut wanted = Wanted::default();
+            ranges.iter().for_each(|range| wanted.add_range(*range));
+
+            for key in (0..13).flat_map(|byte| [vec![byte], vec![byte, 0]]) {
+                let expected = ranges.iter().any(|range| range.contains(&key));
+                let kv = KeyValue { key: &key, ..KeyValue::default() };
+                prop_assert_eq!(wanted.contains(&kv), expected);
+            }
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! Replays the entries after a base's consistent index, and writes the resulting database.
+
+use std::collections::BTreeMap;
+use std::io::{Seek, Write};
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use etcdr_schemas::report::{ReplayStop, Salvage, StopReason};
+use etcdr_schemas::{Progress, RaftIndex, ReadAt, Revision, RunningSha256, Sha256Digest};
+
+use super::apply::{Applier, State, has_both_alarms};
+use super::auth::PlainPasswords;
+use super::base::Base;
+use super::halt::{Applied, Halt};
+use super::keys::{Keys, Location, Wanted};
+use super::spool::Spool;
+use super::tables::Tables;
+use crate::format::bolt::Db;
+use crate::format::facts::facts_and_key_bucket;
+use crate::format::mvcc::{KeyValue, RowKey, Sum, TakeRow};
+use crate::format::request::{Proposal, Request};
+use crate::format::wal::survey::{Damage, Survey, Tail};
+use crate::replay::{BucketRows, Moment, RowSource, replay};
+use crate::scan::rows::rows;
+use crate::{Error, Result};
+
+/// The number of uncommitted revisions that are compared with a backup.
+const MAX_COMPARED_REVISIONS: i64 = 100_000;
+
+/// The memory limits of a replay, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct ReplayLimits {
+    /// A batch ends when the keys that its entries name take this much.
+    pub batch: usize,
+    /// The limit for the keys that are loaded for a batch, including those in its ranges.
+    pub loaded_keys: usize,
+    /// New rows beyond this go to a temporary file.
+    pub buffered_rows: usize,
+}
+
+impl Default for ReplayLimits {
+    fn default() -> Self {
+        Self { batch: 48 << 20, loaded_keys: 112 << 20, buffered_rows: 4 << 20 }
+    }
+}
+
+/// A base with the effects of the entries after it.
+pub struct Replay {
+    base: Base,
+    state: State,
+    last_index: u64,
+    /// The index and the revision up to which entries are known to be committed.
+    committed: (u64, Revision),
+    has_changes: bool,
+    stop: Option<ReplayStop>,
+}
+
+impl Replay {
+    /// Returns a base without any entries, and the reason why.
+    #[must_use]
+    pub fn none(base: Base, stop: Option<ReplayStop>) -> Self {
+        let facts = base.facts();
+        let state = State {
+            revision: facts.revision,
+            compacted: facts.compact_revision.map_or(-1, |revision| revision.0),
+            spool: Spool::new(Path::new(""), 0),
+            tables: Tables::default(),
+            passwords: PlainPasswords::default(),
+            had_both_alarms: false,
+        };
+        let last_index = base.index();
+        let committed = (last_index, facts.revision);
+        Self { base, state, last_index, committed, has_changes: false, stop }
+    }
+
+    /// Applies the entries of `tail`, which must follow the base, until one cannot be reproduced.
+    ///
+    /// # Errors
+    /// Fails if the base, the WAL or the temporary file in `scratch_dir` cannot be accessed.
+    pub fn run(
+        base: Base,
+        wal: &Survey,
+        tail: &Tail,
+        limits: ReplayLimits,
+        scratch_dir: &Path,
+        progress: &dyn Progress,
+    ) -> Result<Self> {
+        let mut replay = Self::none(base, None);
+        replay.state.spool = Spool::new(scratch_dir, limits.buffered_rows);
+
+        progress.begin("replay WAL", None);
+        let outcome = replay.apply_all(&Job { wal, tail, limits, progress });
+        progress.end();
+
+        let damage = match outcome {
+            Ok(()) => tail.damage.clone(),
+            Err(Halt::Failed(error)) => return Err(error),
+            Err(Halt::Stop(reason)) => Some(Damage {
+                reason: StopReason::NotReproducible,
+                message: format!("entry {} cannot be replayed: {reason}", replay.last_index + 1),
+            }),
+        };
+        replay.stop = damage.map(|damage| wal.stop_after(replay.last_index, damage));
+        Ok(replay)
+    }
+
+    /// Returns the base.
+    #[must_use]
+    pub const fn base(&self) -> &Base {
+        &self.base
+    }
+
+    /// Discards the replayed entries and returns the base.
+    #[must_use]
+    pub fn into_base(self) -> Base {
+        self.base
+    }
+
+    /// Returns whether an entry may have changed keys, leases, alarms or auth data.
+    #[must_use]
+    pub const fn has_changes(&self) -> bool {
+        self.has_changes
+    }
+
+    /// Returns the last revision that is known to be committed.
+    #[must_use]
+    pub const fn committed_revision(&self) -> Revision {
+        self.committed.1
+    }
+
+    /// Returns the report, without lost revisions and rejected bases.
+    #[must_use]
+    pub fn report(&self) -> Salvage {
+        Salvage {
+            base: self.base.kind(),
+            base_index: RaftIndex(self.base.index()),
+            base_revision: self.base.facts().revision,
+            last_index: RaftIndex(self.last_index),
+            revision: self.state.revision,
+            uncommitted_entries: self.last_index - self.committed.0,
+            stop: self.stop.clone(),
+            lost_revisions: Vec::new(),
+            rejected_bases: Vec::new(),
+        }
+    }
+
+    /// Returns whether a snapshot of the cluster has other rows for the uncommitted revisions.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be read.
+    pub fn is_contradicted_by_snapshot<R: ReadAt>(&self, snapshot: &Db<R>) -> Result<bool> {
+        let (facts, bucket) = facts_and_key_bucket(snapshot)?;
+        let mut differs = false;
+        self.state.spool.scan(&mut |_, row, message| {
+            let is_covered = Some(row.main) > facts.compact_revision && row.main <= facts.revision;
+            if !differs && is_covered && self.is_compared(row) {
+                differs = snapshot.get(&bucket, &row.encode())?.as_deref() != Some(message);
+            }
+            Ok(())
+        })?;
+        Ok(differs)
+    }
+
+    /// Returns whether archived changes have other rows for the uncommitted revisions.
+    ///
+    /// # Errors
+    /// Fails if the changes cannot be read.
+    pub fn is_contradicted_by_changes(&self, changes: &mut dyn RowSource) -> Result<bool> {
+        let add = |sums: &mut BTreeMap<Revision, Sum>, row: RowKey, message: &[u8]| {
+            if self.is_compared(row) {
+                sums.entry(row.main).or_default().feed_row(row, message);
+            }
+            Ok(())
+        };
+        let mut replayed = BTreeMap::new();
+        self.state.spool.scan(&mut |_, row, message| add(&mut replayed, row, message))?;
+        let mut archived = BTreeMap::new();
+        changes.rows(self.state.revision, &mut |row, message| add(&mut archived, row, message))?;
+
+        Ok(archived.iter().any(|(revision, sum)| replayed.get(revision) != Some(sum)))
+    }
+
+    /// Writes the database, and returns `out` and a digest that identifies the content.
+    ///
+    /// # Errors
+    /// Fails if the base cannot be read or `out` cannot be written.
+    pub fn write<W: Write + Seek>(
+        mut self,
+        out: W,
+        progress: &dyn Progress,
+    ) -> Result<(W, Sha256Digest)> {
+        let seed = self.digest();
+        let passwords = std::mem::take(&mut self.state.passwords);
+        passwords.store(&mut self.state.tables, seed.as_bytes()).map_err(|halt| match halt {
+            Halt::Failed(error) => error,
+            Halt::Stop(problem) => Error::Rows { bucket: "authUsers".to_owned(), problem },
+        })?;
+
+        let at = self.state.revision;
+        let compacted = Some(Revision(self.state.compacted)).filter(|compacted| {
+            compacted.0 >= 0 && Some(*compacted) > self.base.facts().compact_revision
+        });
+        let moment = Moment { at, compacted, snapshot: at, hashed: None };
+        let mut changes = Changes { state: &self.state, no_leases: BTreeMap::new() };
+        let written = replay(self.base.db(), &mut changes, moment, out, progress)?;
+        Ok((written.out, self.digest()))
+    }
+
+    fn is_compared(&self, row: RowKey) -> bool {
+        let after_commit = row.main.0 - self.committed.1.0;
+        (1..=MAX_COMPARED_REVISIONS).contains(&after_commit) && row.main <= self.state.revision
+    }
+
+    fn digest(&self) -> Sha256Digest {
+        let State { revision, compacted, spool, tables, .. } = &self.state;
+        let mut sha = RunningSha256::new();
+        let summary = format!("{:?} {:?} {revision} {compacted}", self.base.sum(), spool.sum());
+        sha.update(summary.as_bytes());
+        for (bucket, rows) in tables.buckets() {
+            for part in rows.iter().flat_map(|(key, value)| [*bucket, key, value]) {
+                sha.update(&(part.len() as u64).to_le_bytes());
+                sha.update(part);
+            }
+        }
+        sha.finish()
+    }
+}
+
+// The batches.
+
+struct Job<'a> {
+    wal: &'a Survey,
+    tail: &'a Tail,
+    limits: ReplayLimits,
+    progress: &'a dyn Progress,
+}
+
+impl Job<'_> {
+    fn check_interrupt(&self) -> Result<()> {
+        self.progress.go_on().map_err(|source| Error::Source { source })
+    }
+
+    /// Chooses the entries from `first` to at most `last` whose keys fit into a batch.
+    fn next_batch(&self, first: u64, mut last: u64) -> Result<(Wanted, u64)> {
+        let mut wanted = Wanted::default();
+        self.wal.read(self.tail, first..=last, &mut |entry| {
+            let proposal = Proposal::decode(entry);
+            proposal.iter().for_each(|proposal| wanted.add(proposal));
+            if proposal.is_some() && wanted.bytes() < self.limits.batch {
+                return Ok(ControlFlow::Continue(()));
+            }
+            last = entry.index;
+            Ok(ControlFlow::Break(()))
+        })?;
+        Ok((wanted, last))
+    }
+}
+
+impl Replay {
+    fn apply_all(&mut self, job: &Job<'_>) -> Applied {
+        if self.last_index >= job.tail.last {
+            return Ok(());
+        }
+        self.state.tables = Tables::load(self.base.db())?;
+        self.state.had_both_alarms = has_both_alarms(&self.state.tables);
+
+        let mut max_last = job.tail.last;
+        while self.last_index < job.tail.last {
+            let first = self.last_index + 1;
+            let (wanted, last) = job.next_batch(first, max_last)?;
+            match self.load_keys(wanted, job)? {
+                Some(keys) => {
+                    self.apply_batch(keys, last, job)?;
+                    max_last = job.tail.last;
+                }
+                None if last > first => max_last = first + (last - first) / 2,
+                None => return Err(Halt::Stop("its keys exceed the memory limit of a replay")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the keys exceed the limit.
+    fn load_keys(&self, wanted: Wanted, job: &Job<'_>) -> Result<Option<Keys>> {
+        let mut keys = Keys::default();
+        if wanted.bytes() == 0 {
+            return Ok(Some(keys));
+        }
+
+        let mut record = |row: RowKey, kv: &KeyValue<'_>, location| {
+            let fits = keys.bytes() <= job.limits.loaded_keys;
+            if fits && (wanted.contains(kv) || keys.get(kv.key).is_some()) {
+                keys.record(row, kv, location);
+            }
+            job.check_interrupt()
+        };
+        rows(self.base.db(), self.base.key_bucket(), &mut |row| {
+            record(row.at, &row.kv, Location::Base { sub: row.at.sub })
+        })?;
+        self.state.spool.scan(&mut |offset, row, message| {
+            record(row, &KeyValue::parse(message).unwrap_or_default(), Location::Spool { offset })
+        })?;
+        Ok((keys.bytes() <= job.limits.loaded_keys).then_some(keys))
+    }
+
+    fn apply_batch(&mut self, keys: Keys, last: u64, job: &Job<'_>) -> Applied {
+        let mut applier = Applier { base: &self.base, state: &mut self.state, keys };
+        let mut outcome = Ok(());
+        job.wal.read(job.tail, self.last_index + 1..=last, &mut |entry| {
+            job.check_interrupt()?;
+            job.progress.advance(entry.data.as_ref().map_or(0, |data| data.len() as u64));
+            let Some(proposal) = Proposal::decode(entry) else {
+                outcome = Err(Halt::Stop("it is not a request that etcdr knows"));
+                return Ok(ControlFlow::Break(()));
+            };
+            outcome = applier.apply(&proposal);
+            if outcome.is_err() {
+                return Ok(ControlFlow::Break(()));
+            }
+
+            self.last_index = entry.index;
+            self.has_changes |= !matches!(proposal.request, Request::Nothing | Request::Cluster(_));
+            if entry.index <= job.tail.commit {
+                self.committed = (entry.index, applier.state.revision);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        outcome?;
+
+        let is_complete = self.last_index == last;
+        if is_complete { Ok(()) } else { Err(Halt::Stop("it is not in the WAL")) }
+    }
+}
+
+/// The replayed rows and buckets, as the source of a new database.
+struct Changes<'a> {
+    state: &'a State,
+    no_leases: BTreeMap<i64, i64>,
+}
+
+impl RowSource for Changes<'_> {
+    fn rows(&mut self, _: Revision, visit: &mut TakeRow<'_>) -> Result<()> {
+        self.state.spool.scan(&mut |_, row, message| visit(row, message))
+    }
+
+    fn leases(&self) -> &BTreeMap<i64, i64> {
+        &self.no_leases
+    }
+
+    fn bucket(&self, name: &[u8]) -> Option<&BucketRows> {
+        self.state.tables.buckets().get(name)
+    }
+}
