@@ -10,6 +10,7 @@
 //! The source is only read. Memory is bounded: entries are replayed in batches, and each batch
 //! loads only the keys that it uses.
 
+mod agreement;
 mod apply;
 mod auth;
 mod base;
@@ -21,5 +22,6 @@ mod replay;
 mod spool;
 mod tables;
 
+pub use agreement::{Agreement, agreement};
 pub use base::{Base, Condition, is_unusable_database, newest_revision_on_any_page};
 pub use replay::{Replay, ReplayLimits};
