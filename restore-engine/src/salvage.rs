@@ -18,10 +18,12 @@ mod bcrypt;
 mod halt;
 mod keys;
 mod members;
+mod readable;
 mod replay;
 mod spool;
 mod tables;
 
 pub use agreement::{Agreement, agreement};
 pub use base::{Base, Condition, is_unusable_database, newest_revision_on_any_page};
+pub use readable::{ReadableRecords, write_readable_records};
 pub use replay::{Replay, ReplayLimits};

@@ -8,6 +8,7 @@ mod inspect;
 mod layouts;
 mod rebuild;
 mod restore;
+mod salvage;
 mod semantic;
 mod support;
 mod wal_damage;

@@ -1,0 +1,218 @@
+//! The parts of a salvage that real etcd cannot be made to produce on demand. The end-to-end tests
+//! compare the replay itself with etcd.
+
+use std::io::Cursor;
+
+use etcdr_restore_engine::bolt::Db;
+use etcdr_restore_engine::mvcc::{RowKey, key_of};
+use etcdr_restore_engine::salvage::{
+    Agreement, Base, Replay, ReplayLimits, agreement, write_readable_records,
+};
+use etcdr_schemas::Hidden;
+use etcdr_schemas::report::{Salvage, SalvageBase, StopReason};
+
+use crate::support::log::{
+    AUTH_REVISION, Log, alarm, by, delete, enable_auth, field, message, mixed_requests, number,
+    put, put_operation, survey, txn,
+};
+use crate::support::{build, meta, rows};
+
+const NOSPACE: u64 = 1;
+const CORRUPT: u64 = 2;
+
+/// Replays a log on an empty database.
+fn replay(log: &Log, limits: ReplayLimits) -> (Salvage, Db<Vec<u8>>) {
+    let dir = tempfile::tempdir().unwrap();
+    let wal = survey(dir.path(), &log.bytes());
+    let base = Base::empty(dir.path()).unwrap();
+    let replay = Replay::run(base, &wal, &wal.tail(0), limits, dir.path(), &Hidden).unwrap();
+
+    let report = replay.report();
+    let (out, _) = replay.write(Cursor::new(Vec::new()), &Hidden).unwrap();
+    (report, Db::open(out.into_inner()).unwrap())
+}
+
+#[derive(Debug, PartialEq, Clone, Copy)]
+enum Outcome {
+    Applied,
+    Ignored,
+    Stopped,
+}
+
+#[test]
+fn a_replay_stops_exactly_where_members_or_versions_could_differ() {
+    use Outcome::{Applied, Ignored, Stopped};
+    let alice = |request| by("alice", AUTH_REVISION, request);
+    let future_read = || message(1, &[field(1, "a"), number(4, 99)]);
+    let nested_put = |key| txn(6, &[txn(4, &[put_operation(key)])]);
+    let nospace = || vec![alarm(true, NOSPACE)];
+    let both_alarms = || vec![alarm(true, NOSPACE), alarm(true, CORRUPT)];
+    let delete_then_keep =
+        [message(3, &[field(1, "z")]), message(2, &[field(1, "z"), number(5, 1)])];
+
+    let cases = [
+        ("an unknown request", vec![], message(77, &[]), Stopped),
+        ("bytes that are no request", vec![], vec![0xff; 3], Stopped),
+        ("a newer etcd", vec![], message(1300, &[field(1, "3.99.0")]), Stopped),
+        ("a failing read and a put", vec![], txn(6, &[future_read(), put_operation("a")]), Stopped),
+        ("a failing read alone", vec![], txn(6, &[future_read()]), Ignored),
+        ("a nested one", vec![], txn(6, &[txn(4, &[future_read()]), put_operation("a")]), Ignored),
+        ("an update of a deleted key", vec![], txn(6, &delete_then_keep), Stopped),
+        ("a put without space", nospace(), put("a", "v"), Ignored),
+        ("a delete without space", nospace(), delete("z", ""), Applied),
+        ("a nested put without space", nospace(), nested_put("a"), Stopped),
+        ("a put under both alarms", both_alarms(), put("a", "v"), Ignored),
+        ("a delete under both alarms", both_alarms(), delete("z", ""), Stopped),
+        (
+            "one of them left",
+            [both_alarms(), vec![alarm(false, CORRUPT)]].concat(),
+            put("a", ""),
+            Stopped,
+        ),
+        ("a permitted put", enable_auth(), alice(put("a", "v")), Applied),
+        ("a denied put", enable_auth(), alice(put("b", "v")), Ignored),
+        ("an outdated token", enable_auth(), by("root", AUTH_REVISION - 1, put("a", "v")), Ignored),
+        ("no user", enable_auth(), put("a", "v"), Ignored),
+        ("a permitted nested put", enable_auth(), alice(nested_put("a")), Applied),
+        ("a denied nested put", enable_auth(), alice(nested_put("b")), Stopped),
+        (
+            "denied under an alarm",
+            [enable_auth(), nospace()].concat(),
+            alice(delete("z", "")),
+            Stopped,
+        ),
+    ];
+
+    for (name, setup, request, expected) in cases {
+        let log = Log::of(&[vec![put("z", "v")], setup, vec![request]].concat());
+        let (report, db) = replay(&log, ReplayLimits::default());
+
+        let outcome = match (&report.stop, report.revision.0) {
+            (Some(_), _) => Stopped,
+            (None, 2) => Ignored,
+            (None, _) => Applied,
+        };
+        assert_eq!(outcome, expected, "{name}: {report:?}");
+        assert_eq!(rows(&db, b"key").len(), 1 + usize::from(expected == Applied), "{name}");
+        if let Some(stop) = report.stop {
+            assert_eq!(
+                (stop.reason, stop.entries_left),
+                (StopReason::NotReproducible, 1),
+                "{name}"
+            );
+        }
+    }
+}
+
+#[test]
+fn small_batches_and_a_temporary_file_give_the_same_database() {
+    let log = Log::of(&mixed_requests());
+    let (expected, whole) = replay(&log, ReplayLimits::default());
+    assert_eq!((expected.revision.0, &expected.stop), (17, &None));
+
+    for (batch, loaded_keys) in [(1, usize::MAX), (500, usize::MAX), (1500, 600)] {
+        let (report, db) = replay(&log, ReplayLimits { batch, loaded_keys, buffered_rows: 100 });
+        assert_eq!(report, expected, "{batch} {loaded_keys}");
+        assert!(db.source() == whole.source(), "{batch} {loaded_keys}");
+    }
+
+    // The range delete needs three keys at once.
+    let (report, _) = replay(&log, ReplayLimits { batch: 1, loaded_keys: 400, buffered_rows: 100 });
+    assert_eq!(report.stop.map(|stop| stop.entries_left), Some(4));
+}
+
+#[test]
+fn entries_after_the_last_commit_are_included_and_counted() {
+    let log = Log::of(&[put("a", "v")]).append(&put("b", "v")).append(&put("c", "v"));
+    let (report, _) = replay(&log, ReplayLimits::default());
+    assert_eq!((report.revision.0, report.uncommitted_entries), (4, 2));
+}
+
+/// Returns a 3.5 database of `member` at term 3, with the rows that the requests produce.
+fn database(requests: &[Vec<u8>], index: u64, member: &str, page_size: u32) -> Vec<u8> {
+    let (_, replayed) = replay(&Log::of(requests), ReplayLimits::default());
+    let buckets: [(&[u8], _); 4] = [
+        (b"cluster", vec![(b"clusterVersion".to_vec(), b"3.5.0".to_vec())]),
+        (b"key", rows(&replayed, b"key")),
+        (b"members", vec![(member.as_bytes().to_vec(), b"{}".to_vec())]),
+        (b"meta", meta(index)),
+    ];
+    build(page_size, &buckets)
+}
+
+#[test]
+fn a_base_agrees_only_with_the_wal_of_its_own_history() {
+    let puts = |value: &str| (0..20).map(|n| put(&format!("k{n}"), value)).collect::<Vec<_>>();
+    let txns = |key: &str| vec![txn(6, &[put_operation(key)]); 20];
+    let log = |requests: &[Vec<u8>], term, first: usize| {
+        let mut start = Log::new();
+        (start.term, start.index) = (term, first as u64);
+        requests[first..].iter().fold(start, |log, request| log.append(request).commit())
+    };
+    let own = puts("own");
+    let base = database(&own[..12], 12, "a1", 4096);
+    let mismatch = || Agreement::Mismatch(String::new());
+
+    let cases = [
+        ("its own WAL", &base, log(&own, 3, 0), Agreement::Confirmed),
+        ("a purged start", &base, log(&own, 3, 10), Agreement::Confirmed),
+        ("purged up to the index", &base, log(&own, 3, 12), Agreement::NoEvidence),
+        ("purged past the index", &base, log(&own, 3, 13), Agreement::NotCovered),
+        ("a shorter WAL", &base, log(&own[..11], 3, 0), Agreement::NotCovered),
+        ("another term", &base, log(&own, 4, 0), mismatch()),
+        ("another member", &database(&own[..12], 12, "b2", 4096), log(&own, 3, 0), mismatch()),
+        ("other values", &base, log(&puts("other"), 3, 5), mismatch()),
+        ("other transactions", &base, log(&txns("x"), 3, 0), mismatch()),
+        ("other transactions, purged", &base, log(&txns("x"), 3, 5), Agreement::Unconfirmed),
+        ("a lost last row", &database(&own[..11], 12, "a1", 4096), log(&own, 3, 0), mismatch()),
+        ("rows past the index", &database(&own[..14], 12, "a1", 4096), log(&own, 3, 0), mismatch()),
+    ];
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
+    for (name, database, log, expected) in cases {
+        std::fs::write(&path, database).unwrap();
+        let base = Base::open(SalvageBase::Snapshot, &path, dir.path()).unwrap().unwrap();
+        let found = match agreement(&base, &survey(dir.path(), &log.bytes())).unwrap() {
+            Agreement::Mismatch(_) => mismatch(),
+            other => other,
+        };
+        assert_eq!(found, expected, "{name}");
+    }
+}
+
+#[test]
+fn zeroing_any_page_loses_only_its_rows_and_reports_them() {
+    const PAGE: usize = 1024;
+    // Four of these rows fill a page, so that no leaf has overflow pages.
+    let requests: Vec<_> = (0..150).map(|n| put(&format!("key-{n:03}"), [b'v'; 195])).collect();
+    let intact = database(&requests, 150, "a1", 1024);
+    let all = rows(&Db::open(intact.clone()).unwrap(), b"key");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
+
+    let pages = (0..intact.len() / PAGE).map(|page| page * PAGE..(page + 1) * PAGE);
+    for zeroed in pages {
+        let mut damaged = intact.clone();
+        damaged[zeroed.clone()].fill(0);
+        std::fs::write(&path, damaged).unwrap();
+        let (out, records) =
+            write_readable_records(&path, Cursor::new(Vec::new()), &Hidden).unwrap();
+
+        let was_on_page = |message: &[u8]| {
+            let key = key_of(message).unwrap();
+            intact[zeroed.clone()].windows(key.len()).any(|bytes| bytes == key)
+        };
+        let (lost, kept): (Vec<_>, Vec<_>) =
+            all.iter().cloned().partition(|row| was_on_page(&row.1));
+        assert!(rows(&Db::open(out.into_inner()).unwrap(), b"key") == kept, "{zeroed:?}");
+
+        let is_reported = |key: &[u8]| {
+            let main = RowKey::parse(key).unwrap().main;
+            records.lost_revisions.iter().any(|range| (range.first..=range.last).contains(&main))
+                || records.is_end_lost && main > records.revision
+        };
+        assert!(lost.iter().all(|row| is_reported(&row.0)), "{zeroed:?}: {records:?}");
+        assert!(!kept.iter().any(|row| is_reported(&row.0)), "{zeroed:?}: {records:?}");
+    }
+}
