@@ -11,6 +11,8 @@ mod bounded;
 mod initial_cluster;
 #[path = "../../fuzz/bodies/rows.rs"]
 mod rows;
+#[path = "../../fuzz/bodies/salvage.rs"]
+mod salvage;
 #[path = "../../fuzz/bodies/scan.rs"]
 mod scan;
 #[path = "../../fuzz/bodies/snap.rs"]
@@ -24,6 +26,7 @@ targets! {
     bolt: bolt::fix, 3000;
     scan: scan::fix, 1500;
     wal: wal::fix, 3000;
+    salvage: wal::fix, 600;
     snap: snap::fix, 5000;
     rows: nothing_to_fix, 30_000;
     blocks: nothing_to_fix, 30_000;

@@ -2,6 +2,7 @@
 //! write.
 use std::path::Path;
 
+use crate::support::log::{Log, alarm, enable_auth, mixed_requests};
 use crate::support::{delete, etcd, many, meta, put, with_digest};
 use etcdr_restore_engine::membership::{InitialCluster, NewCluster};
 use etcdr_restore_engine::mvcc::RowKey;
@@ -30,6 +31,13 @@ fn the_corpus_is_what_our_writers_make() {
     keep("scan", "own-tree", &with_digest(etcd(1024, rows, meta(7))));
     keep("scan", "own-inline", &with_digest(etcd(4096, many(3, 10), meta(7))));
     keep("scan", "own-raw", &etcd(1024, many(5, 10), meta(7)));
+
+    let requests = [mixed_requests(), enable_auth(), vec![alarm(true, 1)]].concat();
+    let with_length =
+        |request: &Vec<u8>| [&[u8::try_from(request.len()).unwrap()], &request[..]].concat();
+    keep("salvage", "own-requests", &requests.iter().flat_map(with_length).collect::<Vec<_>>());
+    keep("salvage", "own-segment", &Log::of(&requests).bytes());
+    keep("salvage", "own-tree", &etcd(1024, many(20, 200), meta(7)));
 
     let cluster = InitialCluster::parse("a=http://a:1,b=http://b:2,c=http://c:3").unwrap();
     let cluster = NewCluster::new(cluster, "token", &Sha256Digest::of(b"")).unwrap();
