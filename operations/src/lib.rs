@@ -33,6 +33,7 @@
 //!   snapshot file, and [`mod@get`] reads the value of a key.
 //!   [`undelete`] puts objects of Kubernetes back that were deleted. [`drill`] restores into a
 //!   sandbox, starts real etcd on it, and compares.
+//! - [`salvage`] finds out what a damaged data directory and its WAL still yield.
 //! - [`recover`] brings the control plane of a host back that [`kubeadm`] has set up.
 //! - [`archive`] archives every change, and finds any moment again.
 //! - [`member`] looks after the etcd member of this machine: whether its data are sound, and how it
@@ -124,6 +125,7 @@ pub mod replicas;
 mod reports;
 pub mod resolve;
 pub mod restore;
+pub mod salvage;
 pub mod schedule;
 pub mod settings;
 pub mod state;

@@ -15,12 +15,13 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::Highest;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_restore_engine::local::LocalFile;
+use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{self, Bump, Plan, RestoreOptions, RestoreRequest, Target};
 use etcdr_restore_engine::restore as engine;
 use etcdr_restore_engine::restore::{Remarks, SourceBytes};
 use etcdr_restore_engine::stream::{Checked, Expected, Source};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
-use etcdr_schemas::report::{RestorePlan, RestoreReceipt};
+use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
 use etcdr_schemas::{
     ClusterName, HasNotices as _, Notice, NoticeKind, Progress, Revision, SnapshotId,
 };
@@ -37,9 +38,11 @@ use crate::stop::{StopFlag, Stoppable};
 use crate::trust::memory::Memory;
 
 pub use file::{open_fetched, open_file, open_file_with};
+pub use replay::open_with_replay;
 pub use source::{Fallback, Restorable, open, open_source};
 
 mod file;
+mod replay;
 mod source;
 
 /// Blocking chunks of the plain snapshot file.
@@ -52,12 +55,16 @@ pub struct Opened {
     highest_seen: Option<Revision>,
     taken_at: Option<DateTime<Utc>>,
     notices: Vec<Notice>,
+    salvage: Option<Salvage>,
+    /// The file of `bytes`, if it was written for this restore.
+    temporary: Option<OutFile>,
 }
 
 /// A restore that is decided, and whose source is ready to be read.
 pub struct Planned {
     plan: Plan,
     bytes: SourceBytes<Chunks>,
+    temporary: Option<OutFile>,
 }
 
 /// Snapshots among which the one before a damaged one is looked for.
@@ -176,14 +183,11 @@ pub async fn open_image(
     let source =
         spawn_blocking(move || Source::inspect(label, random, Some(expected), false)).await??;
     Ok(Opened {
-        source,
-        bytes: SourceBytes::Chunks(Box::new(image.chunks())),
-        highest_seen: None,
-        notices: Vec::new(),
         taken_at: match manifest.kind {
             ImageKind::Full => Some(manifest.started_at),
             ImageKind::Imported => manifest.taken_at,
         },
+        ..Opened::new(source, SourceBytes::Chunks(Box::new(image.chunks())))
     })
 }
 
@@ -226,8 +230,6 @@ async fn open_written(
     let bytes = SourceBytes::File(path.clone());
     let inspect = move || Source::inspect(label, LocalFile::open(&path)?, Some(expected), false);
     Ok(Opened {
-        source: spawn_blocking(inspect).await??,
-        bytes,
         // Clients may have seen everything that the archive has.
         highest_seen: highest.revision.max(Some(moment.newest)),
         notices: [accounts, unproven(&highest), v2_keys_warning(&base)]
@@ -235,6 +237,7 @@ async fn open_written(
             .flatten()
             .collect(),
         taken_at: moment.at,
+        ..Opened::new(spawn_blocking(inspect).await??, bytes)
     })
 }
 
@@ -246,6 +249,18 @@ pub fn highest_replaced(targets: &[Target]) -> Option<Revision> {
 }
 
 impl Opened {
+    const fn new(source: Source, bytes: SourceBytes<Chunks>) -> Self {
+        Self {
+            source,
+            bytes,
+            highest_seen: None,
+            taken_at: None,
+            notices: Vec::new(),
+            salvage: None,
+            temporary: None,
+        }
+    }
+
     /// What the source holds, as far as a plan must know.
     #[must_use]
     pub const fn source(&self) -> &Source {
@@ -283,7 +298,7 @@ impl Opened {
     /// # Errors
     /// [`Error::Engine`] for options that contradict one another or do not fit this source.
     pub fn plan(self, mut options: RestoreOptions) -> Result<Planned, Error> {
-        let Self { source, bytes, highest_seen, taken_at, mut notices } = self;
+        let Self { source, bytes, highest_seen, taken_at, mut notices, salvage, temporary } = self;
         let mut believed = |whose: &str, seen: &Revision| {
             let usable = seen.0 < MOST_BELIEVED;
             if !usable {
@@ -302,7 +317,8 @@ impl Opened {
         let mut plan = plan::plan(RestoreRequest { source, options })?;
         // First: they say whether this is the snapshot that was meant.
         plan.report.prepend_notices(notices);
-        Ok(Planned { plan, bytes })
+        plan.report.salvage = salvage;
+        Ok(Planned { plan, bytes, temporary })
     }
 }
 
@@ -347,13 +363,16 @@ impl Planned {
         progress: Arc<dyn Progress>,
         stop: &StopFlag,
     ) -> Result<RestoreReceipt, Error> {
-        let Self { plan, bytes } = self;
+        let Self { plan, bytes, temporary } = self;
         let bytes = match bytes {
             SourceBytes::Chunks(chunks) => SourceBytes::Chunks(stop.guard(chunks)),
             SourceBytes::File(path) => SourceBytes::File(path),
         };
         let progress = Stoppable { progress, stop: stop.clone() };
-        let work = move || engine::restore(&plan, bytes, &*clock, &progress);
+        let work = move || {
+            let _source_file = temporary;
+            engine::restore(&plan, bytes, &*clock, &progress)
+        };
         Ok(spawn_blocking(work).await??)
     }
 }

@@ -222,6 +222,24 @@ pub enum Error {
         /// What is wrong.
         reason: String,
     },
+    /// A data directory has no database that can be restored without losing records.
+    #[error("cannot restore {}: {reason}", path.display())]
+    NoBase {
+        /// The data directory.
+        path: PathBuf,
+        /// Why each base was rejected.
+        reason: String,
+        /// Whether some records of its database are still readable.
+        has_readable_records: bool,
+    },
+    /// A WAL does not continue the snapshot that it was to be replayed on.
+    #[error("cannot replay the WAL in {} on this snapshot: {reason}", path.display())]
+    WalMismatch {
+        /// The WAL directory.
+        path: PathBuf,
+        /// Why not.
+        reason: String,
+    },
     /// One of the threads that read together ended early: a programming error.
     #[error("a thread that read the database stopped early")]
     Stopped,
@@ -277,6 +295,20 @@ const COPIED_WHOLE: &str =
     "Check that it was copied whole. `--skip-hash-check` restores it all the same.";
 const CHECK_DISK: &str = "Check permissions, free space and the disk, then try again.";
 
+const OTHER_BASE: &str = "Choose the newest snapshot that was taken from the same cluster since \
+     its last restore, or restore this one without --replay.";
+
+fn without_base(has_readable_records: bool) -> Message {
+    let last_resort = " Without a backup, pass --allow-data-loss to keep the readable records.";
+    message![
+        "If the cluster has healthy members, rejoin it instead. Otherwise replay the WAL on a \
+         snapshot: ",
+        Subcommand::Restore.args(["latest", "--replay", "DIR", "--data-dir", "NEW-DIR"]),
+        ".",
+        if has_readable_records { last_resort } else { "" }
+    ]
+}
+
 fn usage_advice() -> Message {
     message!["Correct the command line; ", Subcommand::Restore.args(["--help"]), " explains it."]
 }
@@ -308,6 +340,10 @@ impl Diagnose for Error {
             Self::NotAsPlanned { .. } | Self::Damaged { .. } => {
                 Diagnosis::permanent(Damaged, TARGET_KEPT, another_snapshot())
             }
+            Self::NoBase { has_readable_records, .. } => {
+                Diagnosis::permanent(Damaged, SOURCE_READ, without_base(*has_readable_records))
+            }
+            Self::WalMismatch { .. } => Diagnosis::permanent(NotCovered, ONLY_READ, OTHER_BASE),
             Self::NoDigest { .. } => Diagnosis::permanent(Damaged, TARGET_KEPT, COPIED_WHOLE),
             Self::Limit { .. } | Self::Stopped => {
                 Diagnosis::permanent(Failed, ONLY_READ, REPORT_THIS)

@@ -33,26 +33,32 @@ pub async fn open_file_with(
     skip_hash_check: bool,
     identities: Identities,
 ) -> Result<Opened, Error> {
-    let given = path.clone();
-    let path = database_path(path)?;
-    let label = path.display().to_string();
+    let database = database_path(path.clone())?;
+    let label = database.display().to_string();
+    let mut opened = open_as(database.clone(), label, skip_hash_check, identities).await?;
+
+    let left_out = spawn_blocking(move || wal_notices(&path)).await?;
+    opened.add_notices(left_out.into_iter().map(Notice::into_warning));
+    opened.add_notices(v2_keys_beside(&database));
+    Ok(opened)
+}
+
+/// Opens a member's database without looking at its WAL.
+pub(super) async fn open_database(path: PathBuf, label: String) -> Result<Opened, Error> {
+    open_as(path, label, false, Identities::none()).await
+}
+
+async fn open_as(
+    path: PathBuf,
+    label: String,
+    skip_hash_check: bool,
+    identities: Identities,
+) -> Result<Opened, Error> {
     let (inspected, keys) = (path.clone(), identities.clone());
     let inspect = move || inspect_file(label, &inspected, skip_hash_check, &keys);
     let source = spawn_blocking(inspect).await??;
-    let bytes = SourceBytes::Chunks(Box::new(unpack::open_with(&path, &identities)?) as Chunks);
-    let left_out = spawn_blocking(move || wal_notices(&given)).await?;
-
-    Ok(Opened {
-        source,
-        bytes,
-        highest_seen: None,
-        taken_at: None,
-        notices: left_out
-            .into_iter()
-            .map(Notice::into_warning)
-            .chain(v2_keys_beside(&path))
-            .collect(),
-    })
+    let chunks: Chunks = Box::new(unpack::open_with(&path, &identities)?);
+    Ok(Opened::new(source, SourceBytes::Chunks(chunks)))
 }
 
 /// Opens a file of a repository of files, under its id. It can be read also when `fetched` is gone.

@@ -1,0 +1,124 @@
+//! Chooses the one command that recovers the most from a data directory.
+
+use etcdr_schemas::report::{Salvage, SalvageBase};
+use etcdr_schemas::{Message, Subcommand, SuggestedCommand, message};
+
+use super::backups::Summary;
+use super::member_dir::MemberDir;
+use super::{Assessment, notices};
+use crate::Error;
+
+const REJOIN: &str = "If the cluster still has a quorum, replace this member and let it rejoin.";
+
+/// Returns the command, and what it would lose. `can_start` means that etcd accepts the directory.
+pub(super) fn next_step(
+    dir: &MemberDir,
+    can_start: bool,
+    assessment: &Assessment,
+    backups: &Result<Option<Summary>, Error>,
+) -> Message {
+    let mut caveats = Message::default();
+    let may_be_elsewhere = !dir.has_separate_wal() && is_wal_missing_or_outdated(assessment);
+    if may_be_elsewhere {
+        let inspect = Subcommand::Inspect.command().value(dir.path.display());
+        caveats = message![
+            " The WAL is missing or outdated: if etcd keeps it in another directory, first run ",
+            inspect.args(["--wal-dir", "WAL-DIR"]),
+            "."
+        ];
+    }
+    if let Err(error) = backups {
+        caveats = caveats.then(format!(" The backups could not be checked: {error}."));
+    }
+
+    let backups = backups.as_ref().ok().and_then(Option::as_ref);
+    let Some((command, outcome)) = best_command(dir, assessment, backups) else {
+        let reasons = notices::rejections(&assessment.rejected_bases);
+        let outcome = format!(
+            " This directory alone cannot be recovered ({reasons}). Use another member's data \
+             directory, or a snapshot."
+        );
+        return message![REJOIN, caveats, outcome];
+    };
+
+    // Without --wal-dir, a restore does not replace a database whose WAL may be elsewhere.
+    let mut command = command.args(["--data-dir"]).value(dir.path.display());
+    if dir.has_separate_wal() || may_be_elsewhere {
+        command = command.args(["--wal-dir"]).value(dir.wal.display());
+    }
+    let (situation, condition) = if can_start {
+        ("etcd can start on this directory.", " If the cluster has lost its quorum for good, run ")
+    } else {
+        (REJOIN, " Otherwise run ")
+    };
+    message![situation, caveats, condition, command.args(["--replace"]), ". ", outcome]
+}
+
+fn is_wal_missing_or_outdated(assessment: &Assessment) -> bool {
+    let database_index = assessment.salvage.as_ref().map(|salvage| salvage.base_index);
+    assessment.wal.is_none_or(|wal| Some(wal.last_index) < database_index)
+}
+
+fn best_command(
+    dir: &MemberDir,
+    assessment: &Assessment,
+    backups: Option<&Summary>,
+) -> Option<(SuggestedCommand, String)> {
+    let local = assessment.salvage.as_ref();
+    let from_directory = Subcommand::Restore.args(["--file"]).value(dir.path.display());
+
+    // A verified snapshot is a better base than an older tree or an empty database.
+    let replayable = backups.and_then(|backups| backups.replayable.as_ref());
+    let replayable = replayable.filter(|(_, tail)| {
+        local.is_none_or(|local| {
+            let is_last_resort =
+                matches!(local.base, SalvageBase::OlderMetaPage | SalvageBase::Empty);
+            tail.last > local.last_index.0 || tail.last == local.last_index.0 && is_last_resort
+        })
+    });
+    let wal_gets_further = replayable
+        .is_some_and(|(_, tail)| local.is_none_or(|local| tail.last > local.last_index.0));
+    let newer_backup = backups.map(|backups| &backups.newest).filter(|(_, revision)| {
+        !wal_gets_further && local.is_none_or(|local| local.revision < *revision)
+    });
+
+    if let Some((name, revision)) = newer_backup {
+        let outcome = format!(
+            "It restores the newest backup, at revision {revision}, which is more than this \
+             directory yields. Any later writes are lost."
+        );
+        return Some((Subcommand::Restore.command().value(name), outcome));
+    }
+    if let Some((id, tail)) = replayable {
+        let loss = match &tail.damage {
+            Some(damage) => format!("Any later writes are lost: {}.", damage.message),
+            None => "That is the end of this member's WAL.".to_owned(),
+        };
+        let outcome =
+            format!("It replays the WAL on that snapshot, up to entry {}. {loss}", tail.last);
+        let command = Subcommand::Restore.command().value(id).args(["--replay"]);
+        return Some((command.value(dir.wal.display()), outcome));
+    }
+    if let Some(local) = local {
+        let command = match dir.has_separate_wal().then(|| dir.wal.display()) {
+            Some(wal) => from_directory.args(["--replay"]).value(wal),
+            None => from_directory,
+        };
+        return Some((command, local_outcome(local)));
+    }
+
+    let revision = assessment.newest_readable_revision?;
+    let outcome = format!(
+        "It keeps the readable records, up to revision {revision}. Keys may be missing, and \
+         deleted or outdated objects may reappear, so prefer another member's data directory or a \
+         snapshot."
+    );
+    Some((from_directory.args(["--allow-data-loss"]), outcome))
+}
+
+fn local_outcome(salvage: &Salvage) -> String {
+    let loss = notices::loss(salvage)
+        .unwrap_or_else(|| "No write that reached this member's WAL is lost.".to_owned());
+    let base = notices::name(salvage.base);
+    format!("It recovers revision {} from {base} and the WAL. {loss}", salvage.revision)
+}

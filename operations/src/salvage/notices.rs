@@ -1,0 +1,150 @@
+//! Reports what a replay recovered, and what is uncertain or lost.
+
+use std::collections::BTreeSet;
+
+use etcdr_restore_engine::salvage::ReadableRecords;
+use etcdr_restore_engine::wal::survey::Survey;
+use etcdr_schemas::report::{RejectedBase, RevisionRange, Salvage, SalvageBase};
+use etcdr_schemas::{Notice, NoticeKind, Revision, Subcommand, message};
+
+use crate::Error;
+
+pub(crate) fn of_replay(salvage: &Salvage, wal: &Survey) -> Vec<Notice> {
+    let mut notices = Vec::from_iter(base_warning(salvage));
+
+    let replayed = salvage.last_index.0 - salvage.base_index.0;
+    if replayed > 0 {
+        notices.push(NoticeKind::SalvageReplayed.with(format!(
+            "Replayed {replayed} entries that were only in the log (WAL), from revision {} to {}.",
+            salvage.base_revision, salvage.revision
+        )));
+    }
+    if salvage.uncommitted_entries > 0 {
+        notices.push(NoticeKind::SalvageUncommitted.with(format!(
+            "The last {} entries are possibly uncommitted. They are included because etcd may have \
+             acknowledged them.",
+            salvage.uncommitted_entries
+        )));
+    }
+
+    match (loss(salvage), wal.first_damage()) {
+        (Some(loss), _) => notices.push(NoticeKind::SalvageStopped.with(loss)),
+        (None, Some(damage)) => notices.push(NoticeKind::SalvageWalDamaged.with(format!(
+            "The WAL is damaged, but only in a part that is not needed: {}. Check the disk.",
+            damage.message
+        ))),
+        (None, None) => {}
+    }
+    notices
+}
+
+/// Describes the writes that a replay does not recover, if there may be any.
+pub(super) fn loss(salvage: &Salvage) -> Option<String> {
+    let stop = salvage.stop.as_ref().map(|stop| {
+        let left = match stop.entries_left {
+            0 => "Any later writes are lost".to_owned(),
+            count => format!("At least {count} later entries are left out"),
+        };
+        format!(
+            "The WAL replay stops after entry {} (revision {}): {}. {left}.",
+            salvage.last_index.0, salvage.revision, stop.message
+        )
+    });
+    let newer = (!salvage.lost_revisions.is_empty()).then(|| {
+        format!(
+            "Revisions {} are only in the corrupt database; --allow-data-loss keeps what is \
+             readable of it.",
+            ranges(&salvage.lost_revisions)
+        )
+    });
+    [stop, newer].into_iter().flatten().reduce(|stop, newer| format!("{stop} {newer}"))
+}
+
+fn base_warning(salvage: &Salvage) -> Option<Notice> {
+    let rejected = rejections(&salvage.rejected_bases);
+    let is_own = |rejected: &RejectedBase| rejected.base == SalvageBase::Database;
+    let text = match salvage.base {
+        SalvageBase::Snapshot => return None,
+        SalvageBase::Database if !salvage.rejected_bases.iter().any(is_own) => return None,
+        SalvageBase::Database => {
+            format!("The database is damaged, but no other base recovers as much ({rejected}).")
+        }
+        base if rejected.is_empty() => {
+            format!("The base of this restore is {}, because the database is older.", name(base))
+        }
+        base => format!("The base of this restore is {} ({rejected}).", name(base)),
+    };
+    Some(NoticeKind::SalvageBase.with(text))
+}
+
+pub(crate) fn of_readable_records(salvage: &Salvage, records: &ReadableRecords) -> Vec<Notice> {
+    let mut text = format!(
+        "Only the readable records of the corrupt database are restored, up to revision {}. Keys \
+         may be missing, deleted or outdated objects may reappear, and a value on a damaged page \
+         may be wrong.",
+        records.revision
+    );
+    if !records.lost_revisions.is_empty() {
+        text += &format!(" Lost or incomplete revisions: {}.", ranges(&records.lost_revisions));
+    }
+    if records.is_end_lost {
+        text += &format!(" Any revisions after {} are lost.", records.revision);
+    }
+    if !records.lost_buckets.is_empty() {
+        text += &format!(
+            " Lost or incomplete buckets: {}. Check the leases, users and roles, and whether \
+             authentication is enabled.",
+            records.lost_buckets.join(", ")
+        );
+    }
+
+    let stop = salvage.stop.as_ref().filter(|stop| stop.entries_left > 0).map(|stop| {
+        let text =
+            format!("Up to {} WAL entries are left out: {}.", stop.entries_left, stop.message);
+        NoticeKind::SalvageStopped.with(text)
+    });
+    [NoticeKind::SalvageDataLoss.with(text)].into_iter().chain(stop).collect()
+}
+
+pub(crate) fn backup_is_newer(name: &str, backup: Revision, restored: Revision) -> Notice {
+    NoticeKind::SalvageBackupNewer.with(message![
+        format!(
+            "This member's data ends at revision {restored}, but the backups reach revision \
+             {backup}. To keep those writes, run "
+        ),
+        Subcommand::Restore.command().value(name).args(["--data-dir", "NEW-DIR"]),
+        " instead."
+    ])
+}
+
+pub(crate) fn backups_unchecked(error: &Error) -> Notice {
+    NoticeKind::SalvageBackupsUnchecked
+        .with(format!("Cannot check whether the backups have later writes: {error}"))
+}
+
+/// Lists the rejected bases with their reasons. Several views of one file can share a reason.
+pub(crate) fn rejections(rejected: &[RejectedBase]) -> String {
+    let mut seen = BTreeSet::new();
+    let distinct = rejected.iter().filter(|base| seen.insert(&base.reason));
+    let reasons = distinct.map(|base| format!("{}: {}", name(base.base), base.reason));
+    reasons.collect::<Vec<_>>().join("; ")
+}
+
+pub(super) const fn name(base: SalvageBase) -> &'static str {
+    match base {
+        SalvageBase::Database => "the database",
+        SalvageBase::DatabaseWithoutFreelist => "the database without its freelist",
+        SalvageBase::SnapDb => "a *.snap.db file from the leader",
+        SalvageBase::OlderMetaPage => "the older meta page",
+        SalvageBase::Empty => "an empty database",
+        SalvageBase::Snapshot => "a snapshot",
+        SalvageBase::ReadableRecords => "the readable records",
+    }
+}
+
+fn ranges(ranges: &[RevisionRange]) -> String {
+    let text = |RevisionRange { first, last }: &RevisionRange| {
+        if first == last { first.to_string() } else { format!("{first} to {last}") }
+    };
+    ranges.iter().map(text).collect::<Vec<_>>().join(", ")
+}
