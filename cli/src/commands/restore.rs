@@ -4,6 +4,7 @@ mod command;
 mod content;
 pub(super) mod like_etcdutl;
 mod render;
+mod replay;
 pub(super) mod targets;
 
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
-use etcdr_schemas::report::{History, RestorePlan, RestoreReceipt};
+use etcdr_schemas::report::{History, RestorePlan, RestoreReceipt, Salvage, SalvageBase};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, Revision, TargetVersion};
 use tokio::time::Instant;
 
@@ -30,6 +31,7 @@ use crate::resolve::{self, Lookup, MomentFlags};
 use crate::scratch;
 use crate::{context, output, progress, replicas};
 use content::ContentFlags;
+use replay::ReplayFlags;
 use targets::{Members, TargetFlags};
 
 /// Rebuild data directories of a new cluster from a snapshot
@@ -46,7 +48,9 @@ use targets::{Members, TargetFlags};
     --initial-cluster a=https://10.0.0.1:2380 --dry-run
   etcdr restore latest --all-members restored \\
     --initial-cluster a=https://10.0.0.1:2380,b=https://10.0.0.2:2380
-  etcdr restore --file backup.db --data-dir /var/lib/etcd")]
+  etcdr restore --file backup.db --data-dir /var/lib/etcd
+  etcdr restore --file /var/lib/etcd --data-dir /var/lib/etcd --replace
+  etcdr restore latest --replay /var/lib/etcd --data-dir /var/lib/etcd --replace")]
 pub(super) struct Args {
     /// latest, latest~N, an id or an unambiguous part of one, @TIME, @rREVISION, now. With a
     /// stream, the last three are exact
@@ -54,7 +58,7 @@ pub(super) struct Args {
     snapshot: Option<SnapshotName>,
 
     /// Restore a snapshot file, a copy of member/snap/db (plain or .gz, .zst, .zip, .tar, .tar.gz)
-    /// or the data directory of a stopped member instead
+    /// or the data directory of a stopped member instead, even a damaged one
     #[arg(long, value_name = "FILE", conflicts_with = "snapshot_only")]
     file: Option<PathBuf>,
 
@@ -95,6 +99,9 @@ pub(super) struct Args {
 
     #[command(flatten)]
     content: ContentFlags,
+
+    #[command(flatten)]
+    replay: ReplayFlags,
 
     /// Whether the command stands in for etcdutl's: a restore that has succeeded ends with 0, also
     /// when it is run again.
@@ -151,7 +158,8 @@ impl Args {
         let (mut opened, built) = self.open(global, reference).await?;
         opened.add_notices(known);
 
-        let command = command::typed(self.file.as_deref(), opened.source(), global)?;
+        let command = command::typed(self.file.as_deref(), opened.source(), global)?
+            + &self.replay.typed(self.file.as_deref(), self.own_wal())?;
         let members = self.targets.resolve(&opened.source().members, self.replace)?;
         opened.add_notices(members.note.clone());
 
@@ -195,7 +203,10 @@ impl Args {
                 _ => report.source.clone(),
             };
             let selection = self.content.selection(self.history(built.is_some()));
-            report.comparison = comparison::compare(global, &source, selection).await;
+            // The comparison reads the source by its name, which does not include a replay.
+            if report.salvage.as_ref().is_none_or(is_unchanged_source) {
+                report.comparison = comparison::compare(global, &source, selection).await;
+            }
             let notices = report.notices();
             output::print(global.output, report, render::plan)?;
             // Last, where they are not scrolled away by the steps.
@@ -258,14 +269,23 @@ impl Args {
 
         // A dry run leaves nothing there, not even a directory.
         let data_dir = (!self.dry_run).then(|| self.targets.first_dir()).transpose()?;
+        let new_file = || file_for(data_dir.as_deref());
         let options = BuildOptions {
             history: self.history(true),
-            file: &|| file_for(data_dir.as_deref()),
+            file: &new_file,
             progress: &resolver.progress,
         };
         let began = Instant::now();
         let Resolution { result, mut notices, .. } = resolver.build(reference, options).await;
-        let opened = async { restore::open_source(resolver, result?, self.skip_hash_check).await };
+        let opened = async {
+            let skip_hash_check = self.skip_hash_check;
+            let Some(replay) = self.replay.options(self.own_wal()) else {
+                return restore::open_source(resolver, result?, skip_hash_check).await;
+            };
+            let open =
+                restore::open_with_replay(resolver, result?, skip_hash_check, &replay, &new_file);
+            Box::pin(open).await
+        };
 
         // After a success, the notices are printed with those of the plan.
         let (opened, built) =
@@ -277,6 +297,16 @@ impl Args {
             )));
         }
         Ok((opened.with_leading_notices(notices), built))
+    }
+
+    /// When a data directory without a WAL is restored in place, `--wal-dir` is its WAL too.
+    fn own_wal(&self) -> Option<&Path> {
+        let source = self.file.as_ref()?.canonicalize().ok()?;
+        let is_in_place = source == self.targets.data_dir.as_ref()?.canonicalize().ok()?;
+        self.targets
+            .wal_dir
+            .as_deref()
+            .filter(|_| is_in_place && !source.join("member/wal").exists())
     }
 
     fn wanted(
@@ -336,12 +366,18 @@ pub(super) async fn in_place(
             wal_dir: Some(wal_dir),
         },
         content: ContentFlags::for_kubernetes(),
+        replay: ReplayFlags::NONE,
         like_etcdutl: false,
     };
 
     let (planned, _database) = args.plan(global, reference, Vec::new()).await?;
     let progress = progress::for_stderr(global.quiet);
     Ok(planned.carry_out(Arc::new(context::now), progress, stop).await?)
+}
+
+fn is_unchanged_source(salvage: &Salvage) -> bool {
+    matches!(salvage.base, SalvageBase::Database | SalvageBase::Snapshot)
+        && salvage.revision == salvage.base_revision
 }
 
 /// A file for the database of a moment, on the disk that the data directory is on, or will be: what

@@ -70,9 +70,9 @@ pub(crate) fn start(plan: &Plan, target: &Target) -> String {
 }
 
 /// The command that restores a database that was moved aside, in the place of what took its place.
-pub(crate) fn undo(plan: &Plan, target: &Target, database: &Path) -> String {
+pub(crate) fn undo(plan: &Plan, target: &Target, source: &Path) -> String {
     let mut line = Words("etcdr restore".to_owned());
-    line.flag("--file", &text(database));
+    line.flag("--file", &text(source));
     match target.data_dir.parent().filter(|_| plan.targets.len() > 1) {
         Some(all) => line.flag("--all-members", &text(all)),
         None => line.flag("--data-dir", &text(&target.data_dir)),

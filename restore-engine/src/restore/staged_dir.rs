@@ -409,8 +409,13 @@ pub(super) fn undo_commands(plan: &Plan, moved: &MovedAside) -> Option<String> {
     let (from, to) = (Path::new(&moved.from).canonicalize().ok()?, Path::new(&moved.to));
     plan.targets.iter().find_map(|target| {
         let snap = target.data_dir.join(SNAP).canonicalize().ok()?;
-        let database = to.join(snap.strip_prefix(&from).ok()?).join("db");
-        let there = if to.exists() { database.is_file() } else { snap.join("db").is_file() };
-        there.then(|| commands::undo(plan, target, &database))
+        let moved_snap = to.join(snap.strip_prefix(&from).ok()?);
+        let current = if to.exists() { &moved_snap } else { &snap };
+
+        // Where the WAL moves with the database, naming the directory replays it.
+        let has_wal = moved_snap != to && current.with_file_name("wal").is_dir();
+        let dir = moved_snap.ancestors().nth(if moved_snap.ends_with(SNAP) { 2 } else { 1 })?;
+        let source = if has_wal { dir.to_owned() } else { moved_snap.join("db") };
+        current.join("db").is_file().then(|| commands::undo(plan, target, &source))
     })
 }

@@ -11,6 +11,7 @@ use etcdr_restore_engine::plan::Bump;
 use etcdr_schemas::{ExitCode, Subcommand, message};
 
 use super::content::ContentFlags;
+use super::replay::ReplayFlags;
 use super::targets::{LOCAL, TargetFlags};
 use super::{Args as RestoreArgs, bump};
 use crate::exit::CliError;
@@ -119,6 +120,7 @@ impl From<Args> for RestoreArgs {
                 wal_dir: args.wal_dir,
             },
             content: ContentFlags::default(),
+            replay: ReplayFlags::NONE,
             skip_hash_check: args.skip_hash_check,
             bump_revision: args.bump_revision,
             mark_compacted: args.mark_compacted,

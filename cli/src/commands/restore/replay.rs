@@ -1,0 +1,57 @@
+//! The flags that control the replay of a WAL.
+
+use std::path::{Path, PathBuf};
+
+use etcdr_operations::salvage::ReplayOptions;
+use etcdr_restore_engine::quote;
+
+use crate::context::absolute;
+use crate::failure::Result;
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Replaying a WAL")]
+pub(super) struct ReplayFlags {
+    /// Replay the WAL of this data directory, or this WAL directory, on the source [default: the
+    /// WAL of a data directory given with --file]
+    #[arg(long, value_name = "DIR", conflicts_with = "skip_hash_check")]
+    replay: Option<PathBuf>,
+
+    /// Restore only the database of a data directory, without the later writes in its WAL
+    #[arg(long, conflicts_with_all = ["replay", "allow_data_loss"])]
+    no_replay: bool,
+
+    /// Last resort: keep the readable records of a corrupt database. Deleted or outdated objects
+    /// may reappear
+    #[arg(long, conflicts_with = "snapshot")]
+    allow_data_loss: bool,
+}
+
+impl ReplayFlags {
+    /// The flags of `--no-replay`.
+    pub(super) const NONE: Self = Self { replay: None, no_replay: true, allow_data_loss: false };
+
+    /// Returns the options, or `None` for `--no-replay`. `own_wal` is the separate WAL directory of
+    /// the source, if it is known.
+    pub(super) fn options(&self, own_wal: Option<&Path>) -> Option<ReplayOptions> {
+        (!self.no_replay).then(|| ReplayOptions {
+            wal: self.replay.as_deref().or(own_wal).map(Path::to_owned),
+            allow_empty_base: true,
+            allow_data_loss: self.allow_data_loss,
+        })
+    }
+
+    /// Returns the flags that restore the same data on another host, each after a space.
+    pub(super) fn typed(&self, file: Option<&Path>, own_wal: Option<&Path>) -> Result<String> {
+        let Some(options) = self.options(own_wal) else {
+            return Ok(if file.is_some_and(Path::is_dir) { " --no-replay" } else { "" }.to_owned());
+        };
+        let mut flags = String::new();
+        if let Some(wal) = &options.wal {
+            flags += &format!(" --replay {}", quote(&absolute(wal)?.display().to_string()));
+        }
+        if options.allow_data_loss {
+            flags += " --allow-data-loss";
+        }
+        Ok(flags)
+    }
+}
