@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use etcdr_operations::resolve::Reference;
+use etcdr_operations::salvage;
 use etcdr_restore_engine::inspect::Options;
 use etcdr_schemas::ExitCode;
-use etcdr_schemas::report::InspectReport;
+use etcdr_schemas::report::inspect::{Form, InspectReport};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -25,7 +26,8 @@ const TOP: u16 = 10;
 ///
 /// Shows meta pages, buckets, space, members, versions, revisions, leases, alarms and the largest
 /// prefixes of keys. What is damaged is named with page and byte, and the rest is shown all the
-/// same. Nothing is written. Exit code 20 means that something is damaged.
+/// same. Nothing is written. Exit code 20 means that something is damaged. For a data directory,
+/// it ends with the command that recovers the most.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr inspect backup.db
@@ -75,13 +77,23 @@ impl Args {
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let report = self.report(global).await?;
-        let code = if report.ok { ExitCode::Done } else { ExitCode::Damaged };
-        if !report.ok {
-            output::say(" safe: Looking changed nothing.");
-            output::say(format!(" next: {}", render::next(&report)));
+        let mut report = self.report(global).await?;
+        if report.form == Form::DataDirectory {
+            let resolver = Lookup::new(global, self.moment).resolver;
+            let advise =
+                salvage::add_advice(&resolver, &mut report, &self.target, self.wal_dir.as_deref());
+            Box::pin(advise).await?;
         }
+
+        let code = if report.ok { ExitCode::Done } else { ExitCode::Damaged };
+        let next = render::next(&report);
         output::print(global.output, report, render::human)?;
+        if code == ExitCode::Damaged {
+            output::say(" safe: Looking changed nothing.");
+        }
+        if let Some(next) = next.filter(|_| code == ExitCode::Damaged || !global.quiet) {
+            output::say(format!(" next: {next}"));
+        }
         Ok(code)
     }
 

@@ -15,10 +15,13 @@ use crate::output::{bytes, table};
 /// Characters of a prefix that are shown.
 const PREFIX: usize = 48;
 
-/// What to do about damage.
-pub(super) fn next(report: &InspectReport) -> Message {
+/// Returns how to recover a data directory, or what to do about any other damaged source.
+pub(super) fn next(report: &InspectReport) -> Option<Message> {
+    if let Some(advice) = &report.advice {
+        return Some(Message::from_fields(&advice.next, &advice.next_parts));
+    }
     let other = report.recovery.as_ref().and_then(|left| left.other_meta.as_ref());
-    match other.filter(|other| other.sound) {
+    (!report.ok).then(|| match other.filter(|other| other.sound) {
         Some(other) => format!(
             "Meta page {} (transaction {}) leads to a sound tree: look with --meta {}. To restore, \
              use another snapshot.",
@@ -26,7 +29,7 @@ pub(super) fn next(report: &InspectReport) -> Message {
         )
         .into(),
         None => verify::use_another(),
-    }
+    })
 }
 
 /// The whole report.
