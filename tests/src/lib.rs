@@ -11,6 +11,7 @@ pub mod certs;
 pub mod clock;
 pub mod etcd;
 pub mod fleet;
+pub mod gateway;
 pub mod grpc;
 pub mod lies;
 pub mod namespaces;

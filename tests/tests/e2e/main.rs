@@ -25,6 +25,7 @@ mod recover;
 mod repository;
 mod resolver;
 mod restore;
+mod salvage;
 mod snapshot_get;
 mod snapshot_save;
 mod storage;

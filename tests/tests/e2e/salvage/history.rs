@@ -1,0 +1,279 @@
+//! Sends a seeded random history of requests to etcd. Many of them fail on purpose.
+//!
+//! It avoids the requests whose effect differs between members or etcd versions, at which a replay
+//! stops. The engine's tests cover those.
+
+use etcdr_tests::etcd::free_port;
+use etcdr_tests::gateway::{Gateway, encode};
+use etcdr_tests::workload::Rng;
+use serde_json::{Value, json};
+
+pub(super) const PASSWORD: &str = "a-password";
+const ROLES: [&str; 3] = ["reader", "writer", "root"];
+
+pub(super) struct History {
+    rng: Rng,
+    root: Gateway,
+    /// An unprivileged user, while authentication is enabled.
+    alice: Option<Gateway>,
+    has_accounts: bool,
+    alarm: Option<&'static str>,
+    learner: Option<Value>,
+    revision: usize,
+}
+
+impl History {
+    pub(super) fn new(endpoint: &str, seed: u64) -> Self {
+        Self {
+            rng: Rng(seed),
+            root: Gateway::new(endpoint),
+            alice: None,
+            has_accounts: false,
+            alarm: None,
+            learner: None,
+            revision: 1,
+        }
+    }
+
+    pub(super) const fn is_auth_enabled(&self) -> bool {
+        self.alice.is_some()
+    }
+
+    /// Sends about `steps` requests, and ends with a successful write.
+    pub(super) fn run(&mut self, steps: usize) {
+        for _ in 0..steps {
+            match self.rng.below(100) {
+                0..25 => self.send_any("kv/put", Self::put),
+                25..32 => self.send_any("kv/deleterange", Self::delete),
+                32..62 => self.send_txn(),
+                62..74 => self.change_lease(),
+                74..77 => self.compact(),
+                77..90 => self.change_accounts(),
+                90..94 => self.toggle_auth(),
+                94..96 => self.toggle_learner(),
+                _ if self.alarm.is_none() => self.raise_alarm(),
+                _ => {}
+            }
+            if self.one_in(6) {
+                self.clear_alarm();
+            }
+        }
+        self.clear_alarm();
+        self.write_marker();
+    }
+
+    fn one_in(&mut self, count: usize) -> bool {
+        self.rng.below(count) == 0
+    }
+
+    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.rng.below(items.len())]
+    }
+
+    /// etcd 3.4 saves its consistent index only with a write. Without one, its own restart applies
+    /// earlier rejected requests again, after the lease or the disarm that lets them succeed.
+    fn write_marker(&mut self) {
+        let request = json!({"key": encode("marker"), "value": encode(self.rng.bytes(8))});
+        let response = self.root.send("kv/put", &request);
+        let revision = response["header"]["revision"].as_str();
+        self.revision = revision.map_or(self.revision, |text| text.parse().unwrap());
+    }
+
+    /// Returns the unprivileged user for some requests.
+    fn unprivileged(&mut self) -> Option<Gateway> {
+        self.alice.clone().filter(|_| self.alarm.is_none() && self.one_in(2))
+    }
+
+    fn send_any(&mut self, path: &str, request: fn(&mut Self) -> Value) {
+        let gateway = self.unprivileged().unwrap_or_else(|| self.root.clone());
+        let _ = gateway.send(path, &request(self));
+    }
+
+    fn key(&mut self) -> String {
+        encode(format!("{}{}", self.pick(&["a", "b", "c"]), self.rng.below(6)))
+    }
+
+    fn range(&mut self) -> Value {
+        let (key, end) = match self.rng.below(12) {
+            0 => ("c2", "\0"),
+            1 => ("a", "b"),
+            2 => ("a3", "b3"),
+            3 => ("b1", "b4"),
+            _ => return json!({"key": self.key()}),
+        };
+        json!({"key": encode(key), "range_end": encode(end)})
+    }
+
+    fn value(&mut self) -> String {
+        let length = self.rng.below(3000);
+        if self.one_in(3) {
+            encode(self.rng.bytes(length))
+        } else {
+            encode(self.pick(&["", "x", "y"]))
+        }
+    }
+
+    fn lease(&mut self) -> i64 {
+        self.pick(&[1, 2, 3, 0x7123_4567_89ab_cdef])
+    }
+
+    fn put(&mut self) -> Value {
+        let key = self.key();
+        // etcd panics if a transaction deletes an open-ended range and then updates a key in it.
+        let can_update = !(2..6).any(|number| key == encode(format!("c{number}")));
+        match self.rng.below(10) {
+            0 if can_update => json!({"key": key, "ignore_value": true}),
+            1 if can_update => json!({"key": key, "value": self.value(), "ignore_lease": true}),
+            2 => json!({"key": key, "value": self.value(), "prev_kv": true}),
+            3..6 => json!({"key": key, "value": self.value(), "lease": self.lease().to_string()}),
+            _ => json!({"key": key, "value": self.value()}),
+        }
+    }
+
+    fn delete(&mut self) -> Value {
+        let mut request = self.range();
+        request["prev_kv"] = self.one_in(4).into();
+        request
+    }
+
+    fn compare(&mut self) -> Value {
+        let mut compare = self.range();
+        compare["result"] = self.pick(&["EQUAL", "GREATER", "LESS", "NOT_EQUAL"]).into();
+        let revision = if self.one_in(3) { 0 } else { self.rng.below(self.revision + 9) };
+        let (target, field, value) = match self.rng.below(5) {
+            0 => ("VERSION", "version", self.rng.below(4).to_string()),
+            1 => ("CREATE", "create_revision", revision.to_string()),
+            2 => ("MOD", "mod_revision", revision.to_string()),
+            3 => ("LEASE", "lease", self.rng.below(3).to_string()),
+            _ => ("VALUE", "value", encode(self.pick(&["", "x", "y"]))),
+        };
+        compare["target"] = target.into();
+        compare[field] = value.into();
+        compare
+    }
+
+    fn send_txn(&mut self) {
+        let user = self.unprivileged();
+        let is_flat = user.is_some() || self.alarm.is_some();
+        let request = self.txn(0, is_flat);
+        let _ = user.as_ref().unwrap_or(&self.root).send("kv/txn", &request);
+    }
+
+    fn txn(&mut self, depth: usize, is_flat: bool) -> Value {
+        let compares: Vec<_> = (0..self.rng.below(3)).map(|_| self.compare()).collect();
+        let mut branch = || -> Vec<_> {
+            (0..self.rng.below(4)).map(|_| self.operation(depth, is_flat)).collect()
+        };
+        json!({"compare": compares, "success": branch(), "failure": branch()})
+    }
+
+    fn operation(&mut self, depth: usize, is_flat: bool) -> Value {
+        match self.rng.below(8) {
+            0 if depth > 0 => {
+                let revision = self.rng.below(self.revision * 2).to_string();
+                json!({"request_range": {"key": self.key(), "revision": revision}})
+            }
+            0 => json!({"request_range": self.range()}),
+            1 => json!({"request_delete_range": self.delete()}),
+            2 | 3 if !is_flat && depth < 3 => json!({"request_txn": self.txn(depth + 1, false)}),
+            _ if is_flat => json!({"request_put": {"key": self.key(), "value": self.value()}}),
+            _ => json!({"request_put": self.put()}),
+        }
+    }
+
+    fn change_lease(&mut self) {
+        if self.one_in(3) {
+            return self.send_any("lease/revoke", |this| json!({"ID": this.lease().to_string()}));
+        }
+        let request = json!({"ID": self.lease().to_string(), "TTL": 3600 + self.rng.below(100)});
+        let _ = self.root.send("lease/grant", &request);
+        self.write_marker();
+    }
+
+    fn compact(&mut self) {
+        let revision = (self.revision + 6).saturating_sub(self.rng.below(20)).max(1);
+        let _ = self.root.send("kv/compaction", &json!({"revision": revision, "physical": true}));
+    }
+
+    fn raise_alarm(&mut self) {
+        let alarm = self.pick(&["NOSPACE", "NOSPACE", "CORRUPT"]);
+        let request = json!({"action": "ACTIVATE", "memberID": 7, "alarm": alarm});
+        self.root.call("maintenance/alarm", &request);
+        self.alarm = Some(alarm);
+    }
+
+    fn clear_alarm(&mut self) {
+        if let Some(alarm) = self.alarm.take() {
+            let request = json!({"action": "DEACTIVATE", "memberID": 7, "alarm": alarm});
+            self.root.call("maintenance/alarm", &request);
+            self.write_marker();
+        }
+    }
+
+    fn toggle_learner(&mut self) {
+        if let Some(id) = self.learner.take() {
+            self.root.call("cluster/member/remove", &json!({"ID": id}));
+        } else {
+            let peer = format!("http://127.0.0.1:{}", free_port());
+            let added = self
+                .root
+                .send("cluster/member/add", &json!({"peerURLs": [peer], "isLearner": true}));
+            self.learner = added["member"].get("ID").cloned();
+        }
+    }
+
+    fn change_accounts(&mut self) {
+        let role = self.pick(&ROLES[..2]);
+        let user = self.pick(&["alice", "alice", "bob"]);
+        let mut permission = self.range();
+        let (path, request) = match self.rng.below(14) {
+            0 => ("user/add", json!({"name": "bob", "options": {"no_password": true}})),
+            1 => ("user/delete", json!({"name": "bob"})),
+            2 => ("user/grant", json!({"user": "bob", "role": self.pick(&ROLES)})),
+            3 | 4 => ("user/grant", json!({"user": user, "role": role})),
+            5 => ("user/revoke", json!({"name": user, "role": role})),
+            6 | 7 => ("role/add", json!({"name": role})),
+            8 => ("role/delete", json!({"role": role})),
+            9 => {
+                permission["role"] = role.into();
+                ("role/revoke", permission)
+            }
+            _ => {
+                permission["permType"] = self.pick(&["READ", "WRITE", "READWRITE"]).into();
+                ("role/grant", json!({"name": role, "perm": permission}))
+            }
+        };
+        let caller = self.unprivileged().filter(|_| self.one_in(3));
+        let _ = caller.as_ref().unwrap_or(&self.root).send(&format!("auth/{path}"), &request);
+    }
+
+    fn toggle_auth(&mut self) {
+        if self.alice.take().is_some() {
+            self.root.call("auth/disable", &json!({}));
+            self.root = self.root.login("root", PASSWORD);
+            return;
+        }
+        if !std::mem::replace(&mut self.has_accounts, true) {
+            self.create_accounts();
+        }
+        self.root.call("auth/enable", &json!({}));
+        self.root = self.root.login("root", PASSWORD);
+        self.alice = Some(self.root.login("alice", PASSWORD));
+    }
+
+    fn create_accounts(&mut self) {
+        let permission =
+            json!({"permType": "READWRITE", "key": encode("a"), "range_end": encode("b2")});
+        for (path, request) in [
+            ("user/add", json!({"name": "root", "password": "replaced"})),
+            ("user/changepw", json!({"name": "root", "password": PASSWORD})),
+            ("user/grant", json!({"user": "root", "role": "root"})),
+            ("user/add", json!({"name": "alice", "password": PASSWORD})),
+            ("role/add", json!({"name": "writer"})),
+            ("role/grant", json!({"name": "writer", "perm": permission})),
+            ("user/grant", json!({"user": "alice", "role": "writer"})),
+        ] {
+            let _ = self.root.send(&format!("auth/{path}"), &request);
+        }
+    }
+}
