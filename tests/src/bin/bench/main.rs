@@ -16,6 +16,7 @@ mod recovering;
 mod rejoining;
 mod replaying;
 mod requests;
+mod salvaging;
 mod streaming;
 
 use std::path::{Path, PathBuf};
@@ -53,6 +54,11 @@ async fn main() -> anyhow::Result<()> {
     if only.as_deref() == Some("requests") {
         let figures = requests::run(&settings).await?;
         return write(&settings, "requests.json", &figures);
+    }
+    if only.as_deref() == Some("salvaging") {
+        let megabytes = std::env::var("ETCDR_BENCH_SALVAGE_MB").unwrap_or("1400".to_owned());
+        let figures = salvaging::run(&settings, megabytes.parse()?).await?;
+        return write(&settings, "salvaging.json", &figures);
     }
     let mut streaming = Vec::new();
     if matches!(only.as_deref(), None | Some("streaming")) {
