@@ -161,7 +161,7 @@ fn a_point_in_time_is_no_base() {
 #[ignore = "extended: fills a WAL segment"]
 fn a_purged_wal_continues_only_a_recent_snapshot() {
     let place = Backup::without_repository();
-    let flags = lagging_database(&["--snapshot-count=10", "--max-wals=1"]);
+    let flags = lagging_database(&["--snapshot-count=10"]);
     let mut cluster = Cluster::new_with(versions::newest(), 1, place.dir(), flags);
     let dir = cluster.members[0].data_dir.clone();
     let [old, recent] = ["old.db", "recent.db"].map(|name| place.path(name));
@@ -183,7 +183,8 @@ fn a_purged_wal_continues_only_a_recent_snapshot() {
     let unpurged = copy_dir(&dir, &place.path("unpurged"));
 
     // etcd purges at its start.
-    cluster.start_member(0);
+    let purging = lagging_database(&["--max-wals=1"]);
+    let cluster = Cluster::boot(versions::newest(), cluster.members.clone(), purging);
     until("the purge", || !dir.join(FIRST_SEGMENT).exists(), || cluster.log());
     let expected = position(&cluster);
     drop(cluster);
