@@ -24,6 +24,7 @@ mod objects;
 mod prune;
 mod recover;
 mod restore;
+mod salvage;
 mod snapshot;
 mod status;
 mod stream;
@@ -76,6 +77,10 @@ pub use restore::{
     CheckStep, DanglingLeases, DropReason, DroppedKeys, History, KubernetesFacts, MemberCommand,
     MovedAside, Placeholder, PlannedBump, PlannedExpiry, PlannedMember, PlannedRebuild, Rebuilt,
     RestorePlan, RestoreReceipt,
+};
+pub use salvage::{
+    RejectedBase, ReplayStop, RevisionRange, Salvage, SalvageAdvice, SalvageBase, StopReason,
+    WalPosition,
 };
 pub use snapshot::{
     ExportReport, FileList, FileState, SavedFileReport, SignatureState, SnapshotFile, SnapshotList,

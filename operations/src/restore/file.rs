@@ -7,12 +7,12 @@ use etcdr_restore_engine::check::v2_store::v2_keys_beside;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::SourceBytes;
 use etcdr_restore_engine::stream::Source;
-use etcdr_schemas::SnapshotId;
+use etcdr_schemas::{Notice, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use super::{Chunks, Error, Opened};
 use crate::files::FetchedFile;
-use crate::resolve::{database_path, wal_notice};
+use crate::resolve::{database_path, wal_notices};
 
 /// Opens a snapshot file, a copy of `member/snap/db`, plain or packed, or the data directory of a
 /// stopped member. With `skip_hash_check`, the digest at its end is not believed.
@@ -33,21 +33,32 @@ pub async fn open_file_with(
     skip_hash_check: bool,
     identities: Identities,
 ) -> Result<Opened, Error> {
-    let path = database_path(path)?;
-    let label = path.display().to_string();
+    let database = database_path(path.clone())?;
+    let label = database.display().to_string();
+    let mut opened = open_as(database.clone(), label, skip_hash_check, identities).await?;
+
+    let left_out = spawn_blocking(move || wal_notices(&path)).await?;
+    opened.add_notices(left_out.into_iter().map(Notice::into_warning));
+    opened.add_notices(v2_keys_beside(&database));
+    Ok(opened)
+}
+
+/// Opens a member's database without looking at its WAL.
+pub(super) async fn open_database(path: PathBuf, label: String) -> Result<Opened, Error> {
+    open_as(path, label, false, Identities::none()).await
+}
+
+async fn open_as(
+    path: PathBuf,
+    label: String,
+    skip_hash_check: bool,
+    identities: Identities,
+) -> Result<Opened, Error> {
     let (inspected, keys) = (path.clone(), identities.clone());
     let inspect = move || inspect_file(label, &inspected, skip_hash_check, &keys);
     let source = spawn_blocking(inspect).await??;
-    let bytes = SourceBytes::Chunks(Box::new(unpack::open_with(&path, &identities)?) as Chunks);
-    let note = wal_notice(&path);
-
-    Ok(Opened {
-        source,
-        bytes,
-        highest_seen: None,
-        taken_at: None,
-        notices: note.into_iter().chain(v2_keys_beside(&path)).collect(),
-    })
+    let chunks: Chunks = Box::new(unpack::open_with(&path, &identities)?);
+    Ok(Opened::new(source, SourceBytes::Chunks(chunks)))
 }
 
 /// Opens a file of a repository of files, under its id. It can be read also when `fetched` is gone.

@@ -26,6 +26,7 @@ mod recover;
 mod repository;
 mod resolver;
 mod restore;
+mod salvage;
 mod snapshot_get;
 mod snapshot_save;
 mod status;
