@@ -29,6 +29,7 @@ mod health;
 mod local;
 mod members;
 mod probe;
+mod replay;
 
 // Decisions and their descriptions.
 mod advice;
@@ -65,7 +66,7 @@ pub use files::SavedFiles;
 pub use health::FULL;
 pub use host_control::Recovery;
 pub use journal::{Done, Journal, Origin, receipt};
-pub use local::{database_in, databases, revision_of};
+pub use local::{WalReplay, database_in, databases, revision_of};
 pub use request::{Action, JoinOptions, Mode, Request};
 pub(crate) use wait::POD_TIMEOUT;
 

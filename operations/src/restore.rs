@@ -8,6 +8,7 @@
 //! repository or a file, and its blocking work is kept off the threads that drive connections.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -265,6 +266,20 @@ impl Opened {
     #[must_use]
     pub const fn source(&self) -> &Source {
         &self.source
+    }
+
+    /// Returns the database file, if it was written for this restore.
+    pub(crate) fn written_file(&self) -> Option<&Path> {
+        if let SourceBytes::File(path) = &self.bytes { Some(path) } else { None }
+    }
+
+    /// Returns the result of the WAL replay, if there was one.
+    pub(crate) const fn salvage(&self) -> Option<&Salvage> {
+        self.salvage.as_ref()
+    }
+
+    pub(crate) fn notices(&self) -> &[Notice] {
+        &self.notices
     }
 
     /// Adds warnings and notes to the plan and the receipt.

@@ -1,6 +1,7 @@
 //! Runs a plan. A restore and a join are journaled, and every step of them can be repeated.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use etcdr_node::Client;
@@ -25,6 +26,7 @@ use super::plan::{Source, SourceData, Task, check_peers, join_options};
 use super::platform::elsewhere;
 use super::preflight::preflight;
 use super::probe::connect_options;
+use super::replay;
 use super::request::{Action, JoinOptions, Request};
 use super::restore::restore_in_place;
 use super::save::save;
@@ -35,6 +37,7 @@ use super::wait::{POD_TIMEOUT, Wait};
 use crate::Error;
 use crate::kubeadm::Host;
 use crate::resolve::DATABASE;
+use crate::restore::Opened;
 
 /// How long the agent's pod may take to start after the API server.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -225,13 +228,10 @@ impl Execution<'_> {
     fn restore_journal(&self, host: &Host, source: &Source) -> Journal {
         let facts = self.facts;
         let highest_revision = facts.highest_revision().max(source.revision);
-        let origin = match &source.data {
-            SourceData::Backup(name) => Origin::Moment(name.to_string()),
-            SourceData::Database { file, .. } => {
-                let on_disk = revision_of(file).unwrap_or_default();
-                let gap = highest_revision.unwrap_or_default().0.saturating_sub(on_disk.0).max(0);
-                let bump = gap.saturating_add(DEFAULT_BUMP_MARGIN);
-                Origin::Database { path: file.clone(), bump }
+        let (origin, replay) = match &source.data {
+            SourceData::Backup(name) => (Origin::Moment(name.to_string()), None),
+            SourceData::Database { file, replay, .. } => {
+                (database_origin(file.clone(), highest_revision), replay.clone())
             }
         };
 
@@ -240,6 +240,7 @@ impl Execution<'_> {
             stopped: facts.peers.iter().map(|peer| peer.member.name.clone()).collect(),
             repository: repository.is_copy().then(|| repository.called().to_owned()),
             highest_revision,
+            replay,
             join: JoinOptions { wait: false, ..join_options(self.request, facts, source) },
             ..self.journal(host, origin)
         }
@@ -287,13 +288,7 @@ impl Execution<'_> {
 
         if journal.done == Done::Decided {
             self.stop_pods(host).await?;
-            // The restore moves the directory aside, and must find its source again after a kill.
-            if let Origin::Database { path, .. } = &mut journal.origin
-                && database_in(&host.data_dir).as_ref() == Some(path)
-            {
-                *path = recovery.copy_database(path)?;
-                recovery.note(journal)?;
-            }
+            Box::pin(self.secure_source(host, journal)).await?;
             if restored.is_none() {
                 let work = Box::pin(restore_in_place(context, host, journal));
                 restored = Some(Wait::start(context.on_event).attempt("the restore", work).await?);
@@ -322,6 +317,37 @@ impl Execution<'_> {
             self.report.next.push(advice.to_owned());
         }
         Ok(())
+    }
+
+    /// Replays the source's WAL, and copies its database out of the data directory. The restore
+    /// moves that directory aside, and must find its source again after a kill.
+    async fn secure_source(&mut self, host: &Host, journal: &mut Journal) -> Result<(), Error> {
+        let Origin::Database { path, bump } = &journal.origin else { return Ok(()) };
+        let gap = bump.saturating_sub(DEFAULT_BUMP_MARGIN);
+
+        let mut replayed = None;
+        if let Some(replay) = &journal.replay {
+            let work = replay::open(self.context, replay, Some(&host.data_dir));
+            let mut wait = Wait::start(self.context.on_event);
+            let opened = wait.attempt("the replay of the WAL", work).await?;
+            let warnings = replay::warnings(&opened).into_iter();
+            self.report
+                .next
+                .extend(warnings.map(|notice| format!("Check your data: {}", notice.text)));
+            replayed = Some(opened);
+        }
+
+        let in_data_dir = database_in(&host.data_dir).filter(|own| own == path);
+        let written = replayed.as_ref().and_then(Opened::written_file);
+        if let Some(database) = written.or(in_data_dir.as_deref()) {
+            let copy = self.recovery.copy_database(database)?;
+            // Journals of earlier versions only record the bump.
+            let highest =
+                journal.highest_revision.or(revision_of(&copy).and_then(|at| at.checked_add(gap)));
+            journal.origin = database_origin(copy, highest);
+        }
+        journal.replay = None;
+        self.recovery.note(journal)
     }
 
     async fn join(&self, host: &Host, url: &str, journal: &mut Journal) -> Result<(), Error> {
@@ -421,6 +447,13 @@ impl Execution<'_> {
         self.report.next.push(format!("on {place}: {}", instruction.commands.join(" && ")));
         self.report.instructions.push(instruction);
     }
+}
+
+/// Returns the origin for a database, with a bump that puts it one margin above `highest`.
+fn database_origin(path: PathBuf, highest: Option<Revision>) -> Origin {
+    let revision = revision_of(&path).unwrap_or_default();
+    let gap = highest.unwrap_or_default().0.saturating_sub(revision.0).max(0);
+    Origin::Database { path, bump: gap.saturating_add(DEFAULT_BUMP_MARGIN) }
 }
 
 async fn current_members(host: &Host) -> Vec<Member> {

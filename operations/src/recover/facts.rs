@@ -110,16 +110,24 @@ impl Facts {
         self.disk_revision().and_then(|on_disk| running.max(Some(on_disk)))
     }
 
+    /// Like [`Self::local_revision`], but includes what can be replayed from the WAL.
+    pub(super) fn restorable_revision(&self) -> Option<Revision> {
+        let data = self.data.as_ref().filter(|data| !self.is_foreign(data.cluster_uid.as_deref()));
+        let replayed = data.and_then(LocalDatabase::replayed).map(|replayed| replayed.revision);
+        replayed.or(self.local_revision())
+    }
+
     /// Returns the highest revision that this host can restore.
     pub(super) fn known_revision(&self) -> Option<Revision> {
-        self.backup_revision().max(self.local_revision())
+        self.backup_revision().max(self.restorable_revision())
     }
 
     /// Returns the highest revision that any client may have seen, in any lineage.
     pub(super) fn highest_revision(&self) -> Option<Revision> {
         let states = self.peers.iter().map(|peer| &peer.state).chain([&self.own]);
         let members = states.filter_map(MemberState::status).map(|status| status.revision);
-        let disk = self.data.as_ref().and_then(|data| data.revision);
+        let disk =
+            self.data.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
         members.max().max(disk).max(self.backups.revision())
     }
 

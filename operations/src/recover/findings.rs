@@ -109,11 +109,15 @@ fn describe_host(facts: &Facts) -> Vec<String> {
 
 fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
     let directory = database.directory().display();
-    if let Some(corruption) = &database.corruption {
-        return format!("{directory} is corrupt: {corruption}");
-    }
+    let snapshot = database.replayed().and_then(|replayed| replayed.snapshot);
+    let state = match (&database.corruption, database.restorable_revision(), snapshot) {
+        (Some(corruption), None, _) => return format!("{directory} is corrupt: {corruption}"),
+        (None, ..) => "is at".to_owned(),
+        (_, _, Some(id)) => format!("has a corrupt database, but its WAL and snapshot {id} reach"),
+        _ => "has a corrupt database, but replaying its WAL reaches".to_owned(),
+    };
 
-    let revision = database.revision.unwrap_or_default();
+    let revision = database.restorable_revision().unwrap_or_default();
     let comparison = match facts.backup_revision().map(|known| revision.0.saturating_sub(known.0)) {
         _ if facts.is_foreign(database.cluster_uid.as_deref()) => {
             ", of another Kubernetes cluster".to_owned()
@@ -123,7 +127,7 @@ fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
         Some(ahead @ 1..) => format!(", {ahead} ahead of the backups"),
         Some(behind) => format!(", {} behind the backups", behind.unsigned_abs()),
     };
-    format!("{directory} is at revision {revision}{comparison}")
+    format!("{directory} {state} revision {revision}{comparison}")
 }
 
 /// Describes the databases on this host that `--from` accepts.

@@ -1,12 +1,13 @@
 //! Turns a plan into the commands that run it on every host, and into its list of steps (pure).
 
+use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::advice::on_host;
 use super::facts::Facts;
 use super::journal::{Done, Origin};
+use super::local::{LocalDatabase, WalReplay};
 use super::members::{MemberState, Peer};
-use super::plan::ranked_sources;
 use super::plan::{Doubt, Plan, Source, SourceData, Task, join_options, needs_declaration};
 use super::platform::{ManualRestore, Platform, elsewhere};
 use super::request::{Action, Request};
@@ -86,18 +87,32 @@ fn restore(
 }
 
 fn restore_manually(request: &Request, facts: &Facts, source: &Source) -> Vec<RecoverInstruction> {
-    let name = match &source.data {
-        SourceData::Backup(name) => name.to_string(),
-        SourceData::Database { file, .. } => file.display().to_string(),
+    let checked = |database: &LocalDatabase| database.corruption.is_none();
+    let is_intact = facts.requested.as_ref().or(facts.data.as_ref()).is_some_and(checked);
+    let (verify, restore) = (Subcommand::Verify.command(), Subcommand::Restore.command());
+
+    let (verify, restore) = match &source.data {
+        SourceData::Backup(name) => (Some(verify.value(name)), restore.value(name)),
+        SourceData::Database {
+            replay: Some(WalReplay { snapshot: Some(id), wal_dir, .. }),
+            ..
+        } => {
+            (Some(verify.value(id)), restore.value(id).args(["--replay"]).value(wal_dir.display()))
+        }
+        SourceData::Database { file, directory, .. } => (
+            is_intact.then(|| verify.args(["--file"]).value(file.display())),
+            restore.args(["--file"]).value(directory.display()),
+        ),
     };
     let has_lost_files = !facts.health.restorable.is_empty();
 
     let restore = ManualRestore {
         host: &facts.name,
         data_dir: &facts.data_dir,
-        source: &name,
-        is_local: matches!(source.data, SourceData::Database { .. }),
-        is_data_dir: source.is_data_dir(facts),
+        verify,
+        restore,
+        backup: if let SourceData::Backup(name) = &source.data { Some(name) } else { None },
+        is_intact_data_dir: is_intact && source.is_data_dir(facts),
         is_kubernetes: facts.cluster_uid().is_some(),
         restore_files: has_lost_files.then(|| request.render_confirmed(&Action::RestoreFiles)),
         render: &|command| request.render(command),
@@ -114,12 +129,23 @@ pub(super) fn to_choose(request: &Request, facts: &Facts, doubt: Doubt) -> Vec<R
             "Many objects were deleted recently, and the newest data lacks them."
         }
         Doubt::BackupsOfClone => "The newest backups are from a clone at other addresses.",
+        Doubt::EmptyBase => {
+            "The database is lost, but its WAL seems to have the cluster's whole history. Use it \
+             only if no data was ever restored into this cluster."
+        }
+        Doubt::LockedWal => {
+            let why = "etcd is running on a corrupt database, and its WAL may have writes that no \
+                backup has. Stop it, so that the WAL can be examined:";
+            let look_again = request.render(Action::Recover.command());
+            let stop = request.render_confirmed(&Action::Stop);
+            return vec![on_host(&facts.name, why, format!("{stop} && {look_again}"))];
+        }
     };
 
-    let local = ranked_sources(facts).into_iter().filter(|source| source.is_data_dir(facts));
+    let local = facts.data.iter().filter(|_| facts.restorable_revision().is_some());
     let backups = facts.backups.offered().into_iter();
     let actions = local
-        .map(|source| source.action())
+        .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
         .chain(backups.filter_map(|point| point.name.parse().ok()).map(Action::RestoreBackup));
     let preview = |action: Action| {
         let command = action.command().args(request.force.then_some("--restore"));

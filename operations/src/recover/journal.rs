@@ -10,7 +10,7 @@ use etcdr_schemas::report::{Report, RestoreReceipt};
 use etcdr_schemas::{ClusterId, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::local::{database_in, databases};
+use super::local::{WalReplay, database_in, databases};
 use super::request::JoinOptions;
 use crate::kubeadm::Host;
 use crate::resolve::DATABASE;
@@ -37,6 +37,9 @@ pub struct Journal {
     /// The replaced database, once it has been moved aside.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<PathBuf>,
+    /// The WAL that must still be replayed to obtain the database of `origin`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replay: Option<WalReplay>,
     /// The secondary repository that holds the source, if it is not the primary one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository: Option<String>,
@@ -104,6 +107,7 @@ impl Journal {
             stopped: Vec::new(),
             done: Done::Decided,
             before: None,
+            replay: None,
             repository: None,
             peers: Vec::new(),
             highest_revision: None,

@@ -9,10 +9,11 @@ use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::old_member;
 use etcdr_restore_engine::stream::Source;
-use etcdr_restore_engine::wal;
+use etcdr_restore_engine::wal::{self, survey::Survey};
 use etcdr_schemas::manifest::Member;
-use etcdr_schemas::report::Severity;
-use etcdr_schemas::{ClusterId, Hidden, MemberId, RaftIndex, Revision, Term};
+use etcdr_schemas::report::{SalvageBase, Severity};
+use etcdr_schemas::{ClusterId, Hidden, MemberId, RaftIndex, Revision, SnapshotId, Term};
+use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use super::members::{KUBE_SYSTEM, uid_of};
@@ -38,41 +39,89 @@ pub(super) struct LocalDatabase {
     pub(super) cluster_id: Option<ClusterId>,
     /// The UID of `kube-system`; set by [`LocalDatabase::check`].
     pub(super) cluster_uid: Option<String>,
-    /// The last term and index in the WAL; set by [`LocalDatabase::check_with_wal`].
+    /// Its WAL directory, if that exists.
+    pub(super) wal_dir: Option<PathBuf>,
+    /// The last term and index in the WAL; set by [`LocalDatabase::read_wal`].
     pub(super) raft_position: Option<(Term, RaftIndex)>,
+    pub(super) wal: WalState,
+}
+
+/// What replaying the WAL of a directory yields.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum WalState {
+    #[default]
+    NotExamined,
+    /// A running etcd holds it.
+    Locked,
+    /// There is no database that it can be replayed on.
+    Unusable,
+    Replayed(Replayed),
+}
+
+/// The result of a replay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Replayed {
+    pub(super) base: SalvageBase,
+    /// The snapshot, if that is the base.
+    pub(super) snapshot: Option<SnapshotId>,
+    pub(super) revision: Revision,
+}
+
+/// How to replay the WAL of a data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalReplay {
+    /// The data directory.
+    pub directory: PathBuf,
+    /// The WAL directory.
+    pub wal_dir: PathBuf,
+    /// The snapshot to replay on, instead of a database in the directory.
+    pub snapshot: Option<SnapshotId>,
+    /// Whether the base may be an empty database.
+    pub allow_empty_base: bool,
 }
 
 impl LocalDatabase {
     /// Reads the metadata of a database, without checking its pages.
     pub(super) fn open(path: PathBuf) -> Self {
-        let source = match inspect(&path) {
-            Ok(source) => source,
-            Err(error) => {
-                return Self { path, corruption: Some(error.to_string()), ..Self::default() };
-            }
-        };
+        let own_wal = path.ancestors().nth(2).map(|member| member.join("wal"));
+        let wal_dir = own_wal.filter(|wal| path.ends_with("snap/db") && wal.is_dir());
+        let mut database = Self { wal_dir, path, ..Self::default() };
 
-        let members = source.members.into_iter().map(|member| Member {
+        match inspect(&database.path) {
+            Ok(source) => {
+                database.revision = Some(source.facts.revision);
+                database.describe(&source);
+            }
+            Err(error) => database.corruption = Some(error.to_string()),
+        }
+        database
+    }
+
+    /// Takes the members and the alarms from the database, or from the result of a replay.
+    pub(super) fn describe(&mut self, source: &Source) {
+        let members = source.members.iter().cloned().map(|member| Member {
             id: MemberId(0),
             name: member.name,
             peer_urls: member.peer_urls,
             client_urls: member.client_urls,
             learner: false,
         });
-        Self {
-            path,
-            revision: Some(source.facts.revision),
-            has_corrupt_alarm: source.alarms.iter().any(|alarm| alarm.contains("CORRUPT")),
-            members: members.collect(),
-            ..Self::default()
-        }
+        self.members = members.collect();
+        self.has_corrupt_alarm |= source.alarms.iter().any(|alarm| alarm.contains("CORRUPT"));
     }
 
-    /// Opens the database of this host's member, if there is one.
+    /// Opens the database of a member, unless it has neither a database nor a WAL.
     pub(super) fn of_member(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Self> {
-        let path = data_dir.join(DATABASE).canonicalize().ok()?;
-        let cluster_id = old_member(data_dir, wal_dir).and_then(|member| member.cluster_id);
-        Some(Self { cluster_id, ..Self::open(path) })
+        let path = data_dir.join(DATABASE).canonicalize();
+        let path = path.or_else(|_| data_dir.canonicalize().map(|dir| dir.join(DATABASE))).ok()?;
+        let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
+        let has_wal = wal::segment_names(&wal_dir).is_ok() || data_dir.join("member/wal").is_dir();
+
+        (path.exists() || has_wal).then(|| Self {
+            cluster_id: old_member(data_dir, Some(&wal_dir)).and_then(|member| member.cluster_id),
+            wal_dir: Some(wal_dir).filter(|directory| directory.is_dir()),
+            ..Self::open(path)
+        })
     }
 
     /// Checks every page, and reads the cluster's UID. A database that opens may still be corrupt.
@@ -91,20 +140,42 @@ impl LocalDatabase {
         }
     }
 
-    /// Checks the database, and reads the end of the member's WAL.
-    pub(super) async fn check_with_wal(&mut self, wal_dir: PathBuf) {
-        self.check().await;
-
-        let read = move || wal::read_log(&wal_dir, &mut |_| Ok(())).ok();
-        if let Ok(Some(log)) = spawn_blocking(read).await {
-            let last_index = log.entries.map_or(log.state.commit, |(_, last)| last);
-            self.raft_position = Some((Term(log.state.term), RaftIndex(last_index)));
+    /// Reads the owner and the end of the WAL.
+    pub(super) async fn read_wal(&mut self) {
+        let Some(wal_dir) = self.wal_dir.clone() else { return };
+        if let Ok(Some(end)) = spawn_blocking(move || Survey::of(&wal_dir).position()).await {
+            self.cluster_id = Some(end.cluster_id);
+            self.raft_position = Some((end.last_term, end.last_index));
         }
     }
 
-    /// Returns the revision if the database can be restored.
+    /// Returns the revision if the database itself is intact.
     pub(super) fn intact_revision(&self) -> Option<Revision> {
         self.revision.filter(|_| self.corruption.is_none())
+    }
+
+    pub(super) const fn replayed(&self) -> Option<&Replayed> {
+        if let WalState::Replayed(replayed) = &self.wal { Some(replayed) } else { None }
+    }
+
+    /// Returns the revision that a restore of this directory reaches, including its WAL.
+    pub(super) fn restorable_revision(&self) -> Option<Revision> {
+        self.replayed().map(|replayed| replayed.revision).or(self.intact_revision())
+    }
+
+    /// Returns whether the WAL can only be replayed on an empty database.
+    pub(super) fn needs_empty_base(&self) -> bool {
+        self.replayed().is_some_and(|replayed| replayed.base == SalvageBase::Empty)
+    }
+
+    /// Returns how a restore replays the WAL, if there is one to replay.
+    pub(super) fn wal_replay(&self) -> Option<WalReplay> {
+        Some(WalReplay {
+            directory: self.directory().to_owned(),
+            wal_dir: self.wal_dir.clone().filter(|_| self.wal != WalState::Unusable)?,
+            snapshot: self.replayed().and_then(|replayed| replayed.snapshot),
+            allow_empty_base: self.needs_empty_base(),
+        })
     }
 
     /// Returns the directory to pass to `--from`.

@@ -11,7 +11,7 @@ use super::diagnosis::{Situation, diagnose};
 use super::error::RecoverError;
 use super::facts::Facts;
 use super::journal::{Done, Journal, Origin};
-use super::local::LocalDatabase;
+use super::local::{LocalDatabase, WalReplay, WalState};
 use super::members::Peer;
 use super::request::{Action, JoinOptions, Mode, Request};
 use super::target::is_restored_above;
@@ -56,6 +56,10 @@ pub(super) enum Doubt {
     CorruptAlarm,
     MassDeletion,
     BackupsOfClone,
+    /// The WAL has the most data, but only if it is replayed on an empty database.
+    EmptyBase,
+    /// The database is corrupt, and its WAL cannot be replayed while etcd is running.
+    LockedWal,
 }
 
 /// Data to restore.
@@ -68,13 +72,14 @@ pub(super) struct Source {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SourceData {
     Backup(SnapshotName),
-    Database { file: PathBuf, directory: PathBuf },
+    Database { file: PathBuf, directory: PathBuf, replay: Option<WalReplay> },
 }
 
 impl Source {
     fn of_database(database: &LocalDatabase, revision: Option<Revision>) -> Self {
         let (file, directory) = (database.path.clone(), database.directory().to_owned());
-        Self { data: SourceData::Database { file, directory }, revision }
+        let replay = database.wal_replay();
+        Self { data: SourceData::Database { file, directory, replay }, revision }
     }
 
     /// Returns the action that selects exactly this source.
@@ -132,8 +137,8 @@ pub(super) fn plan(request: &Request, facts: &Facts) -> Result<Plan, Error> {
             Some(Objection::WrongRemedy)
         }
         _ if is_wrong_remedy && !request.force => Some(Objection::WrongRemedy),
-        Task::Restore(sources) if request.action == Action::Recover && !sources.is_empty() => {
-            doubt(facts).map(Objection::ChoiceRequired)
+        Task::Restore(sources) if request.action == Action::Recover => {
+            doubt(facts, sources.first()).map(Objection::ChoiceRequired)
         }
         _ => None,
     };
@@ -146,7 +151,7 @@ fn task(request: &Request, facts: &Facts) -> Result<Task, Error> {
     }
 
     let requested = facts.requested.as_ref();
-    let restore_requested = |database: &LocalDatabase| match database.revision {
+    let restore_requested = |database: &LocalDatabase| match database.restorable_revision() {
         Some(revision) => Ok(Task::Restore(vec![Source::of_database(database, Some(revision))])),
         None => Err(RecoverError::NoDatabase(database.directory().to_owned()).into()),
     };
@@ -191,13 +196,14 @@ fn journal_to_continue(request: &Request, facts: &Facts) -> Option<Journal> {
 
 /// Returns the sources that may be chosen automatically, highest revision first. Copies of a data
 /// directory are not among them.
-pub(super) fn ranked_sources(facts: &Facts) -> Vec<Source> {
+fn ranked_sources(facts: &Facts) -> Vec<Source> {
     let backups = facts.backups.points.first().and_then(|point| {
         let data = SourceData::Backup(point.name.parse().ok()?);
         Some(Source { data, revision: point.revision })
     });
     let is_empty_cluster = facts.own.serving().is_some() && facts.own_serving().is_none();
-    let local = facts.data.as_ref().zip(facts.local_revision()).filter(|_| !is_empty_cluster);
+    let local = facts.data.as_ref().filter(|data| !is_empty_cluster && !data.needs_empty_base());
+    let local = local.zip(facts.restorable_revision());
     let local = local.map(|(data, revision)| Source::of_database(data, Some(revision)));
 
     // At equal revisions the backup stays first, because it has checksums.
@@ -206,11 +212,21 @@ pub(super) fn ranked_sources(facts: &Facts) -> Vec<Source> {
     sources
 }
 
-fn doubt(facts: &Facts) -> Option<Doubt> {
+fn doubt(facts: &Facts, best: Option<&Source>) -> Option<Doubt> {
+    let data = facts.data.as_ref();
+    let has_more_on_empty_base = data.is_some_and(LocalDatabase::needs_empty_base)
+        && facts.restorable_revision() > best.and_then(|source| source.revision);
+    let has_source = best.is_some();
+
     let doubts = [
-        (facts.has_corrupt_alarm(), Doubt::CorruptAlarm),
-        (facts.backups.deletion.is_some(), Doubt::MassDeletion),
-        (facts.are_backups_of_clone, Doubt::BackupsOfClone),
+        (
+            data.is_some_and(|data| data.wal == WalState::Locked && data.corruption.is_some()),
+            Doubt::LockedWal,
+        ),
+        (has_source && facts.has_corrupt_alarm(), Doubt::CorruptAlarm),
+        (has_source && facts.backups.deletion.is_some(), Doubt::MassDeletion),
+        (has_source && facts.are_backups_of_clone, Doubt::BackupsOfClone),
+        (has_more_on_empty_base, Doubt::EmptyBase),
     ];
     doubts.into_iter().find_map(|(applies, doubt)| applies.then_some(doubt))
 }

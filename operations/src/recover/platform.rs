@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use etcdr_repository::SnapshotName;
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
@@ -58,11 +59,13 @@ pub(super) fn default_data_dir(saved: Option<&SavedFiles>) -> PathBuf {
 pub(super) struct ManualRestore<'a> {
     pub(super) host: &'a str,
     pub(super) data_dir: &'a Path,
-    /// A snapshot name, or the path of a database.
-    pub(super) source: &'a str,
-    pub(super) is_local: bool,
-    /// Whether the source is the database in the data directory.
-    pub(super) is_data_dir: bool,
+    /// The command that checks the source, unless that is known to be damaged.
+    pub(super) verify: Option<SuggestedCommand>,
+    /// `etcdr restore` with the arguments that select the source.
+    pub(super) restore: SuggestedCommand,
+    /// The source, if it is a backup.
+    pub(super) backup: Option<&'a SnapshotName>,
+    pub(super) is_intact_data_dir: bool,
     pub(super) is_kubernetes: bool,
     /// The command that restores missing host files, if there are any.
     pub(super) restore_files: Option<String>,
@@ -82,18 +85,19 @@ impl ManualRestore<'_> {
         RecoverInstruction { host: Some(self.host.to_owned()), why: why.to_owned(), commands }
     }
 
+    fn restore_in_place(&self) -> String {
+        let restore = self.restore.clone().args(["--data-dir"]).value(self.data_dir.display());
+        let restore = restore.args(self.is_kubernetes.then_some("--kubernetes"));
+        (self.render)(restore.args(["--replace", "--warnings-ok"]))
+    }
+
     fn systemd(&self) -> Vec<RecoverInstruction> {
         let directory = quote(&self.data_dir.to_string_lossy());
-        let restore =
-            Subcommand::Restore.args(self.is_local.then_some("--file")).value(self.source);
-        let restore = restore.args(["--data-dir"]).value(self.data_dir.display());
-        let restore = restore.args(self.is_kubernetes.then_some("--kubernetes"));
-
-        let verify = Subcommand::Verify.args(self.is_local.then_some("--file")).value(self.source);
-        let commands = self.restore_files.iter().cloned().chain([
-            (self.render)(verify.args(["--warnings-ok"])),
+        let verify =
+            self.verify.clone().map(|verify| (self.render)(verify.args(["--warnings-ok"])));
+        let commands = self.restore_files.iter().cloned().chain(verify).chain([
             "systemctl stop etcd".to_owned(),
-            (self.render)(restore.args(["--replace", "--warnings-ok"])),
+            self.restore_in_place(),
             format!("test -d {directory}/member"),
             "systemctl start etcd".to_owned(),
         ]);
@@ -126,15 +130,14 @@ impl ManualRestore<'_> {
 
         let mut prepare: Vec<_> = self.restore_files.iter().cloned().collect();
         let mut reset = format!("{program} server --cluster-reset");
-        if !self.is_data_dir {
-            let name = if self.is_local { "latest" } else { self.source };
-            let import = Subcommand::SnapshotImport.command().value(self.source);
-            prepare.extend(self.is_local.then(|| (self.render)(import.args(["--warnings-ok"]))));
-
+        if let Some(name) = self.backup {
             let export = Subcommand::SnapshotExport.command().value(name);
             prepare.push((self.render)(export.args([EXPORT, "--warnings-ok"])));
             reset += &format!(" --cluster-reset-restore-path={EXPORT} --etcd-s3=false");
         }
+        // Without a snapshot, the reset keeps the data that is in the directory.
+        let needs_restore = self.backup.is_none() && !self.is_intact_data_dir;
+        let restore = needs_restore.then(|| self.restore_in_place());
 
         let untested = format!(
             "These steps follow the source of {program} and are UNTESTED. On a new machine, first \
@@ -151,14 +154,14 @@ impl ManualRestore<'_> {
         let mut steps = vec![
             self.here(&untested, prepare),
             elsewhere("On every server, including this one:", stop),
-            self.here(&reset_why, vec![reset, start.clone()]),
+            self.here(&reset_why, restore.into_iter().chain([reset, start.clone()]).collect()),
             elsewhere(rejoin_why, [format!("mv -T {db_dir} {db_dir}.$(date +%s)"), start]),
             elsewhere(
                 "The reset does not raise the revision. On every agent node:",
                 [format!("systemctl restart {agent_unit}")],
             ),
         ];
-        let remove = (!self.is_data_dir).then(|| format!("rm {EXPORT}"));
+        let remove = self.backup.map(|_| format!("rm {EXPORT}"));
         let save = (self.render)(Subcommand::SnapshotSave.command());
         let why = "Delete any exported file, which contains every Secret, and take a snapshot:";
         steps.push(self.here(why, remove.into_iter().chain([save]).collect()));

@@ -13,6 +13,7 @@ use super::host_control::edit_for_cluster;
 use super::join::check_join;
 use super::plan::{Source, SourceData, Task};
 use super::probe::connect_options;
+use super::replay;
 use super::request::{Action, Request};
 use super::target::Expectation;
 use super::wait::Wait;
@@ -20,7 +21,7 @@ use crate::Error;
 use crate::archive::{BuiltMoment, MomentName};
 use crate::kubeadm::Host;
 use crate::resolve::{self, BuildOptions, Reference};
-use crate::restore::Fallback;
+use crate::restore::{Fallback, Opened};
 
 /// The number of corrupt backups that are skipped before giving up.
 const MAX_FALLBACKS: usize = 5;
@@ -118,9 +119,13 @@ async fn verify(context: &Context<'_>, facts: &Facts, source: &Source) -> Result
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
     let new_file = move || new_file(None);
+    let replayed = replayed(context, facts, source).await?;
     let reference = match &source.data {
         SourceData::Backup(name) => Reference::Name(name.clone()),
-        SourceData::Database { file, .. } => Reference::Path(file.clone()),
+        SourceData::Database { file, .. } => {
+            let written = replayed.as_ref().and_then(Opened::written_file);
+            Reference::Path(written.unwrap_or(file).to_owned())
+        }
     };
 
     let progress = &resolver.progress;
@@ -131,7 +136,7 @@ async fn verify(context: &Context<'_>, facts: &Facts, source: &Source) -> Result
     let pinned = pinned_name(&built).map(SourceData::Backup);
 
     let mut report = resolver.verify(built, Level::Semantic, &new_file, &context.stop).await?;
-    if let SourceData::Database { file, .. } = &source.data
+    if let Reference::Path(file) = &reference
         && first_damage(&report).is_some()
     {
         // A running etcd can reuse pages while they are read, so only a repeated finding counts.
@@ -155,6 +160,23 @@ async fn verify(context: &Context<'_>, facts: &Facts, source: &Source) -> Result
         SourceData::Database { .. } => report.revision.max(source.revision),
     };
     Ok(Source { data: pinned.unwrap_or_else(|| source.data.clone()), revision })
+}
+
+/// Replays the WAL of a local source, unless etcd is running on it.
+async fn replayed(
+    context: &Context<'_>,
+    facts: &Facts,
+    source: &Source,
+) -> Result<Option<Opened>, Error> {
+    let SourceData::Database { replay: Some(replay), .. } = &source.data else { return Ok(None) };
+    let database = facts.requested.as_ref().or(facts.data.as_ref());
+    if database.is_none_or(|database| database.replayed().is_none()) {
+        return Ok(None);
+    }
+
+    let opened = replay::open(context, replay, None).await?;
+    context.warn(&replay::warnings(&opened));
+    Ok(Some(opened))
 }
 
 fn first_damage(report: &VerifyReport) -> Option<&Finding> {

@@ -1,7 +1,7 @@
 //! Collects the [`Facts`]. Nothing on the host is changed.
 
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use chrono::TimeDelta;
@@ -21,6 +21,7 @@ use super::host_control::Recovery;
 use super::local::{self, LocalDatabase};
 use super::members::{self, MemberState, is_same_host};
 use super::platform::default_data_dir;
+use super::replay;
 use super::request::{Action, Request};
 use super::wait::Wait;
 use crate::archive::{Finder, LastChange};
@@ -45,13 +46,20 @@ pub(super) async fn probe(
     let backups = wait.attempt("the repository", Backups::read(context, host.as_ref())).await;
     let mut facts = read_host(request, context, recovery, host, backups)?;
 
+    // Without a backup or a readable database, only the WAL shows that there are other members.
+    if let Some(data) = facts.data.as_mut().filter(|data| data.members.is_empty())
+        && facts.backups.snapshot.is_none()
+    {
+        wait.attempt("the replay of the WAL", replay::examine(context, data)).await;
+    }
+
     let (connect, _credentials) = connect_options(context, &facts)?;
     let mut wait = Wait::start(context.on_event);
     wait.attempt("the members to respond", read_members(context, &connect, &mut facts)).await;
 
     let mut wait = Wait::start(context.on_event);
-    wait.attempt("the check of the local databases", check_disk(request, recovery, &mut facts))
-        .await;
+    let check = Box::pin(check_disk(request, context, recovery, &mut facts));
+    wait.attempt("the check of the local databases", check).await;
     drop_peers_of_clone(&mut facts);
 
     if facts.current_peers().any(|peer| !peer.state.is_running()) {
@@ -92,16 +100,21 @@ fn read_host(
     };
     let requested = match &request.action {
         Action::RestoreDirectory(path) => {
-            Some(local::database_in(path).or_else(|| path.canonicalize().ok()))
+            let file = local::database_in(path).or(path.is_file().then(|| path.clone()));
+            let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
+            opened.or_else(|| LocalDatabase::of_member(path, None))
         }
-        Action::Undo => journal.as_ref().zip(host.as_ref()).map(|(j, host)| j.moved_aside(host)),
+        Action::Undo => {
+            let last = journal.as_ref().zip(host.as_ref());
+            last.and_then(|(journal, host)| journal.moved_aside(host)).map(LocalDatabase::open)
+        }
         _ => None,
     };
 
     Ok(Facts {
         is_only_stopped: is_untouched && data.as_ref().is_some_and(|data| data.revision.is_some()),
         is_parked: recovery.is_stopped(),
-        requested: requested.flatten().map(LocalDatabase::open),
+        requested,
         host,
         health,
         data,
@@ -200,7 +213,12 @@ fn is_at_this_host(host_name: &str, connect: &ConnectOptions, member: &Member) -
 }
 
 /// Checks the local databases in full, unless the cluster is healthy and no restore is requested.
-async fn check_disk(request: &Request, recovery: &Recovery, facts: &mut Facts) {
+async fn check_disk(
+    request: &Request,
+    context: &Context<'_>,
+    recovery: &Recovery,
+    facts: &mut Facts,
+) {
     let may_restore = match request.action {
         Action::RestoreBackup(_) | Action::RestoreDirectory(_) | Action::Undo => true,
         Action::Recover => request.force || facts.own_serving().is_none(),
@@ -209,14 +227,28 @@ async fn check_disk(request: &Request, recovery: &Recovery, facts: &mut Facts) {
     };
 
     let is_serving = facts.own.serving().is_some();
-    let wal_dir = facts.host.as_ref().and_then(|host| host.wal_dir.clone());
-    let wal_dir: PathBuf = wal_dir.unwrap_or_else(|| facts.data_dir.join("member/wal"));
     if let Some(data) = facts.data.as_mut().filter(|_| may_restore || !is_serving) {
-        data.check_with_wal(wal_dir).await;
+        data.check().await;
+        data.read_wal().await;
     }
 
-    if may_restore && (request.force || facts.serving_peer().is_none()) {
-        facts.copies = local::copies(&facts.data_dir, recovery.kubernetes_dir()).await;
+    let is_requested = request.force || request.action != Action::Recover;
+    if !may_restore || !is_requested && facts.serving_peer().is_some() {
+        return;
+    }
+    facts.copies = local::copies(&facts.data_dir, recovery.kubernetes_dir()).await;
+
+    // A member that is running on an intact database has applied its WAL.
+    let is_running = facts.own.is_running();
+    if let Some(data) = facts.data.as_mut().filter(|data| !is_running || data.corruption.is_some())
+    {
+        replay::examine(context, data).await;
+    }
+    if let Some(requested) = &mut facts.requested {
+        match facts.data.as_ref().filter(|data| data.path == requested.path) {
+            Some(data) => requested.clone_from(data),
+            None => replay::examine(context, requested).await,
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::DateTime;
 use etcdr_schemas::manifest::{Alarm, Member};
-use etcdr_schemas::report::RecoverMoment;
+use etcdr_schemas::report::{RecoverMoment, SalvageBase};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, SnapshotId, Term};
 
 use super::advice::Adviser;
@@ -14,7 +14,7 @@ use super::facts::Facts;
 use super::files::SavedFiles;
 use super::instructions;
 use super::journal::{Done, Journal, Origin};
-use super::local::LocalDatabase;
+use super::local::{LocalDatabase, Replayed, WalState};
 use super::members::MemberState::{NoQuorum, NotReady, Refused, Serving, Unqueryable, Unreachable};
 use super::members::{MemberStatus, Peer};
 use super::plan::{Doubt, Objection, Task, check_peers, plan};
@@ -110,6 +110,11 @@ fn pki(name: &str) -> Vec<PathBuf> {
 fn alarm(facts: &mut Facts, member: u64, kind: &str) {
     let alarms = vec![Alarm { member_id: MemberId(member), kind: kind.into() }];
     facts.own = Serving(MemberStatus { alarms, ..status(100) });
+}
+
+fn replayed(facts: &mut Facts, base: SalvageBase, revision: i64) {
+    let replayed = Replayed { base, snapshot: None, revision: Revision(revision) };
+    facts.data.as_mut().unwrap().wal = WalState::Replayed(replayed);
 }
 
 const DOWN: Change = |f| f.own = Refused;
@@ -289,13 +294,24 @@ fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
 #[test]
 fn the_default_source_is_the_most_recent_intact_data_of_this_cluster() {
     let copy: Change = |f| f.copies = vec![database("/etc/kubernetes/tmp/kubeadm-backup", 999)];
+    let locked: Change = |f| f.data.as_mut().unwrap().wal = WalState::Locked;
     let foreign: Change = |f| f.data.as_mut().unwrap().cluster_uid = Some("other".into());
     let alarm: Change = |f| f.data.as_mut().unwrap().has_corrupt_alarm = true;
-    let rows: [(&[Change], &[&str], Option<Doubt>); 11] = [
+    let rows: [(&[Change], &[&str], Option<Doubt>); 17] = [
         (&[], &["/d", "now"], None),
         (&[copy], &["/d", "now"], None),
         (&[|f| f.data = Some(database("/d", 90))], &["now", "/d"], None),
         (&[CORRUPT], &["now"], None),
+        (&[CORRUPT, |f| replayed(f, SalvageBase::Snapshot, 95)], &["/d", "now"], None),
+        (&[CORRUPT, |f| replayed(f, SalvageBase::OlderMetaPage, 80)], &["now", "/d"], None),
+        (&[CORRUPT, |f| replayed(f, SalvageBase::Empty, 80)], &["now"], None),
+        (&[CORRUPT, |f| replayed(f, SalvageBase::Empty, 95)], &["now"], Some(Doubt::EmptyBase)),
+        (
+            &[CORRUPT, NO_BACKUPS, |f| replayed(f, SalvageBase::Empty, 9)],
+            &[],
+            Some(Doubt::EmptyBase),
+        ),
+        (&[CORRUPT, locked], &["now"], Some(Doubt::LockedWal)),
         (&[foreign], &["now"], None),
         (&[EMPTY], &["now"], None),
         (&[NO_BACKUPS], &["/d"], None),

@@ -3,5 +3,6 @@
 mod host;
 mod other_platforms;
 mod preflight;
+mod salvage;
 mod several_hosts;
 mod single_host;

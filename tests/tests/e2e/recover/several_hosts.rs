@@ -168,3 +168,23 @@ fn only_a_recent_declaration_counts_and_a_host_that_was_only_cut_off_blocks_the_
         assert_one_cluster(hosts, "one");
     });
 }
+
+/// The first host's manifest does not name the others, as on the host that ran `kubeadm init`.
+#[test]
+#[ignore = "extended: slow"]
+fn without_a_repository_a_zeroed_member_finds_its_peers_in_the_wal_and_rejoins() {
+    on_three_hosts(|hosts, _| {
+        let host = &mut hosts[0];
+        host.place.unset("ETCDR_REPOSITORY");
+        host.kubelet = None;
+        fs::write(host.database(), [0; 32768]).unwrap();
+        let manifest = fs::read_to_string(host.manifest()).unwrap();
+        let (start, others) = manifest.split_once(",cp1=").unwrap();
+        let rest = others.split_once('\n').unwrap().1;
+        fs::write(host.manifest(), format!("{start}\n{rest}")).unwrap();
+        host.power_on();
+
+        host.follow(&host.diagnosed("member_lost")).ends_with(3);
+        assert_one_cluster(hosts, "one");
+    });
+}

@@ -187,7 +187,7 @@ fn the_data_directory_is_restored_by_default_if_it_has_more_than_the_backups() {
 }
 
 #[test]
-fn after_a_reboot_with_a_corrupt_database_the_backup_is_restored_and_no_copy_is_picked() {
+fn with_a_corrupt_database_and_no_wal_the_backup_is_restored_and_no_copy_is_picked() {
     isolated(|| {
         let mut host = Host::new();
         host.put("one");
@@ -203,6 +203,8 @@ fn after_a_reboot_with_a_corrupt_database_the_backup_is_restored_and_no_copy_is_
         fs::create_dir_all(Path::new(&backup).parent().unwrap()).unwrap();
         run(Path::new("cp"), &["-a", &host.place.path("etcd"), &backup]).ok();
         host.corrupt_pages_with("value-2-");
+        fs::remove_dir_all(host.place.path("etcd/member/wal")).unwrap();
+        host.run(&["--stop", "--yes"]).ok();
         host.power_on();
 
         let preview = host.diagnosed("quorum_lost");

@@ -1,0 +1,69 @@
+//! Recoveries that replay the WAL after a power failure.
+
+use std::fs;
+
+use etcdr_tests::namespaces::isolated;
+
+use super::host::{Host, STOPPED};
+
+/// Writes "two" after the given backup, cuts the power, and zeroes the database.
+fn lose_database(host: &mut Host) {
+    host.put("two");
+    host.power_off();
+    let size = fs::metadata(host.database()).unwrap().len();
+    fs::write(host.database(), vec![0; size.try_into().unwrap()]).unwrap();
+    host.power_on();
+}
+
+#[test]
+fn a_zeroed_database_is_recovered_from_a_snapshot_and_the_wal() {
+    isolated(|| {
+        let mut host = Host::new();
+        host.put("one");
+        let id = host.save();
+        lose_database(&mut host);
+
+        let preview = host.diagnosed("quorum_lost");
+        assert_eq!(preview["source"]["revision"], 3);
+        assert!(preview["found"].to_string().contains(&id), "{preview:#}");
+
+        host.kill_after(STOPPED, &["--from", &host.place.path("etcd"), "--yes"]);
+        host.follow(&preview).ok();
+        assert_eq!(host.value(), "two");
+    });
+}
+
+#[test]
+fn without_a_repository_the_wal_alone_is_only_used_on_request() {
+    isolated(|| {
+        let mut host = Host::new();
+        host.place.unset("ETCDR_REPOSITORY");
+        host.put("one");
+        lose_database(&mut host);
+
+        let refused = host.report(&["--yes"], 3);
+        let data_dir = host.place.path("etcd");
+        assert!(refused["instead"]["command"].as_str().unwrap().contains(&data_dir), "{refused:#}");
+
+        let recovered = host.report(&["--from", &data_dir, "--yes"], 3);
+        assert_eq!(recovered["running"], true);
+        assert_eq!(host.value(), "two");
+    });
+}
+
+#[test]
+fn writes_that_only_reached_the_wal_are_restored() {
+    isolated(|| {
+        let mut host = Host::with_flags("    - --backend-batch-interval=1h\n");
+        host.put("one");
+        host.save();
+        host.put("two");
+        host.power_off();
+        assert_eq!(etcdr_operations::recover::revision_of(&host.database()).unwrap().0, 2);
+
+        host.run(&["--stop", "--yes"]).ok();
+        host.power_on();
+        host.run(&["--yes"]).ok();
+        assert_eq!(host.value(), "two");
+    });
+}
