@@ -120,20 +120,21 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Er
         )));
     }
 
+    let is_restore = match &plan.task {
+        Task::Continue(journal) => !matches!(journal.origin, Origin::Cluster(_)),
+        task => matches!(task, Task::Restore(_)),
+    };
     let steps = Steps::start(context.on_event);
     let execution =
         Execution { request, context, facts: &facts, recovery: &recovery, steps, report };
     let report = Box::pin(execution.run(plan.task)).await?;
 
     let has_work_left = report.running && !report.next.is_empty();
-    let is_restore = |journal: &Journal| !matches!(journal.origin, Origin::Cluster(_));
-    let undoable = recovery.journal()?.filter(|last| is_restore(last) && last.before.is_some());
+    let can_undo = is_restore && recovery.journal()?.is_some_and(|last| last.before.is_some());
     Ok(Outcome {
         code: if has_work_left { ExitCode::Warnings } else { ExitCode::Done },
         is_executed: true,
-        undo_command: undoable
-            .filter(|_| report.running)
-            .map(|_| request.render(Action::Undo.command())),
+        undo_command: can_undo.then(|| request.render(Action::Undo.command())),
         failure: None,
         report,
     })

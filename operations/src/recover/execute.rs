@@ -60,7 +60,7 @@ impl Execution<'_> {
         if task == Task::ReclaimSpace {
             let (connect, _credentials) = connect_options(context, facts)?;
             reclaim_space(context, facts, connect, &self.steps).await?;
-            return Ok(RecoverReport { steps: self.steps.finish(), ..self.report });
+            return Ok(RecoverReport { steps: self.steps.finish(), running: true, ..self.report });
         }
 
         let _lock = self.recovery.lock().await?;

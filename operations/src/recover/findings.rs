@@ -111,7 +111,9 @@ fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
     let directory = database.directory().display();
     let snapshot = database.replayed().and_then(|replayed| replayed.snapshot);
     let state = match (&database.corruption, database.restorable_revision(), snapshot) {
-        (Some(corruption), None, _) => return format!("{directory} is corrupt: {corruption}"),
+        (Some(corruption), None, _) => {
+            return format!("{directory} has no usable database: {corruption}");
+        }
         (None, ..) => "is at".to_owned(),
         (_, _, Some(id)) => format!("has a corrupt database, but its WAL and snapshot {id} reach"),
         _ => "has a corrupt database, but replaying its WAL reaches".to_owned(),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use etcdr_restore_engine::membership::{InitialCluster, parse_urls};
 use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Selection, Target};
-use etcdr_schemas::HasNotices as _;
 use etcdr_schemas::report::{History, RestoreReceipt};
+use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use super::context::Context;
 use super::error::RecoverError;
@@ -62,6 +62,11 @@ pub(super) async fn restore_in_place(
 
     let (clock, progress) = (Arc::clone(&context.clock), Arc::clone(&resolver.progress));
     let receipt = opened.plan(options)?.carry_out(clock, progress, &context.stop).await?;
-    context.warn(&receipt.plan.notices());
+
+    // The manifest shows where etcd looks for its WAL, so a missing one is not elsewhere.
+    let mut notices = receipt.plan.notices();
+    let about_wal = [NoticeKind::RestoreOldWalElsewhere, NoticeKind::RestoreOldWalNotFound];
+    notices.retain(|notice| !about_wal.iter().any(|kind| notice.is(*kind)));
+    context.warn(&notices);
     Ok(receipt)
 }
