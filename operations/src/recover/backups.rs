@@ -3,14 +3,15 @@
 use std::cmp::Reverse;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::Repository;
+use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::Revision;
-use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::manifest::{Manifest, Member};
 use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
 
 use super::context::Context;
 use super::files::SavedFiles;
 use super::local::cluster_uid;
+use super::members::is_same_host;
 use crate::archive::{
     Finder, LastChange, MassDeletion, MomentName, deletion_history, last_mass_deletion,
 };
@@ -22,6 +23,8 @@ use crate::{Error, this_host, timeline};
 
 /// How far back a mass deletion counts as recent.
 const DELETION_WINDOW: TimeDelta = TimeDelta::hours(6);
+/// The number of etcd clusters that are compared if several save under one name.
+const MAX_CLUSTERS: usize = 8;
 /// The number of snapshots that are searched for the files of a host that has lost some.
 const MAX_SEARCHED: usize = 200;
 /// The same for a host that seems complete.
@@ -86,7 +89,25 @@ impl Backups {
         let identities = settings.identities().unwrap_or_default();
         let finder =
             Finder::new(&repository, cluster, &identities, now).with_memory(Memory::of(settings));
+        let mut id = newest.went_back_from.unwrap_or(newest.id);
         self.points = recovery_points(&finder, last_period, newest).await;
+        // `now` is ambiguous while several etcd clusters take turns saving under this name.
+        if snapshots.iter().all(|summary| summary.other_cluster) {
+            let candidates = newest_of_each_cluster(&finder, &snapshots).await?;
+            let is_own = |member: &Member| match host {
+                Some(host) => host.is_member(member),
+                None => {
+                    member.peer_urls.iter().any(|url| this_host::has_url(&context.host_name, url))
+                }
+            };
+            let lists: Vec<_> = candidates.iter().map(|m| (m.revision, &m.members[..])).collect();
+            if let Some(chosen) = successor(&lists, is_own).and_then(|index| candidates.get(index))
+            {
+                id = chosen.id;
+                self.points = vec![newest_of_cluster(&finder, chosen).await];
+            }
+        }
+
         self.last_change = finder.last_change().await.unwrap_or_default();
         self.deletion = recent_deletion(&finder).await;
         self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
@@ -94,7 +115,6 @@ impl Backups {
             None => "No drill has tested these backups".to_owned(),
         });
 
-        let id = newest.went_back_from.unwrap_or(newest.id);
         self.snapshot = Some(repository.manifest(cluster, &id).await?.manifest);
         settings.identities()?;
         match KeySource::snapshot(&finder, &id).await {
@@ -148,6 +168,55 @@ async fn recovery_points(
     points
 }
 
+/// Returns the newest snapshot of each of the etcd clusters that saved most recently.
+async fn newest_of_each_cluster(
+    finder: &Finder<'_>,
+    snapshots: &[SnapshotSummary],
+) -> Result<Vec<Manifest>, Error> {
+    let mut newest: Vec<Manifest> = Vec::new();
+    for summary in snapshots.iter().filter(|summary| summary.cluster_id.is_some()) {
+        let is_new = newest.iter().all(|known| known.cluster_id != summary.cluster_id);
+        if is_new && newest.len() < MAX_CLUSTERS {
+            newest.push(finder.repository.manifest(finder.cluster, &summary.id).await?.manifest);
+        }
+    }
+    Ok(newest)
+}
+
+/// Returns the index of the cluster that has succeeded this host's, or of this host's own. Each
+/// cluster is given by its revision and its members.
+///
+/// A restored cluster runs on a peer URL of the one it replaces, at a higher revision. A clone at
+/// other addresses replaces nothing.
+fn successor(
+    clusters: &[(Revision, &[Member])],
+    is_own: impl Fn(&Member) -> bool,
+) -> Option<usize> {
+    let lists = clusters.iter().map(|(_, members)| *members);
+    let hosts: Vec<_> = lists.filter(|members| members.iter().any(&is_own)).flatten().collect();
+    let is_related = |members: &[Member]| {
+        members.iter().any(|member| hosts.iter().any(|host| is_same_host(host, member)))
+    };
+
+    let indexed = clusters.iter().enumerate();
+    let best = indexed.max_by_key(|(_, (revision, members))| (is_related(members), *revision));
+    best.map(|(index, _)| index)
+}
+
+/// Returns the newest recovery point of the etcd cluster whose newest snapshot this is.
+async fn newest_of_cluster(finder: &Finder<'_>, snapshot: &Manifest) -> RecoverMoment {
+    let found = finder.find(MomentName::Now, snapshot.cluster_id).await.ok().flatten();
+    let at = found.as_ref().and_then(|found| found.at).unwrap_or(snapshot.id.time());
+    let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
+
+    RecoverMoment {
+        name: name.to_string(),
+        at,
+        revision: Some(found.map_or(snapshot.revision, |found| found.revision)),
+        what: describe_newest(at, finder.now),
+    }
+}
+
 fn describe_newest(at: DateTime<Utc>, now: DateTime<Utc>) -> String {
     let backups = data_loss::Backups { snapshot_at: Some(at), ..Default::default() };
     match potential_data_loss([backups], now) {
@@ -177,4 +246,32 @@ async fn saved_files(
         None => saved.peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
     };
     Ok(SavedFiles::find(repository, finder.cluster, ids, finder.identities, is_this_host).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_schemas::MemberId;
+
+    use super::*;
+
+    #[test]
+    fn a_restored_cluster_succeeds_a_stale_one_and_a_clone_succeeds_nothing() {
+        let members = |urls: &str| -> Vec<Member> {
+            let member = |url: &str| Member {
+                id: MemberId(1),
+                name: "same".into(),
+                peer_urls: vec![url.into()],
+                client_urls: Vec::new(),
+                learner: false,
+            };
+            urls.split(' ').map(member).collect()
+        };
+        let (stale, restored, clone) = (members("a b c"), members("a"), members("x"));
+        let clusters =
+            [(Revision(9), &*stale), (Revision(100), &*restored), (Revision(200), &*clone)];
+
+        for (own, expected) in [("a", 1), ("b", 1), ("x", 2), ("unknown", 2)] {
+            assert_eq!(successor(&clusters, |member| member.peer_urls == [own]), Some(expected));
+        }
+    }
 }

@@ -27,7 +27,7 @@ pub(super) fn report(facts: &Facts, situation: Situation) -> RecoverReport {
 pub(super) fn sentences(facts: &Facts) -> Vec<String> {
     let mut found = vec![format!("etcd on this host {}", describe_member(facts, &facts.own))];
     for peer in &facts.peers {
-        let former = if peer.is_former { ", which is no longer a member," } else { "" };
+        let former = if peer.is_former { ", which is outside the current cluster," } else { "" };
         found.push(format!("{}{former} {}", peer.member.name, describe_member(facts, &peer.state)));
     }
 

@@ -226,15 +226,17 @@ impl Host {
         until("etcd flushes", || on_disk().is_some_and(|at| at.0 >= revision), || self.log());
     }
 
+    pub(super) fn etcdr(&self, words: &[&str]) -> Command {
+        inside(self.namespace, self.place.command(words))
+    }
+
     pub(super) fn save(&self) -> String {
-        let mut save = inside(self.namespace, self.place.command(&["snapshot", "save"]));
-        finish(&mut save, &[]).ok().stdout_text().trim().to_owned()
+        finish(&mut self.etcdr(&["snapshot", "save"]), &[]).ok().stdout_text().trim().to_owned()
     }
 
     pub(super) fn recover(&self, words: &[&str]) -> Command {
         let manifests = self.place.path("kubernetes/manifests");
-        let words = [&["recover", "--manifests", &manifests], words].concat();
-        inside(self.namespace, self.place.command(&words))
+        self.etcdr(&[&["recover", "--manifests", &manifests], words].concat())
     }
 
     pub(super) fn run(&self, words: &[&str]) -> Said {

@@ -99,6 +99,10 @@ fn a_survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
         }
         hosts[1].wait_for_etcd();
         hosts[1].put("stale");
+        let save = ["snapshot", "save", "--warnings-ok"];
+        for index in [1, 0, 1] {
+            finish(&mut hosts[index].etcdr(&save), &[]).ok();
+        }
         let url = hosts[0].endpoint.clone();
         hosts[1].run(&["--join", &url, "--yes"]).ends_with(21).saying("--rollback");
         assert_eq!(hosts[1].value(), "stale");
@@ -107,6 +111,10 @@ fn a_survivor_keeps_its_writes_and_stale_hosts_are_detected_on_both_sides() {
         hosts[1].follow(&hosts[1].diagnosed("replaced")).ok();
         finish(&mut hosts[2].typed(&from_restored_side, &hosts[0]), &[]).ok();
         assert_one_cluster(hosts, "two");
+
+        // Both clusters have saved under one name, which must not block the next recovery.
+        let rehearsal = hosts[0].report(&["--dry-run"], 3);
+        assert!(rehearsal["source"]["revision"].as_i64() > Some(1_000_000_000), "{rehearsal:#}");
     });
 }
 
