@@ -8,7 +8,7 @@
 //! the commands that would run the plan on each host.
 
 use etcdr_schemas::report::{Instead, RecoverInstruction, RecoverReport};
-use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, message};
+use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 
 pub use crate::Error;
 pub use crate::resolve::DATABASE;
@@ -89,6 +89,8 @@ pub struct Outcome {
     pub undo_command: Option<String>,
     /// The error of a dry run's preflight, to be shown after the report.
     pub failure: Option<Error>,
+    /// The same as a warning, for a run that only diagnoses.
+    pub warning: Option<Notice>,
 }
 
 /// Diagnoses this host, and runs the recovery if the request says so.
@@ -127,7 +129,14 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Er
     let steps = Steps::start(context.on_event);
     let execution =
         Execution { request, context, facts: &facts, recovery: &recovery, steps, report };
-    let report = Box::pin(execution.run(plan.task)).await?;
+    let report = Box::pin(execution.run(plan.task)).await.inspect_err(|_| {
+        if recovery.is_stopped() && !facts.is_parked {
+            (context.on_event)(Event::Info(&format!(
+                "etcd is stopped on this host. Repeat the command to continue, or go back: {}",
+                request.render(Action::Undo.command())
+            )));
+        }
+    })?;
 
     let has_work_left = report.running && !report.next.is_empty();
     let can_undo = is_restore && recovery.journal()?.is_some_and(|last| last.before.is_some());
@@ -136,6 +145,7 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Er
         is_executed: true,
         undo_command: can_undo.then(|| request.render(Action::Undo.command())),
         failure: None,
+        warning: None,
         report,
     })
 }
@@ -184,13 +194,13 @@ async fn preview(
     }
 
     let is_blocked = plan.objection.is_some() || failure.is_some();
-    if let Some(error) = failure.take_if(|_| !is_dry_run) {
+    let warning = failure.take_if(|_| !is_dry_run).map(|error| {
         let text =
             message![format!("the recovery would fail: {error}. "), error.diagnosis().advice()];
-        context.notify(&NoticeKind::RecoverPreflightFailed.with(text));
-    }
+        NoticeKind::RecoverPreflightFailed.with(text)
+    });
     let code = if is_blocked { ExitCode::Warnings } else { ExitCode::Done };
-    Outcome { report, code, is_executed: false, undo_command: None, failure }
+    Outcome { report, code, is_executed: false, undo_command: None, failure, warning }
 }
 
 fn instead(instruction: &RecoverInstruction) -> Instead {

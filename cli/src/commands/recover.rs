@@ -93,7 +93,7 @@ pub(super) struct Args {
     #[arg(long, requires = "join", help_heading = SEVERAL_HOSTS)]
     wait: bool,
 
-    /// With --join: the newest revision on the restoring host, which identifies its restored cluster
+    /// With --join: the restoring host's newest revision, which identifies its restored cluster
     #[arg(long, value_name = "REVISION", requires = "join", help_heading = SEVERAL_HOSTS)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..))]
     seed_revision: Option<i64>,
@@ -163,6 +163,7 @@ impl Args {
             report.comparison = comparison::compare(global, &name, Selection::default()).await;
         }
         output::print(global.output, report, render::preview)?;
+        outcome.warning.iter().for_each(output::notice);
         outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
     }
 

@@ -192,7 +192,8 @@ fn diagnose_outage(facts: &Facts) -> Situation {
     };
 
     // An accidental cluster is young. One with more history than the backups is another cluster.
-    if facts.own.serving().is_some_and(|own| Some(own.revision) >= facts.backup_revision()) {
+    let own_and_backups = facts.own.serving().zip(facts.backup_revision());
+    if own_and_backups.is_some_and(|(own, backups)| own.revision >= backups) {
         Situation::OtherCluster
     } else if serving().any(is_this_cluster) {
         Situation::Behind

@@ -10,6 +10,7 @@ use super::facts::Facts;
 use super::host_control::file_error;
 use crate::Error;
 use crate::get::{EncryptionConfig, KeySource};
+use crate::kubeadm::Host;
 
 /// The number of unreadable objects that are tracked.
 const MAX_TRACKED: usize = 200_000;
@@ -17,7 +18,7 @@ const MAX_TRACKED: usize = 200_000;
 /// Reads the API server's configuration from this host, or from the files that will be restored.
 /// An API server without one has the default.
 pub(super) fn configuration(facts: &Facts) -> Result<EncryptionConfig, Error> {
-    let path = facts.host.as_ref().and_then(crate::kubeadm::Host::encryption_config_on_host);
+    let path = facts.host.as_ref().and_then(Host::encryption_config_on_host);
     let Some(path) = path else { return Ok(EncryptionConfig::default()) };
 
     let saved = facts.backups.files.as_ref().and_then(|saved| saved.content(&path));

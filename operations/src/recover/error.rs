@@ -59,6 +59,8 @@ pub enum RecoverError {
         local: Revision,
         /// The newest revision that the restoring host had.
         seed: Revision,
+        /// This host's data directory.
+        data_dir: PathBuf,
     },
     /// etcd started, but not on the restored data.
     #[error(
@@ -117,12 +119,12 @@ impl Diagnose for RecoverError {
                 DATA_KEPT,
                 message!["Run ", Subcommand::Recover, " on that host to see what it needs."],
             ),
-            Self::NewerLocalData { .. } => (
+            Self::NewerLocalData { data_dir, .. } => (
                 NotCovered,
                 DATA_KEPT,
                 message![
                     "To keep these writes, restore this host instead: ",
-                    Subcommand::Recover.args(["--restore"]),
+                    Subcommand::Recover.args(["--restore", "--from"]).value(data_dir.display()),
                     " prints the commands. To give them up, add --rollback."
                 ],
             ),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, ConnectOptions};
-use etcdr_schemas::ClusterId;
+use etcdr_schemas::{ClusterId, Revision};
 
 use super::error::RecoverError;
 use super::host_control::{Recovery, file_error};
@@ -50,7 +50,7 @@ pub(super) async fn check_join(
         return Err(cannot_join(url, "that is this host's own member"));
     }
     let local_writes = expectation.check_local_writes(expectation.options.seed_revision);
-    local_writes.map_err(|rejection| rejection.into_error(url))?;
+    local_writes.map_err(|rejection| expectation.error(rejection, url))?;
     if expectation.options.wait {
         return Ok(());
     }
@@ -88,7 +88,7 @@ pub(super) async fn identify(
                 Ok(compacted) => match expectation.judge(&status, compacted) {
                     Ok(()) => return Ok(status),
                     Err(Rejection::WrongCluster(reason)) if is_waiting => (reason, false),
-                    Err(rejection) => return Err(rejection.into_error(url).into()),
+                    Err(rejection) => return Err(expectation.error(rejection, url).into()),
                 },
             },
             state => {
@@ -104,9 +104,7 @@ pub(super) async fn identify(
     }
 }
 
-async fn compact_revision(
-    connect: &ConnectOptions,
-) -> Result<Option<etcdr_schemas::Revision>, etcdr_node::Error> {
+async fn compact_revision(connect: &ConnectOptions) -> Result<Option<Revision>, etcdr_node::Error> {
     Client::connect(connect).await?.compact_revision(None).await
 }
 

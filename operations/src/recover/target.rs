@@ -1,5 +1,7 @@
 //! Decides whether a cluster is the one that this host should join (pure).
 
+use std::path::PathBuf;
+
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::{ClusterId, Revision};
 
@@ -23,6 +25,7 @@ pub(super) struct Expectation {
     /// Whether to accept a cluster that is behind.
     pub(super) force: bool,
     pub(super) peer_urls: Vec<String>,
+    pub(super) data_dir: PathBuf,
     pub(super) cluster_uid: Option<String>,
     pub(super) backup_revision: Option<Revision>,
     pub(super) local_revision: Option<Revision>,
@@ -38,15 +41,6 @@ pub(super) enum Rejection {
     NewerLocalData { local: Revision, seed: Revision },
 }
 
-impl Rejection {
-    pub(super) fn into_error(self, url: &str) -> RecoverError {
-        match self {
-            Self::WrongCluster(reason) => RecoverError::WrongCluster { url: url.into(), reason },
-            Self::NewerLocalData { local, seed } => RecoverError::NewerLocalData { local, seed },
-        }
-    }
-}
-
 impl Expectation {
     pub(super) fn new(facts: &Facts, options: JoinOptions, force: bool) -> Self {
         let urls = facts.host.iter().flat_map(|host| host.peer_urls.split(','));
@@ -54,10 +48,22 @@ impl Expectation {
             options,
             force,
             peer_urls: urls.map(str::to_owned).collect(),
+            data_dir: facts.data_dir.clone(),
             cluster_uid: facts.cluster_uid().map(str::to_owned),
             backup_revision: facts.backup_revision(),
             local_revision: facts.local_revision(),
             local_cluster_id: facts.own_cluster_id(),
+        }
+    }
+
+    pub(super) fn error(&self, rejection: Rejection, url: &str) -> RecoverError {
+        match rejection {
+            Rejection::WrongCluster(reason) => {
+                RecoverError::WrongCluster { url: url.into(), reason }
+            }
+            Rejection::NewerLocalData { local, seed } => {
+                RecoverError::NewerLocalData { local, seed, data_dir: self.data_dir.clone() }
+            }
         }
     }
 

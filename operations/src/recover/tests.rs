@@ -17,7 +17,7 @@ use super::journal::{Done, Journal, Origin};
 use super::local::{LocalDatabase, Replayed, WalState};
 use super::members::MemberState::{NoQuorum, NotReady, Refused, Serving, Unqueryable, Unreachable};
 use super::members::{MemberStatus, Peer};
-use super::plan::{Doubt, Objection, Task, check_peers, plan};
+use super::plan::{Doubt, Objection, Source, Task, check_peers, plan};
 use super::request::{Action, JoinOptions, Mode, Request};
 use super::target::{Expectation, Rejection};
 use crate::Error;
@@ -227,6 +227,11 @@ fn an_outage_is_only_restored_if_nothing_else_explains_it() {
         (&[EMPTY, PEERS_DOWN], EmptyCluster, ""),
         (&[DOWN, PEERS_DOWN, |f| f.peers[0].state = Serving(empty(2))], EmptyCluster, ""),
         (&[NO_DATA, PEERS_DOWN, |f| f.peers[0].state = Serving(empty(2))], EmptyCluster, ""),
+        (
+            &[EMPTY, NO_BACKUPS, PEERS_DOWN, |f| f.peers[1].state = NoQuorum(status(100))],
+            PeerIsNewer,
+            "cp3: etcdr recover",
+        ),
         (&[rolled_back, PEERS_DOWN], Behind, "cp1: etcdr timeline"),
         (&[other_cluster, PEERS_DOWN], OtherCluster, "cp1: etcdr status --all-clusters"),
         (&[NO_DATA, PEERS_DOWN, unqueryable], PeersUnqueryable, look),
@@ -324,7 +329,7 @@ fn the_default_source_is_the_most_recent_intact_data_of_this_cluster() {
         let facts = facts(&[&[DOWN, PEERS_DOWN], changes].concat());
         let planned = plan(&request(Action::Recover), &facts).unwrap();
         let Task::Restore(sources) = planned.task else { panic!("row {index}") };
-        assert_eq!(sources.iter().map(|source| source.name()).collect::<Vec<_>>(), expected);
+        assert_eq!(sources.iter().map(Source::name).collect::<Vec<_>>(), expected);
         assert_eq!(planned.objection, doubt.map(Objection::ChoiceRequired), "row {index}");
 
         let chosen = request(Action::RestoreBackup("@r50".parse().unwrap()));
@@ -338,7 +343,7 @@ fn a_rehearsal_on_a_healthy_cluster_tests_the_backups() {
     let planned = plan(&request, &healthy()).unwrap();
     assert_eq!(planned.objection, Some(Objection::WrongRemedy));
     let Task::Restore(sources) = planned.task else { panic!() };
-    assert_eq!(sources.iter().map(|source| source.name()).collect::<Vec<_>>(), ["now"]);
+    assert_eq!(sources.iter().map(Source::name).collect::<Vec<_>>(), ["now"]);
 }
 
 #[test]

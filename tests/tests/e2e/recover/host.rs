@@ -16,7 +16,7 @@ use etcdr_tests::fleet::until;
 use etcdr_tests::network::{Bridge, Namespace};
 use etcdr_tests::process::{Running, Said, command, finish, run, wrapped};
 use etcdr_tests::versions::newest;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The start of the line that reports a stopped host.
 pub(super) const STOPPED: &str = "Stopped etcd";
@@ -184,7 +184,7 @@ impl Host {
 
     /// Kills the kubelet and etcd. With several hosts, this one also becomes unreachable.
     pub(super) fn power_off(&mut self) {
-        self.namespace.iter().for_each(|namespace| namespace.set_connected(false));
+        self.disconnect();
         self.kubelet = None;
     }
 
@@ -224,6 +224,27 @@ impl Host {
         let revision = self.revision();
         let on_disk = || etcdr_operations::recover::revision_of(&self.database());
         until("etcd flushes", || on_disk().is_some_and(|at| at.0 >= revision), || self.log());
+    }
+
+    /// Raises a CORRUPT alarm for this member through etcd's JSON gateway, as a hash check would.
+    pub(super) fn raise_corrupt_alarm(&self) {
+        let header = self.ctl(&["get", "a", "-w", "json"]).json()["header"].take();
+        let body = json!({"action": 1, "alarm": 2, "memberID": header["member_id"].to_string()});
+        let (body, address) =
+            (body.to_string(), self.endpoint["http://".len()..].replace(':', "/"));
+        let request = format!(
+            "POST /v3/maintenance/alarm HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+
+        let mut bash = command("bash");
+        bash.args(["-c", &format!("exec 3<>/dev/tcp/{address}; cat >&3; cat <&3")]);
+        let reply = finish(&mut inside(self.namespace, bash), request.as_bytes()).ok();
+        assert!(reply.stdout_text().contains("CORRUPT"), "{reply:?}");
+    }
+
+    pub(super) fn disconnect(&self) {
+        self.namespace.iter().for_each(|namespace| namespace.set_connected(false));
     }
 
     pub(super) fn etcdr(&self, words: &[&str]) -> Command {

@@ -196,3 +196,41 @@ fn without_a_repository_a_zeroed_member_finds_its_peers_in_the_wal_and_rejoins()
         assert_one_cluster(hosts, "one");
     });
 }
+
+#[test]
+#[ignore = "extended: slow"]
+fn a_member_with_a_corrupt_alarm_is_replaced_and_the_cluster_takes_writes_again() {
+    on_three_hosts(|hosts, _| {
+        hosts[2].raise_corrupt_alarm();
+        assert_ne!(hosts[0].ctl(&["put", "b", "x"]).code, 0);
+
+        let report = hosts[0].diagnosed("corrupt_alarm");
+        let joined = finish(&mut hosts[2].typed(&report, &hosts[0]), &[]);
+        assert!(matches!(joined.code, 0 | 3), "{joined:?}");
+        assert_one_cluster(hosts, "one");
+    });
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn a_host_that_is_cut_off_sees_the_archive_advance_and_does_not_restore() {
+    on_three_hosts(|hosts, _| {
+        let log = hosts[1].place.dir().join("archive.log");
+        let archive = Running::start(&mut hosts[1].etcdr(&["stream", "run"]), &log);
+        let has_segment = || hosts[0].place.objects().iter().any(|key| key.contains(".seg"));
+        let writes = || hosts[1].ctl(&["put", "b", "x"]).code == 0 && has_segment();
+        until("changes are archived", writes, || archive.log());
+        hosts[0].disconnect();
+
+        let words = ["--others-stopped", "--yes", "--output", "json"];
+        let refused = std::thread::scope(|scope| {
+            let recover = scope.spawn(|| hosts[0].run(&words));
+            while !recover.is_finished() {
+                hosts[1].ctl(&["put", "b", "x"]);
+                std::thread::sleep(std::time::Duration::from_millis(300));
+            }
+            recover.join().unwrap()
+        });
+        assert_eq!(refused.ends_with(3).json()["situation"], "archive_advancing");
+    });
+}

@@ -209,6 +209,9 @@ fn with_a_corrupt_database_and_no_wal_the_backup_is_restored_and_no_copy_is_pick
 
         let preview = host.diagnosed("quorum_lost");
         assert_eq!(preview["source"]["revision"], 2);
+        // The database still opens, but its revision must not be reported as usable.
+        assert!(etcdr_operations::recover::revision_of(&host.database()).is_some());
+        assert!(preview["members"][0]["revision"].is_null(), "{preview:#}");
         assert!(preview["survivors"][1].as_str().unwrap().starts_with(&backup), "{preview:#}");
         host.follow(&preview).ok();
         assert_eq!(host.value(), "one");
