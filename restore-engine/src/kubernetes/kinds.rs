@@ -3,6 +3,7 @@
 use serde::Deserialize;
 
 use super::ObjectKey;
+use super::knowledge::stored_name;
 use super::metadata::{MAX_OBJECT, first_ones};
 
 /// Where definitions are, below the prefix of an API server.
@@ -111,6 +112,26 @@ impl ObjectKind {
         let bytes: usize = aliases.iter().chain([&group, &names.plural]).map(String::len).sum();
         let kind = Self { group, plural: names.plural, aliases, is_built_in: false };
         (bytes <= 4 * MAX_NAME).then_some(kind)
+    }
+
+    /// Returns whether a `kind` of an API group, as in an owner reference, is this one.
+    #[must_use]
+    pub fn is_kind(&self, group: &str, kind: &str) -> bool {
+        let is_same = |name: &String| name.eq_ignore_ascii_case(kind);
+        self.group == group && (is_same(&self.plural) || self.aliases.iter().any(is_same))
+    }
+
+    /// Returns the part of its keys between the API server's prefix and the namespace or name.
+    #[must_use]
+    pub fn key_directory(&self) -> String {
+        let has_group = !self.is_built_in
+            || matches!(&*self.group, "apiextensions.k8s.io" | "apiregistration.k8s.io");
+        match &*self.plural {
+            plural if has_group => format!("{}/{plural}", self.group),
+            "services" => "services/specs".to_owned(),
+            "endpoints" => "services/endpoints".to_owned(),
+            plural => stored_name(plural).to_owned(),
+        }
     }
 
     /// Whether this is one of its names: `deploy`, `deployment.apps`, `deployments.v1.apps`.

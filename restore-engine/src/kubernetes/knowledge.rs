@@ -105,6 +105,16 @@ pub(crate) fn is_registration(key: &[u8]) -> bool {
     treatment(key) == Some(Treatment::LeaveOut)
 }
 
+/// Returns whether a key is private state of the API servers, and not an API object.
+#[must_use]
+pub fn is_internal(key: &[u8]) -> bool {
+    // The allocation bitmaps of ClusterIPs and node ports.
+    let is_allocation = |prefix: &&str| {
+        key.strip_prefix(prefix.as_bytes()).is_some_and(|rest| rest.starts_with(b"ranges/"))
+    };
+    key == COMPACT_REV_KEY.as_bytes() || is_registration(key) || PREFIXES.iter().any(is_allocation)
+}
+
 /// What a restore does with a key; `None` for a key that the table does not have.
 pub(crate) fn treatment(key: &[u8]) -> Option<Treatment> {
     if key == COMPACT_REV_KEY.as_bytes() {
@@ -129,6 +139,11 @@ const OLD_NAMES: [(&str, &str); 4] = [
 /// The name that `kubectl` uses for a resource's name in keys.
 pub(super) fn modern_name(stored: &str) -> &str {
     OLD_NAMES.iter().find(|(old, _)| *old == stored).map_or(stored, |(_, name)| name)
+}
+
+/// The inverse of [`modern_name`].
+pub(super) fn stored_name(resource: &str) -> &str {
+    OLD_NAMES.iter().find(|(_, name)| *name == resource).map_or(resource, |(old, _)| old)
 }
 
 #[cfg(test)]

@@ -50,6 +50,19 @@ impl ObjectName {
         is_whole.then(|| Self { typed, kind, name: name.map(str::to_owned) })
     }
 
+    /// Returns whether its kind is one that every API server has.
+    #[must_use]
+    pub fn is_built_in(&self) -> bool {
+        ObjectKind::built_in().any(|kind| kind.is_called(&self.typed))
+    }
+
+    fn word(&self) -> String {
+        match &self.name {
+            Some(name) => format!("{}/{name}", self.typed),
+            None => self.typed.clone(),
+        }
+    }
+
     fn fits(&self, object: &ObjectKey<'_>) -> bool {
         // Aggregated kinds, and those of a newer Kubernetes, have only their keys to go by.
         let by_key = || {
@@ -94,6 +107,35 @@ impl Selector {
             [one] => one.name.is_some() && !self.all_namespaces,
             _ => false,
         }
+    }
+
+    /// Splits it into one selector for each requested name. A word that may be a key or an object
+    /// yields one selector for both.
+    #[must_use]
+    pub fn split(&self) -> Vec<Self> {
+        if self.is_whole_namespace() {
+            return vec![self.clone()];
+        }
+        let empty = Self {
+            prefix: self.prefix,
+            namespace: self.namespace.clone(),
+            all_namespaces: self.all_namespaces,
+            ..Self::default()
+        };
+
+        let mut parts = Vec::new();
+        let mut other_keys = self.keys.clone();
+        for object in &self.objects {
+            let word = object.word();
+            let is_same_word = |key: &mut Vec<u8>| key.eq_ignore_ascii_case(word.as_bytes());
+            let keys = other_keys.extract_if(.., is_same_word).collect();
+            parts.push(Self { keys, objects: vec![object.clone()], ..empty.clone() });
+        }
+
+        // A word with commas was a list of the objects above.
+        other_keys.retain(|key| self.objects.is_empty() || !key.contains(&b','));
+        parts.extend(other_keys.into_iter().map(|key| Self { keys: vec![key], ..empty.clone() }));
+        parts
     }
 
     /// Its keys, and the names of its objects.
@@ -153,10 +195,7 @@ impl Selector {
         if !self.keys.is_empty() {
             return self.keys.iter().map(|key| key_text(key)).collect();
         }
-        let objects = self.objects.iter().map(|one| match &one.name {
-            Some(name) => format!("{}/{name}", one.typed),
-            None => one.typed.clone(),
-        });
+        let objects = self.objects.iter().map(ObjectName::word);
         let namespace = self.namespace.iter().flat_map(|name| ["-n".to_owned(), name.clone()]);
         objects.chain(namespace).chain(self.all_namespaces.then(|| "-A".to_owned())).collect()
     }

@@ -1,0 +1,361 @@
+//! The few fields of an object that decide how controllers react when it is written.
+//!
+//! Field numbers are those of the `generated.proto` files in k8s.io/api, k8s.io/apimachinery and
+//! k8s.io/kube-aggregator.
+
+use super::ObjectKey;
+use super::message::{Document, Field, Node};
+
+const METADATA: Field = ("metadata", 1);
+const SPEC: Field = ("spec", 2);
+const STATUS: Field = ("status", 3);
+const LABELS: Field = ("labels", 11);
+const ANNOTATIONS: Field = ("annotations", 12);
+const MAX_OWNERS: usize = 64;
+
+/// The decoded fields of an object.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObjectFacts {
+    /// The API version in which it is stored, such as `apps/v1`.
+    pub api_version: String,
+    /// Its kind, such as `Deployment`.
+    pub kind: String,
+    /// Its UID.
+    pub uid: String,
+    /// Whether it has a `deletionTimestamp`.
+    pub is_terminating: bool,
+    /// Its owner references.
+    pub owners: Vec<Owner>,
+    /// The fields that are specific to its kind.
+    pub details: Details,
+}
+
+/// An owner reference.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Owner {
+    /// The owner's API group; empty for the core group.
+    pub group: String,
+    /// The owner's API version, without the group.
+    pub version: String,
+    /// The owner's kind.
+    pub kind: String,
+    /// The owner's name.
+    pub name: String,
+    /// The owner's UID.
+    pub uid: String,
+    /// Whether the owner is the managing controller.
+    pub is_controller: bool,
+}
+
+/// A reference to a namespaced object.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reference {
+    /// The namespace.
+    pub namespace: String,
+    /// The name.
+    pub name: String,
+    /// The UID; empty if the reference has none.
+    pub uid: String,
+}
+
+/// The fields that are specific to a kind.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Details {
+    /// No further field is read.
+    #[default]
+    None,
+    /// A PersistentVolume.
+    Volume(Volume),
+    /// A PersistentVolumeClaim.
+    Claim {
+        /// The name of its volume; empty if it is unbound.
+        volume: String,
+        /// `Pending`, `Bound` or `Lost`.
+        phase: String,
+    },
+    /// A Service.
+    Service(Service),
+    /// A token Secret, with its ServiceAccount.
+    Token(Reference),
+    /// A Job.
+    Job {
+        /// Whether it has the condition `Complete` or `Failed`.
+        is_finished: bool,
+    },
+    /// A CronJob.
+    CronJob {
+        /// `spec.suspend`.
+        is_suspended: bool,
+    },
+    /// A pod.
+    Pod {
+        /// Whether its phase is `Succeeded` or `Failed`.
+        is_finished: bool,
+    },
+    /// A StatefulSet, with the names of its volume claim templates.
+    StatefulSet(Vec<String>),
+    /// A CustomResourceDefinition.
+    Definition(Definition),
+    /// An EndpointSlice, with the label that names its manager.
+    EndpointSlice(String),
+    /// An IPAddress, with the object that it is allocated to.
+    IpAddress(Reference),
+    /// A ServiceCIDR or an allocation bitmap, with its ranges.
+    Ranges(Vec<String>),
+    /// A webhook configuration or an APIService, with the Services without which requests fail.
+    Backends(Vec<Reference>),
+}
+
+/// The fields of a PersistentVolume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Volume {
+    /// `spec.claimRef`.
+    pub claim: Option<Reference>,
+    /// `Retain`, `Delete` or `Recycle`.
+    pub reclaim_policy: String,
+    /// `status.phase`.
+    pub phase: String,
+}
+
+impl Volume {
+    /// Returns whether Kubernetes erases the data once the claim is gone.
+    #[must_use]
+    pub fn is_erased_on_release(&self) -> bool {
+        matches!(&*self.reclaim_policy, "Delete" | "Recycle")
+    }
+}
+
+/// The fields of a Service.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Service {
+    /// Its ClusterIPs; none if it is headless.
+    pub cluster_ips: Vec<std::net::IpAddr>,
+    /// Its node ports, including `healthCheckNodePort`.
+    pub node_ports: Vec<u64>,
+    /// Whether the endpoints controller writes its Endpoints.
+    pub has_managed_endpoints: bool,
+}
+
+/// The fields of a CustomResourceDefinition.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Definition {
+    /// `spec.names.kind`.
+    pub kind: String,
+    /// `Namespaced` or `Cluster`.
+    pub scope: String,
+    /// The names in `spec.versions`.
+    pub versions: Vec<String>,
+    /// `status.storedVersions`.
+    pub stored_versions: Vec<String>,
+}
+
+impl ObjectFacts {
+    /// Decodes a plaintext value. Returns `None` unless it is an object in JSON or protobuf.
+    #[must_use]
+    pub fn decode(key: &ObjectKey<'_>, value: &[u8]) -> Option<Self> {
+        let document = Document::parse(value)?;
+        let (api_version, kind) = document.type_meta();
+        let metadata = document.root().get(METADATA);
+
+        Some(Self {
+            api_version,
+            kind,
+            uid: metadata.get(("uid", 5)).text(),
+            is_terminating: metadata.get(("deletionTimestamp", 9)).is_present(),
+            owners: metadata.list(("ownerReferences", 13)).take(MAX_OWNERS).map(owner).collect(),
+            details: details(key, document.root()),
+        })
+    }
+}
+
+fn owner(reference: Node<'_>) -> Owner {
+    let api_version = reference.get(("apiVersion", 5)).text();
+    let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
+    Owner {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        kind: reference.get(("kind", 1)).text(),
+        name: reference.get(("name", 3)).text(),
+        uid: reference.get(("uid", 4)).text(),
+        is_controller: reference.get(("controller", 6)).is_true(),
+    }
+}
+
+fn details(key: &ObjectKey<'_>, object: Node<'_>) -> Details {
+    let metadata = object.get(METADATA);
+    let spec = object.get(SPEC);
+    let status = object.get(STATUS);
+    let phase = || status.get(("phase", 1)).text();
+
+    match (key.group, key.resource) {
+        (None, "persistentvolumes") => Details::Volume(Volume {
+            claim: reference(spec.get(("claimRef", 4)), [2, 3, 4]),
+            reclaim_policy: spec.get(("persistentVolumeReclaimPolicy", 5)).text(),
+            phase: phase(),
+        }),
+        (None, "persistentvolumeclaims") => {
+            Details::Claim { volume: spec.get(("volumeName", 3)).text(), phase: phase() }
+        }
+        (None, "services") => Details::Service(service(spec)),
+        (None, "secrets")
+            if object.get(("type", 3)).bytes() == b"kubernetes.io/service-account-token" =>
+        {
+            Details::Token(Reference {
+                namespace: key.namespace.unwrap_or_default().to_owned(),
+                name: metadata.lookup(ANNOTATIONS, "kubernetes.io/service-account.name"),
+                uid: metadata.lookup(ANNOTATIONS, "kubernetes.io/service-account.uid"),
+            })
+        }
+        (None, "jobs") => {
+            Details::Job { is_finished: status.list(("conditions", 1)).any(is_final) }
+        }
+        (None, "cronjobs") => Details::CronJob { is_suspended: spec.get(("suspend", 4)).is_true() },
+        (None, "pods") => Details::Pod { is_finished: matches!(&*phase(), "Succeeded" | "Failed") },
+        (None, "statefulsets") => {
+            let name = |template: Node<'_>| template.get(METADATA).get(("name", 1)).text();
+            Details::StatefulSet(spec.list(("volumeClaimTemplates", 4)).map(name).collect())
+        }
+        (None, "endpointslices") => Details::EndpointSlice(
+            metadata.lookup(LABELS, "endpointslice.kubernetes.io/managed-by"),
+        ),
+        (None, "ipaddresses") => {
+            Details::IpAddress(reference(spec.get(("parentRef", 1)), [3, 4, 0]).unwrap_or_default())
+        }
+        (None, "servicecidrs") => {
+            Details::Ranges(spec.list(("cidrs", 1)).map(Node::text).collect())
+        }
+        (None, "ranges") => Details::Ranges(vec![object.get(("range", 2)).text()]),
+        (None, "validatingwebhookconfigurations" | "mutatingwebhookconfigurations") => {
+            Details::Backends(object.list(("webhooks", 2)).filter_map(webhook_backend).collect())
+        }
+        (Some("apiregistration.k8s.io"), "apiservices") => {
+            Details::Backends(Vec::from_iter(reference(spec.get(("service", 1)), [1, 2, 0])))
+        }
+        _ if key.is_definition() => Details::Definition(Definition {
+            kind: spec.get(("names", 3)).get(("kind", 4)).text(),
+            scope: spec.get(("scope", 4)).text(),
+            versions: spec.list(("versions", 7)).map(|it| it.get(("name", 1)).text()).collect(),
+            stored_versions: status.list(("storedVersions", 3)).map(Node::text).collect(),
+        }),
+        _ => Details::None,
+    }
+}
+
+/// Reads a reference whose fields have these numbers. No field has the number 0.
+fn reference(node: Node<'_>, [namespace, name, uid]: [u64; 3]) -> Option<Reference> {
+    node.is_present().then(|| Reference {
+        namespace: node.get(("namespace", namespace)).text(),
+        name: node.get(("name", name)).text(),
+        uid: node.get(("uid", uid)).text(),
+    })
+}
+
+fn service(spec: Node<'_>) -> Service {
+    let addresses = spec.list(("clusterIPs", 18)).chain([spec.get(("clusterIP", 3))]);
+    let mut cluster_ips: Vec<_> = addresses.filter_map(|ip| ip.text().parse().ok()).collect();
+    cluster_ips.sort_unstable();
+    cluster_ips.dedup();
+
+    let ports = spec.list(("ports", 1)).map(|port| port.get(("nodePort", 5)));
+    let ports = ports.chain([spec.get(("healthCheckNodePort", 12))]).map(Node::number);
+    let mut node_ports: Vec<_> = ports.filter(|port| *port != 0).collect();
+    node_ports.sort_unstable();
+    node_ports.dedup();
+
+    let has_selector = spec.entries(("selector", 2)).next().is_some();
+    let is_alias = spec.get(("type", 4)).bytes() == b"ExternalName";
+    Service { cluster_ips, node_ports, has_managed_endpoints: has_selector && !is_alias }
+}
+
+fn is_final(condition: Node<'_>) -> bool {
+    matches!(condition.get(("type", 1)).bytes(), b"Complete" | b"Failed")
+        && condition.get(("status", 2)).bytes() == b"True"
+}
+
+fn webhook_backend(webhook: Node<'_>) -> Option<Reference> {
+    let service = webhook.get(("clientConfig", 2)).get(("service", 1));
+    reference(service, [1, 2, 0]).filter(|_| webhook.get(("failurePolicy", 4)).bytes() != b"Ignore")
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    /// Encodes length-delimited fields.
+    fn message(fields: &[(u64, &[u8])]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for (number, content) in fields {
+            prost::encoding::encode_varint(number << 3 | 2, &mut bytes);
+            prost::encoding::encode_varint(content.len() as u64, &mut bytes);
+            bytes.extend_from_slice(content);
+        }
+        bytes
+    }
+
+    fn decode(path: &str, value: &[u8]) -> Option<ObjectFacts> {
+        ObjectFacts::decode(&ObjectKey::parse(format!("/registry/{path}").as_bytes())?, value)
+    }
+
+    fn envelope(object: &[u8]) -> Vec<u8> {
+        [b"k8s\0", &*message(&[(2, object)])].concat()
+    }
+
+    #[test]
+    fn protobuf_and_json_yield_the_same_facts() {
+        let owner =
+            [&*message(&[(1, b"Job"), (3, b"j"), (4, b"o"), (5, b"batch/v1")]), b"\x30\x01"];
+        let claim = message(&[(2, b"shop"), (3, b"data"), (4, b"c")]);
+        let service = message(&[(1, b"\x28\x07"), (2, b"\x0a\x01a"), (18, b"fd00::1")]);
+        let account = message(&[(1, b"kubernetes.io/service-account.name"), (2, b"robot")]);
+        let cases = [
+            (
+                "configmaps/a/b",
+                message(&[(1, &message(&[(5, b"u"), (9, b""), (13, &owner.concat())]))]),
+                json!({"metadata": {"uid": "u", "deletionTimestamp": "t", "ownerReferences": [{
+                    "apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "o",
+                    "controller": true}]}}),
+            ),
+            (
+                "persistentvolumes/v",
+                message(&[(2, &message(&[(4, &claim), (5, b"Delete")])), (3, b"\x0a\x05Bound")]),
+                json!({"status": {"phase": "Bound"}, "spec": {
+                    "claimRef": {"namespace": "shop", "name": "data", "uid": "c"},
+                    "persistentVolumeReclaimPolicy": "Delete"}}),
+            ),
+            (
+                "services/specs/a/b",
+                message(&[(2, &[&*service, b"\x60\x09"].concat())]),
+                json!({"spec": {"ports": [{"nodePort": 7}], "healthCheckNodePort": 9,
+                    "selector": {"a": ""}, "clusterIPs": ["fd00:0::1"]}}),
+            ),
+            (
+                "secrets/a/b",
+                message(&[
+                    (1, &message(&[(12, &account)])),
+                    (3, b"kubernetes.io/service-account-token"),
+                ]),
+                json!({"type": "kubernetes.io/service-account-token",
+                    "metadata": {"annotations": {"kubernetes.io/service-account.name": "robot"}}}),
+            ),
+        ];
+        for (path, protobuf, json) in cases {
+            let facts = decode(path, &envelope(&protobuf)).unwrap();
+            assert_ne!(Some(&facts), decode(path, b"{}").as_ref(), "{path}");
+            assert_eq!(Some(facts), decode(path, json.to_string().as_bytes()), "{path}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_objects_do_not_panic(spec: Vec<u8>, metadata: Vec<u8>) {
+            let value = envelope(&message(&[(1, &metadata), (2, &spec), (3, &spec)]));
+            for path in ["services/specs/a/b", "persistentvolumes/v", "jobs/a/b", "secrets/a/b"] {
+                prop_assert!(decode(path, &value).unwrap().owners.len() <= MAX_OWNERS);
+            }
+        }
+    }
+}

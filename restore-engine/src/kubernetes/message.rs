@@ -1,0 +1,142 @@
+//! Reads fields of a stored object in the same way from JSON and from protobuf.
+
+use serde_json::Value as Json;
+
+use super::metadata::MAX_OBJECT;
+use super::value::{Encoding, PROTOBUF, bytes_of, encoding};
+use crate::format::fields::{Fields, Value};
+
+/// The JSON name and the protobuf number of a field.
+pub(super) type Field = (&'static str, u64);
+
+/// Names have at most 253 characters; longer text is cut.
+const MAX_TEXT_CHARS: usize = 512;
+/// More than the default range of node ports.
+const MAX_ITEMS: usize = 4096;
+
+/// A stored object whose envelope was parsed.
+pub(super) enum Document<'a> {
+    Json(Json),
+    Protobuf { api_version: &'a str, kind: &'a str, object: &'a [u8] },
+}
+
+impl<'a> Document<'a> {
+    /// Returns `None` for a value that is encrypted, CBOR, malformed or too large.
+    pub(super) fn parse(value: &'a [u8]) -> Option<Self> {
+        if value.len() > MAX_OBJECT {
+            return None;
+        }
+        let Some(envelope) = value.strip_prefix(PROTOBUF) else {
+            return serde_json::from_slice(value).ok().filter(Json::is_object).map(Self::Json);
+        };
+        let Encoding::Protobuf { api_version, kind } = encoding(value) else { return None };
+        Some(Self::Protobuf { api_version, kind, object: bytes_of(envelope, 2)? })
+    }
+
+    pub(super) fn root(&self) -> Node<'_> {
+        match self {
+            Self::Json(json) => Node::Json(json),
+            Self::Protobuf { object, .. } => Node::Protobuf(Value::Bytes(object)),
+        }
+    }
+
+    /// Returns `apiVersion` and `kind`.
+    pub(super) fn type_meta(&self) -> (String, String) {
+        match self {
+            Self::Json(json) => {
+                (Node::Json(&json["apiVersion"]).text(), Node::Json(&json["kind"]).text())
+            }
+            Self::Protobuf { api_version, kind, .. } => (bounded(api_version), bounded(kind)),
+        }
+    }
+}
+
+/// A message or a scalar. A missing or mistyped field reads as empty, like a Go zero value.
+#[derive(Clone, Copy)]
+pub(super) enum Node<'a> {
+    Json(&'a Json),
+    Protobuf(Value<'a>),
+    Absent,
+}
+
+impl<'a> Node<'a> {
+    pub(super) fn get(self, (name, number): Field) -> Self {
+        match self {
+            Self::Json(json) => json.get(name).filter(|json| !json.is_null()).map(Self::Json),
+            _ => self.occurrences(number).next(),
+        }
+        .unwrap_or(Self::Absent)
+    }
+
+    /// Returns the items of a repeated field.
+    pub(super) fn list(self, (name, number): Field) -> impl Iterator<Item = Self> {
+        let array = match self {
+            Self::Json(json) => json.get(name).and_then(Json::as_array),
+            _ => None,
+        };
+        array.into_iter().flatten().map(Self::Json).chain(self.occurrences(number)).take(MAX_ITEMS)
+    }
+
+    /// Returns the entries of a map field.
+    pub(super) fn entries(self, (name, number): Field) -> impl Iterator<Item = (&'a str, Self)> {
+        let object = match self {
+            Self::Json(json) => json.get(name).and_then(Json::as_object),
+            _ => None,
+        };
+        let from_json = object.into_iter().flatten().map(|(key, json)| (&**key, Self::Json(json)));
+        let from_protobuf = self.occurrences(number).filter_map(|entry| {
+            let key = std::str::from_utf8(entry.get(("key", 1)).bytes()).ok()?;
+            Some((key, entry.get(("value", 2))))
+        });
+        from_json.chain(from_protobuf)
+    }
+
+    /// Returns the text under a key of a map field, such as a label.
+    pub(super) fn lookup(self, field: Field, key: &str) -> String {
+        let entry = self.entries(field).find(|(found, _)| *found == key);
+        entry.map(|(_, value)| value.text()).unwrap_or_default()
+    }
+
+    pub(super) const fn is_present(self) -> bool {
+        !matches!(self, Self::Absent)
+    }
+
+    pub(super) fn bytes(self) -> &'a [u8] {
+        match self {
+            Self::Json(json) => json.as_str().map(str::as_bytes),
+            Self::Protobuf(value) => value.bytes(),
+            Self::Absent => None,
+        }
+        .unwrap_or_default()
+    }
+
+    pub(super) fn text(self) -> String {
+        bounded(&String::from_utf8_lossy(self.bytes()))
+    }
+
+    pub(super) fn number(self) -> u64 {
+        match self {
+            Self::Json(json) => json.as_u64().or(json.as_bool().map(u64::from)),
+            Self::Protobuf(value) => value.number(),
+            Self::Absent => None,
+        }
+        .unwrap_or_default()
+    }
+
+    pub(super) fn is_true(self) -> bool {
+        self.number() != 0
+    }
+
+    fn occurrences(self, number: u64) -> impl Iterator<Item = Self> {
+        let message = match self {
+            Self::Protobuf(Value::Bytes(message)) => message,
+            _ => &[],
+        };
+        let fields = Fields::of(message).flatten().filter(move |(found, _)| *found == number);
+        fields.map(|(_, value)| Self::Protobuf(value))
+    }
+}
+
+fn bounded(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).collect()
+}
