@@ -226,6 +226,18 @@ pub(crate) struct EtcdFlags {
 }
 
 impl EtcdFlags {
+    /// Returns the flags with which another command logs in as the same user, without a password.
+    pub(crate) fn login_flags(&self) -> Vec<String> {
+        let is_typed =
+            |user: &&String| environment::variable("ETCDCTL_USER").as_ref() != Some(user);
+        let name = self.user.as_ref().filter(is_typed).and_then(|user| user.split(':').next());
+        let user = name.map(|name| ["--user".to_owned(), name.to_owned()]);
+
+        let path = self.password_file.as_ref().and_then(|path| std::path::absolute(path).ok());
+        let file = path.map(|path| ["--password-file".to_owned(), path.display().to_string()]);
+        user.into_iter().chain(file).flatten().collect()
+    }
+
     /// What was typed, over the file. Values that belong together are never taken from both: a
     /// certificate and its key, a user and the password, an endpoint and its metrics.
     pub(crate) fn layer(&self, over: &mut Layers) {

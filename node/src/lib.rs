@@ -92,6 +92,7 @@ pub use tls::{client_config, private_key};
 pub use trust::certificate_expires;
 pub use trust::of_clients as trust_of_clients;
 pub use watch::{Change, Watch, Watched};
+pub use writer::GuardedChange;
 pub use writer::Maintenance;
 pub use writer::Membership;
 pub use writer::Writer;

@@ -5,11 +5,25 @@
 
 use bytes::Bytes;
 use etcdr_schemas::pb::etcd as pb;
+use etcdr_schemas::pb::etcd::request_op::Request;
 use etcdr_schemas::{MemberId, Revision};
 
 use crate::call::{self, Call};
 use crate::connection::Connection;
 use crate::error::Error;
+
+/// A put or a deletion that applies only if the key is unchanged.
+#[derive(Debug, Clone)]
+pub struct GuardedChange {
+    /// The key.
+    pub key: Bytes,
+    /// The new value; `None` deletes the key.
+    pub value: Option<Bytes>,
+    /// The lease to attach; 0 for none.
+    pub lease: i64,
+    /// The expected revision of the key's last change; 0 if the key must not exist.
+    pub mod_revision: i64,
+}
 
 /// Writes through a [`crate::Client`].
 #[derive(Debug, Clone, Copy)]
@@ -47,9 +61,7 @@ impl<'c> Writer<'c> {
         pairs: impl IntoIterator<Item = (Bytes, Bytes)>,
         lease: i64,
     ) -> Result<Revision, Error> {
-        let put = |(key, value)| {
-            pb::request_op::Request::RequestPut(pb::PutRequest { key, value, lease })
-        };
+        let put = |(key, value)| Request::RequestPut(pb::PutRequest { key, value, lease });
         let success =
             pairs.into_iter().map(|pair| pb::RequestOp { request: Some(put(pair)) }).collect();
         let request = pb::TxnRequest { compare: Vec::new(), success };
@@ -68,16 +80,43 @@ impl<'c> Writer<'c> {
         value: impl Into<Bytes>,
         mod_revision: i64,
     ) -> Result<bool, Error> {
-        /// The revision of the last change, as etcd's enumeration of what is compared has it.
+        let change =
+            GuardedChange { key: key.into(), value: Some(value.into()), lease: 0, mod_revision };
+        Ok(self.commit_unchanged([change]).await?.is_some())
+    }
+
+    /// Applies all changes in one transaction, and returns its revision. Returns `None`, and
+    /// changes nothing, if one of the keys was modified in the meantime.
+    ///
+    /// # Errors
+    /// Those of any call; [`Error::Rpc`] if the transaction exceeds etcd's limits.
+    pub async fn commit_unchanged(
+        &self,
+        changes: impl IntoIterator<Item = GuardedChange>,
+    ) -> Result<Option<Revision>, Error> {
+        /// `Compare.CompareTarget.MOD` in etcd's API.
         const MOD: i32 = 2;
-        let key = key.into();
-        let compare = pb::Compare { result: 0, target: MOD, key: key.clone(), mod_revision };
-        let put = pb::PutRequest { key, value: value.into(), lease: 0 };
-        let put = pb::request_op::Request::RequestPut(put);
-        let success = vec![pb::RequestOp { request: Some(put) }];
-        let request = pb::TxnRequest { compare: vec![compare], success };
+
+        let mut request = pb::TxnRequest::default();
+        for GuardedChange { key, value, lease, mod_revision } in changes {
+            request.compare.push(pb::Compare {
+                result: 0,
+                target: MOD,
+                key: key.clone(),
+                mod_revision,
+            });
+            let operation = match value {
+                Some(value) => Request::RequestPut(pb::PutRequest { key, value, lease }),
+                None => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                    key,
+                    range_end: Bytes::new(),
+                }),
+            };
+            request.success.push(pb::RequestOp { request: Some(operation) });
+        }
+
         let reply: pb::TxnResponse = self.connection.unary(call::TXN, request).await?;
-        Ok(reply.succeeded)
+        Ok(reply.succeeded.then(|| revision(reply.header)))
     }
 
     /// Deletes the keys from `key` to before `range_end`; only `key` when `range_end` is empty.

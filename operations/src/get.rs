@@ -73,6 +73,8 @@ pub struct Version {
     size: u64,
     /// Whether the key has only versions that were to be passed over.
     pub(crate) is_passed_over: bool,
+    /// Whether the value was dropped by [`Search::omits_value`].
+    pub(crate) is_omitted: bool,
     defines: Option<Box<ObjectKind>>,
 }
 
@@ -124,7 +126,7 @@ impl Found {
 pub async fn read(source: KeySource, selector: Selector, values: Values) -> Result<Found, Error> {
     spawn_blocking(move || {
         let most = MOST_REPORTED;
-        let search = Search { values, most, leaves_out: &|_| false, passes_over: &|_| false };
+        let search = Search { values, most, omits_value: &|_| false, passes_over: &|_| false };
         let rows = source.rows()?;
         let image = source.image.filter(|_| source.changes.is_none());
         let by_index = |image: SealedImage| {
@@ -141,8 +143,8 @@ pub(crate) struct Search<'a> {
     pub(crate) values: Values,
     /// Bytes that may be held.
     pub(crate) most: usize,
-    /// Keys that are not wanted, whatever the selector says.
-    pub(crate) leaves_out: &'a (dyn Fn(&[u8]) -> bool + Sync),
+    /// Versions of which only the key is needed.
+    pub(crate) omits_value: &'a (dyn Fn(&KeyValue<'_>) -> bool + Sync),
     /// Versions that leave the one before them in its place.
     pub(crate) passes_over: &'a (dyn Fn(&KeyValue<'_>) -> bool + Sync),
 }
@@ -204,7 +206,7 @@ impl Search<'_> {
     fn pass(&self, rows: &Rows<Medium>, selector: &Selector) -> Result<Found, Error> {
         let mut found = Found { selector: selector.clone(), ..Found::default() };
         let choose = |at, row: &KeyValue<'_>| {
-            let is_wanted = selector.fits(row.key) && !(self.leaves_out)(row.key);
+            let is_wanted = selector.fits(row.key);
             let version = self.version(selector, is_wanted, at, row)?;
             let weight = version.weight(row.key);
             Some(((is_wanted, row.key.to_vec(), version), weight))
@@ -240,9 +242,15 @@ impl Search<'_> {
             || selector.is_single()
             || selector.keys.iter().any(|key| key == row.key);
         let explains = is_definition && selector.needs_definitions();
+        let is_omitted = is_wanted && (self.omits_value)(row);
         Some(Version {
             at,
-            value: if is_wanted && has_value { row.value.to_vec() } else { Vec::new() },
+            is_omitted,
+            value: if is_wanted && has_value && !is_omitted {
+                row.value.to_vec()
+            } else {
+                Vec::new()
+            },
             lease: row.lease,
             number: row.version,
             size: row.value.len() as u64,

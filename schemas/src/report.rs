@@ -28,6 +28,7 @@ mod status;
 mod stream;
 mod timeline;
 mod trust;
+pub mod undelete;
 mod verify;
 mod version;
 

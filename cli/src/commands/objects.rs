@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use etcdr_operations::get::{EncryptionConfig, Found};
+use etcdr_operations::kubeadm::Host;
 use etcdr_operations::resolve::Keys;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::report::UnreadRevisions;
@@ -131,6 +132,15 @@ pub(super) fn nearest(found: &Found) -> String {
         [] => String::new(),
         names => format!("; nearest: {}", names.join(", ")),
     }
+}
+
+/// Reads the file of `--encryption-config`, or else the one that this host's API server uses.
+pub(super) fn encryption_config_or_of_host(
+    path: Option<&Path>,
+    host: Option<&Host>,
+) -> Result<EncryptionConfig, CliError> {
+    // The static pod manifest names a path in the container, which the host need not have.
+    encryption_config(path.or_else(|| host?.encryption_config().filter(|path| path.exists())))
 }
 
 /// Reads the file of `--encryption-config`.

@@ -1,16 +1,18 @@
-//! `etcdr undelete`: puts objects back that were deleted, without a restore.
+//! `etcdr undelete`: restores deleted objects into a live cluster.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions};
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::kubeadm::{Host, MANIFESTS};
 use etcdr_operations::resolve::Keys;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::undelete::{self, Objects, Outcome, Plan};
-use etcdr_schemas::config::Config;
+use etcdr_operations::undelete::{self, Objects, Options, Outcome, Plan};
 use etcdr_schemas::escape::shortened;
-use etcdr_schemas::{Diagnose as _, ExitCode, message};
+use etcdr_schemas::report::UndeleteReport;
+use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
+use etcdr_schemas::units::Span;
+use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, message};
 
 use super::objects::{self, ObjectFlags};
 use crate::exit::CliError;
@@ -19,16 +21,21 @@ use crate::layers::Layers;
 use crate::options::{EtcdFlags, Global};
 use crate::resolve::MomentFlags;
 use crate::{name_cache, output, signals};
+use connection::Connection;
+use receipt::ReceiptStore;
 use transfer::TransferFlags;
 
+mod connection;
 mod receipt;
+mod render;
 mod transfer;
+mod undo;
 
-/// Put deleted objects of Kubernetes back, as they were, without a restore
+/// Restore deleted Kubernetes objects or keys into a running cluster
 ///
-/// Without --yes, it shows what would come back. Objects come back with their UIDs, so that owners
-/// and volume claims still match. What is there now stays as it is, and what controllers make by
-/// themselves (pods, replica sets, endpoints, events, leases) stays away.
+/// Without --yes, it only shows a verdict for each object. Objects keep their UIDs, so that owner
+/// references and volume claims still match. Live objects are kept, and objects that controllers
+/// manage are skipped. An object whose write would do harm is blocked, and the exit code is 3.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr undelete @02:40 -n shop
@@ -39,23 +46,40 @@ mod transfer;
 pub(super) struct Args {
     /// A snapshot file or data directory, or latest, latest~N, an id or an unambiguous part of one,
     /// @TIME, @rREVISION, now. With a stream, the last three are exact
-    #[arg(value_name = "NAME|FILE", required_unless_present = "from")]
+    #[arg(value_name = "NAME|FILE", required_unless_present_any = ["from", "undo"])]
     source: Option<String>,
 
     #[command(flatten)]
     objects: ObjectFlags,
 
-    /// Put it back
+    /// Write the objects
     #[arg(long)]
     yes: bool,
 
-    /// Also put back what is there now in another version
+    /// Also overwrite live objects that differ
     #[arg(long)]
     replace: bool,
 
-    /// Also put back what controllers make by themselves
+    /// Override the blocks of objects that are named individually
+    #[arg(long)]
+    force: bool,
+
+    /// Also restore objects that controllers manage
     #[arg(long)]
     all_kinds: bool,
+
+    /// How long to watch for controllers that delete restored objects again
+    #[arg(long, value_name = "TIME", default_value = "5s")]
+    watch: Span,
+
+    /// Where to store the receipt [default: a new file in ~/.local/state/etcdr/receipts]
+    #[arg(long, value_name = "FILE")]
+    receipt: Option<PathBuf>,
+
+    /// Revert the writes in a receipt
+    #[arg(long, value_name = "RECEIPT")]
+    #[arg(conflicts_with_all = ["source", "namespace", "transfer", "replace", "force", "receipt"])]
+    undo: Option<PathBuf>,
 
     /// File of the API server's --encryption-provider-config [default: that of this host]
     #[arg(long, value_name = "FILE")]
@@ -79,39 +103,29 @@ impl Args {
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let host = Host::read(&[MANIFESTS.as_ref()]).ok().flatten();
-        // The manifest names a path in the container, which the host need not have.
-        let of_host = || host.as_ref()?.encryption_config().filter(|path| path.exists());
-        let encryption =
-            objects::encryption_config(self.encryption_config.as_deref().or_else(of_host))?;
-        let target = self.transfer.target()?;
+        if let Some(receipt) = &self.undo {
+            return undo::run(global, host.as_ref(), receipt, self.yes).await;
+        }
+
+        let encryption = objects::encryption_config_or_of_host(
+            self.encryption_config.as_deref(),
+            host.as_ref(),
+        )?;
+        let destination = self.transfer.target()?;
         let (objects, code) = match &self.source {
             Some(source) => self.read(global, source, &encryption).await?,
             None => (self.transfer.read(global).await?, ExitCode::Done),
         };
         let code = objects::say_unread(&objects.unread, code);
-        if let Some(target) = target {
-            let report = receipt::of_file(&objects, &target.name);
-            target.write(objects).await?;
-            output::print(global.output, report, receipt::human)?;
-            return Ok(code);
-        }
-        let client = Client::connect(&connect(global, host.as_ref())?).await?;
-        let before = client.status().await?.revision;
-        let plan = Plan::of(&client, &objects.all, self.replace, &encryption).await?;
-        refuse_harm(&plan, &encryption)?;
-        let mut report = receipt::of_plan(&objects, &plan);
-        let mut ended = Ok(());
-        if self.yes {
-            // After a signal, the requests under way are awaited, so that the receipt is true.
-            drop(stop.wind_up(signals::WIND_UP));
-            let outcome = plan.carry_out(&client, &stop).await;
-            receipt::complete(&mut report, &plan, &outcome, before);
-            ended = unfinished(&plan, outcome);
-        }
-        output::print(global.output, report, receipt::human)?;
-        ended?;
-        let warns = plan.lost.is_empty() || !plan.being_deleted.is_empty();
-        Ok(if warns && code == ExitCode::Done { ExitCode::Warnings } else { code })
+
+        let has_warnings = match destination {
+            Some(destination) => destination.export(global, objects).await?,
+            None => {
+                let etcd = Connection::open(global, host.as_ref()).await?;
+                self.restore(global, &etcd, &objects, &encryption, &stop).await?
+            }
+        };
+        Ok(if has_warnings && code == ExitCode::Done { ExitCode::Warnings } else { code })
     }
 
     async fn read(
@@ -121,39 +135,111 @@ impl Args {
         encryption: &EncryptionConfig,
     ) -> Result<(Objects, ExitCode)> {
         let selector = self.objects.selector()?;
-        let (Keys { source, label, .. }, code) =
+        let (Keys { source, label, cluster_id, .. }, code) =
             objects::open_keys(global, from, self.moment).await?;
-        let (all, found) =
-            undelete::read(source, selector, self.all_kinds, encryption.clone()).await?;
+
+        let (mut objects, found) =
+            undelete::read_objects(source, selector, self.all_kinds, encryption.clone()).await?;
         name_cache::note_kinds(global, found.custom_kinds());
-        if all.is_empty() {
+        if objects.all.is_empty() {
             return Err(objects::missing(from, &found).into());
         }
-        Ok((Objects { from: label, all, unread: found.unread }, code))
+
+        objects.from = label;
+        objects.identity.cluster_id = cluster_id;
+        Ok((objects, code))
+    }
+
+    /// Runs the preflight, and with `--yes` the writes. Returns whether there were warnings.
+    async fn restore(
+        &self,
+        global: &Global,
+        etcd: &Connection,
+        objects: &Objects,
+        encryption: &EncryptionConfig,
+        stop: &StopFlag,
+    ) -> Result<bool> {
+        if self.force && !objects.has_individual_names() {
+            let what = "--force applies only to objects that are named individually";
+            return Err(
+                CliError::usage(what, "Name each object as KIND/NAME, or by its key.").into()
+            );
+        }
+
+        let Connection { client, status, .. } = etcd;
+        let target = objects.identity.compare(client, status.cluster_id, encryption).await?;
+        warn_about_other_cluster(&target, objects);
+
+        let options = Options { replace: self.replace, force: self.force };
+        let plan = Plan::preflight(client, &objects.all, options, encryption).await?;
+        reject_unsafe(&plan, encryption)?;
+        let mut report = UndeleteReport { target: Some(target), ..plan.preview(objects) };
+
+        let mut ended = Ok(());
+        if self.yes && plan.lost.is_empty() {
+            report.back = Some(0);
+            report.revision_before = Some(status.revision);
+        } else if self.yes {
+            let store = ReceiptStore::begin(global, self, etcd, &plan, &report)?;
+            // After a signal, the requests in flight are awaited, so that the receipt is accurate.
+            drop(stop.wind_up(signals::WIND_UP));
+            let mut outcome = plan.carry_out(client, stop).await;
+            let watched = self.watch(global, etcd, &mut outcome, encryption, stop).await;
+            report = store.finish(&plan, report, &outcome);
+            ended = check_complete(&plan, outcome, stop).and(watched);
+        }
+
+        let has_warnings = plan.lost.is_empty() || report.has_warnings();
+        output::print(global.output, report, render::report)?;
+        ended?;
+        Ok(has_warnings)
+    }
+
+    async fn watch(
+        &self,
+        global: &Global,
+        etcd: &Connection,
+        outcome: &mut Outcome<'_>,
+        encryption: &EncryptionConfig,
+        stop: &StopFlag,
+    ) -> Result<(), CliError> {
+        let Span(duration) = self.watch;
+        let count = outcome.kubernetes_objects().len();
+        if count > 0 && duration > Duration::ZERO && !global.quiet {
+            output::say(format!("watching {} for {}", render::objects(count), self.watch));
+        }
+
+        outcome.confirm(&etcd.client, duration, encryption, stop).await.map_err(|error| CliError {
+            what: format!("cannot confirm that the restored objects still exist: {error}"),
+            safe: "The objects were written, and the receipt lists them.".into(),
+            next: "Run the command without --yes to see which of them are present.".into(),
+            code: ExitCode::Failed,
+        })
     }
 }
 
-/// Where nothing is said of etcd, the manifest of this host knows it.
-fn connect(global: &Global, host: Option<&Host>) -> Result<ConnectOptions> {
-    let settings = &global.settings;
-    let said =
-        settings.config.etcd != Config::default().etcd || !settings.typed.endpoints.is_empty();
-    let typed = settings.endpoints()?.into_iter().next().filter(|_| said || host.is_none());
-    let own = || host.map(Host::connect);
-    typed.or_else(own).ok_or_else(|| CliError::usage("no etcd is named", "Add --endpoints.").into())
+fn warn_about_other_cluster(target: &UndeleteTarget, objects: &Objects) {
+    if target.relation == ClusterRelation::Other {
+        output::notice(&NoticeKind::UndeleteOtherCluster.with(format!(
+            "the cluster at {} is neither the source of {} nor a restore of it; check --endpoints \
+             and --cluster",
+            target.endpoint, objects.from
+        )));
+    }
 }
 
-/// Refuses what would be deleted again, or would break the API server.
-fn refuse_harm(plan: &Plan, encryption: &EncryptionConfig) -> Result<(), CliError> {
+/// Rejects a whole plan if Kubernetes would delete its objects again, or could not read them.
+fn reject_unsafe(plan: &Plan, encryption: &EncryptionConfig) -> Result<(), CliError> {
     let safe = "Nothing was changed.".into();
     if let Some(key) = plan.terminating.first() {
         return Err(CliError {
-            what: format!("Kubernetes is still deleting {key}, and would delete what comes back"),
+            what: format!("Kubernetes is still deleting {key}, and would delete restored objects"),
             safe,
-            next: "Wait until `kubectl get` does not show it any more, and try again.".into(),
+            next: "Wait until `kubectl get` no longer shows it, and try again.".into(),
             code: ExitCode::Claimed,
         });
     }
+
     let mut unreadable = plan.unreadable(encryption);
     if unreadable.is_empty() {
         return Ok(());
@@ -162,28 +248,31 @@ fn refuse_harm(plan: &Plan, encryption: &EncryptionConfig) -> Result<(), CliErro
     Err(CliError {
         what: format!("the API server may not be able to read {}", unreadable.join(", ")),
         safe,
-        next: "One object that cannot be read fails every list of its kind. The file of \
-               --encryption-provider-config needs these keys, with the secrets of that time. Add \
-               them on every API server, and name the file: --encryption-config FILE."
+        next: "One unreadable object fails every list of its kind. Make sure that the \
+               --encryption-provider-config of every API server has these keys, and pass that \
+               file with --encryption-config FILE."
             .into(),
         code: ExitCode::Key,
     })
 }
 
-/// Fails where etcd or a signal has ended the writing early.
-fn unfinished(plan: &Plan, outcome: Outcome<'_>) -> Result<(), CliError> {
-    let again = "The same command, run again, writes the rest.";
-    let (back, all) = (outcome.back.len(), plan.lost.len());
+/// Fails if etcd or a signal ended the run early.
+fn check_complete(plan: &Plan, outcome: Outcome<'_>, stop: &StopFlag) -> Result<(), CliError> {
+    let again = "Run the same command again to write the rest.";
     let (what, next, code) = match outcome.refused {
         Some((key, error)) => (
-            format!("etcd did not take {}: {error}", shortened(&key)),
+            format!("cannot write {}: {error}", shortened(&key)),
             message![crate::exit::as_sentence(&error.diagnosis().advice()), " ", again],
             ExitCode::Failed,
         ),
-        None if back + outcome.overtaken == all => return Ok(()),
-        None => ("interrupted".to_owned(), again.into(), ExitCode::Interrupted),
+        None if stop.is_raised() => ("interrupted".to_owned(), again.into(), ExitCode::Interrupted),
+        None => return Ok(()),
     };
-    let safe =
-        format!("{back} of {all} are back, and stay. A write without an answer may be there, too.");
+
+    let safe = format!(
+        "{} of {} objects were written, and stay. A write that timed out may have been applied too.",
+        outcome.back.len(),
+        plan.lost.len()
+    );
     Err(CliError { what, safe: safe.into(), next, code })
 }

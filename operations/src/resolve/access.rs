@@ -7,7 +7,7 @@ use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::inspect::{self as engine, Options};
 use etcdr_schemas::report::{FileState, History, InspectReport, Level, VerifyReport};
-use etcdr_schemas::{Hidden, Notice, NoticeKind, Progress, SnapshotId};
+use etcdr_schemas::{ClusterId, Hidden, Notice, NoticeKind, Progress, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use super::local::{PlainFile, database_path, wal_notice};
@@ -29,11 +29,18 @@ pub struct Keys {
     pub is_corrupt: bool,
     /// The snapshots that were listed to resolve the name, if it refers to one of them.
     pub listed: Option<Vec<SnapshotId>>,
+    /// The ID of the etcd cluster that was backed up, if the source records it.
+    pub cluster_id: Option<ClusterId>,
 }
 
 impl Keys {
     const fn new(source: KeySource, label: String) -> Self {
-        Self { source, label, is_corrupt: false, listed: None }
+        Self { source, label, is_corrupt: false, listed: None, cluster_id: None }
+    }
+
+    fn at_point(source: KeySource, point: &FoundMoment) -> Self {
+        let keys = Self::new(source, format!("@r{}", point.revision));
+        Self { cluster_id: Some(point.history.cluster_id), ..keys }
     }
 }
 
@@ -196,7 +203,7 @@ impl Resolver<'_> {
         match source {
             // An open file stays readable after its temporary name is gone.
             Source::PointInTime(_, built) => {
-                Ok(Keys::new(KeySource::file(&built.written.path())?, revision_label(&built.found)))
+                Ok(Keys::at_point(KeySource::file(&built.written.path())?, &built.found))
             }
             Source::Snapshot(open, snapshot) => {
                 self.unchecked_keys(Source::Snapshot(open, snapshot), new_file).await
@@ -231,6 +238,7 @@ impl Resolver<'_> {
                 let identities = open.settings.identities()?;
                 let keys = KeySource::snapshot(&open.finder(&identities), &snapshot.id).await?;
                 Ok(Keys {
+                    cluster_id: snapshot.cluster_id(),
                     listed: Some(snapshot.listing.ids),
                     ..Keys::new(keys, snapshot.id.to_string())
                 })
@@ -238,7 +246,7 @@ impl Resolver<'_> {
             Source::PointInTime(open, found) => {
                 let identities = open.settings.identities()?;
                 let keys = KeySource::moment(&open.finder(&identities), &found).await?;
-                Ok(Keys::new(keys, revision_label(&found)))
+                Ok(Keys::at_point(keys, &found))
             }
             Source::External(fetched) => external_keys(&fetched),
             Source::File(path) | Source::DataDirectory(path) => {
@@ -262,10 +270,6 @@ impl Resolver<'_> {
 fn external_keys(fetched: &FetchedFile) -> Result<Keys, Error> {
     let label = format!("{:08x}", fetched.file.facts.id.nonce());
     Ok(Keys::new(KeySource::file(&fetched.path())?, label))
-}
-
-fn revision_label(point: &FoundMoment) -> String {
-    format!("@r{}", point.revision)
 }
 
 /// Returns whether pages of the base snapshot are unreadable. A HashKV mismatch does not qualify,

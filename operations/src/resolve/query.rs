@@ -45,6 +45,12 @@ pub struct StoredSnapshot {
     manifest: Option<Box<Manifest>>,
 }
 
+impl StoredSnapshot {
+    pub(super) fn cluster_id(&self) -> Option<ClusterId> {
+        self.manifest.as_ref()?.cluster_id
+    }
+}
+
 /// The options for building the database of a point in time.
 #[derive(Clone, Copy)]
 pub struct BuildOptions<'a> {

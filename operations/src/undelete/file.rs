@@ -1,71 +1,151 @@
-//! Objects on their way from the machine with the identity to the one that reaches etcd.
+//! The format in which objects travel from the host with the decryption key to the one that
+//! reaches etcd, inside an age file or through a pipe.
 //!
-//! Inside an age file: [`MAGIC`], the [`Header`] as JSON, and for each object a byte that says
-//! whether it was named, its key and its value. Header, keys and values have their length before
-//! them, as eight bytes with the highest first.
+//! ```text
+//! "etcdr undelete 2\n"
+//! header         length, JSON
+//! each object    origin (1 byte), length, key, length, value
+//! trailer        number of preceding bytes, their SHA-256
+//! ```
+//! Numbers are eight bytes, big-endian. Version 1 has no trailer, and relies on age to detect
+//! truncation.
 
 use std::io::{self, Read, Write};
 
+use etcdr_schemas::RunningSha256;
 use etcdr_schemas::report::UnreadRevisions;
 use serde::{Deserialize, Serialize};
 
-use super::{Object, Objects};
+use super::identity::SourceIdentity;
+use super::{Object, Objects, Origin};
 use crate::get::MOST_HELD;
 
-const MAGIC: &[u8; 17] = b"etcdr undelete 1\n";
-/// Largest header, in bytes.
-const MAX_HEADER: usize = 64 << 10;
+const MAGIC_V1: &[u8; 17] = b"etcdr undelete 1\n";
+const MAGIC: &[u8; 17] = b"etcdr undelete 2\n";
+const MAX_HEADER_BYTES: usize = 4 << 20;
+const ORIGINS: [Origin; 5] =
+    [Origin::Dependency, Origin::Kind, Origin::Name, Origin::Bulk, Origin::Omitted];
 
 #[derive(Serialize, Deserialize)]
 struct Header {
     from: String,
     objects: usize,
     unread: Vec<UnreadRevisions>,
-}
-
-/// The memory of an object with so many bytes of key and value.
-pub(super) const fn weight(bytes: usize) -> usize {
-    bytes + 512
+    #[serde(default)]
+    not_found: Vec<String>,
+    #[serde(default)]
+    identity: SourceIdentity,
 }
 
 impl Objects {
-    /// Writes them in the clear.
+    /// Writes the objects without encryption.
     ///
     /// # Errors
     /// Those of `out`.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        let (from, unread) = (self.from.clone(), self.unread.clone());
-        out.write_all(MAGIC)?;
-        write_part(out, &serde_json::to_vec(&Header { from, objects: self.all.len(), unread })?)?;
-        self.all.iter().try_for_each(|object| {
-            out.write_all(&[object.is_named.into()])?;
-            write_part(out, &object.key)?;
-            write_part(out, &object.value)
-        })
+        let header = Header {
+            from: self.from.clone(),
+            objects: self.all.len(),
+            unread: self.unread.clone(),
+            not_found: self.not_found.clone(),
+            identity: self.identity.clone(),
+        };
+
+        let mut summed = Summed::new(&mut *out);
+        summed.write_all(MAGIC)?;
+        write_part(&mut summed, &serde_json::to_vec(&header)?)?;
+        for object in &self.all {
+            summed.write_all(&[object.origin as u8])?;
+            write_part(&mut summed, &object.key)?;
+            write_part(&mut summed, &object.value)?;
+        }
+
+        let trailer = summed.trailer();
+        out.write_all(&trailer)
     }
 
-    /// Reads what [`Objects::write`] has written, to its end.
+    /// Reads what [`Objects::write`] wrote, to the end of the input.
     ///
     /// # Errors
-    /// Those of `input`, and when it holds anything else.
+    /// Those of `input`, and if it is truncated, corrupt or of another format.
     pub fn read(input: &mut dyn Read) -> io::Result<Self> {
-        if read_array(input)? != *MAGIC {
+        let mut summed = Summed::new(&mut *input);
+        let magic = read_array(&mut summed)?;
+        if magic != *MAGIC && magic != *MAGIC_V1 {
             return Err(invalid("it was not written by `etcdr undelete --to FILE`"));
         }
-        let Header { from, objects, unread } =
-            serde_json::from_slice(&read_part(input, MAX_HEADER)?)?;
-        let (mut all, mut room) = (Vec::new(), MOST_HELD);
-        for _ in 0..objects {
-            let is_named = read_array(input)? != [0];
-            let key = read_part(input, room)?;
-            let value = read_part(input, room - key.len())?;
-            room = room.checked_sub(weight(key.len() + value.len())).ok_or_else(too_large)?;
-            all.push(Object { key: key.into(), value: value.into(), is_named });
+
+        let header = read_part(&mut summed, MAX_HEADER_BYTES)?;
+        let Header { from, objects, unread, not_found, identity } =
+            serde_json::from_slice(&header)?;
+        let all = read_objects(&mut summed, objects)?;
+
+        if magic == *MAGIC && summed.trailer() != read_array::<40>(input)? {
+            return Err(invalid("its length or checksum does not match"));
         }
-        match input.read(&mut [0])? {
-            0 => Ok(Self { from, all, unread }),
-            _ => Err(invalid("bytes follow its last object")),
+        if input.read(&mut [0])? != 0 {
+            return Err(invalid("more data follows its end"));
         }
+        Ok(Self { from, all, unread, not_found, identity })
+    }
+}
+
+fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<Object>> {
+    let mut all = Vec::new();
+    let mut budget = MOST_HELD;
+    for _ in 0..count {
+        let [number] = read_array(input)?;
+        let origin = ORIGINS.into_iter().find(|origin| *origin as u8 == number);
+        let origin = origin.ok_or_else(|| invalid("an object has an unknown origin"))?;
+        let key = read_part(input, budget)?;
+        let value = read_part(input, budget - key.len())?;
+
+        let weight = Object::weight(key.len() + value.len());
+        budget = budget.checked_sub(weight).ok_or_else(too_large)?;
+        all.push(Object { key: key.into(), value: value.into(), origin });
+    }
+    Ok(all)
+}
+
+/// Counts and hashes the bytes that pass.
+struct Summed<T> {
+    inner: T,
+    length: u64,
+    hash: RunningSha256,
+}
+
+impl<T> Summed<T> {
+    const fn new(inner: T) -> Self {
+        Self { inner, length: 0, hash: RunningSha256::new() }
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.length += bytes.len() as u64;
+        self.hash.update(bytes);
+    }
+
+    fn trailer(self) -> Vec<u8> {
+        [&self.length.to_be_bytes()[..], self.hash.finish().as_bytes()].concat()
+    }
+}
+
+impl<W: Write> Write for Summed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.inner.write(bytes)?;
+        self.add(&bytes[..count]);
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+impl<R: Read> Read for Summed<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.add(&buffer[..count]);
+        Ok(count)
     }
 }
 
@@ -74,19 +154,26 @@ fn write_part(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
     out.write_all(bytes)
 }
 
-fn read_part(input: &mut dyn Read, most: usize) -> io::Result<Vec<u8>> {
+fn read_part(input: &mut dyn Read, max_bytes: usize) -> io::Result<Vec<u8>> {
     let length = usize::try_from(u64::from_be_bytes(read_array(input)?)).ok();
-    let mut bytes = vec![0; length.filter(|length| *length <= most).ok_or_else(too_large)?];
-    input.read_exact(&mut bytes).map(|()| bytes)
+    let mut bytes = vec![0; length.filter(|length| *length <= max_bytes).ok_or_else(too_large)?];
+    fill(input, &mut bytes).map(|()| bytes)
 }
 
 fn read_array<const N: usize>(input: &mut dyn Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    input.read_exact(&mut bytes).map(|()| bytes)
+    fill(input, &mut bytes).map(|()| bytes)
+}
+
+fn fill(input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<()> {
+    input.read_exact(buffer).map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => invalid("it is truncated"),
+        _ => error,
+    })
 }
 
 fn too_large() -> io::Error {
-    invalid("it holds more than is put back at one time")
+    invalid("it exceeds the size limit of one undelete")
 }
 
 fn invalid(problem: &'static str) -> io::Error {
@@ -97,16 +184,40 @@ fn invalid(problem: &'static str) -> io::Error {
 mod tests {
     use super::*;
 
+    fn read(mut bytes: &[u8]) -> Option<Objects> {
+        Objects::read(&mut bytes).ok()
+    }
+
     #[test]
-    fn only_a_whole_file_is_read() {
-        let object = Object { key: vec![0xff].into(), value: "v".into(), is_named: true };
-        let objects = Objects { from: "@r5".into(), all: vec![object; 2], unread: Vec::new() };
+    fn any_truncation_or_changed_byte_is_detected() {
+        let object = |origin| Object { key: vec![0xff].into(), value: "v".into(), origin };
+        let objects = Objects {
+            from: "@r5".into(),
+            all: ORIGINS.map(object).into(),
+            not_found: vec!["cm/a".into()],
+            ..Objects::default()
+        };
         let mut bytes = Vec::new();
         objects.write(&mut bytes).unwrap();
-        let read = |mut bytes: &[u8]| Objects::read(&mut bytes).ok();
+
         assert_eq!(read(&bytes), Some(objects));
-        assert!((0..bytes.len()).all(|cut| read(&bytes[..cut]).is_none()));
         assert_eq!(read(&[&bytes[..], b"x"].concat()), None);
-        assert_eq!(read(&[&bytes[..bytes.len() - 9], &[0x7f; 9]].concat()), None);
+        for position in 0..bytes.len() {
+            assert_eq!(read(&bytes[..position]), None, "cut at {position}");
+            for mask in [0x03, 0x80] {
+                let mut changed = bytes.clone();
+                changed[position] ^= mask;
+                assert_eq!(read(&changed), None, "changed at {position}");
+            }
+        }
+    }
+
+    #[test]
+    fn version_1_stays_readable() {
+        let file =
+            b"etcdr undelete 1\n\0\0\0\0\0\0\0\x26{\"from\":\"@r5\",\"objects\":1,\"unread\":[]}\
+            \x01\0\0\0\0\0\0\0\x01k\0\0\0\0\0\0\0\x01v";
+        let object = Object { key: "k".into(), value: "v".into(), origin: Origin::Kind };
+        assert_eq!(read(file).unwrap().all, [object]);
     }
 }

@@ -129,6 +129,7 @@ subcommands! {
     Status = "status", ["status"];
     StreamHistory = "stream.history", ["stream", "history"];
     Timeline = "timeline", ["timeline"];
+    Undelete = "undelete", ["undelete"];
     Verify = "verify", ["verify"];
     // The user's own command line with changes. Its subcommand is among the arguments.
     Rerun = "rerun", [];

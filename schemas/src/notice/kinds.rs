@@ -363,6 +363,10 @@ notice_kinds! {
     StoreUnconditional = "store.unconditional", Warning;
     /// The UTC time that an argument refers to.
     TimeResolved = "time.resolved", Note;
+    /// The target of `undelete` is neither the source of the backup nor a restore of it.
+    UndeleteOtherCluster = "undelete.other_cluster", Warning;
+    /// The recovery point that `undelete` chose.
+    UndeleteResolved = "undelete.resolved", Note;
     /// A warning that was recorded without a code, for example by an older version.
     WarningUnclassified = "warning.unclassified", Warning;
 }

@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::undelete::{ClusterRelation, ObjectVerdict, UndeleteTarget, UndoEntry};
 use crate::Revision;
 
 /// What a restore changes, compared with the newest state in the repository.
@@ -67,13 +68,13 @@ pub struct UndeleteReport {
     pub lost: Vec<LostObjects>,
     /// How many others are there as they were, or were left alone because they have changed.
     pub left: u64,
-    /// How many were written; absent when nothing was to be changed.
+    /// How many were written and not deleted again; absent when nothing was to be changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub back: Option<u64>,
     /// How many of the lost ones are there now in another version, which makes way.
     #[serde(default)]
     pub replaced: u64,
-    /// The lost ones that were not written.
+    /// The lost ones that were not written, or were deleted again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_back: Vec<LostObjects>,
     /// How many of those somebody else has written meanwhile.
@@ -96,6 +97,37 @@ pub struct UndeleteReport {
     pub receipt: Option<String>,
     /// The commands, for bash, that take back what was written.
     pub undo_commands: Vec<String>,
+    /// What these commands cannot restore, and what else they delete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub undo_limits: Vec<String>,
+    /// The writes that `etcdr undelete --undo` reverts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub undo_entries: Vec<UndoEntry>,
+    /// The etcd cluster that was compared and written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<UndeleteTarget>,
+    /// The verdict on each object.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub objects: Vec<ObjectVerdict>,
+    /// Requested names that match nothing at the recovery point.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_found: Vec<String>,
+    /// In a preview: the command that restores from exactly this recovery point.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_command: Option<String>,
+    /// Whether this receipt was stored before the first write. Any of its writes may have happened.
+    #[serde(default)]
+    pub in_progress: bool,
+}
+
+impl UndeleteReport {
+    /// Returns whether anything that was requested needs attention.
+    #[must_use]
+    pub fn has_warnings(&self) -> bool {
+        !self.not_found.is_empty()
+            || self.objects.iter().any(ObjectVerdict::has_warnings)
+            || self.target.as_ref().is_some_and(|it| it.relation == ClusterRelation::Other)
+    }
 }
 
 /// Objects of one kind.

@@ -4,16 +4,19 @@ use std::fs::File;
 use std::io::{self, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::undelete::Objects;
+use etcdr_operations::undelete::{Objects, Plan, group_by_kind};
 use etcdr_repository::keys::EncryptTo;
 use etcdr_repository::{Identities, Recipients};
 use etcdr_restore_engine::outfile::OutFile;
+use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::{Diagnose as _, ExitCode};
 
+use super::render;
 use crate::context::blocking;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
+use crate::output;
 
 /// Bytes that are read of the file with the passphrase.
 const MAX_PASSPHRASE: u64 = 4096;
@@ -22,7 +25,8 @@ const MAX_PASSPHRASE: u64 = 4096;
 #[command(next_help_heading = "On two machines")]
 pub(super) struct TransferFlags {
     /// Write the objects into an encrypted file, and do not ask etcd
-    #[arg(long, value_name = "FILE", group = "transfer", conflicts_with_all = ["yes", "replace"])]
+    #[arg(long, value_name = "FILE", group = "transfer")]
+    #[arg(conflicts_with_all = ["yes", "replace", "force", "watch", "receipt"])]
     to: Option<PathBuf>,
 
     /// Take the objects from a file of --to, and do not ask the repository
@@ -42,7 +46,7 @@ pub(super) struct TransferFlags {
 
 /// The file of `--to`. It gets its name when it is whole.
 pub(super) struct Target {
-    pub(super) name: String,
+    name: String,
     file: OutFile,
     to: EncryptTo,
 }
@@ -91,9 +95,24 @@ impl TransferFlags {
 }
 
 impl Target {
-    pub(super) async fn write(self, objects: Objects) -> Result<()> {
+    /// Writes the objects and prints the report. Returns whether a requested name is missing.
+    pub(super) async fn export(self, global: &Global, objects: Objects) -> Result<bool> {
         let Self { name, file, to } = self;
-        blocking(move || Ok(to.encrypt(file, &name, |out| objects.write(out))?.commit()?)).await?
+        let exported = objects.all.iter().filter(|object| !object.is_omitted());
+        let report = UndeleteReport {
+            lost: group_by_kind(exported.map(|object| &*object.key)),
+            file: Some(name.clone()),
+            ..Plan::default().preview(&objects)
+        };
+
+        let write = move || -> Result<()> {
+            Ok(to.encrypt(file, &name, |out| objects.write(out))?.commit()?)
+        };
+        blocking(write).await??;
+
+        let has_warnings = report.has_warnings();
+        output::print(global.output, report, render::export_report)?;
+        Ok(has_warnings)
     }
 }
 

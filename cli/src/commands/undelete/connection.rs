@@ -1,0 +1,67 @@
+//! The connection to the target cluster, and the flags with which a later command reaches it.
+
+use std::path::{Path, PathBuf};
+
+use etcdr_node::{Client, ConnectOptions, Status};
+use etcdr_operations::kubeadm::Host;
+use etcdr_restore_engine::quote;
+use etcdr_schemas::config::Config;
+
+use crate::context;
+use crate::exit::CliError;
+use crate::failure::Result;
+use crate::options::Global;
+
+const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
+
+pub(super) struct Connection {
+    pub(super) client: Client,
+    /// The status before any comparison or write.
+    pub(super) status: Status,
+    options: ConnectOptions,
+    /// Whether the endpoint comes from this host's static pod manifest.
+    is_of_host: bool,
+}
+
+impl Connection {
+    /// Without a configured endpoint, it connects to the etcd member of this kubeadm host.
+    pub(super) async fn open(global: &Global, host: Option<&Host>) -> Result<Self> {
+        let settings = &global.settings;
+        let is_configured =
+            settings.config.etcd != Config::default().etcd || !settings.typed.endpoints.is_empty();
+        let of_host = host.filter(|_| !is_configured).map(Host::connect);
+        let is_of_host = of_host.is_some();
+
+        let options = of_host.or(settings.endpoints()?.into_iter().next());
+        let options = options.ok_or_else(|| CliError::usage("no endpoint", "Add --endpoints."))?;
+        let client = Client::connect(&options).await?;
+        let status = client.status().await?;
+        Ok(Self { client, status, options, is_of_host })
+    }
+
+    /// Returns the flags that select this cluster from any directory, unquoted.
+    pub(super) fn flags(&self, global: &Global) -> Result<Vec<String>> {
+        let ConnectOptions { endpoint, cacert, cert, key, .. } = &self.options;
+        let mut flags = vec!["--endpoints".to_owned(), endpoint.clone()];
+
+        // The configuration file may hold the user and the password.
+        let config = &self.options.user.as_ref().and_then(|_| global.config_path());
+        let files: [(_, &Option<PathBuf>); 4] =
+            [("--cacert", cacert), ("--cert", cert), ("--key", key), ("--config", config)];
+        for (flag, path) in files {
+            if let Some(path) = path {
+                flags.extend([flag.to_owned(), context::absolute(path)?.display().to_string()]);
+            }
+        }
+        Ok(flags)
+    }
+
+    /// Returns a kubectl command for this cluster, as far as this host can tell.
+    pub(super) fn kubectl(&self) -> String {
+        if self.is_of_host && Path::new(ADMIN_KUBECONFIG).exists() {
+            format!("kubectl --kubeconfig {}", quote(ADMIN_KUBECONFIG))
+        } else {
+            "kubectl".to_owned()
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Renders the reports of `undelete` as text. The last line is always the result.
+
+use std::collections::BTreeMap;
+
+use etcdr_restore_engine::quote;
+use etcdr_schemas::escape::shortened;
+use etcdr_schemas::report::UndeleteReport;
+use etcdr_schemas::report::undelete::{
+    ClusterRelation, ObjectVerdict, UndeleteTarget, Verdict, WriteResult,
+};
+
+use crate::output;
+
+/// Longer undo commands are only in the receipt.
+const MAX_UNDO_BYTES: usize = 1200;
+/// Names in a list that needs no action. JSON output has all of them.
+const MAX_UNIMPORTANT_NAMES: usize = 10;
+
+pub(super) fn report(report: &UndeleteReport) -> String {
+    let mut lines = vec![format!("Source: {}", report.from)];
+    lines.extend(report.target.iter().map(target));
+    lines.extend(verdicts(&report.objects));
+    lines.extend(not_found(report));
+
+    let undo_bytes: usize = report.undo_commands.iter().map(String::len).sum();
+    if undo_bytes > MAX_UNDO_BYTES && report.receipt.is_some() {
+        lines.push("To undo, run the commands in the receipt's field `undo_commands`.".to_owned());
+    } else {
+        lines.extend(commands("To undo:", &report.undo_commands));
+    }
+    lines.extend(report.undo_limits.iter().cloned());
+
+    let receipt = report.receipt.as_ref().map(|path| format!(" Receipt: {path}"));
+    lines.push(result(report, "restored") + &receipt.unwrap_or_default());
+    lines.join("\n")
+}
+
+pub(super) fn undo_report(report: &UndeleteReport) -> String {
+    let endpoints = report.target.iter().map(|target| format!("Target: {}", target.endpoint));
+    let mut lines: Vec<_> = endpoints.chain(verdicts(&report.objects)).collect();
+    lines.extend(commands("To delete the created objects too:", &report.undo_commands));
+    if report.objects.iter().any(ObjectVerdict::has_warnings) {
+        lines.extend(report.undo_limits.iter().cloned());
+    }
+    lines.push(result(report, "reverted"));
+    lines.join("\n")
+}
+
+pub(super) fn export_report(report: &UndeleteReport) -> String {
+    let rows = report.lost.iter().map(|group| {
+        let names: Vec<_> = group.names.iter().map(|name| shortened(name).into_owned()).collect();
+        let namespace = shortened(group.namespace.as_deref().unwrap_or_default()).into_owned();
+        [namespace, shortened(&group.kind).into_owned(), first_names(&names)]
+    });
+    let columns = [("NAMESPACE", 0), ("KIND", 0), ("NAMES", 0)];
+    let mut lines = vec![output::table(columns, &rows.collect::<Vec<_>>())];
+    lines.extend(not_found(report));
+
+    let file = report.file.as_deref().unwrap_or_default();
+    lines.push(format!(
+        "Result: {} written to {file}. Continue with `etcdr undelete --from {}` where etcd is \
+         reachable.",
+        objects(report.lost.iter().map(|group| group.names.len()).sum()),
+        quote(file)
+    ));
+    lines.join("\n")
+}
+
+pub(super) fn objects(count: usize) -> String {
+    format!("{count} object{}", if count == 1 { "" } else { "s" })
+}
+
+fn target(UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget) -> String {
+    let relation = match relation {
+        ClusterRelation::Source => "the source of the backup",
+        ClusterRelation::SameData => "the source of the backup, or a restore of it",
+        ClusterRelation::Other => "NOT the source of the backup",
+        _ => "unknown whether it is the source of the backup",
+    };
+    format!("Target: {endpoint}, etcd cluster {cluster_id} ({relation})")
+}
+
+fn not_found(report: &UndeleteReport) -> impl Iterator<Item = String> {
+    report.not_found.iter().map(|name| format!("not found in {}: {name}", report.from))
+}
+
+fn commands(heading: &str, commands: &[String]) -> Vec<String> {
+    let heading = (!commands.is_empty()).then(|| heading.to_owned());
+    heading.into_iter().chain(commands.iter().map(|command| format!("  {command}"))).collect()
+}
+
+/// Returns a table of the objects, and one line for each distinct reason.
+fn verdicts(objects: &[ObjectVerdict]) -> Vec<String> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    let mut reasons = BTreeMap::<_, Vec<_>>::new();
+    for object in objects {
+        let name = shortened(&object.name);
+        let namespace = shortened(object.namespace.as_deref().unwrap_or_default());
+        let kind = shortened(&object.kind);
+
+        for reason in &object.reasons {
+            let (rank, label) = match object.verdict {
+                Verdict::Blocked => (3, "blocked"),
+                _ if reason.warning => (2, "warning"),
+                Verdict::Skipped => (0, "skipped"),
+                _ => (1, "note"),
+            };
+            let scope = if namespace.is_empty() { "" } else { " -n " };
+            let full_name = format!("{kind}/{name}{scope}{namespace}");
+            reasons.entry((rank, label, &reason.text)).or_default().push(full_name);
+        }
+        let group = (object.verdict, status(object), namespace, kind);
+        groups.entry(group).or_default().push(name.into_owned());
+    }
+
+    let rows = groups.into_iter().map(|((verdict, status, namespace, kind), names)| {
+        let is_unimportant = verdict == Verdict::Present || kind == "events";
+        let names = if is_unimportant { first_names(&names) } else { names.join(", ") };
+        [status.to_owned(), namespace.into_owned(), kind.into_owned(), names]
+    });
+    let columns = [("STATUS", 0), ("NAMESPACE", 0), ("KIND", 0), ("NAMES", 0)];
+    let mut lines = vec![String::new(), output::table(columns, &rows.collect::<Vec<_>>())];
+
+    lines.push(String::new());
+    lines.extend(reasons.into_iter().map(|((_, label, text), names)| {
+        let is_summary = matches!(label, "skipped" | "note") && names.len() > 3;
+        let subject = if is_summary { self::objects(names.len()) } else { names.join(", ") };
+        format!("{label}: {subject}: {text}")
+    }));
+    lines
+}
+
+const fn status(object: &ObjectVerdict) -> &'static str {
+    match (object.result, object.verdict) {
+        (Some(WriteResult::DeletedAgain), _) => "deleted again",
+        (Some(WriteResult::Conflict), _) => "conflict",
+        (Some(WriteResult::NotWritten), _) => "not written",
+        (Some(_), Verdict::Create) => "created",
+        (Some(_), Verdict::Replace) => "replaced",
+        (Some(_), _) => "deleted",
+        (None, Verdict::Create) => "create",
+        (None, Verdict::Replace) => "replace",
+        (None, Verdict::Delete) => "delete",
+        (None, Verdict::Present) => "present",
+        (None, Verdict::Skipped) => "skipped",
+        (None, _) => "blocked",
+    }
+}
+
+fn first_names(names: &[String]) -> String {
+    match names.split_at_checked(MAX_UNIMPORTANT_NAMES) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+fn result(report: &UndeleteReport, done: &str) -> String {
+    let writes = report.objects.iter().filter(|object| object.verdict.is_write()).count();
+    let mut parts = vec![match report.back {
+        Some(count) => format!("{count} of {} {done}", objects(writes)),
+        None => format!("{} would be {done}", objects(writes)),
+    }];
+
+    let others = ["deleted again", "conflict", "not written", "blocked", "present", "skipped"];
+    for wanted in others {
+        let count = report.objects.iter().filter(|object| status(object) == wanted).count();
+        parts.extend((count > 0).then(|| format!("{count} {wanted}")));
+    }
+    let missing = report.not_found.len();
+    parts.extend((missing > 0).then(|| format!("{missing} not found")));
+
+    let advice = match (report.back, &report.pinned_command) {
+        (None, Some(command)) if writes > 0 => format!(" Nothing was changed. Run:\n  {command}"),
+        (None, None) if writes > 0 => " Nothing was changed: add --yes.".to_owned(),
+        _ => String::new(),
+    };
+    format!("Result: {}.{advice}", parts.join(", "))
+}

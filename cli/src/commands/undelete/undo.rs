@@ -1,0 +1,76 @@
+//! `etcdr undelete --undo`: reverts the writes in a receipt.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read as _};
+use std::path::Path;
+
+use etcdr_operations::kubeadm::Host;
+use etcdr_operations::undelete::{self, UndoOptions};
+use etcdr_schemas::ExitCode;
+use etcdr_schemas::report::UndeleteReport;
+use etcdr_schemas::report::undelete::{ObjectVerdict, UndeleteTarget, WriteResult};
+
+use super::connection::Connection;
+use super::render;
+use crate::exit::CliError;
+use crate::failure::Result;
+use crate::options::Global;
+use crate::output;
+
+const MAX_RECEIPT_BYTES: u64 = 256 << 20;
+
+pub(super) async fn run(
+    global: &Global,
+    host: Option<&Host>,
+    path: &Path,
+    apply: bool,
+) -> Result<ExitCode> {
+    let receipt = read(path).map_err(|error| {
+        let what = format!("cannot read the receipt {}: {error}", path.display());
+        CliError::usage(what, "Name the receipt that `etcdr undelete --yes` stored.")
+    })?;
+    let (Some(target), Some(before), false) =
+        (receipt.target, receipt.revision_before, receipt.undo_entries.is_empty())
+    else {
+        let what = format!("{} has no write that --undo reverts", path.display());
+        return Err(CliError::usage(what, "Run the commands in its field `undo_commands`.").into());
+    };
+
+    let Connection { client, status, .. } = Connection::open(global, host).await?;
+    let endpoint = client.endpoint().to_owned();
+    if status.cluster_id != target.cluster_id {
+        let what = format!(
+            "the receipt is for etcd cluster {}, but {endpoint} is cluster {}",
+            target.cluster_id, status.cluster_id
+        );
+        return Err(CliError::usage(what, format!("Pass --endpoints {}.", target.endpoint)).into());
+    }
+
+    let options = UndoOptions { before, apply };
+    let objects = undelete::undo(&client, &receipt.undo_entries, options).await;
+    let objects = objects.map_err(|error| CliError {
+        what: format!("cannot undo the receipt: {error}"),
+        safe: "Each key is either reverted or unchanged.".into(),
+        next: "Run the same command again for the rest.".into(),
+        code: ExitCode::Failed,
+    })?;
+
+    let reverted = objects.iter().filter(|object| object.result == Some(WriteResult::Written));
+    let report = UndeleteReport {
+        from: path.display().to_string(),
+        back: apply.then(|| reverted.count() as u64),
+        target: Some(UndeleteTarget { endpoint, ..target }),
+        objects,
+        // The first command is this one.
+        undo_commands: receipt.undo_commands.into_iter().skip(1).collect(),
+        undo_limits: receipt.undo_limits,
+        ..UndeleteReport::default()
+    };
+    let has_warnings = report.objects.iter().any(ObjectVerdict::has_warnings);
+    output::print(global.output, report, render::undo_report)?;
+    Ok(if has_warnings { ExitCode::Warnings } else { ExitCode::Done })
+}
+
+fn read(path: &Path) -> io::Result<UndeleteReport> {
+    Ok(serde_json::from_reader(BufReader::new(File::open(path)?.take(MAX_RECEIPT_BYTES)))?)
+}

@@ -1,0 +1,157 @@
+//! Reverts the writes in a receipt: deletes created keys, and restores replaced values from etcd's
+//! own history.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use etcdr_node::{Client, Error, GuardedChange};
+use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
+use etcdr_schemas::Revision;
+use etcdr_schemas::pb::etcd as pb;
+use etcdr_schemas::report::undelete::{
+    ObjectVerdict, Reason, ReasonCode, UndoEntry, Verdict, WriteResult,
+};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::CONCURRENCY;
+use super::live::get;
+use super::plan::object_verdict;
+
+/// The settings of an undo.
+#[derive(Debug, Clone, Copy)]
+pub struct UndoOptions {
+    /// etcd's revision before the first write of the receipt.
+    pub before: Revision,
+    /// Whether to write; otherwise only the verdicts are returned.
+    pub apply: bool,
+}
+
+/// Reverts the entries, and returns a verdict for each. A key that another client changed since is
+/// left alone. Running it again is safe.
+///
+/// # Errors
+/// Those of any call to etcd.
+pub async fn undo(
+    client: &Client,
+    entries: &[UndoEntry],
+    options: UndoOptions,
+) -> Result<Vec<ObjectVerdict>, Error> {
+    let reverts = entries.iter().map(|entry| revert(client, entry, options));
+    stream::iter(reverts).buffered(CONCURRENCY).try_collect().await
+}
+
+/// The state of a key, compared with an entry.
+#[derive(Debug, PartialEq, Eq)]
+enum KeyState {
+    /// The write did not happen, or the created key is gone.
+    Original,
+    Written,
+    ChangedSince,
+}
+
+async fn revert(
+    client: &Client,
+    entry: &UndoEntry,
+    options: UndoOptions,
+) -> Result<ObjectVerdict, Error> {
+    let key = Bytes::from(STANDARD.decode(&entry.key).unwrap_or_default());
+    let verdict = |verdict| object_verdict(&key, verdict, Vec::new());
+    let blocked = |text: &str| {
+        let reason = Reason::warning(ReasonCode::UndoIncomplete, text);
+        Ok(object_verdict(&key, Verdict::Blocked, vec![reason]))
+    };
+    if key.is_empty() || is_internal(&key) {
+        return blocked("the receipt has an invalid key");
+    }
+
+    let live = get(client, key.clone()).await?;
+    let state = key_state(entry, live.as_ref(), options.before);
+    if state == KeyState::Original {
+        return Ok(verdict(Verdict::Present));
+    }
+
+    let mut previous = None;
+    if entry.previous.is_some() {
+        previous = read_previous(client, key.clone(), entry, options.before).await?;
+        match (&previous, &live) {
+            (None, _) => return blocked("etcd's history no longer has the replaced value"),
+            (Some(old), Some(new)) if old.value == new.value => {
+                return Ok(verdict(Verdict::Present));
+            }
+            _ => {}
+        }
+    }
+    let Some(live) = live.filter(|_| state == KeyState::Written) else {
+        return blocked("another client changed or deleted it since");
+    };
+
+    let mut reverted = verdict(if previous.is_some() { Verdict::Replace } else { Verdict::Delete });
+    let mut lease = previous.as_ref().map_or(0, |previous| previous.lease);
+    if lease != 0 && client.granted_ttl(lease).await?.is_none() {
+        lease = 0;
+        let text = "its lease has expired, so it is restored without one";
+        reverted.reasons.push(Reason::warning(ReasonCode::UndoIncomplete, text));
+    }
+
+    if options.apply {
+        let value = previous.map(|previous| previous.value);
+        let change = GuardedChange { key, value, lease, mod_revision: live.mod_revision };
+        let committed = client.writer().commit_unchanged([change]).await?;
+        reverted.result = Some(committed.map_or(WriteResult::Conflict, |_| WriteResult::Written));
+        if committed.is_none() {
+            let text = "another client wrote it at the same time; run the command again";
+            reverted.reasons.push(Reason::warning(ReasonCode::UndoIncomplete, text));
+        }
+    }
+    Ok(reverted)
+}
+
+fn key_state(entry: &UndoEntry, live: Option<&pb::KeyValue>, before: Revision) -> KeyState {
+    let Some(live) = live else {
+        return if entry.previous.is_some() { KeyState::ChangedSince } else { KeyState::Original };
+    };
+
+    let (is_same_generation, next_version) = match entry.previous {
+        Some(previous) if live.mod_revision == previous.mod_revision.0 => {
+            return KeyState::Original;
+        }
+        Some(previous) => {
+            (live.create_revision == previous.create_revision.0, previous.version.saturating_add(1))
+        }
+        None => match entry.revision {
+            Some(written) => (live.create_revision == written.0, 1),
+            None => (live.create_revision > before.0, 1),
+        },
+    };
+
+    // Controllers update an object as soon as it is written, so later updates do not protect it.
+    let is_object = ObjectKey::parse(&live.key).is_some();
+    if is_same_generation && (is_object || live.version == next_version) {
+        KeyState::Written
+    } else {
+        KeyState::ChangedSince
+    }
+}
+
+/// Returns `None` if etcd has compacted the replaced value.
+async fn read_previous(
+    client: &Client,
+    key: Bytes,
+    entry: &UndoEntry,
+    before: Revision,
+) -> Result<Option<pb::KeyValue>, Error> {
+    let Some(previous) = entry.previous else { return Ok(None) };
+    // The latest revision that has the value survives compaction the longest.
+    let revision = match entry.revision {
+        Some(written) => written.0.saturating_sub(1),
+        None => previous.mod_revision.max(before).0,
+    };
+
+    match client.range(pb::RangeRequest { key, revision, ..Default::default() }).await {
+        Ok(mut response) => {
+            Ok(response.kvs.pop().filter(|stored| stored.mod_revision == previous.mod_revision.0))
+        }
+        Err(Error::Revision { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
