@@ -64,6 +64,7 @@ pub use archiver::{Archived, Archiver, BasePace};
 pub use backlog::Backlog;
 pub use building::WrittenMoment;
 pub use deletions::{Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion};
+pub(crate) use deletions::{lifecycle_history, start_of_last_deletion};
 pub use fallback::{BuiltMoment, MakeFile};
 pub use finder::{Finder, FoundMoment, LastChange, MomentName};
 pub use gaps::Gaps;

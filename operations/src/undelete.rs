@@ -2,7 +2,7 @@
 //! were stored, with their UIDs, so that owner references and volume bindings still match.
 //!
 //! ```text
-//! read_objects ─▶ (file) ─▶ Plan::preflight ─▶ Plan::receipt ─▶ carry_out ─▶ confirm
+//! choose_point ─▶ read_objects ─▶ (file) ─▶ preflight ─▶ receipt ─▶ carry_out ─▶ confirm
 //! ```
 //! A write to etcd bypasses the API server's validation and allocators, and controllers react to it
 //! at once. So `live` reads the related objects, the pure rules in `preflight` give each object a
@@ -18,6 +18,7 @@ mod identity;
 mod keys;
 mod live;
 mod plan;
+mod point;
 mod preflight;
 mod receipt;
 mod schedule;
@@ -28,6 +29,7 @@ mod write;
 
 pub use identity::SourceIdentity;
 pub use plan::{Lost, Options, Plan};
+pub use point::{ChosenPoint, choose_point};
 pub use receipt::{UndoTools, group_by_kind};
 #[expect(deprecated, reason = "kept for existing callers")]
 pub use source::read;

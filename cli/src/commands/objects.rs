@@ -16,7 +16,7 @@ use crate::resolve::{self, Lookup, MomentFlags};
 use crate::{name_cache, output, scratch};
 
 /// Keys of etcd, or objects of Kubernetes.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[group(skip)]
 pub(super) struct ObjectFlags {
     /// A key of etcd, or KIND or KIND/NAME as for kubectl [default: all of the namespace]
@@ -28,15 +28,24 @@ pub(super) struct ObjectFlags {
     namespace: Option<String>,
 
     /// Objects of every namespace
-    #[arg(long, short = 'A', requires = "objects", conflicts_with_all = ["namespace", "prefix"])]
+    #[arg(long, short = 'A', conflicts_with_all = ["namespace", "prefix"])]
     all_namespaces: bool,
 
     /// All keys that begin so
-    #[arg(long, requires = "objects")]
+    #[arg(long)]
     prefix: bool,
 }
 
 impl ObjectFlags {
+    pub(super) fn words(&self) -> &[String] {
+        &self.objects
+    }
+
+    /// Returns these flags with one more key or object in front.
+    pub(super) fn with_first(&self, word: &str) -> Self {
+        Self { objects: [&[word.to_owned()], self.words()].concat(), ..self.clone() }
+    }
+
     /// What was typed. Without a namespace, a word that does not begin with / may be a key as well
     /// as an object.
     pub(super) fn selector(&self) -> Result<Selector, CliError> {

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::kubeadm::{Host, MANIFESTS};
-use etcdr_operations::resolve::Keys;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::undelete::{self, Objects, Options, Outcome, Plan};
+use etcdr_operations::undelete::{Objects, Options, Outcome, Plan};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, message};
+use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, SuggestedCommand, message};
 
 use super::objects::{self, ObjectFlags};
 use crate::exit::CliError;
@@ -20,14 +19,16 @@ use crate::failure::Result;
 use crate::layers::Layers;
 use crate::options::{EtcdFlags, Global};
 use crate::resolve::MomentFlags;
-use crate::{name_cache, output, signals};
+use crate::{output, signals};
 use connection::Connection;
 use receipt::ReceiptStore;
+use source::Request;
 use transfer::TransferFlags;
 
 mod connection;
 mod receipt;
 mod render;
+mod source;
 mod transfer;
 mod undo;
 
@@ -38,15 +39,18 @@ mod undo;
 /// manage are skipped. An object whose write would do harm is blocked, and the exit code is 3.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
+  etcdr undelete configmap/prices -n shop
+  etcdr undelete -n shop --yes
   etcdr undelete @02:40 -n shop
   etcdr undelete latest secret/db deployments -n shop --yes
   etcdr undelete latest /registry/configmaps/shop/ --prefix --yes
   etcdr undelete @5m -n shop --to shop.age --passphrase-file passphrase.txt
   etcdr undelete --from shop.age --passphrase-file passphrase.txt --yes")]
 pub(super) struct Args {
-    /// A snapshot file or data directory, or latest, latest~N, an id or an unambiguous part of one,
-    /// @TIME, @rREVISION, now. With a stream, the last three are exact
-    #[arg(value_name = "NAME|FILE", required_unless_present_any = ["from", "undo"])]
+    /// Optional recovery point; without it, the one just before the most recent deletion. A
+    /// snapshot file or data directory, latest, latest~N, an ID or part of one, @TIME, @rREVISION
+    /// or now
+    #[arg(value_name = "NAME|FILE")]
     source: Option<String>,
 
     #[command(flatten)]
@@ -112,42 +116,22 @@ impl Args {
             host.as_ref(),
         )?;
         let destination = self.transfer.target()?;
-        let (objects, code) = match &self.source {
-            Some(source) => self.read(global, source, &encryption).await?,
-            None => (self.transfer.read(global).await?, ExitCode::Done),
+        let request = if self.transfer.has_input() {
+            let objects = self.transfer.read(global).await?;
+            Request { objects, code: ExitCode::Done, pinned: None }
+        } else {
+            source::read(&self, global, &encryption).await?
         };
-        let code = objects::say_unread(&objects.unread, code);
+        let code = objects::say_unread(&request.objects.unread, request.code);
 
         let has_warnings = match destination {
-            Some(destination) => destination.export(global, objects).await?,
+            Some(destination) => destination.export(global, request).await?,
             None => {
                 let etcd = Connection::open(global, host.as_ref()).await?;
-                self.restore(global, &etcd, &objects, &encryption, &stop).await?
+                self.restore(global, &etcd, &request, &encryption, &stop).await?
             }
         };
         Ok(if has_warnings && code == ExitCode::Done { ExitCode::Warnings } else { code })
-    }
-
-    async fn read(
-        &self,
-        global: &Global,
-        from: &str,
-        encryption: &EncryptionConfig,
-    ) -> Result<(Objects, ExitCode)> {
-        let selector = self.objects.selector()?;
-        let (Keys { source, label, cluster_id, .. }, code) =
-            objects::open_keys(global, from, self.moment).await?;
-
-        let (mut objects, found) =
-            undelete::read_objects(source, selector, self.all_kinds, encryption.clone()).await?;
-        name_cache::note_kinds(global, found.custom_kinds());
-        if objects.all.is_empty() {
-            return Err(objects::missing(from, &found).into());
-        }
-
-        objects.from = label;
-        objects.identity.cluster_id = cluster_id;
-        Ok((objects, code))
     }
 
     /// Runs the preflight, and with `--yes` the writes. Returns whether there were warnings.
@@ -155,7 +139,7 @@ impl Args {
         &self,
         global: &Global,
         etcd: &Connection,
-        objects: &Objects,
+        Request { objects, pinned, .. }: &Request,
         encryption: &EncryptionConfig,
         stop: &StopFlag,
     ) -> Result<bool> {
@@ -176,10 +160,12 @@ impl Args {
         let mut report = UndeleteReport { target: Some(target), ..plan.preview(objects) };
 
         let mut ended = Ok(());
-        if self.yes && plan.lost.is_empty() {
+        if !self.yes {
+            report.pinned_command = pinned.clone().map(|command| with_yes(command).to_string());
+        } else if plan.lost.is_empty() {
             report.back = Some(0);
             report.revision_before = Some(status.revision);
-        } else if self.yes {
+        } else {
             let store = ReceiptStore::begin(global, self, etcd, &plan, &report)?;
             // After a signal, the requests in flight are awaited, so that the receipt is accurate.
             drop(stop.wind_up(signals::WIND_UP));
@@ -216,6 +202,12 @@ impl Args {
             code: ExitCode::Failed,
         })
     }
+}
+
+fn with_yes(mut command: SuggestedCommand) -> SuggestedCommand {
+    let end_of_flags = command.args.iter().position(|word| word == "--");
+    command.args.insert(end_of_flags.unwrap_or(command.args.len()), "--yes".to_owned());
+    command
 }
 
 fn warn_about_other_cluster(target: &UndeleteTarget, objects: &Objects) {

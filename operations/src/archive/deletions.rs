@@ -19,7 +19,10 @@ use removals::{Removal, is_relevant, is_routine, removals};
 
 mod grouping;
 mod removals;
+mod requested;
 mod scope;
+
+pub(crate) use requested::{lifecycle_history, start_of_last_deletion};
 
 /// Changes that [`deletion_history`] keeps: two for each object with a finalizer.
 const MAX_CHANGES: usize = 100_000;

@@ -12,6 +12,7 @@ use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::{Diagnose as _, ExitCode};
 
 use super::render;
+use super::source::Request;
 use crate::context::blocking;
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -52,6 +53,10 @@ pub(super) struct Target {
 }
 
 impl TransferFlags {
+    pub(super) const fn has_input(&self) -> bool {
+        self.from.is_some()
+    }
+
     /// Checks `--to`, before anything is read.
     pub(super) fn target(&self) -> Result<Option<Target>> {
         let Some(path) = &self.to else { return Ok(None) };
@@ -96,12 +101,14 @@ impl TransferFlags {
 
 impl Target {
     /// Writes the objects and prints the report. Returns whether a requested name is missing.
-    pub(super) async fn export(self, global: &Global, objects: Objects) -> Result<bool> {
+    pub(super) async fn export(self, global: &Global, request: Request) -> Result<bool> {
+        let Request { objects, pinned, .. } = request;
         let Self { name, file, to } = self;
         let exported = objects.all.iter().filter(|object| !object.is_omitted());
         let report = UndeleteReport {
             lost: group_by_kind(exported.map(|object| &*object.key)),
             file: Some(name.clone()),
+            pinned_command: pinned.map(|command| command.to_string()),
             ..Plan::default().preview(&objects)
         };
 
