@@ -47,6 +47,14 @@ pub(crate) fn print_on<T: Named + Serialize + DeserializeOwned>(
     }
 }
 
+/// Prints a result for people on stderr, because stdout carries data.
+pub(crate) fn print_on_stderr<T: Serialize + DeserializeOwned>(
+    body: T,
+    human: impl FnOnce(&T) -> String,
+) {
+    say_exactly(&escape_lines(&human(&escaped(body))));
+}
+
 /// A report as it is shown to people.
 fn escaped<T: Serialize + DeserializeOwned>(body: T) -> T {
     let shown: serde_json::Result<T> = serde_json::to_value(&body).and_then(|mut value| {

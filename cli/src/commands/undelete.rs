@@ -45,6 +45,8 @@ mod undo;
   etcdr undelete latest secret/db deployments -n shop --yes
   etcdr undelete latest /registry/configmaps/shop/ --prefix --yes
   etcdr undelete @5m -n shop --to shop.age --passphrase-file passphrase.txt
+  etcdr undelete -n shop --to -
+  etcdr undelete --from - --yes --receipt -
   etcdr undelete --from shop.age --passphrase-file passphrase.txt --yes")]
 pub(super) struct Args {
     /// Optional recovery point; without it, the one just before the most recent deletion. A
@@ -76,11 +78,12 @@ pub(super) struct Args {
     #[arg(long, value_name = "TIME", default_value = "5s")]
     watch: Span,
 
-    /// Where to store the receipt [default: a new file in ~/.local/state/etcdr/receipts]
+    /// Where to store the receipt; - prints it, and moves the report to stderr [default: a new file
+    /// in ~/.local/state/etcdr/receipts]
     #[arg(long, value_name = "FILE")]
     receipt: Option<PathBuf>,
 
-    /// Revert the writes in a receipt
+    /// Revert the writes in a receipt; - reads it from stdin
     #[arg(long, value_name = "RECEIPT")]
     #[arg(conflicts_with_all = ["source", "namespace", "transfer", "replace", "force", "receipt"])]
     undo: Option<PathBuf>,
@@ -115,7 +118,7 @@ impl Args {
             self.encryption_config.as_deref(),
             host.as_ref(),
         )?;
-        let destination = self.transfer.target()?;
+        let destination = self.transfer.destination()?;
         let request = if self.transfer.has_input() {
             let objects = self.transfer.read(global).await?;
             Request { objects, code: ExitCode::Done, pinned: None }
@@ -176,9 +179,19 @@ impl Args {
         }
 
         let has_warnings = plan.lost.is_empty() || report.has_warnings();
-        output::print(global.output, report, render::report)?;
+        // A user on another host cannot open the receipt, and needs all undo commands.
+        let human = |report: &_| render::report(report, self.transfer.reads_stdin());
+        if self.prints_receipt() {
+            output::print_on_stderr(report, human);
+        } else {
+            output::print(global.output, report, human)?;
+        }
         ended?;
         Ok(has_warnings)
+    }
+
+    fn prints_receipt(&self) -> bool {
+        self.receipt.as_deref().is_some_and(transfer::is_dash)
     }
 
     async fn watch(

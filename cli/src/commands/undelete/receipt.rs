@@ -9,15 +9,22 @@ use etcdr_schemas::{ExitCode, Revision, Subcommand, SuggestedCommand};
 
 use super::Args;
 use super::connection::Connection;
+use super::transfer::is_dash;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::{context, output};
 
-/// A receipt that was stored before the first write.
+/// The places that hold a receipt.
 pub(super) struct ReceiptStore {
+    /// `-` if no file can be written, and the receipt is only on stdout.
     path: PathBuf,
-    tools: UndoTools,
+    /// Whether the receipt is also printed, as one line of JSON each time.
+    is_printed: bool,
+    /// Whether the user is on another host.
+    is_remote: bool,
+    connection_flags: Vec<String>,
+    kubectl: String,
     before: Revision,
 }
 
@@ -30,27 +37,34 @@ impl ReceiptStore {
         plan: &Plan,
         preview: &UndeleteReport,
     ) -> Result<Self> {
+        let is_printed = args.prints_receipt();
+        let is_remote = args.transfer.reads_stdin();
+        let mut store = Self {
+            path: PathBuf::new(),
+            is_printed,
+            is_remote,
+            connection_flags: [etcd.flags(global)?, args.etcd.login_flags()].concat(),
+            kubectl: if is_remote { "kubectl".to_owned() } else { etcd.kubectl() },
+            before: etcd.status.revision,
+        };
         let paths = match &args.receipt {
+            Some(dash) if is_printed => [default_paths(global), vec![dash.clone()]].concat(),
             Some(path) => vec![context::absolute(path)?],
             None => default_paths(global),
         };
-        let flags = [etcd.flags(global)?, args.etcd.login_flags()].concat();
 
         let mut problem = "neither HOME nor XDG_STATE_HOME is set".to_owned();
         for path in paths {
-            let undo = Subcommand::Undelete.args(["--undo"]).value(path.display());
-            let undo = flags.iter().fold(undo, SuggestedCommand::value).args(["--yes"]);
-            let tools = UndoTools { kubectl: etcd.kubectl(), undo: undo.to_string() };
-            let store = Self { path, tools, before: etcd.status.revision };
-
             // It may be the only record of an earlier run.
-            if store.path.symlink_metadata().is_ok() {
-                problem = format!("{} exists", store.path.display());
+            if !is_dash(&path) && path.symlink_metadata().is_ok() {
+                problem = format!("{} exists", path.display());
                 continue;
             }
+
+            store.path = path;
             match store.write(&store.receipt(plan, preview.clone(), None)) {
                 Ok(()) => {
-                    if !global.quiet {
+                    if !global.quiet && !is_printed {
                         output::say(format!("stored the receipt in {}", store.path.display()));
                     }
                     return Ok(store);
@@ -62,7 +76,7 @@ impl ReceiptStore {
         Err(CliError {
             what: format!("cannot store the receipt: {problem}"),
             safe: "Nothing was changed.".into(),
-            next: "Name a new file in a writable directory with --receipt FILE.".into(),
+            next: "Name a new file with --receipt FILE, or print it with --receipt -.".into(),
             code: ExitCode::Failed,
         }
         .into())
@@ -88,12 +102,31 @@ impl ReceiptStore {
         preview: UndeleteReport,
         outcome: Option<&Outcome<'_>>,
     ) -> UndeleteReport {
-        let receipt = Some(self.path.display().to_string());
-        UndeleteReport { receipt, ..plan.receipt(preview, self.before, outcome, &self.tools) }
+        let undo = Subcommand::Undelete.args(["--undo"]).value(self.path.display());
+        let undo = self.connection_flags.iter().fold(undo, SuggestedCommand::value).args(["--yes"]);
+        let tools = UndoTools { kubectl: self.kubectl.clone(), undo: undo.to_string() };
+
+        let mut receipt = plan.receipt(preview, self.before, outcome, &tools);
+        receipt.receipt = (!is_dash(&self.path)).then(|| self.path.display().to_string());
+        if !receipt.undo_entries.is_empty() && (self.is_remote || is_dash(&self.path)) {
+            receipt.undo_limits.push(
+                "Run the etcdr command where this one ran, such as behind the same `kubectl exec \
+                 -i`. With --undo - it reads the receipt from stdin."
+                    .to_owned(),
+            );
+        }
+        receipt
     }
 
     fn write(&self, receipt: &UndeleteReport) -> Result<()> {
-        Ok(outfile::replace(&self.path, &serde_json::to_vec_pretty(&receipt.clone().report())?)?)
+        let document = receipt.clone().report();
+        if !is_dash(&self.path) {
+            outfile::replace(&self.path, &serde_json::to_vec_pretty(&document)?)?;
+        }
+        if self.is_printed {
+            output::exact(&serde_json::to_string(&document)?)?;
+        }
+        Ok(())
     }
 }
 

@@ -16,14 +16,14 @@ const MAX_UNDO_BYTES: usize = 1200;
 /// Names in a list that needs no action. JSON output has all of them.
 const MAX_UNIMPORTANT_NAMES: usize = 10;
 
-pub(super) fn report(report: &UndeleteReport) -> String {
+pub(super) fn report(report: &UndeleteReport, has_all_commands: bool) -> String {
     let mut lines = vec![format!("Source: {}", report.from)];
     lines.extend(report.target.iter().map(target));
     lines.extend(verdicts(&report.objects));
     lines.extend(not_found(report));
 
     let undo_bytes: usize = report.undo_commands.iter().map(String::len).sum();
-    if undo_bytes > MAX_UNDO_BYTES && report.receipt.is_some() {
+    if undo_bytes > MAX_UNDO_BYTES && report.receipt.is_some() && !has_all_commands {
         lines.push("To undo, run the commands in the receipt's field `undo_commands`.".to_owned());
     } else {
         lines.extend(commands("To undo:", &report.undo_commands));
@@ -64,6 +64,13 @@ pub(super) fn export_report(report: &UndeleteReport) -> String {
         quote(file)
     ));
     lines.join("\n")
+}
+
+/// The receiver prints the details.
+pub(super) fn sent_report(report: &UndeleteReport) -> String {
+    let count = objects(report.lost.iter().map(|group| group.names.len()).sum());
+    let pinned = report.pinned_command.iter().map(|it| format!("; to send the same again: {it}"));
+    format!("sent {count} from {}{}", report.from, pinned.collect::<String>())
 }
 
 pub(super) fn objects(count: usize) -> String {

@@ -1,7 +1,9 @@
-//! `--to` and `--from`: the identity is on one machine, and etcd's certificates are on another.
+//! `--to` and `--from`: carries the objects from the host with the decryption key to one that
+//! reaches etcd, in an encrypted file or through a pipe.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read as _};
+use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Read, Write as _};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use etcdr_operations::undelete::{Objects, Plan, group_by_kind};
@@ -10,6 +12,7 @@ use etcdr_repository::{Identities, Recipients};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::{Diagnose as _, ExitCode};
+use rustix::fs::{FileType, fstat};
 
 use super::render;
 use super::source::Request;
@@ -19,18 +22,17 @@ use crate::failure::Result;
 use crate::options::Global;
 use crate::output;
 
-/// Bytes that are read of the file with the passphrase.
-const MAX_PASSPHRASE: u64 = 4096;
+const MAX_PASSPHRASE_BYTES: u64 = 4096;
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "On two machines")]
+#[command(next_help_heading = "On two hosts")]
 pub(super) struct TransferFlags {
-    /// Write the objects into an encrypted file, and do not ask etcd
+    /// Write the objects to an encrypted file, or with - to a pipe, instead of to etcd
     #[arg(long, value_name = "FILE", group = "transfer")]
     #[arg(conflicts_with_all = ["yes", "replace", "force", "watch", "receipt"])]
     to: Option<PathBuf>,
 
-    /// Take the objects from a file of --to, and do not ask the repository
+    /// Read the objects from a file of --to, or with - from a pipe, instead of from the repository
     #[arg(long, value_name = "FILE", group = "transfer")]
     #[arg(conflicts_with_all = ["source", "namespace", "all_namespaces", "prefix"])]
     #[arg(conflicts_with_all = ["all_kinds", "snapshot_only", "recipient"])]
@@ -45,11 +47,10 @@ pub(super) struct TransferFlags {
     passphrase_file: Option<PathBuf>,
 }
 
-/// The file of `--to`. It gets its name when it is whole.
-pub(super) struct Target {
-    name: String,
-    file: OutFile,
-    to: EncryptTo,
+/// The destination of `--to`.
+pub(super) enum Destination {
+    File { name: String, file: Box<OutFile>, encryption: EncryptTo },
+    Stdout(Option<EncryptTo>),
 }
 
 impl TransferFlags {
@@ -57,80 +58,171 @@ impl TransferFlags {
         self.from.is_some()
     }
 
-    /// Checks `--to`, before anything is read.
-    pub(super) fn target(&self) -> Result<Option<Target>> {
-        let Some(path) = &self.to else { return Ok(None) };
-        let to = match &self.passphrase_file {
-            Some(file) => EncryptTo::Passphrase(passphrase(file)?),
-            None if self.recipient.is_empty() => {
-                let what = "the file of --to may hold Secrets, and is always encrypted";
-                return Err(CliError::usage(what, "Add --passphrase-file or --recipient.").into());
-            }
-            None => EncryptTo::Recipients(Recipients::parse_or_read(&self.recipient)?),
-        };
-        Ok(Some(Target { name: path.display().to_string(), file: OutFile::create(path)?, to }))
+    /// Returns whether the objects arrive on stdin, so that the user is probably on another host.
+    pub(super) fn reads_stdin(&self) -> bool {
+        self.from.as_deref().is_some_and(is_dash)
     }
 
-    /// The objects of `--from`.
+    /// Checks `--to` before anything is read.
+    pub(super) fn destination(&self) -> Result<Option<Destination>> {
+        let Some(path) = &self.to else { return Ok(None) };
+        let encryption = match &self.passphrase_file {
+            Some(file) => Some(EncryptTo::Passphrase(passphrase(file)?)),
+            None if self.recipient.is_empty() => None,
+            None => Some(EncryptTo::Recipients(Recipients::parse_or_read(&self.recipient)?)),
+        };
+
+        match (is_dash(path), encryption) {
+            (true, _) if io::stdout().is_terminal() => {
+                let next = "Pipe it into `etcdr undelete --from -`.";
+                Err(CliError::usage("--to - does not write to a terminal", next).into())
+            }
+            (true, encryption) if encryption.is_some() || is_pipe(io::stdout()) => {
+                Ok(Some(Destination::Stdout(encryption)))
+            }
+            (false, Some(encryption)) => {
+                let file = Box::new(OutFile::create(path)?);
+                Ok(Some(Destination::File { name: path.display().to_string(), file, encryption }))
+            }
+            _ => Err(CliError::usage(
+                "a file of --to may hold Secrets, and is always encrypted",
+                "Add --passphrase-file or --recipient, or write to a pipe with --to -.",
+            )
+            .into()),
+        }
+    }
+
+    /// Reads and verifies the whole input of `--from`.
     pub(super) async fn read(&self, global: &Global) -> Result<Objects> {
         let path = self.from.clone().unwrap_or_default();
-        let file = BufReader::new(File::open(&path).map_err(|error| unread(&path, &error))?);
         let identities = match &self.passphrase_file {
             Some(file) => Identities::of_passphrase(passphrase(file)?),
             None => global.identities()?,
         };
+
         let read = move || {
-            let name = path.display().to_string();
-            let failed = |code, what, next| CliError { code, ..CliError::usage(what, next) };
-            let damaged =
-                |what| failed(ExitCode::Damaged, what, "Write it anew with --to, and copy it.");
-            match identities.decrypt_file(file, &name) {
-                Ok(mut plain) => Objects::read(&mut plain)
-                    .map_err(|error| damaged(format!("{name} is damaged: {error}"))),
-                Err(error) if error.exit_code() == ExitCode::Key => Err(failed(
-                    ExitCode::Key,
-                    format!("no passphrase or identity was given that opens {name}"),
-                    "Say --passphrase-file as for --to, or the --identity of its --recipient.",
-                )),
-                Err(error) => Err(damaged(error.to_string())),
+            if is_dash(&path) {
+                return read_stdin(&identities);
             }
+            let file = File::open(&path).map_err(|error| unreadable(&path, &error))?;
+            decrypt(BufReader::new(file), &path.display().to_string(), &identities)
         };
         Ok(blocking(read).await??)
     }
 }
 
-impl Target {
-    /// Writes the objects and prints the report. Returns whether a requested name is missing.
-    pub(super) async fn export(self, global: &Global, request: Request) -> Result<bool> {
-        let Request { objects, pinned, .. } = request;
-        let Self { name, file, to } = self;
-        let exported = objects.all.iter().filter(|object| !object.is_omitted());
-        let report = UndeleteReport {
-            lost: group_by_kind(exported.map(|object| &*object.key)),
-            file: Some(name.clone()),
-            pinned_command: pinned.map(|command| command.to_string()),
-            ..Plan::default().preview(&objects)
-        };
+fn read_stdin(identities: &Identities) -> Result<Objects, CliError> {
+    let no_data = || CliError {
+        what: "cannot read the objects: stdin is empty or a terminal".to_owned(),
+        safe: "Nothing was changed.".into(),
+        next: "Check that the command before the pipe succeeds, and run `kubectl exec` with -i \
+               and without -t."
+            .into(),
+        code: ExitCode::Failed,
+    };
+    if io::stdin().is_terminal() {
+        return Err(no_data());
+    }
 
-        let write = move || -> Result<()> {
-            Ok(to.encrypt(file, &name, |out| objects.write(out))?.commit()?)
-        };
-        blocking(write).await??;
-
-        let has_warnings = report.has_warnings();
-        output::print(global.output, report, render::export_report)?;
-        Ok(has_warnings)
+    let mut input = io::stdin().lock();
+    let start = input.fill_buf().map_err(|error| unreadable("stdin".as_ref(), &error))?;
+    match start.first() {
+        None => Err(no_data()),
+        // The plain format starts with the program's name, and age's does not.
+        Some(b'e') if is_pipe(io::stdin()) => parse(&mut input, "stdin"),
+        Some(b'e') => Err(CliError::usage(
+            "unencrypted objects are accepted only from a pipe",
+            "Delete the file, which may hold Secrets, and pipe the output of --to - directly.",
+        )),
+        Some(_) => decrypt(input, "stdin", identities),
     }
 }
 
+fn decrypt(input: impl BufRead, name: &str, identities: &Identities) -> Result<Objects, CliError> {
+    match identities.decrypt_file(input, name) {
+        Ok(mut plaintext) => parse(&mut plaintext, name),
+        Err(error) if error.exit_code() == ExitCode::Key => Err(CliError {
+            code: ExitCode::Key,
+            ..CliError::usage(
+                format!("cannot decrypt {name} with the given passphrase or identity"),
+                "Pass the --passphrase-file of --to, or the --identity of its --recipient.",
+            )
+        }),
+        Err(error) => Err(corrupt(error.to_string())),
+    }
+}
+
+fn parse(input: &mut dyn Read, name: &str) -> Result<Objects, CliError> {
+    Objects::read(input).map_err(|error| corrupt(format!("cannot use {name}: {error}")))
+}
+
+fn corrupt(what: String) -> CliError {
+    let next = "Write the objects again with --to, and repeat the transfer.".into();
+    CliError { what, safe: "Nothing was changed.".into(), next, code: ExitCode::Damaged }
+}
+
+impl Destination {
+    /// Writes the objects and prints the report. Returns whether a requested name is missing.
+    pub(super) async fn export(self, global: &Global, request: Request) -> Result<bool> {
+        let Request { objects, pinned, .. } = request;
+        let exported = objects.all.iter().filter(|object| !object.is_omitted());
+        let mut report = UndeleteReport {
+            lost: group_by_kind(exported.map(|object| &*object.key)),
+            pinned_command: pinned.map(|command| command.to_string()),
+            ..Plan::default().preview(&objects)
+        };
+        if let Self::File { name, .. } = &self {
+            report.file = Some(name.clone());
+        }
+
+        blocking(move || self.write(&objects)).await??;
+
+        let has_warnings = report.has_warnings();
+        if report.file.is_some() {
+            output::print(global.output, report, render::export_report)?;
+        } else if !global.quiet {
+            output::print_on_stderr(report, render::sent_report);
+        }
+        Ok(has_warnings)
+    }
+
+    fn write(self, objects: &Objects) -> Result<()> {
+        let write = |out: &mut dyn io::Write| objects.write(out);
+        match self {
+            Self::File { name, file, encryption } => {
+                Ok(encryption.encrypt(*file, &name, write)?.commit()?)
+            }
+            Self::Stdout(encryption) => {
+                let mut out = BufWriter::new(output::stdout());
+                match encryption {
+                    Some(encryption) => out = encryption.encrypt(out, "stdout", write)?,
+                    None => write(&mut out)?,
+                }
+                Ok(out.flush()?)
+            }
+        }
+    }
+}
+
+pub(super) fn is_dash(path: &Path) -> bool {
+    path == Path::new("-")
+}
+
+/// Some shells and ssh connect commands with sockets.
+fn is_pipe(stream: impl AsFd) -> bool {
+    let file_type = fstat(stream).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    matches!(file_type, Ok(FileType::Fifo | FileType::Socket))
+}
+
 fn passphrase(path: &Path) -> Result<String, CliError> {
-    let text = File::open(path).and_then(|file| io::read_to_string(file.take(MAX_PASSPHRASE)));
-    let text = text.map_err(|error| unread("the file of --passphrase-file".as_ref(), &error))?;
+    let text = File::open(path).and_then(|it| io::read_to_string(it.take(MAX_PASSPHRASE_BYTES)));
+    let text =
+        text.map_err(|error| unreadable("the file of --passphrase-file".as_ref(), &error))?;
     let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
     let next = "Write it into the first line of the file.";
     line.ok_or_else(|| CliError::usage("the passphrase is empty", next))
 }
 
-fn unread(path: &Path, error: &io::Error) -> CliError {
+fn unreadable(path: &Path, error: &io::Error) -> CliError {
     CliError::usage(format!("cannot read {}: {error}", path.display()), "Check the path.")
 }

@@ -1,7 +1,7 @@
 //! `etcdr undelete --undo`: reverts the writes in a receipt.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read as _};
+use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use etcdr_operations::kubeadm::Host;
@@ -12,6 +12,7 @@ use etcdr_schemas::report::undelete::{ObjectVerdict, UndeleteTarget, WriteResult
 
 use super::connection::Connection;
 use super::render;
+use super::transfer::is_dash;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
@@ -71,6 +72,13 @@ pub(super) async fn run(
     Ok(if has_warnings { ExitCode::Warnings } else { ExitCode::Done })
 }
 
+/// `--receipt -` prints the receipt before the writes and after them. The last complete one applies.
 fn read(path: &Path) -> io::Result<UndeleteReport> {
-    Ok(serde_json::from_reader(BufReader::new(File::open(path)?.take(MAX_RECEIPT_BYTES)))?)
+    let input: Box<dyn Read> =
+        if is_dash(path) { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    let input = BufReader::new(input.take(MAX_RECEIPT_BYTES));
+
+    let mut documents = serde_json::Deserializer::from_reader(input).into_iter();
+    let first = documents.next().ok_or_else(|| io::Error::other("it is empty"))??;
+    Ok(documents.map_while(Result::ok).last().unwrap_or(first))
 }
