@@ -1,8 +1,10 @@
 //! `etcdr snapshot get`: the value that a key had.
 
 use std::io::{IsTerminal as _, Write as _, stdout};
+use std::path::PathBuf;
 
 use etcdr_operations::get::{self, Values, Version};
+use etcdr_operations::kubeadm::{Host, MANIFESTS};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
@@ -14,6 +16,8 @@ use crate::options::{Global, OutputFormat};
 use crate::resolve::MomentFlags;
 use crate::{name_cache, output};
 
+mod decode;
+
 /// Print the value that a key had, to put it back
 ///
 /// The value is written to stdout as it is, with no line end behind it. From a file, `etcdctl put
@@ -22,6 +26,7 @@ use crate::{name_cache, output};
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr snapshot get latest /registry/configmaps/shop/prices > value
+  etcdr snapshot get latest configmap/prices -n shop --decode
   etcdr snapshot get @02:40 deployments -n shop")]
 pub(in crate::commands) struct Args {
     /// A snapshot file or data directory, or latest, latest~N, an id or an unambiguous part of one,
@@ -32,6 +37,14 @@ pub(in crate::commands) struct Args {
     #[command(flatten)]
     objects: ObjectFlags,
 
+    /// Print ConfigMaps, Secrets and JSON-stored objects as YAML for kubectl diff and kubectl apply
+    #[arg(long)]
+    decode: bool,
+
+    /// File of the API server's --encryption-provider-config [default: that of this host]
+    #[arg(long, value_name = "FILE", requires = "decode")]
+    encryption_config: Option<PathBuf>,
+
     #[command(flatten)]
     moment: MomentFlags,
 }
@@ -40,14 +53,26 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let selector = self.objects.selector()?;
         let (keys, code) = objects::open_keys(global, &self.from, self.moment).await?;
-        let values =
-            if global.output == OutputFormat::Table { Values::Single } else { Values::All };
+        let is_table = global.output == OutputFormat::Table && !self.decode;
+        let values = if is_table { Values::Single } else { Values::All };
         let found = get::read(keys.source, selector, values).await?;
         name_cache::note_kinds(global, found.custom_kinds());
         let Some((key, version)) = found.keys.first_key_value() else {
             return Err(objects::missing(&self.from, &found).into());
         };
         let code = objects::say_unread(&found.unread, code);
+        if self.decode {
+            let host = Host::read(&[MANIFESTS.as_ref()]).ok().flatten();
+            let path = self.encryption_config.as_deref();
+            let encryption = objects::encryption_config_or_of_host(path, host.as_ref())?;
+            let has_skipped = decode::print(&found, &encryption, global.output)?;
+            return Ok(if has_skipped && code == ExitCode::Done {
+                ExitCode::Warnings
+            } else {
+                code
+            });
+        }
+
         if values == Values::Single && found.selector.is_single() && found.keys.len() == 1 {
             write(&key_text(key), version, global.quiet)?;
         } else {

@@ -1,0 +1,197 @@
+//! `etcdr snapshot get --decode`: prints stored objects as manifests for kubectl.
+//!
+//! kubectl reads YAML 1.1, in which `no`, `0777` and `12:30` are not strings. So the YAML is
+//! written here, and every string that is not an ordinary word is quoted.
+
+use std::fmt::Write as _;
+use std::io::Write as _;
+
+use etcdr_operations::get::{EncryptionConfig, Found};
+use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding, to_manifest};
+use etcdr_schemas::escape::{is_hidden, key_text, shortened};
+use etcdr_schemas::{ExitCode, Subcommand, message};
+use serde_json::{Value, json};
+
+use crate::exit::CliError;
+use crate::failure::Result;
+use crate::options::OutputFormat;
+use crate::output;
+
+/// The words that YAML 1.1 reads as a boolean or as null.
+const RESERVED_WORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
+
+/// Prints every object that can be decoded, and returns whether one had to be skipped.
+pub(super) fn print(
+    found: &Found,
+    encryption: &EncryptionConfig,
+    format: OutputFormat,
+) -> Result<bool> {
+    let mut manifests = Vec::new();
+    let mut errors = Vec::new();
+    for (key, version) in &found.keys {
+        match decode(key, &version.value, encryption) {
+            Ok(manifest) => manifests.push(manifest),
+            Err(error) => errors.push(error),
+        }
+    }
+    if manifests.is_empty() && !errors.is_empty() {
+        return Err(errors.swap_remove(0).into());
+    }
+
+    let text = match (format, &manifests[..]) {
+        (OutputFormat::Json, [manifest]) => format!("{manifest:#}\n"),
+        (OutputFormat::Json, _) => {
+            format!("{:#}\n", json!({"apiVersion": "v1", "kind": "List", "items": manifests}))
+        }
+        _ => manifests.iter().map(yaml).collect::<Vec<_>>().join("---\n"),
+    };
+    let mut out = output::stdout();
+    out.write_all(text.as_bytes())?;
+    out.flush()?;
+
+    errors.iter().for_each(|error| output::say(format!("warning: {error}")));
+    errors.first().into_iter().for_each(|error| output::say(error.next.to_string()));
+    Ok(!errors.is_empty())
+}
+
+fn decode(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Result<Value, CliError> {
+    let opened = encryption.open(key, value);
+    let plaintext = opened.as_deref().unwrap_or(value);
+    if let Some(manifest) = ObjectKey::parse(key).and_then(|name| to_manifest(&name, plaintext)) {
+        return Ok(manifest);
+    }
+
+    let what = |cause| format!("cannot decode {}: {cause}", shortened(&key_text(key)));
+    Err(match encoding(plaintext) {
+        Encoding::Encrypted { provider, .. } if !provider.starts_with("kms") => CliError {
+            code: ExitCode::Key,
+            ..CliError::usage(
+                what("it is encrypted at rest, and no key decrypts it"),
+                "Pass the API server's --encryption-provider-config with --encryption-config FILE.",
+            )
+        },
+        _ => CliError::usage(
+            what(
+                "only ConfigMaps, Secrets and JSON objects are decoded, and none that KMS encrypts",
+            ),
+            message!["Run ", Subcommand::Open, " to read any kind with kubectl."],
+        ),
+    })
+}
+
+fn yaml(manifest: &Value) -> String {
+    let mut text = String::new();
+    write_value(&mut text, manifest, 0, "");
+    text
+}
+
+/// Writes a value and ends its last line. `separator` precedes a scalar; if it is empty, a
+/// collection starts on the current line. The JSON parser has limited the depth.
+fn write_value(text: &mut String, value: &Value, indent: usize, separator: &str) {
+    let start_item = |text: &mut String, index: usize| {
+        if index == 0 && !separator.is_empty() {
+            text.push('\n');
+        }
+        if index > 0 || !separator.is_empty() {
+            text.push_str(&" ".repeat(indent));
+        }
+    };
+
+    match value {
+        Value::Object(fields) if !fields.is_empty() => {
+            for (index, (name, field)) in fields.iter().enumerate() {
+                start_item(text, index);
+                *text += &(inline_string(name) + ":");
+                write_value(text, field, indent + 2, " ");
+            }
+        }
+        Value::Array(items) if !items.is_empty() => {
+            for (index, item) in items.iter().enumerate() {
+                start_item(text, index);
+                text.push_str("- ");
+                write_value(text, item, indent + 2, "");
+            }
+        }
+        Value::String(string) if suits_block(string) => {
+            *text += &format!("{separator}|{}\n", if string.ends_with('\n') { "" } else { "-" });
+            for line in string.lines() {
+                let indent = if line.is_empty() { 0 } else { indent };
+                *text += &format!("{}{line}\n", " ".repeat(indent));
+            }
+        }
+        Value::String(string) => *text += &format!("{separator}{}\n", inline_string(string)),
+        scalar => *text += &format!("{separator}{scalar}\n"),
+    }
+}
+
+/// Returns whether a literal block reproduces the string without further indicators.
+fn suits_block(string: &str) -> bool {
+    string.contains('\n')
+        && !string.starts_with(char::is_whitespace)
+        && !string.ends_with("\n\n")
+        && !string.contains(|c| c != '\n' && needs_escape(c))
+        && !string.lines().any(|line| line.ends_with(' '))
+}
+
+fn inline_string(string: &str) -> String {
+    let is_word = string.starts_with(|c: char| c.is_ascii_alphabetic())
+        && string.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+        && !RESERVED_WORDS.iter().any(|word| word.eq_ignore_ascii_case(string));
+    if is_word {
+        return string.to_owned();
+    }
+
+    let mut quoted = String::from('"');
+    for c in string.chars() {
+        match c {
+            '"' | '\\' => quoted.extend(['\\', c]),
+            '\n' => quoted.push_str("\\n"),
+            '\t' => quoted.push_str("\\t"),
+            _ if needs_escape(c) => _ = write!(quoted, "\\U{:08x}", u32::from(c)),
+            _ => quoted.push(c),
+        }
+    }
+    quoted + "\""
+}
+
+fn needs_escape(c: char) -> bool {
+    is_hidden(c) || matches!(c, '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_yaml_reads_back_as_the_same_object() {
+        let strings = [
+            "",
+            "a",
+            "No",
+            "~",
+            "0777",
+            "12:30",
+            "1e3",
+            "a: b",
+            "#",
+            "\"\\",
+            "a\nb",
+            "a\n\n b\n",
+            "a\n\n",
+            " a\nb",
+            "a \nb",
+            "\n",
+            "a\n---\nb",
+            "\u{1b}[2J\r\t\u{85}\u{2028}ü",
+            "<<",
+        ];
+        for string in strings {
+            let object = json!({string: string, "list": [string, [string], {"a": string, "b": 1.5}],
+                "empty": [{}, [], null], "map": {"a": {"b": [true]}}});
+            let text = yaml(&object);
+            assert!(!text.contains(|c| c != '\n' && is_hidden(c)), "{text}");
+            assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap(), object, "{text}");
+        }
+        assert_eq!(yaml(&json!({"a": "on", "b": "x\ny\n"})), "a: \"on\"\nb: |\n  x\n  y\n");
+    }
+}
