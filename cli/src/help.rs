@@ -54,7 +54,10 @@ const FULL: &str = "{before-help}{usage-heading} {usage}\n\n{all-args}{after-hel
 
 /// What people look for, and the commands that do it. `etcdr help --all` shows the others, too.
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("Cluster down or data gone", &["recover", "undelete", "restore", "open", "timeline"]),
+    (
+        "Cluster down or data gone",
+        &["recover", "undelete", "restore", "open", "timeline", "stream history"],
+    ),
     ("Back up", &["agent", "snapshot", "status"]),
     ("Prove that it can be restored", &["verify", "drill", "audit"]),
     ("Set up and keep", &["demo", "init", "keygen", "key", "config", "prune", "copy"]),
@@ -64,20 +67,22 @@ const GROUPS: [(&str, &[&str]); 4] = [
 pub(crate) fn front(program: Command, all: bool) -> Command {
     let header = program.get_styles().get_header();
     let heading = |text: &str| format!("{header}{text}:{header:#}\n");
-    let line = |command: &Command| {
+    let line = |name: &str| {
+        let command = name.split(' ').try_fold(&program, Command::find_subcommand)?;
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        prose::hanging(&format!("  {:<12} {about}", command.get_name()), 15) + "\n"
+        Some(prose::hanging(&format!("  {name:<14} {about}"), 17) + "\n")
     };
     let mut text = String::new();
     for (name, commands) in GROUPS {
-        let found = commands.iter().filter_map(|name| program.find_subcommand(name));
-        text += &(heading(name) + &found.map(line).collect::<String>() + "\n");
+        let lines: String = commands.iter().copied().filter_map(line).collect();
+        text += &(heading(name) + &lines + "\n");
     }
     let is_shown = |name: &str| GROUPS.iter().any(|(_, commands)| commands.contains(&name));
     let others = program.get_subcommands().filter(|one| !one.is_hide_set());
     let others: Vec<_> = others.filter(|one| !is_shown(one.get_name())).collect();
     text += &if all {
-        heading("More") + &others.into_iter().map(line).collect::<String>()
+        heading("More")
+            + &others.into_iter().map(Command::get_name).filter_map(line).collect::<String>()
     } else {
         format!("`etcdr help --all` shows {} more commands.\n", others.len())
     };

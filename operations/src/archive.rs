@@ -71,7 +71,7 @@ pub use gaps::Gaps;
 pub use holding::{Held, hold, holds_of, holds_of_moment, release};
 pub(crate) use holding::{copy_hold, is_of_archive};
 pub use keeping::{kept_by_agents, prune};
-pub use key_history::{HistoryQuestion, key_history};
+pub use key_history::{HistoryQuestion, key_history, key_history_without_noise};
 pub use needed::{KnownSnapshots, OldSegments, needed};
 pub use survey::{SurveyedHistory, SurveyedSegment, survey};
 pub use timeline::{ArchivedTimes, any_second, archived_times, note_drills, timeline};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::OpenSegment;
-use etcdr_restore_engine::kubernetes::{Metadata, Selector};
+use etcdr_restore_engine::kubernetes::{Metadata, ObjectKey, Selector};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Decoder, blocks_of};
 use etcdr_schemas::escape::key_text;
@@ -143,6 +143,23 @@ pub async fn key_history(
     question: HistoryQuestion,
 ) -> Result<KeyHistoryReport, Error> {
     filtered_history(finder, question, Filter { keeps: |_| true, max_changes: MOST }).await
+}
+
+/// Like [`key_history()`], without leases and events, which are most changes in a cluster.
+///
+/// # Errors
+/// Those of [`key_history()`].
+pub async fn key_history_without_noise(
+    finder: &Finder<'_>,
+    question: HistoryQuestion,
+) -> Result<KeyHistoryReport, Error> {
+    let keeps = |change: &KeyChange| {
+        !ObjectKey::parse(change.key.as_bytes()).is_some_and(|object| {
+            let noise = ["events", "leases", "masterleases", "peerserverleases"];
+            object.group.is_none() && noise.contains(&object.resource)
+        })
+    };
+    filtered_history(finder, question, Filter { keeps, max_changes: MOST }).await
 }
 
 pub(super) async fn filtered_history(

@@ -3,21 +3,30 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::{Deletion, Finder, HistoryQuestion, key_history, last_deletion};
+use etcdr_operations::archive::{
+    Deletion, Finder, HistoryQuestion, key_history, key_history_without_noise, last_deletion,
+    last_mass_deletion,
+};
 use etcdr_operations::get::{self, Found, KeySource, Values};
 use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::kubernetes::Selector;
+use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
 
 use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::options::{Global, duration};
+use crate::options::{Global, OutputFormat, duration};
 use crate::resolve::finder;
+use crate::table::{self, Column};
 use crate::{context, output, times};
 
-/// Show when a key was changed and deleted, from the archived changes
+const COLUMNS: [Column<'_>; 5] =
+    [("REVISION", 0), ("RECEIVED (UTC)", 0), ("WHAT", 0), ("KEY", 0), ("BY", 1)];
+/// The column `BY` is dropped rather than cutting keys to less than this.
+const READABLE_KEY_CHARS: usize = 32;
+
+/// Show when objects or keys were changed and deleted
 ///
 /// `/` means all keys that begin with it. Of objects of Kubernetes it shows who wrote them. With
 /// the revision before the one that did harm, `etcdr undelete @rREVISION` or `etcdr restore
@@ -41,6 +50,10 @@ pub(in crate::commands) struct Args {
     /// Up to this time; a time of day is the first one after --from
     #[arg(long, value_name = "TIME")]
     to: Option<String>,
+
+    /// Also show leases and events in the table
+    #[arg(long)]
+    all_kinds: bool,
 }
 
 impl Args {
@@ -48,7 +61,15 @@ impl Args {
         let mut question = self.question()?;
         let (repository, identities) = (global.open().await?, global.identities()?);
         let finder = finder(global, &repository, &identities);
-        let mut report = key_history(&finder, question.clone()).await?;
+        let hides_noise = global.output == OutputFormat::Table
+            && !self.all_kinds
+            && spans_kinds(&question.selector);
+        let mut report = if hides_noise {
+            key_history_without_noise(&finder, question.clone()).await?
+        } else {
+            key_history(&finder, question.clone()).await?
+        };
+
         // Only a snapshot knows the names of custom kinds, and the keys that never change.
         let selector = &question.selector;
         let is_key = |one: &KeyChange| selector.keys.iter().any(|key| key == one.key.as_bytes());
@@ -66,7 +87,11 @@ impl Args {
             before_deletion(&report, &question.selector)
         };
         let damaged = report.damaged.clone();
-        output::print(global.output, report, human)?;
+        let is_object = |change: &KeyChange| ObjectKey::parse(change.key.as_bytes()).is_some();
+        let may_have_noise = report.changes.is_empty() || report.changes.iter().any(is_object);
+        let hint = "\nleases and events are hidden: add --all-kinds to show them";
+        let hint = if hides_noise && may_have_noise { hint } else { "" };
+        output::print(global.output, report, |report| human(report) + hint)?;
         for damage in &damaged {
             output::notice(&NoticeKind::HistoryCorruptSegment.with(damage.clone()));
         }
@@ -91,6 +116,11 @@ impl Args {
         }
         Ok(HistoryQuestion { selector, since, to })
     }
+}
+
+/// Returns whether a selector includes every kind, without naming any.
+fn spans_kinds(selector: &Selector) -> bool {
+    selector.is_whole_namespace() || PREFIXES.iter().any(|prefix| selector.fits(prefix.as_bytes()))
 }
 
 /// `None` where it cannot be read: the changes are an answer without it.
@@ -140,18 +170,27 @@ fn before_deletion(report: &KeyHistoryReport, selector: &Selector) -> Option<Not
     // The same revision can be there in two clusters.
     let other = Some(cluster_id).filter(|id| report.newest != Some(*id));
     let other = other.map(|id| format!("@{id}")).unwrap_or_default();
-    let command = Subcommand::SnapshotGet.command().value(format!("@r{before}{other}"));
-    let command = selector.words().iter().fold(command, SuggestedCommand::value);
-    let command = command.args(selector.prefix.then_some("--prefix"));
+    let command = |subcommand: Subcommand, words: &[String]| {
+        let command = subcommand.command().value(format!("@r{before}{other}"));
+        words.iter().fold(command, SuggestedCommand::value)
+    };
+
+    let mut words = selector.words();
+    words.extend(selector.prefix.then(|| "--prefix".to_owned()));
+    let mass = last_mass_deletion(report).filter(|it| it.before == before && spans_kinds(selector));
+    let deleted = mass.map_or_else(|| words.clone(), |mass| mass.undelete_arguments());
     let what = match (several, keys) {
         (false, _) => "it was deleted".to_owned(),
         (true, 1) => "the last deletion".to_owned(),
         (true, count) => format!("{count} keys were deleted"),
     };
     Some(NoticeKind::HistoryBeforeDeletion.with(message![
-        command,
+        command(Subcommand::SnapshotGet, &words),
         " shows what was there before ",
-        what
+        what,
+        ", and ",
+        command(Subcommand::Undelete, &deleted),
+        " previews restoring it"
     ]))
 }
 
@@ -175,7 +214,20 @@ fn changes(report: &KeyHistoryReport) -> String {
         let to = to.unwrap_or_default();
         return format!("no change of {} is archived since {since}{to}", report.key);
     }
-    let rows = report.changes.iter().map(|change| {
+
+    let width = table::width();
+    let mut rows = rows(report, "%Y-%m-%d %H:%M:%S%.3f");
+    if let Some(width) =
+        width.filter(|width| (0..5).map(|it| column_width(&rows, it)).sum::<usize>() > *width)
+    {
+        rows = narrow_rows(report, width);
+    }
+    let table = output::table(COLUMNS, &rows);
+    if report.cut { format!("older changes are left out\n{table}") } else { table }
+}
+
+fn rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String; 5]> {
+    let row = |change: &KeyChange| {
         let what = match change.version {
             _ if change.deleted => "deleted".to_owned(),
             _ if change.deleting => "being deleted".to_owned(),
@@ -183,14 +235,33 @@ fn changes(report: &KeyHistoryReport) -> String {
             _ => format!("changed, {}", output::bytes(change.size)),
         };
         let before = if change.late { " or before" } else { "" };
-        let at = change.at.format("%Y-%m-%d %H:%M:%S%.3f");
-        let at = format!("{at}{before}");
+        let at = format!("{}{before}", change.at.format(time_format));
         let by = change.manager.clone().unwrap_or_default();
         [format!("@r{}", change.revision), at, what, change.key.clone(), by]
-    });
-    let columns = [("REVISION", 0), ("RECEIVED (UTC)", 0), ("WHAT", 0), ("KEY", 0), ("BY", 0)];
-    let table = output::table(columns, &rows.collect::<Vec<_>>());
-    if report.cut { format!("older changes are left out\n{table}") } else { table }
+    };
+    report.changes.iter().map(row).collect()
+}
+
+/// Shortens the times, and cuts the start off long keys: their ends are the names.
+fn narrow_rows(report: &KeyHistoryReport, width: usize) -> Vec<[String; 5]> {
+    let mut rows = rows(report, "%m-%d %H:%M:%S");
+    let room = width.saturating_sub((0..3).map(|column| column_width(&rows, column)).sum());
+    let beside_manager = room.saturating_sub(column_width(&rows, 4));
+    let room = if beside_manager >= READABLE_KEY_CHARS { beside_manager } else { room.max(8) };
+
+    for [.., key, _] in &mut rows {
+        let length = key.chars().count();
+        if length > room {
+            *key = std::iter::once('…').chain(key.chars().skip(length - room + 1)).collect();
+        }
+    }
+    rows
+}
+
+/// Includes the gap after the column.
+fn column_width(rows: &[[String; 5]], column: usize) -> usize {
+    let cells = rows.iter().map(|row| row[column].chars().count());
+    cells.fold(COLUMNS[column].0.len(), usize::max) + 2
 }
 
 #[cfg(test)]
