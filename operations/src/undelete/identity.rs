@@ -71,7 +71,8 @@ impl SourceIdentity {
         }
 
         for (key, stamp) in self.samples.iter().take(MAX_SAMPLES) {
-            let live = get(client, key.clone().into()).await?;
+            // The etcd user may lack the permission to read this key.
+            let live = get(client, key.clone().into()).await.ok().flatten();
             if live
                 .is_some_and(|it| (it.create_revision, it.mod_revision, it.value.len()) == *stamp)
             {

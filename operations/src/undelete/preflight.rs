@@ -267,20 +267,31 @@ impl<'a> Preflight<'a> {
         findings
     }
 
+    /// Keeps the dependencies that a requested write requires or shares a transaction with.
     fn drop_unneeded_dependencies(&mut self) {
-        let is_dependency =
-            |candidate: &Candidate<'_>| candidate.object.origin == Origin::Dependency;
-        let all = self.candidates.iter().zip(&self.decisions);
-        let requested = all.filter(|(it, _)| !is_dependency(it)).map(|(_, decision)| decision);
-        let is_any_blocked = requested.clone().any(|it| it.verdict == Verdict::Blocked);
-        let writes = requested.filter(|decision| decision.verdict.is_write());
-        let needed: HashSet<_> = writes.flat_map(|write| write.requires.clone()).collect();
+        let is_requested =
+            |index: &usize| self.candidates[*index].object.origin != Origin::Dependency;
+        let all = 0..self.candidates.len();
+        let writes = || all.clone().filter(|index| self.is_written(*index));
+        let transaction_of = |index: usize| self.decisions[index].transaction;
 
-        for (index, decision) in self.decisions.iter_mut().enumerate() {
-            let explains_block = is_any_blocked && decision.verdict == Verdict::Blocked;
-            decision.is_unneeded = is_dependency(&self.candidates[index])
-                && !needed.contains(&index)
-                && !explains_block;
+        let mut needed: HashSet<_> = writes().filter(is_requested).map(transaction_of).collect();
+        // The longest chain leads from a requested object through a claim to its namespace.
+        for _ in 0..2 {
+            let kept = writes().filter(|index| needed.contains(&transaction_of(*index)));
+            let required = kept.flat_map(|index| self.decisions[index].requires.iter().copied());
+            needed.extend(required.map(transaction_of).collect::<Vec<_>>());
+        }
+
+        let is_blocked = |index: usize| self.decisions[index].verdict == Verdict::Blocked;
+        let is_any_blocked = all.clone().filter(is_requested).any(is_blocked);
+        let is_needed = |index: &usize| {
+            is_requested(index)
+                || self.is_written(*index) && needed.contains(&transaction_of(*index))
+                || is_any_blocked && is_blocked(*index)
+        };
+        for index in all.clone().filter(|index| !is_needed(index)).collect::<Vec<_>>() {
+            self.decisions[index].is_unneeded = true;
         }
     }
 

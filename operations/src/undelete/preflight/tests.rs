@@ -242,6 +242,16 @@ fn a_claim_its_owners_and_its_volume_share_a_transaction_or_a_block() {
     ];
     check(PLAIN, &released, &[]);
 
+    // The claim was read for a StatefulSet that is present, but the volume needs it too.
+    let dependency = claim("c", "disk").origin(Origin::Dependency);
+    let for_volume = [
+        (volume("Delete", "Bound", "c"), "Create VolumeReclaim"),
+        (dependency.clone(), "Create"),
+        (stateful_set(), "Present"),
+    ];
+    check(PLAIN, &for_volume, &[stateful_set()]);
+    check(PLAIN, &[(dependency, "-"), (stateful_set(), "Present")], &[stateful_set()]);
+
     for (claims, expected) in [(127, "Create"), (128, "Blocked TransactionTooLarge!")] {
         let claim = |number| {
             object(&format!("persistentvolumeclaims/shop/data-db-{number}"), &format!("c{number}"))
