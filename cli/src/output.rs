@@ -7,12 +7,14 @@
 //! more.
 
 use std::io::{self, Write as _};
+use std::os::fd::AsFd;
 
 use etcdr_repository::StoreWait;
 use etcdr_schemas::escape::{escape, escape_all, escape_lines};
 use etcdr_schemas::report::{Named, Report};
 use etcdr_schemas::secrets::{hide, hide_in_json};
 use etcdr_schemas::{Notice, NoticeLevel};
+use rustix::fs::{FileType, fstat};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -106,6 +108,16 @@ pub(crate) fn exact(text: &str) -> Result<()> {
 /// stdout, for the bytes of a snapshot.
 pub(crate) fn stdout() -> Box<dyn io::Write + Send> {
     Box::new(io::stdout())
+}
+
+pub(crate) fn stdout_is_pipe() -> bool {
+    is_pipe(io::stdout())
+}
+
+/// A socket counts too, because some shells and ssh connect commands with one.
+pub(crate) fn is_pipe(stream: impl AsFd) -> bool {
+    let file_type = fstat(stream).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    matches!(file_type, Ok(FileType::Fifo | FileType::Socket))
 }
 
 fn written(write: impl FnOnce(&mut io::StdoutLock<'_>) -> io::Result<()>) -> Result<()> {

@@ -275,7 +275,7 @@ fn check_complete(plan: &Plan, outcome: Outcome<'_>, stop: &StopFlag) -> Result<
     };
 
     let safe = format!(
-        "{} of {} objects were written, and stay. A write that timed out may have been applied too.",
+        "{} of {} objects were written, and stay. A write that timed out may have applied too.",
         outcome.back.len(),
         plan.lost.len()
     );

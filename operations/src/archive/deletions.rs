@@ -65,7 +65,7 @@ impl MassDeletion {
 }
 
 /// Reads the changes of Kubernetes objects that [`last_mass_deletion`] needs. The result of
-/// [`key_history`](super::key_history()) also works, but lease renewals alone fill it within an hour.
+/// [`key_history`](super::key_history()) also works, but lease renewals soon fill it.
 ///
 /// # Errors
 /// Those of [`key_history`](super::key_history()).

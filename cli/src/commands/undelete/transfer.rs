@@ -3,7 +3,6 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Read, Write as _};
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use etcdr_operations::undelete::{Objects, Plan, group_by_kind};
@@ -12,7 +11,6 @@ use etcdr_repository::{Identities, Recipients};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::{Diagnose as _, ExitCode};
-use rustix::fs::{FileType, fstat};
 
 use super::render;
 use super::source::Request;
@@ -77,7 +75,7 @@ impl TransferFlags {
                 let next = "Pipe it into `etcdr undelete --from -`.";
                 Err(CliError::usage("--to - does not write to a terminal", next).into())
             }
-            (true, encryption) if encryption.is_some() || is_pipe(io::stdout()) => {
+            (true, encryption) if encryption.is_some() || output::stdout_is_pipe() => {
                 Ok(Some(Destination::Stdout(encryption)))
             }
             (false, Some(encryption)) => {
@@ -129,7 +127,7 @@ fn read_stdin(identities: &Identities) -> Result<Objects, CliError> {
     match start.first() {
         None => Err(no_data()),
         // The plain format starts with the program's name, and age's does not.
-        Some(b'e') if is_pipe(io::stdin()) => parse(&mut input, "stdin"),
+        Some(b'e') if output::is_pipe(io::stdin()) => parse(&mut input, "stdin"),
         Some(b'e') => Err(CliError::usage(
             "unencrypted objects are accepted only from a pipe",
             "Delete the file, which may hold Secrets, and pipe the output of --to - directly.",
@@ -206,12 +204,6 @@ impl Destination {
 
 pub(super) fn is_dash(path: &Path) -> bool {
     path == Path::new("-")
-}
-
-/// Some shells and ssh connect commands with sockets.
-fn is_pipe(stream: impl AsFd) -> bool {
-    let file_type = fstat(stream).map(|stat| FileType::from_raw_mode(stat.st_mode));
-    matches!(file_type, Ok(FileType::Fifo | FileType::Socket))
 }
 
 fn passphrase(path: &Path) -> Result<String, CliError> {

@@ -72,7 +72,7 @@ pub(super) async fn run(
     Ok(if has_warnings { ExitCode::Warnings } else { ExitCode::Done })
 }
 
-/// `--receipt -` prints the receipt before the writes and after them. The last complete one applies.
+/// `--receipt -` prints the receipt before and after the writes. The last complete one applies.
 fn read(path: &Path) -> io::Result<UndeleteReport> {
     let input: Box<dyn Read> =
         if is_dash(path) { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };

@@ -1,7 +1,7 @@
 //! Decides which removals belong to one command.
 //!
-//! 1. What is removed while its namespace or definition terminates belongs to that deletion, however
-//!    long it takes.
+//! 1. What is removed while its namespace or definition terminates belongs to that deletion,
+//!    however long it takes.
 //! 2. Other removals in one namespace belong together while they start within a few seconds.
 //! 3. Groups that overlap or follow each other at once are one command across namespaces.
 //!
@@ -17,7 +17,7 @@ use super::removals::Removal;
 const MASS_DELETION_THRESHOLD: usize = 10;
 /// The longest pause between two deletions of a script or controller in one namespace.
 pub(super) const SAME_NAMESPACE_GAP: TimeDelta = TimeDelta::seconds(10);
-/// The longest pause between two requests of one command. By default, client-go sends five a second.
+/// The longest pause between two requests of one command. client-go sends five a second.
 const SAME_COMMAND_GAP: TimeDelta = TimeDelta::seconds(1);
 /// How long after a claim its provisioner may delete the volume.
 const VOLUME_RECLAIM_GAP: TimeDelta = TimeDelta::minutes(5);

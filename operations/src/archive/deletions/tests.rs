@@ -1,5 +1,4 @@
 use chrono::TimeDelta;
-use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_schemas::ClusterName;
 
 use super::*;
@@ -103,8 +102,9 @@ const CASES: &[(&str, &str, usize, &str)] = &[
     ),
     (
         "unrelated deletions around a namespace",
-        "0 delete secrets/a/old; 4.5 delete secrets/b/x; >5 mark namespaces/a; 10 delete secrets/a/s;
-         10 delete secrets/b/y; 20 delete namespaces/a; 21 delete secrets/b/z",
+        "0 delete secrets/a/old; 4.5 delete secrets/b/x; >5 mark namespaces/a;
+         10 delete secrets/a/s; 10 delete secrets/b/y; 20 delete namespaces/a;
+         21 delete secrets/b/z",
         2,
         "-n a",
     ),
@@ -231,7 +231,6 @@ fn without_a_mass_deletion_the_last_deliberate_one_is_found() {
 #[test]
 fn routine_resources_are_matched_with_their_group() {
     assert!(is_routine("/registry/services/endpoints/a/web"));
-    assert!(ObjectKey::parse(b"/registry/example.com/jobs/a/x").is_some());
     assert!(!is_routine("/registry/example.com/jobs/a/x"));
     assert!(!is_routine("/registry/secrets/a/bootstrap-token-x"));
 }

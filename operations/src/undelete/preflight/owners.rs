@@ -77,8 +77,9 @@ fn state(preflight: &Preflight<'_>, subject: Subject<'_>, owner: &Owner) -> Owne
     let keys = subject.root.owner_keys(subject.name.namespace, owner, kinds);
     let found = keys.iter().find_map(|key| Some((key, preflight.future_content(key)?)));
     let api_service = preflight.live_content(&subject.root.api_service(owner));
+    let backends = api_service.map(Content::details);
     let is_aggregated = kind_of(owner, kinds).is_none()
-        && matches!(api_service.map(Content::details), Some(Details::Backends(it)) if !it.is_empty());
+        && matches!(backends, Some(Details::Backends(it)) if !it.is_empty());
 
     match found {
         Some((key, content)) if content.is_opaque => match preflight.write_to(key) {
