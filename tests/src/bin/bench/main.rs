@@ -17,6 +17,7 @@ mod rejoining;
 mod replaying;
 mod requests;
 mod streaming;
+mod undeleting;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -53,6 +54,10 @@ async fn main() -> anyhow::Result<()> {
     if only.as_deref() == Some("requests") {
         let figures = requests::run(&settings).await?;
         return write(&settings, "requests.json", &figures);
+    }
+    if only.as_deref() == Some("undeleting") {
+        let figures = undeleting::run(&settings).await?;
+        return write(&settings, "undeleting.json", &figures);
     }
     let mut streaming = Vec::new();
     if matches!(only.as_deref(), None | Some("streaming")) {

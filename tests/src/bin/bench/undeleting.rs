@@ -1,0 +1,92 @@
+//! `undelete` of a namespace with 2,000 objects, in a cluster of 100,000.
+
+use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use etcdr_node::{Client, ConnectOptions, EtcdBinary};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::{Value, json};
+
+use crate::measure::{Samples, goals, measure};
+use crate::{Keys, Settings, start};
+
+const NAMESPACES: usize = 50;
+const OBJECTS_PER_NAMESPACE: usize = 2000;
+/// The kinds repeat in this order. Each Secret is owned by the Deployment before it.
+const DIRECTORIES: [&str; 5] =
+    ["deployments", "secrets", "services/specs", "configmaps", "serviceaccounts"];
+
+pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
+    let folder = tempfile::tempdir()?;
+    let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
+    let cluster = start(&binary, &folder.path().join("source")).await?;
+    let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
+    let client = Client::connect(&ConnectOptions::new(&endpoint)).await?;
+    fill(&client).await?;
+
+    let keys = Keys::make(settings, folder.path())?;
+    measure(keys.etcdr(settings).args(["snapshot", "save", "--endpoints", &endpoint]))?;
+    let database_bytes = client.status().await?.db_size;
+
+    let mut samples = Samples::new("etcdr undelete -n");
+    delete_namespace(&client).await?;
+    for _ in 0..settings.rounds {
+        let mut command = keys.etcdr(settings);
+        command.env("XDG_STATE_HOME", folder.path());
+        command.args(["undelete", "-n", "team-0", "--yes", "--watch=0s", "--endpoints", &endpoint]);
+        samples.push(measure(&mut command)?);
+
+        let restored = delete_namespace(&client).await?;
+        ensure!(restored == OBJECTS_PER_NAMESPACE as u64, "{restored} objects were restored");
+    }
+
+    samples.print(database_bytes);
+    let figures = [
+        ("undelete seconds", samples.median(), "<= 5"),
+        ("undelete MiB", samples.peak_mib().unwrap_or(f64::NAN), "<= 128"),
+    ];
+    Ok(json!({"samples": samples.json(), "goals": goals(&figures)}))
+}
+
+async fn fill(client: &Client) -> anyhow::Result<()> {
+    const PER_TRANSACTION: usize = 100;
+    let writer = client.writer();
+    let names = (0..NAMESPACES).map(|number| format!("team-{number}"));
+    let namespace = |name: String| {
+        let value = json!({"metadata": {"uid": name}}).to_string();
+        (format!("/registry/namespaces/{name}").into(), value.into())
+    };
+    writer.txn_put(names.chain(["kube-system".to_owned()]).map(namespace), 0).await?;
+
+    let starts = (0..NAMESPACES * OBJECTS_PER_NAMESPACE).step_by(PER_TRANSACTION);
+    let puts = starts.map(|start| writer.txn_put((start..start + PER_TRANSACTION).map(object), 0));
+    stream::iter(puts).buffer_unordered(8).try_collect::<Vec<_>>().await?;
+    Ok(())
+}
+
+fn object(number: usize) -> (Bytes, Bytes) {
+    let directory = DIRECTORIES[number % DIRECTORIES.len()];
+    let mut value = json!({"metadata": {"uid": number.to_string()}, "data": "x".repeat(1000)});
+    if directory == "secrets" {
+        let owner = (number - 1).to_string();
+        value["metadata"]["ownerReferences"] =
+            json!([{"apiVersion": "apps/v1", "kind": "Deployment", "name": owner, "uid": owner}]);
+    } else if directory == "services/specs" {
+        let address = std::net::Ipv4Addr::from_bits(0x0a60_0000 + u32::try_from(number).unwrap());
+        value["spec"] = json!({"clusterIP": address});
+    }
+
+    let key = format!("/registry/{directory}/team-{}/{number}", number / OBJECTS_PER_NAMESPACE);
+    (key.into(), value.to_string().into())
+}
+
+/// Returns the number of objects that were in the namespace.
+async fn delete_namespace(client: &Client) -> anyhow::Result<u64> {
+    let writer = client.writer();
+    let mut count = 0;
+    for directory in DIRECTORIES {
+        let prefix = format!("/registry/{directory}/team-0");
+        count += writer.delete_range(format!("{prefix}/"), format!("{prefix}0")).await?;
+    }
+    writer.delete_range("/registry/namespaces/team-0", "").await?;
+    Ok(count)
+}
