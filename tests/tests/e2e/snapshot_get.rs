@@ -1,5 +1,6 @@
 //! One object is put back into a living cluster, as it was.
 
+mod decode;
 mod diff;
 mod names;
 

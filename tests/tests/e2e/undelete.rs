@@ -1,13 +1,20 @@
 //! `etcdr undelete`: what was deleted comes back as it was, and nothing else is touched. With a
 //! real API server: `tests/kube`.
 
-use etcdr_tests::backup::Backup;
+mod recovery_point;
+mod safety;
+mod transfer;
+
+use etcdr_tests::backup::{Backup, etcdr};
 use etcdr_tests::etcd::{Cluster, Extra};
-use etcdr_tests::process::{command, finish};
+use etcdr_tests::process::{Said, command, finish};
 use etcdr_tests::versions;
 use serde_json::{Value, json};
 
 use crate::one_member_cluster;
+
+/// Writes, and checks the objects at once: there are no controllers to wait for.
+const YES: [&str; 2] = ["--yes", "--watch=0s"];
 
 const SHOP: [&str; 6] = [
     "/registry/namespaces/shop",
@@ -20,7 +27,18 @@ const SHOP: [&str; 6] = [
 
 fn object(name: &str, deleted: bool) -> String {
     let deleted = deleted.then_some("2026-12-24T01:43:40Z");
-    json!({"metadata": {"name": name, "uid": "7", "deletionTimestamp": deleted}}).to_string()
+    let controller = json!({"kind": "ReplicaSet", "name": "web", "uid": "8", "controller": true});
+    let owners = name.contains("/pods/").then_some([controller]);
+    let metadata =
+        json!({"name": name, "uid": "7", "deletionTimestamp": deleted, "ownerReferences": owners});
+    json!({ "metadata": metadata }).to_string()
+}
+
+/// Returns the entry of a report for an object name or a key.
+#[track_caller]
+fn verdict<'r>(report: &'r Value, name: &str) -> &'r Value {
+    let mut objects = report["objects"].as_array().unwrap().iter();
+    objects.find(|object| object["name"] == name).unwrap_or_else(|| panic!("{name}: {report}"))
 }
 
 fn put(cluster: &Cluster, key: &str, value: &str) {
@@ -57,9 +75,10 @@ fn a_namespace_comes_back_as_it_was_before_its_deletion_began() {
     let mut place = Backup::new();
     let cluster = deleted_shop(&mut place);
     let shown = place.run(&["undelete", "latest", "-n", "shop"]).ok();
-    assert!(shown.stdout_text().contains("5 would come back"), "{shown:?}");
+    assert!(shown.stdout_text().contains("5 objects would be restored"), "{shown:?}");
     assert_eq!(value(&cluster, SHOP[0]), "", "nothing was changed");
-    let report = place.json(&["undelete", "latest", "-n", "shop", "--yes"]);
+    let report = place.json(&["undelete", "latest", "-n", "shop", YES[0], YES[1]]);
+    assert_eq!(verdict(&report, "web-1")["verdict"], "skipped");
     // What a deployment makes by itself stays away.
     assert_eq!(
         kinds(&report),
@@ -80,16 +99,20 @@ fn a_namespace_comes_back_as_it_was_before_its_deletion_began() {
 fn single_objects_come_back_and_what_is_there_stays() {
     let mut place = Backup::new();
     let cluster = deleted_shop(&mut place);
-    let undelete = |words: &[&str]| place.run(&[&["undelete", "latest"], words].concat());
+    let undelete = |words: &[&str]| place.run(&[&["undelete", "latest", YES[1]], words].concat());
     // Their namespace is needed, and comes, too.
-    undelete(&["secret/db", "po", "-n", "shop", "--yes"]).ok();
+    undelete(&["secret/db", "po", "-n", "shop", "--yes"]).ends_with(3);
     assert_eq!(value(&cluster, SHOP[5]), object(SHOP[5], false));
+    assert_eq!(value(&cluster, SHOP[4]), "", "the pod's owner is missing");
+    undelete(&["po", "-n", "shop", "--yes", "--force"]).ends_with(2).saying("individually");
+    undelete(&["po/web-1", "-n", "shop", "--yes", "--force"]).ok();
     assert_eq!(value(&cluster, SHOP[4]), object(SHOP[4], false));
     assert_eq!(value(&cluster, SHOP[0]), object(SHOP[0], false));
     assert_eq!(value(&cluster, SHOP[1]), "");
     undelete(&["/registry/configmaps/", "--prefix", "--yes"]).ok();
     assert_eq!(value(&cluster, SHOP[1]), object(SHOP[1], false));
-    undelete(&["secret/db", "-n", "blog", "--yes"]).ok();
+    let kept = undelete(&["secret/db", "-n", "blog", "--yes"]).ends_with(3);
+    assert!(kept.stdout_text().contains("add --replace"), "{kept:?}");
     assert_eq!(value(&cluster, "/registry/secrets/blog/db"), "changed");
     undelete(&["secret/db", "-n", "blog", "--replace", "--yes"]).ok();
     assert_eq!(value(&cluster, "/registry/secrets/blog/db"), object("db", false));
@@ -100,7 +123,7 @@ fn what_could_not_live_there_is_refused() {
     let mut place = Backup::new();
     let cluster = deleted_shop(&mut place);
     put(&cluster, SHOP[0], &object(SHOP[0], true));
-    let undelete = |words: &[&str]| place.run(&[&["undelete", "latest"], words].concat());
+    let undelete = |words: &[&str]| place.run(&[&["undelete", "latest", YES[1]], words].concat());
     undelete(&["-n", "shop", "--yes"]).ends_with(11).saying("still deleting");
     undelete(&["secret/", "-n", "shop"]).ends_with(2);
     undelete(&["secret/db", "/registry/a"]).ends_with(2).saying("mixed");
@@ -111,8 +134,8 @@ fn what_could_not_live_there_is_refused() {
     cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
     place.save();
     cluster.ctl(&["del", "/registry/", "--prefix"]);
-    let said = undelete(&["-n", "shop", "--yes"]).ends_with(3);
-    assert!(said.stdout_text().contains("2 stay away"), "{said:?}");
+    let report = undelete(&["-n", "shop", "--yes", "-o", "json"]).ends_with(3).json();
+    assert_eq!(report["being_deleted"], json!([SHOP[1], SHOP[0]]));
     assert_eq!(value(&cluster, SHOP[0]) + &value(&cluster, SHOP[1]), "");
 }
 
@@ -134,7 +157,7 @@ fn an_encrypted_value_comes_back_only_where_the_api_server_can_open_it() {
     cluster.ctl_with(&["put", key], SEALED_AND_MARKED);
     place.save();
     cluster.ctl(&["del", key]);
-    let words = ["undelete", "latest", "secret/sealed", "--yes"];
+    let words = ["undelete", "latest", "secret/sealed", YES[0], YES[1]];
     place.run(&words).ends_with(12).saying("aescbc:v1 old");
     let with = |config: String| {
         let file = place.path("encryption.yaml");
@@ -167,7 +190,8 @@ fn objects_travel_encrypted_to_a_machine_without_the_identity() {
     to(&["--to", &one]).ends_with(2).saying("always encrypted");
     to(&["secret/db", "--to", &one, "--passphrase-file", &right]).ok();
     to(&["--to", &two, "--recipient", &node.recipient()]).ok();
-    let from = |words: &[&str]| node.run(&[&["undelete", "--yes", "--from"], words].concat());
+    let from =
+        |words: &[&str]| node.run(&[&["undelete", YES[0], YES[1], "--from"], words].concat());
     from(&[&one]).ends_with(12);
     from(&[&one, "--passphrase-file", &wrong]).ends_with(12);
     let bytes = std::fs::read(&two).unwrap();
@@ -177,7 +201,7 @@ fn objects_travel_encrypted_to_a_machine_without_the_identity() {
     assert_eq!(value(&cluster, SHOP[0]), "");
     from(&[&one, "--passphrase-file", &right]).ok();
     assert_eq!(value(&cluster, SHOP[5]), object(SHOP[5], false));
-    assert_eq!(node.json(&["undelete", "--from", &two, "--yes"])["back"], 3);
+    assert_eq!(node.json(&["undelete", "--from", &two, YES[0], YES[1]])["back"], 3);
     assert_eq!(value(&cluster, SHOP[3]), object(SHOP[3], false));
 }
 
@@ -186,6 +210,12 @@ fn bash(cluster: &Cluster, script: &str) {
     let mut bash = command("bash");
     let script = format!("PATH={}:$PATH\n{script}", versions::newest().dir.display());
     finish(bash.args(["-ec", &script]).env("ETCDCTL_ENDPOINTS", cluster.endpoint()), &[]).ok();
+}
+
+/// Runs a printed command in bash, in another directory and without the test's environment.
+fn run_as_printed(printed: &Value) -> Said {
+    let script = format!("etcdr() {{ \"$0\" \"$@\"; }}; {}", printed.as_str().unwrap());
+    finish(command("bash").args(["-ec", &script]).arg(etcdr()).current_dir("/"), &[])
 }
 
 #[test]
@@ -205,7 +235,7 @@ fn after_a_refusal_the_receipt_says_what_is_back_and_its_commands_take_it_back()
     put(&small, "/changed", "two\nlines");
     let (words, revision) =
         (["undelete", "latest", "/", "--prefix", "--yes", "--replace"], small.revision());
-    let said = place.run(&words).ends_with(1).saying("did not take /big").saying("4 of 5 are back");
+    let said = place.run(&words).ends_with(1).saying("cannot write /big").saying("4 of 5");
     assert!(!said.stdout.contains(&0x1b), "{said:?}");
     assert_eq!(small.revision(), revision + 4, "each key has a revision of its own");
     let file = said.stdout_text().split_whitespace().last().unwrap().to_owned();
@@ -216,7 +246,9 @@ fn after_a_refusal_the_receipt_says_what_is_back_and_its_commands_take_it_back()
     place.watch(&large);
     assert_eq!(place.json(&words)["back"], 1);
     for undo in receipt["undo_commands"].as_array().unwrap() {
-        bash(&large, undo.as_str().unwrap());
+        // The restarted member listens on another port.
+        let printed = receipt["target"]["endpoint"].as_str().unwrap();
+        run_as_printed(&undo.as_str().unwrap().replace(printed, large.endpoint()).into()).ok();
     }
     let left = large.ctl(&["get", "/", "--prefix", "--keys-only"]);
     assert_eq!(left.split_whitespace().collect::<Vec<_>>(), ["/big", "/changed"]);

@@ -39,7 +39,7 @@ fn objects_are_named_as_for_kubectl_and_these_names_are_completed() {
     get("/registry/services/shop/web").ends_with(1).saying("nearest: /registry/services/specs/");
     // A custom object brings its definition.
     cluster.ctl(&["del", "/registry/", "--prefix"]);
-    assert_eq!(run("undelete latest ms -A --yes -o json").ok().json()["back"], 3);
+    assert_eq!(run("undelete latest ms -A --yes --watch=0s -o json").ok().json()["back"], 3);
     assert_eq!(cluster.ctl(&["get", definition, "--print-value-only"]).trim(), spec);
     completes(&place, &id);
 }

@@ -1,0 +1,35 @@
+//! `snapshot get --decode`. `tests/kube/undelete-remote` passes its output to kubectl.
+
+use etcdr_tests::backup::Backup;
+
+use crate::one_member_cluster;
+
+#[test]
+fn decodable_objects_are_printed_as_yaml_and_others_point_to_open() {
+    let mut place = Backup::new();
+    let cluster = one_member_cluster(&mut place);
+    let values: [(&str, &[u8]); 3] = [
+        (
+            "configmaps",
+            b"k8s\0\x0a\x0f\x0a\x02v1\x12\x09ConfigMap\x12\x09\x12\x07\x0a\x01k\x12\x02no",
+        ),
+        ("pods", b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\x12\0"),
+        ("secrets", b"k8s:enc:aescbc:v1:key1:0123456789abcdef0123456789abcdef"),
+    ];
+    for (kind, value) in values {
+        cluster.ctl_with(&["put", &format!("/registry/{kind}/shop/a")], value);
+    }
+    place.save();
+
+    let decode = |what| place.run(&["snapshot", "get", "latest", what, "-n", "shop", "--decode"]);
+    let yaml = decode("cm/a").ok().stdout_text();
+    let mut lines: Vec<_> = yaml.lines().collect();
+    lines.sort_unstable();
+    let expected =
+        "  k: \"no\"|  name: a|  namespace: shop|apiVersion: v1|data:|kind: ConfigMap|metadata:";
+    assert_eq!(lines.join("|"), expected);
+
+    decode("pod/a").ends_with(2).saying("etcdr open");
+    decode("secret/a").ends_with(12).saying("--encryption-config");
+    assert_eq!(decode("cm,pods").ends_with(3).saying("pods/shop/a").stdout_text(), yaml);
+}

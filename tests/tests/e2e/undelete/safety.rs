@@ -1,0 +1,226 @@
+//! The preflight against a live etcd, the watch after the writes, and the receipt. The rules have
+//! unit tests, and `tests/kube/undelete-safety` runs them against real controllers.
+
+use std::fs;
+
+use etcdr_tests::backup::{Backup, assert_valid};
+use etcdr_tests::etcd::Cluster;
+use etcdr_tests::fleet::until;
+use etcdr_tests::versions;
+use serde_json::{Value, json};
+
+use super::{YES, put, run_as_printed, value, verdict};
+use crate::one_member_cluster;
+
+/// Stores an object whose UID is its path, unless `fields` has another.
+pub(super) fn put_object(cluster: &Cluster, path: &str, mut fields: Value) {
+    if fields["metadata"]["uid"].is_null() {
+        fields["metadata"]["uid"] = path.into();
+    }
+    put(cluster, &format!("/registry/{path}"), &fields.to_string());
+}
+
+fn owned_by(api_version: &str, kind: &str, path: &str) -> Value {
+    let name = path.rsplit('/').next();
+    let owner = json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": path});
+    json!({"metadata": {"ownerReferences": [owner]}})
+}
+
+fn definition(version: &str) -> Value {
+    let names = json!({"plural": "mice", "kind": "Mouse"});
+    json!({"spec": {"group": "a.io", "names": names, "versions": [{"name": version}]}})
+}
+
+fn mod_revision(cluster: &Cluster, path: &str) -> Value {
+    cluster.ask(&["get", &format!("/registry/{path}")])["kvs"][0]["mod_revision"].clone()
+}
+
+const CRD: &str = "apiextensions.k8s.io/customresourcedefinitions/mice.a.io";
+
+#[test]
+fn harmful_writes_are_blocked_and_the_rest_is_restored() {
+    let mut place = Backup::new();
+    let cluster = one_member_cluster(&mut place);
+    let address = json!({"spec": {"clusterIP": "10.96.0.5"}});
+    let mut claim = owned_by("apps/v1", "StatefulSet", "statefulsets/shop/db");
+    claim["spec"] = json!({"volumeName": "disk"});
+    let holder =
+        json!({"namespace": "shop", "name": "data", "uid": "persistentvolumeclaims/shop/data"});
+    let volume = json!({"status": {"phase": "Bound"},
+        "spec": {"claimRef": holder, "persistentVolumeReclaimPolicy": "Delete"}});
+
+    // The path, the fields, and the verdict.
+    let objects = [
+        ("services/specs/shop/web", address.clone(), "blocked"),
+        ("a.io/mice/shop/old", json!({"apiVersion": "a.io/v1"}), "blocked"),
+        ("configmaps/shop/orphan", owned_by("v1", "Secret", "secrets/shop/gone"), "blocked"),
+        ("configmaps/shop/kept", owned_by("a.io/v2", "Mouse", "a.io/mice/shop/new"), "create"),
+        ("deployments/shop/recreated", json!({}), "blocked"),
+        ("jobs/shop/running", json!({}), "blocked"),
+        ("masterleases/10.0.0.1", json!({}), "skipped"),
+        ("services/endpoints/shop/external", json!({}), "create"),
+        ("statefulsets/shop/db", json!({}), "create"),
+        ("persistentvolumeclaims/shop/data", claim, "create"),
+        ("persistentvolumes/disk", volume, "create"),
+    ];
+    put_object(&cluster, CRD, definition("v1"));
+    objects.iter().for_each(|(path, fields, _)| put_object(&cluster, path, fields.clone()));
+    place.save();
+
+    cluster.ctl(&["del", "/registry/", "--prefix"]);
+    let mut current = definition("v2");
+    current["status"] = json!({"storedVersions": ["v2"]});
+    put_object(&cluster, CRD, current);
+    put_object(&cluster, "a.io/mice/shop/new", json!({}));
+    put_object(&cluster, "services/specs/blog/stand-in", address);
+    put_object(&cluster, "deployments/shop/recreated", json!({"metadata": {"uid": "new"}}));
+    put_object(&cluster, "replicasets/shop/r", owned_by("apps/v1", "Deployment", "new"));
+
+    let words = ["undelete", "latest", "/registry/", "--prefix", "--replace", "-o", "json"];
+    let before = cluster.revision();
+    let report = place.run(&[&words[..], &YES].concat()).ends_with(3).json();
+    assert_valid(&report);
+    for (path, _, expected) in objects {
+        let name = path.rsplit('/').next().unwrap();
+        assert_eq!(verdict(&report, name)["verdict"], expected, "{path}: {report}");
+        let is_written = mod_revision(&cluster, path).as_i64() > Some(before);
+        assert_eq!(is_written, expected == "create", "{path}");
+    }
+
+    let together = mod_revision(&cluster, "persistentvolumes/disk");
+    assert_eq!(mod_revision(&cluster, "persistentvolumeclaims/shop/data"), together);
+    assert_eq!(mod_revision(&cluster, "statefulsets/shop/db"), together);
+    let first_undo = report["undo_commands"][0].as_str().unwrap();
+    assert!(first_undo.contains("patch persistentvolumes disk"), "{first_undo}");
+}
+
+#[test]
+fn objects_that_do_not_persist_and_missing_names_are_reported() {
+    let mut place = Backup::new();
+    let cluster = one_member_cluster(&mut place);
+    let path = |name| format!("configmaps/shop/{name}");
+    for name in ["stays", "deleted", "recreated", "marked"] {
+        put_object(&cluster, &path(name), json!({}));
+    }
+    place.save();
+    cluster.ctl(&["del", "/registry/", "--prefix"]);
+
+    let restored = cluster.revision() + 4;
+    let words = ["undelete", "latest", "cm", "-n", "shop", "--yes", "--watch=5s", "--receipt=r"];
+    let mut running = place.spawn(&words);
+    until("the writes", || cluster.revision() == restored, String::new);
+    let marked = json!({"metadata": {"deletionTimestamp": "t"}});
+    let script = format!(
+        "\ndel /registry/{}\ndel /registry/{}\nput /registry/{} {:?}\n\n\n",
+        path("deleted"),
+        path("recreated"),
+        path("marked"),
+        marked.to_string()
+    );
+    cluster.ctl_with(&["txn"], script.as_bytes());
+    put_object(&cluster, &path("recreated"), json!({}));
+
+    assert_eq!(running.wait(), 3, "{}", running.log());
+    let receipt: Value = serde_json::from_slice(&fs::read(place.path("r")).unwrap()).unwrap();
+    assert_eq!(receipt["back"], 1, "{receipt}");
+    assert_eq!(verdict(&receipt, "stays")["result"], "confirmed");
+    for name in ["deleted", "recreated", "marked"] {
+        assert_eq!(verdict(&receipt, name)["result"], "deleted_again", "{name}");
+    }
+
+    let words = ["undelete", "latest", "cm/deleted", "cm/typo", "-n", "shop", "-o", "json"];
+    let report = place.run(&[&words[..], &YES].concat()).ends_with(3).json();
+    assert_eq!((&report["back"], &report["not_found"]), (&json!(1), &json!(["cm/typo -n shop"])));
+}
+
+#[test]
+fn the_target_is_compared_with_the_source() {
+    let mut place = Backup::new();
+    let source = one_member_cluster(&mut place);
+    put(&source, "/a", "1");
+    put(&source, "/b", "2");
+    place.save();
+    source.ctl(&["del", "/b"]);
+    let other = Cluster::new(versions::newest(), 1, &place.dir().join("other"));
+
+    let preview = |cluster: &Cluster, code, relation: &str| {
+        let words = ["undelete", "latest", "/b", "-o", "json", "--endpoints", cluster.endpoint()];
+        let target = place.run(&words).ends_with(code).json()["target"].clone();
+        assert_eq!(target["endpoint"], cluster.endpoint());
+        assert_eq!(target["relation"], relation);
+    };
+    preview(&source, 0, "source");
+    preview(&other, 3, "other");
+    // A restore has the same keys at the same revisions.
+    put(&other, "/a", "1");
+    preview(&other, 0, "same_data");
+
+    let report = place.json(&["undelete", "latest", "/b", "--yes"]);
+    let receipt = report["receipt"].as_str().unwrap();
+    let words = ["undelete", "--undo", receipt, "--yes", "--endpoints", other.endpoint()];
+    place.run(&words).ends_with(2).saying("is for etcd cluster");
+}
+
+#[test]
+fn the_undo_restores_any_value_and_names_what_it_cannot() {
+    let mut place = Backup::new();
+    let cluster = one_member_cluster(&mut place);
+    let keys = ["/binary", "/changed", "/empty", "/leased"];
+    keys.iter().for_each(|key| put(&cluster, key, "old-secret"));
+    place.save();
+
+    let lease = format!("{:x}", cluster.ask(&["lease", "grant", "600"])["ID"].as_i64().unwrap());
+    cluster.ctl_with(&["put", "/binary"], b"\0\xff\n\n");
+    put(&cluster, "/changed", "new-secret");
+    put(&cluster, "/empty", "");
+    cluster.ctl(&["put", "/leased", "new-secret", "--lease", &lease]);
+    let state = |key| {
+        let stored = cluster.ask(&["get", key])["kvs"][0].clone();
+        (stored["value"].clone(), stored["lease"].clone())
+    };
+    let before = keys.map(state);
+
+    let words = ["undelete", "latest", "/", "--prefix", "--replace", "--yes"];
+    let revision = cluster.revision();
+    place.run(&[&words[..], &["--receipt", "keys/identity.txt/r"]].concat()).ends_with(1);
+    place.run(&[&words[..], &["--receipt", "keys/identity.txt"]].concat()).ends_with(1);
+    assert_eq!(cluster.revision(), revision, "nothing is written without a receipt");
+
+    let report = place.json(&words);
+    let receipt = fs::read_to_string(report["receipt"].as_str().unwrap()).unwrap();
+    assert!(!receipt.contains("-secret") && !receipt.contains("LXNlY3JldA"), "{receipt}");
+    put(&cluster, "/changed", "newer");
+    run_as_printed(&report["undo_commands"][0]).ends_with(3);
+    assert_eq!(value(&cluster, "/changed"), "newer");
+    for index in [0, 2, 3] {
+        assert_eq!(state(keys[index]), before[index], "{}", keys[index]);
+    }
+
+    let report = place.json(&words);
+    put(&cluster, "/later", "1");
+    cluster.ctl(&["compact", &cluster.revision().to_string()]);
+    let undone = run_as_printed(&report["undo_commands"][0]).ends_with(3).stdout_text();
+    assert!(undone.contains("0 of 0 objects reverted, 4 blocked"), "{undone}");
+    assert_eq!(value(&cluster, "/binary"), "old-secret");
+}
+
+#[test]
+fn a_killed_run_can_be_undone() {
+    let mut place = Backup::new();
+    let cluster = one_member_cluster(&mut place);
+    put_object(&cluster, "configmaps/shop/a", json!({"data": "old"}));
+    place.save();
+    put_object(&cluster, "configmaps/shop/a", json!({"data": "new"}));
+    let key = "/registry/configmaps/shop/a";
+
+    // The watch keeps the process from storing its results.
+    let mut running =
+        place.spawn(&["undelete", key, "--replace", "--yes", "--watch=10m", "--receipt=r"]);
+    until("the write", || value(&cluster, key).contains("old"), String::new);
+    running.kill();
+
+    let receipt: Value = serde_json::from_slice(&fs::read(place.path("r")).unwrap()).unwrap();
+    assert_eq!(receipt["in_progress"], true);
+    run_as_printed(&receipt["undo_commands"][0]).ok();
+    assert!(value(&cluster, key).contains("new"));
+}
