@@ -457,6 +457,7 @@ fn an_object_is_written_after_everything_that_it_needs() {
     ];
     let (decisions, stages) = run(PLAIN, &backup, &[]);
     assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
-    assert_eq!(stages, [0, 1, 2, 4, 4, 4, 5, 1, 0]);
+    // The namespace moves to the stage of its `default` account, and its contents follow.
+    assert_eq!(stages, [1, 2, 3, 4, 4, 4, 5, 2, 1]);
     assert_eq!(decisions[8].transaction, decisions[0].transaction);
 }
