@@ -1,7 +1,7 @@
 //! Builds the report of a plan. With the undo instructions it is the receipt, which has no values.
 //!
 //! Created Kubernetes objects are deleted with kubectl, so that finalizers and allocators run.
-//! `etcdr undelete --undo` reverts every other write.
+//! `undelete --undo` reverts every other write.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ const MAX_NAMES_PER_COMMAND: usize = 200;
 pub struct UndoTools {
     /// `kubectl`, with any flags that select the target.
     pub kubectl: String,
-    /// The whole `etcdr undelete --undo` command for this receipt.
+    /// The whole `undelete --undo` command for this receipt.
     pub undo: String,
 }
 

@@ -100,7 +100,7 @@ pub struct UndeleteReport {
     /// What these commands cannot restore, and what else they delete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub undo_limits: Vec<String>,
-    /// The writes that `etcdr undelete --undo` reverts.
+    /// The writes that `undelete --undo` reverts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub undo_entries: Vec<UndoEntry>,
     /// The etcd cluster that was compared and written.

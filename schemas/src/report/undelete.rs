@@ -175,7 +175,7 @@ pub enum ReasonCode {
     UndoIncomplete,
 }
 
-/// One write that `etcdr undelete --undo` can revert. It contains no value.
+/// One write that `undelete --undo` can revert. It contains no value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UndoEntry {
     /// The etcd key, in base64.

@@ -1,4 +1,4 @@
-//! `etcdr undelete --undo`: reverts the writes in a receipt.
+//! `undelete --undo`: reverts the writes in a receipt.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
