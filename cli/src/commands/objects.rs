@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use etcdr_operations::get::{EncryptionConfig, Found};
+use etcdr_operations::kubeadm::Host;
 use etcdr_operations::resolve::Keys;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::report::UnreadRevisions;
@@ -15,7 +16,7 @@ use crate::resolve::{self, Lookup, MomentFlags};
 use crate::{name_cache, output, scratch};
 
 /// Keys of etcd, or objects of Kubernetes.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[group(skip)]
 pub(super) struct ObjectFlags {
     /// A key of etcd, or KIND or KIND/NAME as for kubectl [default: all of the namespace]
@@ -27,15 +28,24 @@ pub(super) struct ObjectFlags {
     namespace: Option<String>,
 
     /// Objects of every namespace
-    #[arg(long, short = 'A', requires = "objects", conflicts_with_all = ["namespace", "prefix"])]
+    #[arg(long, short = 'A', conflicts_with_all = ["namespace", "prefix"])]
     all_namespaces: bool,
 
     /// All keys that begin so
-    #[arg(long, requires = "objects")]
+    #[arg(long)]
     prefix: bool,
 }
 
 impl ObjectFlags {
+    pub(super) fn words(&self) -> &[String] {
+        &self.objects
+    }
+
+    /// Returns these flags with one more key or object in front.
+    pub(super) fn with_first(&self, word: &str) -> Self {
+        Self { objects: [&[word.to_owned()], self.words()].concat(), ..self.clone() }
+    }
+
     /// What was typed. Without a namespace, a word that does not begin with / may be a key as well
     /// as an object.
     pub(super) fn selector(&self) -> Result<Selector, CliError> {
@@ -131,6 +141,15 @@ pub(super) fn nearest(found: &Found) -> String {
         [] => String::new(),
         names => format!("; nearest: {}", names.join(", ")),
     }
+}
+
+/// Reads the file of `--encryption-config`, or else the one that this host's API server uses.
+pub(super) fn encryption_config_or_of_host(
+    path: Option<&Path>,
+    host: Option<&Host>,
+) -> Result<EncryptionConfig, CliError> {
+    let of_host = host.and_then(Host::encryption_config_on_host).filter(|path| path.exists());
+    encryption_config(path.or(of_host.as_deref()))
 }
 
 /// Reads the file of `--encryption-config`.

@@ -18,6 +18,7 @@ mod replaying;
 mod requests;
 mod salvaging;
 mod streaming;
+mod undeleting;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -59,6 +60,10 @@ async fn main() -> anyhow::Result<()> {
         let megabytes = std::env::var("ETCDR_BENCH_SALVAGE_MB").unwrap_or("1400".to_owned());
         let figures = salvaging::run(&settings, megabytes.parse()?).await?;
         return write(&settings, "salvaging.json", &figures);
+    }
+    if only.as_deref() == Some("undeleting") {
+        let figures = undeleting::run(&settings).await?;
+        return write(&settings, "undeleting.json", &figures);
     }
     let mut streaming = Vec::new();
     if matches!(only.as_deref(), None | Some("streaming")) {
