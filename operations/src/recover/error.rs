@@ -107,7 +107,16 @@ impl Diagnose for RecoverError {
                 UNCHANGED,
                 "Move the copy out of the manifests directory, then run the command again.".into(),
             ),
-            Self::NoSource | Self::NoDatabase(_) => (NotCovered, UNCHANGED, list_sources()),
+            Self::NoSource => (
+                NotCovered,
+                UNCHANGED,
+                message![
+                    "Check --repository, or name a copy with --from DIR. ",
+                    Subcommand::Inspect.args(["DIR"]),
+                    " shows what a corrupt data directory still yields."
+                ],
+            ),
+            Self::NoDatabase(_) => (NotCovered, UNCHANGED, list_sources()),
             Self::CorruptSource { .. } => (Damaged, UNCHANGED, list_sources()),
             Self::CannotJoin { .. } => (
                 Failed,

@@ -33,6 +33,9 @@ pub(super) async fn preflight(
     facts: &Facts,
     task: &mut Task,
 ) -> Result<(), Error> {
+    if matches!(task, Task::Restore(sources) if sources.is_empty()) {
+        return Err(RecoverError::NoSource.into());
+    }
     let Some(host) = &facts.host else { return Ok(()) };
     if matches!(task, Task::Restore(_) | Task::Join(..) | Task::Continue(_) | Task::Stop)
         && let Some(copy) = facts.health.duplicate_manifests.first()

@@ -78,3 +78,16 @@ fn a_new_k3s_server_must_get_the_saved_token() {
         assert!(host.place.dir().join("etcd-restore.db").exists());
     });
 }
+
+#[test]
+fn without_any_source_no_restore_is_suggested() {
+    isolated(|| {
+        let mut host = Host::new();
+        host.place.unset("ETCDR_REPOSITORY");
+        host.power_off();
+        fs::remove_file(host.manifest()).unwrap();
+
+        let report = host.report(&["--data-dir", &host.place.path("none")], 3);
+        assert_eq!(report["instructions"], serde_json::json!([]));
+    });
+}
