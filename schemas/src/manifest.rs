@@ -12,7 +12,7 @@ use crate::claim::Trigger;
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, ClusterName, MemberId, RaftIndex, SnapshotId, Term};
 use crate::revision::Revision;
-use crate::{Notice, NoticeKind};
+use crate::{Message, Notice, NoticeKind, Subcommand, message};
 
 /// The manifest format that this version writes and the only one that it reads.
 pub const FORMAT: u32 = 1;
@@ -185,6 +185,14 @@ pub struct FilesArchive {
     pub size: u64,
     /// SHA-256 of the stored object.
     pub sha256: Sha256Digest,
+    /// The host that the files are from: the name of the agent, or else the host name. Absent in
+    /// manifests of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// Changes whenever one of the files does. It is computed from paths, inode numbers and change
+    /// times, never from contents or sizes. Absent in manifests of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<Sha256Digest>,
 }
 
 /// How an image is packed: compressed, then encrypted.
@@ -266,6 +274,40 @@ pub struct Alarm {
     pub member_id: MemberId,
     /// `NOSPACE`, `CORRUPT`, or a number for one that we do not know.
     pub kind: String,
+}
+
+impl Alarm {
+    /// Returns whether a database has reached its quota, so that the cluster refuses writes.
+    #[must_use]
+    pub fn is_no_space(&self) -> bool {
+        self.kind == "NOSPACE"
+    }
+
+    /// Returns what to do about the alarm.
+    #[must_use]
+    pub fn advice(&self) -> Message {
+        if self.is_no_space() {
+            let reclaim = Subcommand::Recover.args(["--reclaim-space"]);
+            message!["Run ", reclaim, " on an etcd host to compact, defragment and disarm it."]
+        } else {
+            message![
+                "Run ",
+                Subcommand::Recover,
+                " on that member's host to replace its data. Do not disarm the alarm first."
+            ]
+        }
+    }
+
+    /// Returns the alarm as a warning, with its effect and advice if etcd refuses writes.
+    #[must_use]
+    pub fn notice(&self) -> Notice {
+        let raised = format!("member {} has alarm {}", self.member_id, self.kind);
+        NoticeKind::EtcdAlarm.with(if self.is_no_space() {
+            message![raised, ", so etcd is refusing writes. "].then(self.advice())
+        } else {
+            raised.into()
+        })
+    }
 }
 
 /// A manifest that cannot be used.
