@@ -6,7 +6,7 @@ help:
 	@echo "make test           unit tests, and every command end to end on one etcd version"
 	@echo "make test-all       also other etcd versions, slow tests, packaging and Kubernetes"
 	@echo "make test-extended  only what test-all adds to test"
-	@echo "make test-kube      every scenario on a real Kubernetes node"
+	@echo "make test-kube      every scenario on real Kubernetes hosts"
 	@echo "make bench          speed and memory, side by side with the official tools"
 	@echo "make lint           formatting and lints, as CI runs them"
 	@echo "make dist           packages, archive and container image of a release, in dist/"
