@@ -61,6 +61,23 @@ stopped() { ! ps -eo comm= | grep -qxE "$1"; }
 api_answers() { kubectl get --raw /readyz; }
 has_snapshots() { ls /var/backups/etcd/prod/manifests/*.json; }
 status_says() { (etcdr status || true) | tee status.txt | grep -F "$1" >/dev/null; }
+# Prints a Python expression over `report`, the JSON in a file: from_json FILE EXPRESSION
+from_json() { python3 -c "import json, sys; report = json.load(sys.stdin); print($2)" <"$1"; }
+# Runs `etcdr recover` without --yes into report.json: is_diagnosed SITUATION FLAG…
+is_diagnosed() {
+    etcdr recover "${@:2}" --warnings-ok -o json | tee report.json &&
+        [ "$(from_json report.json 'report["situation"]')" = "$1" ]
+}
+# Prints the command in report.json, and fails unless there is exactly one.
+printed_command() {
+    from_json report.json '(lambda only: only)(*[c for i in report["instructions"] for c in i["commands"]])'
+}
+# Runs a command line of `etcdr recover --yes`, which must report a running control plane.
+recover_with() {
+    eval "$* --warnings-ok -o json" >recovered.json 2>recover.txt || fail "$(cat recover.txt recovered.json)"
+    sed -n '/ s  /,$s/^/    | /p' recover.txt
+    [ "$(from_json recovered.json 'report["running"]')" = True ] || fail "$(cat recovered.json)"
+}
 shown_by_describe() {
     kubectl -n kube-system describe pod -l app.kubernetes.io/name=etcdr | tee described.txt
     grep -qF "$1" described.txt
