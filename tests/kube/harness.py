@@ -16,6 +16,7 @@ import subprocess
 import threading
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -295,20 +296,24 @@ def diagnose(host, situation, flags=""):
     """Runs `etcdr recover` without --yes, checks the situation, and returns the report."""
     manifests = host.manifests()
     deadline = time.monotonic() + 120
-    report = host.etcdr(f"recover {flags}")
-    # Right after a failure, the archive's last write is still recent.
-    while report["situation"] == "archive_advancing" and time.monotonic() < deadline:
+    while True:
+        # Both formats are requested at once, because each run waits for unreachable peers.
+        with ThreadPoolExecutor() as pool:
+            pending_table = pool.submit(host.run, f"etcdr recover {flags} 2>&1", SUCCESS)
+            report, table = host.etcdr(f"recover {flags}"), pending_table.result()
+        # Right after a failure, the archive's last write is still recent.
+        if report["situation"] != "archive_advancing" or time.monotonic() > deadline:
+            break
         log(f"{host}: archive_advancing")
-        time.sleep(5)
-        report = host.etcdr(f"recover {flags}")
 
-    table = host.run(f"etcdr recover {flags} 2>&1", SUCCESS)
     log(f"{host}$ etcdr recover {flags}\n" + re.sub(r"(?m)^", " " * 11 + "| ", table.rstrip()))
     situations = [situation] if isinstance(situation, str) else situation
     check(report["situation"] in situations, f"{host}: {report['situation']}, not {situation}")
     for instruction in report["instructions"]:
         for command in instruction["commands"]:
-            check(command in table, f"the table output lacks the command: {command}")
+            # The revision of a serving cluster advances between the two runs.
+            pattern = re.sub(r"(?<=revision\\ )\d+", r"\\d+", re.escape(command))
+            check(re.search(pattern, table), f"the table output lacks the command: {command}")
     check(not report["steps"] and host.manifests() == manifests, "a diagnosis changed the host")
     return report
 
