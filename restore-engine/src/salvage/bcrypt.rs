@@ -41,7 +41,7 @@ mod tests {
     fn known_passwords_have_their_published_hashes() {
         let salt = BASE64.decode("CCCCCCCCCCCCCCCCCCCCC.").unwrap().try_into().unwrap();
         for (password, expected) in [
-            ("U*U", "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyoeW"),
+            ("U*U", "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW"),
             ("", "$2a$05$CCCCCCCCCCCCCCCCCCCCC.7uG0VCzI2bS7j6ymqJi9CdcdxiRTWNy"),
         ] {
             assert_eq!(hash(password.as_bytes(), &salt, 5), expected);
