@@ -259,6 +259,21 @@ impl Error {
     pub const fn is_about_identity(&self) -> bool {
         matches!(self, Self::Unauthenticated { .. } | Self::Denied { .. })
     }
+
+    /// Returns whether a write that failed with this error certainly changed nothing.
+    ///
+    /// A write may have been applied despite a timeout or a lost connection, and despite "database
+    /// space exceeded": etcd applies the write that crosses its quota before it reports the error.
+    #[must_use]
+    pub fn is_rejection(&self) -> bool {
+        match self {
+            Self::Rpc { code: Code::InvalidArgument, .. } => true,
+            Self::Rpc { code: Code::ResourceExhausted, message, .. } => {
+                message.contains("message larger than max")
+            }
+            _ => self.is_about_identity(),
+        }
+    }
 }
 
 /// What is safe, in the words that several errors share.
@@ -461,4 +476,36 @@ fn permanent(next: impl Into<Message>) -> Diagnosis {
 
 fn transient(next: impl Into<Message>) -> Diagnosis {
     Diagnosis::transient(ExitCode::Failed, ONLY_READ, next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_write_that_cannot_have_been_applied_is_a_rejection() {
+        let (endpoint, call) = (String::new, "Txn");
+        let rpc = |code, message: &str| Error::Rpc {
+            endpoint: endpoint(),
+            call,
+            code,
+            message: message.to_owned(),
+        };
+        let (user, message) = (String::new(), String::new);
+        for (error, is_rejection) in [
+            (rpc(Code::InvalidArgument, "etcdserver: request is too large"), true),
+            (
+                rpc(Code::ResourceExhausted, "grpc: received message larger than max (9 vs. 8)"),
+                true,
+            ),
+            (Error::Denied { endpoint: endpoint(), call, user, message: message() }, true),
+            (rpc(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"), false),
+            (rpc(Code::Unknown, "context deadline exceeded"), false),
+            (Error::Unavailable { endpoint: endpoint(), call, message: message() }, false),
+            (Error::Timeout { endpoint: endpoint(), call, after: Duration::ZERO }, false),
+            (Error::Lost { endpoint: endpoint(), call, reason: message() }, false),
+        ] {
+            assert_eq!(error.is_rejection(), is_rejection, "{error}");
+        }
+    }
 }

@@ -22,7 +22,8 @@ pub struct Outcome<'p> {
     pub overtaken: usize,
     /// The first key that etcd rejected, and the error.
     pub refused: Option<(String, Error)>,
-    /// The state of each attempted write, by its position in the verdicts.
+    /// The state of each attempted write, by its position in the verdicts. A write that etcd
+    /// rejected has none, so that an undo leaves its key alone.
     pub(super) states: HashMap<usize, WriteState>,
 }
 
@@ -104,8 +105,9 @@ impl<'p> Outcome<'p> {
             }
             Err(error) => {
                 let key = writes.first().map(|write| key_text(&write.object.key));
+                let uncertain = if error.is_rejection() { &[] } else { writes };
                 self.refused.get_or_insert((key.unwrap_or_default(), error));
-                for write in writes {
+                for write in uncertain {
                     let result = WriteResult::NotWritten;
                     let state = WriteState { result, revision: None, reason: None };
                     self.states.insert(write.position, state);
