@@ -112,8 +112,7 @@ fn is_replaced(facts: &Facts) -> bool {
 
 /// Returns whether this member could rejoin its cluster on the data that it has.
 fn has_usable_data(facts: &Facts) -> bool {
-    let is_empty_cluster = facts.own.serving().is_some() && facts.own_serving().is_none();
-    facts.local_revision().is_some() && !is_empty_cluster
+    facts.local_revision().is_some() && !facts.serves_wrong_data()
 }
 
 fn host_problem(facts: &Facts) -> Option<Situation> {
@@ -185,8 +184,7 @@ pub(super) fn newer_peer(facts: &Facts) -> Option<(&Peer, &MemberStatus)> {
 }
 
 fn diagnose_outage(facts: &Facts) -> Situation {
-    let states = || facts.peers.iter().map(|peer| &peer.state).chain([&facts.own]);
-    let serving = || states().filter_map(MemberState::serving);
+    let serving = || facts.states().filter_map(MemberState::serving);
     let is_this_cluster = |status: &MemberStatus| {
         status.cluster_uid.is_some() && status.cluster_uid.as_deref() == facts.cluster_uid()
     };
@@ -197,7 +195,7 @@ fn diagnose_outage(facts: &Facts) -> Situation {
         Situation::OtherCluster
     } else if serving().any(is_this_cluster) {
         Situation::Behind
-    } else if states().any(|state| matches!(state, MemberState::Unqueryable(_))) {
+    } else if facts.states().any(|state| matches!(state, MemberState::Unqueryable(_))) {
         Situation::PeersUnqueryable
     } else if facts.is_archive_advancing {
         Situation::ArchiveAdvancing

@@ -78,8 +78,7 @@ impl Facts {
     /// Returns the UID of the Kubernetes cluster to recover: the one in the backups, or else the
     /// one with the most history.
     pub(super) fn cluster_uid(&self) -> Option<&str> {
-        let states = self.peers.iter().map(|peer| &peer.state).chain([&self.own]);
-        let members = states.filter_map(MemberState::status);
+        let members = self.states().filter_map(MemberState::status);
         let members = members.map(|status| (Some(status.revision), &status.cluster_uid));
         let disks = self.data.iter().map(|data| (data.revision, &data.cluster_uid));
 
@@ -124,8 +123,7 @@ impl Facts {
 
     /// Returns the highest revision that any client may have seen, in any lineage.
     pub(super) fn highest_revision(&self) -> Option<Revision> {
-        let states = self.peers.iter().map(|peer| &peer.state).chain([&self.own]);
-        let members = states.filter_map(MemberState::status).map(|status| status.revision);
+        let members = self.states().filter_map(MemberState::status).map(|status| status.revision);
         let disk =
             self.data.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
         members.max().max(disk).max(self.backups.revision())
@@ -160,6 +158,16 @@ impl Facts {
         })
     }
 
+    /// Returns whether this host's member serves foreign data, or is behind the backups.
+    pub(super) fn serves_wrong_data(&self) -> bool {
+        self.own.serving().is_some() && self.own_serving().is_none()
+    }
+
+    /// Returns the states of the peers and of this host's member.
+    pub(super) fn states(&self) -> impl Iterator<Item = &MemberState> {
+        self.peers.iter().map(|peer| &peer.state).chain([&self.own])
+    }
+
     /// Returns the peers that are still members.
     pub(super) fn current_peers(&self) -> impl Iterator<Item = &Peer> {
         self.peers.iter().filter(|peer| !peer.is_former)
@@ -167,8 +175,7 @@ impl Facts {
 
     /// Returns whether any source shows a CORRUPT alarm.
     pub(super) fn has_corrupt_alarm(&self) -> bool {
-        let states = self.peers.iter().map(|peer| &peer.state).chain([&self.own]);
-        let live = states.filter_map(MemberState::status).flat_map(|status| &status.alarms);
+        let live = self.states().filter_map(MemberState::status).flat_map(|status| &status.alarms);
         let saved = self.backups.snapshot.iter().flat_map(|snapshot| &snapshot.alarms);
 
         live.chain(saved).any(|alarm| alarm.kind == "CORRUPT")

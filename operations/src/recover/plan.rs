@@ -201,8 +201,8 @@ fn ranked_sources(facts: &Facts) -> Vec<Source> {
         let data = SourceData::Backup(point.name.parse().ok()?);
         Some(Source { data, revision: point.revision })
     });
-    let is_empty_cluster = facts.own.serving().is_some() && facts.own_serving().is_none();
-    let local = facts.data.as_ref().filter(|data| !is_empty_cluster && !data.needs_empty_base());
+    let local =
+        facts.data.as_ref().filter(|data| !facts.serves_wrong_data() && !data.needs_empty_base());
     let local = local.zip(facts.restorable_revision());
     let local = local.map(|(data, revision)| Source::of_database(data, Some(revision)));
 
