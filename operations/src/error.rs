@@ -15,9 +15,9 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, SnapshotId};
 
 use crate::archive::MomentName;
-use crate::member::survivor::Survivor;
-use crate::recover::{POD_TIMEOUT, RecoverError};
-use crate::trust::memory::changes::MissingChanges;
+use crate::recovery::member::survivor::Survivor;
+use crate::recovery::recover::{POD_TIMEOUT, RecoverError};
+use crate::setup::trust::memory::changes::MissingChanges;
 
 mod diagnosis;
 
@@ -163,7 +163,7 @@ pub enum Error {
     // Maintenance.
     /// Space could not be reclaimed in etcd.
     #[error(transparent)]
-    Reclaim(#[from] crate::reclaim::Failure),
+    Reclaim(#[from] crate::recovery::reclaim::Failure),
 
     // Audits.
     /// Stopped before the first snapshot was checked.

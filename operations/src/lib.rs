@@ -1,66 +1,46 @@
-//! What etcdr does once when it is asked: save, import, verify, audit, prune, restore, export.
+//! The operations of etcdr: backup, verification, retention, restore and recovery.
 //!
-//! An operation composes three libraries: the node that asks etcd, the engine that understands its
-//! formats, and the repository that keeps snapshots. Each module is one operation and has one
-//! entry, which takes what it needs as arguments (time, randomness, paths, progress, a way to stop)
-//! and returns what came of it. The command line renders the result; the agent and whatever else
-//! runs for long call the same entries.
+//! An operation combines three libraries: the etcd client (`node`), the restore engine and the
+//! repository. Each operation has one entry function, which takes time, randomness, paths, progress
+//! reporting and the stop signal as arguments, and returns a result. The command line renders that
+//! result, and the agent calls the same functions.
 //!
-//! Modules in reading order:
+//! # Layers
 //!
-//! - [`settings`] makes a configuration usable: connections, repository, keys. [`stop`] asks
-//!   running work to end early, and [`doctor`] tries everything that a configuration names;
-//!   [`write_condition`] is the one trial that an agent repeats. [`alias`] finds out whether two
-//!   repositories are one, and [`key_pairs`] whether keys belong together.
-//! - [`state`] is what this machine remembers of a repository; [`trust`] compares the repository
-//!   with it: whom images are encrypted to, and whether the newest snapshots are still there.
-//! - [`capture`] saves a live cluster: it chooses a member (`source`), compares all of them
-//!   (`health` asks, `agreement` decides), moves the bytes (`ingest`) no faster than etcd bears
-//!   (`pace`), and writes the manifest. [`import`] does the last two for a file.
-//! - [`verify`] checks one snapshot level by level; [`audit`] checks a whole repository, and knows
-//!   what earlier audits found; [`inspect`] shows what a snapshot holds, as far as it can be read.
-//! - [`keys`] tells whom snapshots are encrypted to, and tries the identities at hand.
-//! - [`drill_reports`] keeps what drills proved, and reads it for whoever shows it.
-//! - [`list`] shows what there is, with what is known of each, and [`timeline`] the periods that
-//!   can be restored. [`prune`] deletes what the retention does not keep.
-//! - [`files`] reads a folder of other programs' snapshot files as a repository; [`clusters`] tells
-//!   how the backups of all clusters are.
-//! - [`copy`] brings snapshots into another repository, byte by byte; [`replicas`] asks the other
-//!   repositories when one does not answer.
-//! - [`resolve`] turns a name or a path into restorable data, for every command that takes one.
-//!   [`data_loss`] computes what a restore would not bring back.
-//! - [`restore`] opens a source, plans, and writes data directories; [`export`] writes the plain
-//!   snapshot file, and [`mod@get`] reads the value of a key.
-//!   [`undelete`] puts objects of Kubernetes back that were deleted. [`drill`] restores into a
-//!   sandbox, starts real etcd on it, and compares.
-//! - [`salvage`] finds out what a damaged data directory and its WAL still yield.
-//! - [`recover`] brings the control plane of a host back that [`kubeadm`] has set up.
-//!   [`this_host`] recognizes its addresses.
-//! - [`maintenance`] compacts and defragments a live cluster, and [`reclaim`] uses it to end a
-//!   NOSPACE alarm.
-//! - [`archive`] archives every change, and finds any moment again.
-//! - [`member`] looks after the etcd member of this machine: whether its data are sound, and how it
-//!   joins its cluster again when they are lost.
+//! The source is grouped into directories, and each uses only those above it in this table. The
+//! public modules are re-exported at the crate root.
 //!
-//! What always holds:
+//! | Directory | Responsibility | Start with |
+//! |---|---|---|
+//! | `support` | Schedules, the stop signal, webhooks | [`schedule`] |
+//! | `kubernetes` | kubeadm hosts and encryption at rest | [`kubeadm`] |
+//! | `setup` | Opens a repository and decides whether to trust it | [`settings`] |
+//! | `backup` | Adds snapshots to a repository | [`capture::save`] |
+//! | `archive` | The change archive for point-in-time recovery | [`archive`] |
+//! | `snapshots` | Finds and reads individual snapshots | [`resolve`] |
+//! | `management` | Lists, audits, prunes and copies a repository | [`prune`] |
+//! | `recovery` | Restores data and repairs clusters | [`restore`] |
+//! | `readiness` | Configuration checks and drills | [`drill`] |
 //!
-//! - **The manifest is written last.** Nothing is called a snapshot before its bytes were scanned,
-//!   stored and read back. A run that fails or is killed leaves at most an object that no manifest
-//!   names, and a later prune deletes it.
-//! - **Deleting goes the other way round**: ledger, manifests, images. At each moment every
-//!   manifest that is listed has its image.
-//! - **A plan has no side effects.** What a dry run shows and what is then done come from one
-//!   decision over plain data.
-//! - **Damage is a finding, not an error.** A check ends with an error only when it could not be
-//!   made: no key, or a store that does not answer.
-//! - **Every error says** whether trying again helps, what is safe, and what to do next
-//!   ([`Diagnose`](etcdr_schemas::Diagnose)). Errors are returned; the caller reports them.
+//! # Invariants
+//!
+//! - **The manifest is written last.** A snapshot exists only after its data has been scanned,
+//!   stored and read back. A run that fails or is killed leaves at most an orphaned object, which a
+//!   later prune deletes.
+//! - **Deletion uses the reverse order**: deletion log, manifests, snapshot data. Every listed
+//!   manifest therefore has its data at all times.
+//! - **Planning has no side effects.** A dry run and the real run share one decision over plain
+//!   data.
+//! - **Corruption is a finding, not an error.** A check returns an error only if it could not run,
+//!   for example because a key is missing or the storage backend is unreachable.
+//! - **Every error states** whether a retry can help, what is safe, and what to do next
+//!   ([`Diagnose`](etcdr_schemas::Diagnose)). Errors are returned, and the caller reports them.
 //! - Time and randomness are arguments, blocking work runs on blocking threads, and every queue and
-//!   list has a bound.
+//!   list has a limit.
 //!
-//! To begin, read `capture::save` and `restore::Opened::plan`; both read as a list of steps.
+//! # Examples
 //!
-//! A restore from a file, as far as its plan:
+//! Plan a restore from a file:
 //!
 //! ```
 //! use etcdr_operations::restore;
@@ -97,59 +77,32 @@
 
 use chrono::{DateTime, Utc};
 
-pub mod alias;
-mod anomalies;
 pub mod archive;
-mod at_rest;
-pub mod audit;
-mod byte_size;
-pub mod capture;
-pub mod clusters;
-pub mod copy;
-pub mod data_loss;
-pub mod doctor;
-pub mod drill;
-pub mod drill_reports;
+mod backup;
 mod error;
-pub mod export;
-pub mod files;
-pub mod get;
-pub mod host_files;
-pub mod import;
-pub mod inspect;
-pub mod key_pairs;
-mod key_prefix;
-pub mod keys;
-pub mod kubeadm;
-pub mod list;
-pub mod maintenance;
-pub mod member;
-mod notify;
-pub mod prune;
-pub mod reclaim;
-pub mod recover;
-pub mod replicas;
-mod reports;
-pub mod resolve;
-pub mod restore;
-pub mod salvage;
-pub mod schedule;
-pub mod settings;
-pub mod state;
-pub mod stop;
-pub mod this_host;
-pub mod timeline;
-pub mod trust;
-pub mod undelete;
-pub mod verify;
-pub mod webhook;
-pub mod write_condition;
+mod kubernetes;
+mod management;
+mod readiness;
+mod recovery;
+mod setup;
+mod snapshots;
+mod support;
 
+pub use backup::{capture, host_files, import};
 pub use error::{Error, Work};
+pub use kubernetes::kubeadm;
+pub use management::{
+    audit, clusters, copy, data_loss, drill_reports, keys, list, prune, timeline,
+};
+pub use readiness::{doctor, drill};
+pub use recovery::{maintenance, member, reclaim, recover, restore, salvage, undelete};
+pub use setup::{alias, key_pairs, settings, state, trust, write_condition};
+pub use snapshots::{export, files, get, inspect, replicas, resolve, verify};
+pub use support::{schedule, stop, this_host, webhook};
 
 // Earlier names.
 #[doc(hidden)]
 pub use {archive as stream, replicas as elsewhere};
 
-/// Asks for the time: a parameter, so that operations can be tested.
+/// Returns the current time. Operations take it as a parameter so that tests can control it.
 pub type Clock = dyn Fn() -> DateTime<Utc> + Send + Sync;

@@ -12,8 +12,8 @@ use etcdr_schemas::{Diagnose, Diagnosis, Message, Revision, Subcommand, message}
 
 use super::Error;
 use crate::archive::MomentName;
-use crate::stop;
-use crate::verify::use_another;
+use crate::snapshots::verify::use_another;
+use crate::support::stop;
 
 /// Work that can promise more after a failure than the library that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -573,6 +573,6 @@ mod tests {
 
     #[test]
     fn the_advice_of_findings_matches_its_typed_form() {
-        assert_eq!(use_another().to_string(), crate::verify::USE_ANOTHER);
+        assert_eq!(use_another().to_string(), crate::snapshots::verify::USE_ANOTHER);
     }
 }

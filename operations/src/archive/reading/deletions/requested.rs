@@ -1,0 +1,144 @@
+//! Finds where the most recent deletion of the objects that `undelete` was asked for began.
+
+use chrono::{DateTime, Utc};
+use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
+use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
+
+use super::grouping::group;
+use super::removals::{Removal, is_routine, removals};
+use super::{MAX_CHANGES, timelines};
+use crate::Error;
+use crate::archive::reading::finder::Finder;
+use crate::archive::reading::key_history::{Filter, HistoryQuestion, filtered_history};
+
+/// Reads the changes that [`start_of_last_deletion`] needs.
+pub(crate) async fn lifecycle_history(
+    finder: &Finder<'_>,
+    selector: &Selector,
+    since: DateTime<Utc>,
+) -> Result<KeyHistoryReport, Error> {
+    let spans_kinds = selector.is_whole_namespace()
+        || PREFIXES.iter().any(|prefix| selector.fits(prefix.as_bytes()));
+    let keeps: fn(&KeyChange) -> bool = if spans_kinds {
+        |change| is_lifecycle(change) && !is_routine(&change.key)
+    } else {
+        is_lifecycle
+    };
+
+    // The objects may have been deleted with their namespace.
+    let mut selector = selector.clone();
+    if let Some(name) = selector.namespace.clone().filter(|_| !selector.objects.is_empty()) {
+        selector.keys.extend(PREFIXES.map(|prefix| format!("{prefix}namespaces/{name}").into()));
+    }
+
+    let question = HistoryQuestion { selector, since, to: None };
+    filtered_history(finder, question, Filter { keeps, max_changes: MAX_CHANGES }).await
+}
+
+fn is_lifecycle(change: &KeyChange) -> bool {
+    let is_namespace = ObjectKey::parse(change.key.as_bytes()).is_some_and(|it| it.is_namespace());
+    change.deleted || change.deleting || change.version == 1 || is_namespace
+}
+
+/// Returns, for each requested name that was deleted, the first change of its last deletion.
+pub(crate) fn start_of_last_deletion<'h>(
+    history: &'h KeyHistoryReport,
+    names: &[Selector],
+) -> Vec<&'h KeyChange> {
+    let starts = |timeline| {
+        let all = removals(timeline);
+        names.iter().filter_map(|name| last_start(&all, name)).collect::<Vec<_>>()
+    };
+    timelines(history).map(starts).find(|starts| !starts.is_empty()).unwrap_or_default()
+}
+
+fn last_start<'h>(all: &[Removal<'h>], name: &Selector) -> Option<&'h KeyChange> {
+    let mut matching: Vec<_> =
+        all.iter().filter(|removal| name.fits(removal.key().as_bytes())).copied().collect();
+    let last = *matching.last()?;
+    let ends_before = |namespace: &Removal<'_>, removal: &Removal<'_>| {
+        namespace.end.is_some_and(|end| end.revision < removal.start.revision)
+    };
+
+    // A namespace is emptied before it is removed.
+    let namespace = all.iter().rfind(|removal| {
+        removal.is_namespace()
+            && removal.namespace() == last.namespace()
+            && removal.start.revision <= last.start.revision
+    });
+    match namespace {
+        Some(namespace) if name.namespace.is_some() && !ends_before(namespace, &last) => {
+            return Some(namespace.start);
+        }
+        Some(namespace) if name.namespace.is_some() => {
+            matching.retain(|removal| ends_before(namespace, removal));
+        }
+        _ => {}
+    }
+
+    if name.is_single() { Some(last.start) } else { group(matching).pop().map(|last| last.start) }
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_restore_engine::kubernetes::ObjectName;
+    use etcdr_schemas::{ClusterId, Revision};
+
+    use super::*;
+
+    /// Each word is `KEY:EVENT`, one second and one revision after the previous one, from 1 on.
+    /// The events are `created`, `marked` and `deleted`; a lone `.` lets a minute pass.
+    fn changes(script: &str) -> Vec<KeyChange> {
+        let mut changes = Vec::new();
+        let mut seconds = 0;
+        for word in script.split(' ') {
+            seconds += if word == "." { 61 } else { 1 };
+            let Some((name, event)) = word.split_once(':') else { continue };
+            changes.push(KeyChange {
+                cluster_id: ClusterId(1),
+                revision: Revision(i64::try_from(changes.len()).unwrap() + 1),
+                at: DateTime::from_timestamp(seconds, 0).unwrap(),
+                late: false,
+                key: match name {
+                    "ns" => "/registry/namespaces/shop".to_owned(),
+                    name => format!("/registry/configmaps/shop/{name}"),
+                },
+                deleted: event == "deleted",
+                deleting: event == "marked",
+                version: if event == "created" { 1 } else { 2 },
+                size: 1,
+                manager: None,
+                lease: None,
+            });
+        }
+        changes
+    }
+
+    #[test]
+    fn the_last_deletion_begins_with_its_first_mark() {
+        let cases = [
+            ("cm/a", "a:created", None),
+            ("cm/a", "a:created a:deleted b:deleted", Some(2)),
+            ("cm/a", "a:marked . a:marked a:deleted", Some(1)),
+            ("cm/a", "a:marked a:deleted a:created a:deleted", Some(4)),
+            ("cm/a", "a:deleted a:created", Some(1)),
+            ("cm/a", "ns:marked b:deleted a:deleted ns:deleted", Some(1)),
+            ("cm/a", "a:deleted ns:marked ns:deleted", Some(1)),
+            ("cm", "a:deleted . b:deleted c:deleted", Some(2)),
+            ("", "a:deleted ns:marked . b:deleted ns:marked ns:deleted", Some(2)),
+            ("", "ns:marked a:deleted", Some(1)),
+            ("", "ns:marked a:deleted ns:deleted ns:created", Some(1)),
+            ("", "ns:marked ns:deleted ns:created a:deleted b:deleted", Some(4)),
+        ];
+        for (object, script, expected) in cases {
+            let name = Selector {
+                objects: Vec::from_iter(ObjectName::parse(object)),
+                namespace: Some("shop".to_owned()),
+                ..Selector::default()
+            };
+            let changes = changes(script);
+            let start = last_start(&removals(&changes), &name).map(|start| start.revision.0);
+            assert_eq!(start, expected, "{object}: {script}");
+        }
+    }
+}

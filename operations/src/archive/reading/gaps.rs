@@ -1,0 +1,67 @@
+//! Finds the revisions that are missing between the archived ranges of all histories.
+
+use chrono::{DateTime, Utc};
+use etcdr_schemas::Revision;
+use etcdr_schemas::report::StreamPart;
+
+use super::survey::SurveyedHistory;
+use super::timelines::is_same_lineage;
+
+/// The interruptions of the change archive. Ranges that overlap or are adjacent have none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Gaps {
+    /// The first and last revision of each gap.
+    pub missing: Vec<(Revision, Revision)>,
+    /// The first revision after each restore. Revisions are not comparable across a restore.
+    pub restored: Vec<Revision>,
+}
+
+impl Gaps {
+    /// Finds the revisions that are in no segment and are not the base snapshot of a history.
+    #[must_use]
+    pub fn of_revisions(histories: &[SurveyedHistory]) -> Self {
+        Self::find(histories, DateTime::<Utc>::MIN_UTC, |_, part| part.first)
+    }
+
+    /// Finds the revisions whose changes are in no segment, before ranges that end at or after
+    /// `since`. A base snapshot has the state of its revision, but not the change.
+    pub(super) fn of_changes(histories: &[SurveyedHistory], since: DateTime<Utc>) -> Self {
+        Self::find(histories, since, |history, part| {
+            part.first.max(Revision(history.record.base.revision().0.saturating_add(1)))
+        })
+    }
+
+    fn find(
+        histories: &[SurveyedHistory],
+        since: DateTime<Utc>,
+        first_of: fn(&SurveyedHistory, &StreamPart) -> Revision,
+    ) -> Self {
+        let mut gaps = Self::default();
+        let lineages = histories.chunk_by(|one, next| is_same_lineage(&one.record, &next.record));
+
+        for (number, lineage) in lineages.enumerate() {
+            let mut ranges = Vec::new();
+            for history in lineage {
+                let parts = history.parts().into_iter();
+                ranges.extend(parts.map(|part| (first_of(history, &part), part.last, part.to)));
+            }
+            ranges.sort_unstable();
+
+            let mut reached = None::<Revision>;
+            for (first, last, end_time) in ranges {
+                match reached {
+                    _ if end_time < since => {}
+                    None if number > 0 => gaps.restored.push(first),
+                    Some(end) if end.0.saturating_add(1) < first.0 => {
+                        gaps.missing.push((Revision(end.0 + 1), Revision(first.0 - 1)));
+                    }
+                    _ => {}
+                }
+                reached = reached.max(Some(last));
+            }
+        }
+
+        gaps.restored.dedup();
+        gaps
+    }
+}

@@ -1,0 +1,5 @@
+//! Decides which archived changes and base snapshots are kept, and deletes expired changes.
+
+pub(super) mod dependencies;
+pub(super) mod expiration;
+pub(super) mod holds;

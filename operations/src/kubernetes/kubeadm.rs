@@ -1,0 +1,305 @@
+//! A control-plane host as kubeadm sets it up. etcd and the API server are static pods, whose
+//! manifests name the data directory, the keys and the addresses.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use etcdr_node::{ConnectOptions, ProcessFilter};
+use etcdr_schemas::MemberId;
+use etcdr_schemas::manifest::Member;
+use etcdr_schemas::report::EncryptionKey;
+
+use crate::kubernetes::at_rest::EncryptionConfig;
+
+mod static_pod;
+
+pub use static_pod::StaticPod;
+
+/// kubeadm's directory of static pod manifests.
+pub const MANIFESTS: &str = "/etc/kubernetes/manifests";
+/// The file name of etcd's manifest.
+pub const ETCD: &str = "etcd.yaml";
+/// The file name of the API server's manifest.
+pub const API_SERVER: &str = "kube-apiserver.yaml";
+
+/// The configuration of a control-plane host, according to its static pod manifests.
+#[derive(Debug, Clone)]
+pub struct Host {
+    /// The manifest of etcd.
+    pub etcd: StaticPod,
+    /// The manifest of the API server, if this host has one.
+    pub api_server: Option<StaticPod>,
+    /// The name of the member.
+    pub name: String,
+    /// The data directory, as a path on the host.
+    pub data_dir: PathBuf,
+    /// The WAL directory on the host, if it is outside the data directory.
+    pub wal_dir: Option<PathBuf>,
+    /// The advertised peer URLs, separated by commas.
+    pub peer_urls: String,
+}
+
+impl Host {
+    /// Reads each manifest from the first of `folders` that has it. Returns `None` if there is no
+    /// manifest for etcd.
+    ///
+    /// # Errors
+    /// Fails if a manifest cannot be read, and with [`io::ErrorKind::InvalidData`] if it does not
+    /// show where etcd keeps its data.
+    pub fn read(folders: &[&Path]) -> io::Result<Option<Self>> {
+        let read = |name: &str| {
+            let mut found = folders.iter().map(|folder| StaticPod::read(&folder.join(name)));
+            found.find_map(Result::transpose).transpose()
+        };
+        let Some(etcd) = read(ETCD)? else { return Ok(None) };
+
+        let host = Self::new(etcd, read(API_SERVER)?);
+        host.map(Some).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+    }
+
+    /// Returns the reason if the manifest of etcd is not supported.
+    pub(crate) fn new(etcd: StaticPod, api_server: Option<StaticPod>) -> Result<Self, String> {
+        if etcd.flag("config-file").is_some() {
+            return Err(format!("{ETCD} uses --config-file, which overrides all other flags"));
+        }
+
+        let required = |name: &str| match etcd.flag(name) {
+            Some(value) if !value.contains("$(") => Ok(value.to_owned()),
+            _ => Err(format!("{ETCD} has no literal value for --{name}")),
+        };
+        let on_host = |path: &Path| {
+            let reason = format!("in {ETCD}, {} is not on a hostPath volume", path.display());
+            etcd.host_path(path).ok_or(reason)
+        };
+
+        let container_dir = PathBuf::from(required("data-dir")?);
+        let data_dir = on_host(&container_dir)?;
+        // The WAL can also be moved by mounting a volume over its default location.
+        let wal_dir = etcd.flag("wal-dir").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let wal_dir = on_host(&wal_dir.unwrap_or_else(|| container_dir.join("member/wal")))?;
+
+        Ok(Self {
+            name: required("name")?,
+            peer_urls: required("initial-advertise-peer-urls")?,
+            wal_dir: (wal_dir != data_dir.join("member/wal")).then_some(wal_dir),
+            data_dir,
+            etcd,
+            api_server,
+        })
+    }
+
+    /// Returns the `--initial-cluster` value for a cluster of only this member.
+    #[must_use]
+    pub fn alone(&self) -> String {
+        let urls = self.peer_urls.split(',').map(|url| format!("{}={url}", self.name));
+        urls.collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns whether `member` has a peer URL of this host.
+    pub(crate) fn is_member(&self, member: &Member) -> bool {
+        self.peer_urls.split(',').any(|own| member.peer_urls.iter().any(|url| url == own))
+    }
+
+    /// Returns the URL at which other hosts reach this member as clients.
+    pub(crate) fn client_url(&self) -> String {
+        let advertised = self.etcd.flag("advertise-client-urls");
+        let first = advertised.and_then(|urls| urls.split(',').next());
+        first.map_or_else(|| self.connect().endpoint, str::to_owned)
+    }
+
+    /// Returns the options for connecting to this member with kubeadm's health-check certificate.
+    #[must_use]
+    pub fn connect(&self) -> ConnectOptions {
+        let urls = self.etcd.flag("listen-client-urls").unwrap_or_default();
+        let urls = urls.replace("//0.0.0.0:", "//127.0.0.1:");
+        let local = urls.split(',').find(|url| url.contains("//127.0.0.1:"));
+        let endpoint = local.or_else(|| urls.split(',').next()).filter(|url| !url.is_empty());
+
+        let cacert = self.etcd.path_flag("trusted-ca-file");
+        let sibling = |name: &str| cacert.as_ref().map(|path| path.with_file_name(name));
+        ConnectOptions {
+            cert: sibling("healthcheck-client.crt"),
+            key: sibling("healthcheck-client.key"),
+            cacert: cacert.clone(),
+            ..ConnectOptions::new(endpoint.unwrap_or("https://127.0.0.1:2379"))
+        }
+    }
+
+    /// Returns the members in `--initial-cluster`, assuming that they use this member's client
+    /// port. The list may be outdated, and has no IDs.
+    #[must_use]
+    pub fn members(&self) -> Vec<Member> {
+        let endpoint = self.connect().endpoint;
+        let port = endpoint.rsplit_once(':').map_or("2379", |(_, port)| port);
+        let member = |pair: &str| {
+            let (name, url) = pair.split_once('=')?;
+            Some(Member {
+                id: MemberId(0),
+                name: name.to_owned(),
+                peer_urls: vec![url.to_owned()],
+                client_urls: vec![format!("{}:{port}", url.rsplit_once(':')?.0)],
+                learner: false,
+            })
+        };
+        let pairs = self.etcd.flag("initial-cluster").unwrap_or_default();
+        pairs.split(',').filter_map(member).collect()
+    }
+
+    fn pods(&self) -> impl Iterator<Item = &StaticPod> {
+        std::iter::once(&self.etcd).chain(&self.api_server)
+    }
+
+    /// Returns the certificates that etcd and the API server present.
+    #[must_use]
+    pub fn certificates(&self) -> Vec<PathBuf> {
+        let flags = ["cert-file", "peer-cert-file", "tls-cert-file", "etcd-certfile"];
+        self.pods().flat_map(|pod| flags.iter().filter_map(|flag| pod.path_flag(flag))).collect()
+    }
+
+    /// Returns the URL of this host's API server, and the CA certificate to verify it with.
+    #[must_use]
+    pub fn api_url(&self) -> Option<(String, PathBuf)> {
+        let pod = self.api_server.as_ref()?;
+        let address = pod.flag("advertise-address").unwrap_or("127.0.0.1");
+        let address =
+            if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
+        let port = pod.flag("secure-port").unwrap_or("6443");
+        Some((format!("https://{address}:{port}"), pod.path_flag("client-ca-file")?))
+    }
+
+    /// Returns the path of the `EncryptionConfiguration` inside the API server's container.
+    #[must_use]
+    #[deprecated(note = "use `encryption_config_on_host`")]
+    pub fn encryption_config(&self) -> Option<&Path> {
+        self.api_server.as_ref()?.flag("encryption-provider-config").map(Path::new)
+    }
+
+    /// Returns the path of the API server's `EncryptionConfiguration` on the host.
+    #[must_use]
+    pub fn encryption_config_on_host(&self) -> Option<PathBuf> {
+        self.api_server.as_ref()?.path_flag("encryption-provider-config")
+    }
+
+    /// Returns the files that the flags of etcd and the API server name and that do not exist.
+    #[must_use]
+    pub fn missing_files(&self) -> Vec<PathBuf> {
+        let mut missing: Vec<_> =
+            self.pods().flat_map(StaticPod::files).filter(|file| !file.exists()).collect();
+        missing.sort();
+        missing.dedup();
+        missing
+    }
+
+    /// Identifies the etcd that holds this data directory or uses this member's addresses.
+    pub(crate) fn etcd_process(&self) -> ProcessFilter {
+        let flags = ["listen-client-urls", "listen-peer-urls"];
+        let urls = flags.iter().filter_map(|flag| self.etcd.flag(flag));
+        ProcessFilter {
+            program: "etcd".to_owned(),
+            open_file: Some(self.data_dir.join("member/snap/db")),
+            listen_addresses: urls.flat_map(|list| list.split(',')).filter_map(address).collect(),
+            arguments: Some(self.etcd.arguments()).filter(|arguments| !arguments.is_empty()),
+        }
+    }
+
+    /// Identifies this host's API server. One that is shutting down no longer listens, so it is
+    /// also recognized by its arguments.
+    pub(crate) fn api_server_process(&self) -> Option<ProcessFilter> {
+        let pod = self.api_server.as_ref()?;
+        let ip = pod.flag("bind-address").and_then(|text| text.parse().ok());
+        let port = pod.flag("secure-port").and_then(|text| text.parse().ok());
+        let ip = ip.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+
+        Some(ProcessFilter {
+            program: "kube-apiserver".to_owned(),
+            open_file: None,
+            listen_addresses: vec![SocketAddr::new(ip, port.unwrap_or(6443))],
+            arguments: Some(pod.arguments()).filter(|arguments| !arguments.is_empty()),
+        })
+    }
+}
+
+/// Parses one of etcd's listen URLs, whose host is an IP address or `localhost`.
+fn address(url: &str) -> Option<SocketAddr> {
+    let (_, address) = url.trim_end_matches('/').split_once("://")?;
+    address.replace("localhost", &Ipv4Addr::LOCALHOST.to_string()).parse().ok()
+}
+
+/// Returns the keys in `needed` whose names are not in an `EncryptionConfiguration` file.
+#[must_use]
+#[deprecated(note = "a name proves little; decrypt a value with `EncryptionConfig::open`")]
+pub fn unknown_keys(config: Option<&Path>, needed: &[EncryptionKey]) -> Vec<String> {
+    let config = config.and_then(|file| EncryptionConfig::read(file).ok()).unwrap_or_default();
+    let unknown = needed.iter().filter(|needed| !config.has_key_named(&needed.key));
+    unknown.map(|key| format!("{} {} ({} values)", key.provider, key.key, key.values)).collect()
+}
+
+/// Returns whether a file belongs to a CA or to the service account signing key.
+#[must_use]
+pub fn is_authority(file: &Path) -> bool {
+    let name = file.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
+    name == "sa" || name == "ca" || name.ends_with("-ca")
+}
+
+/// Returns whether a file that a flag names is the same on every host. kubeadm can only regenerate
+/// a host's own certificates.
+pub(crate) fn is_shared(file: &Path) -> bool {
+    is_authority(file) || !file.extension().is_some_and(|end| end == "crt" || end == "key")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(flags: &str, mount: &str) -> Result<Host, String> {
+        let etcd = format!(
+            "spec:
+              containers:
+              - command: [etcd, --name=cp1, '--initial-advertise-peer-urls=https://h:2380', {flags}]
+                volumeMounts: [{{name: data, mountPath: {mount}}}, {{name: pki, mountPath: /pki}}]
+              volumes:
+              - {{name: data, hostPath: {{path: /restored}}}}
+              - {{name: pki, hostPath: {{path: /ssl}}}}"
+        );
+        Host::new(StaticPod::parse(&etcd).unwrap(), None)
+    }
+
+    #[test]
+    fn a_manifest_gives_the_directories_on_the_host_or_is_rejected() {
+        let rows = [
+            ("--data-dir=/d", "/d", Ok(("/restored", None))),
+            ("--data-dir=/d/e, --wal-dir=/d/w", "/d", Ok(("/restored/e", Some("/restored/w")))),
+            ("--data-dir=/d", "/other", Err("not on a hostPath")),
+            ("--data-dir=/d, --wal-dir=/w", "/d", Err("not on a hostPath")),
+            ("--data-dir=/d, --config-file=/pki/etcd.conf", "/d", Err("--config-file")),
+            ("'--data-dir=/d/$(POD)'", "/d", Err("no literal value for --data-dir")),
+            ("--debug", "/d", Err("no literal value for --data-dir")),
+        ];
+        for (flags, mount, expected) in rows {
+            match (host(flags, mount), expected) {
+                (Ok(host), Ok((data_dir, wal_dir))) => assert_eq!(
+                    (host.data_dir, host.wal_dir),
+                    (data_dir.into(), wal_dir.map(PathBuf::from))
+                ),
+                (Err(reason), Err(part)) => assert!(reason.contains(part), "{reason}"),
+                (found, _) => panic!("{flags}: {found:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_host_is_reached_through_the_addresses_and_files_of_its_manifests() {
+        let flags = "--data-dir=/d, --trusted-ca-file=/pki/etcd/ca.crt, \
+            '--listen-client-urls=https://10.0.0.1:2379,https://127.0.0.1:2379'";
+        let api_server = "[--advertise-address=fd00::1, --secure-port=6444, --client-ca-file=/ca]";
+        let host = Host { api_server: StaticPod::parse(api_server), ..host(flags, "/d").unwrap() };
+
+        let connect = host.connect();
+        assert_eq!(connect.endpoint, "https://127.0.0.1:2379");
+        assert_eq!(connect.cert.unwrap(), Path::new("/ssl/etcd/healthcheck-client.crt"));
+        assert_eq!(host.api_url().unwrap().0, "https://[fd00::1]:6444");
+        assert_eq!(host.missing_files(), ["/ca", "/ssl/etcd/ca.crt"].map(PathBuf::from));
+        assert_eq!(host.etcd_process().listen_addresses.len(), 2);
+    }
+}

@@ -1,0 +1,7 @@
+//! Checks, before an incident, that a recovery would succeed.
+//!
+//! [`doctor`] tests everything that a configuration refers to. [`drill`] restores a backup into a
+//! sandbox and starts etcd on it.
+
+pub mod doctor;
+pub mod drill;

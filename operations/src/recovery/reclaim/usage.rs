@@ -1,0 +1,137 @@
+//! Measures the current keys and values of a live cluster, by prefix.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etcdr_node::{Client, Error as NodeError};
+use etcdr_schemas::escape::key_text;
+use etcdr_schemas::pb::etcd as pb;
+
+use crate::support::key_prefix::kind_prefix;
+
+const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Keys per request. etcd builds the whole response in memory.
+const MAX_PAGE_KEYS: i64 = 256;
+/// The page size stops growing at this many bytes, well below the client's limit for a response.
+const MAX_GROWING_PAGE_BYTES: u64 = 1 << 20;
+/// Prefixes in memory. At the limit, the smaller half is dropped.
+const MAX_PREFIXES: usize = 4096;
+const MAX_PREFIX_BYTES: usize = 256;
+const MAX_REPORTED: usize = 5;
+/// Approximate bytes that the database needs for a key besides its name and value.
+const KEY_OVERHEAD: u64 = 64;
+
+/// The sizes of the current keys.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    by_prefix: BTreeMap<Vec<u8>, u64>,
+    stored_bytes: u64,
+}
+
+/// Reads all keys. Returns `None` if that fails or times out, because the sizes only explain an
+/// outcome that is already known.
+pub(super) async fn measure(client: &Client) -> Option<Usage> {
+    let cause = match tokio::time::timeout(SCAN_TIMEOUT, scan(client)).await {
+        Ok(Ok(usage)) => return Some(usage),
+        Ok(Err(error)) => error.to_string(),
+        Err(elapsed) => elapsed.to_string(),
+    };
+    tracing::warn!(cause, "cannot measure the largest key prefixes");
+    None
+}
+
+async fn scan(client: &Client) -> Result<Usage, NodeError> {
+    // As the start and the end of a range, a zero byte selects all keys.
+    let unbounded = Bytes::from_static(&[0]);
+    let mut request = pb::RangeRequest {
+        key: unbounded.clone(),
+        range_end: unbounded,
+        limit: 1,
+        serializable: true,
+        ..Default::default()
+    };
+
+    let mut usage = Usage::default();
+    loop {
+        let page = match client.range(request.clone()).await {
+            Ok(page) => page,
+            // The response may have been too large.
+            Err(_) if request.limit > 1 => {
+                request.limit = 1;
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+
+        let bytes_before = usage.stored_bytes;
+        for pair in &page.kvs {
+            usage.add(&pair.key, pair.value.len());
+        }
+
+        let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(usage) };
+        request.key = [last.key.as_ref(), &[0]].concat().into();
+        if usage.stored_bytes - bytes_before < MAX_GROWING_PAGE_BYTES {
+            request.limit = (request.limit * 2).min(MAX_PAGE_KEYS);
+        }
+    }
+}
+
+impl Usage {
+    /// Returns whether the keys alone account for a full database. Partly filled pages take up to a
+    /// quarter of it.
+    pub(super) const fn fills(&self, quota: u64) -> bool {
+        self.stored_bytes >= quota - quota / 4
+    }
+
+    pub(super) fn largest_prefixes(self) -> Vec<(String, u64)> {
+        let name = |prefix: &[u8]| match prefix {
+            [] => "(no prefix)".to_owned(),
+            _ => key_text(prefix),
+        };
+        let largest = largest(self.by_prefix, MAX_REPORTED);
+        largest.map(|(prefix, bytes)| (name(&prefix), bytes)).collect()
+    }
+
+    fn add(&mut self, key: &[u8], value_bytes: usize) {
+        if self.by_prefix.len() >= MAX_PREFIXES {
+            self.by_prefix =
+                largest(std::mem::take(&mut self.by_prefix), MAX_PREFIXES / 2).collect();
+        }
+
+        let bytes = (key.len() + value_bytes) as u64;
+        let prefix = kind_prefix(key).iter().copied().take(MAX_PREFIX_BYTES).collect();
+        let sum = self.by_prefix.entry(prefix).or_default();
+        *sum = sum.saturating_add(bytes);
+        self.stored_bytes = self.stored_bytes.saturating_add(bytes + KEY_OVERHEAD);
+    }
+}
+
+fn largest(sizes: BTreeMap<Vec<u8>, u64>, count: usize) -> impl Iterator<Item = (Vec<u8>, u64)> {
+    let mut sizes: Vec<_> = sizes.into_iter().collect();
+    sizes.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    sizes.into_iter().take(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_prefixes_survive_many_small_ones() {
+        let mut usage = Usage::default();
+        usage.add(b"/registry/secrets/a/x", 1000);
+        usage.add(b"/registry/secrets/b/x", 1000);
+        for number in 0..3 * MAX_PREFIXES {
+            usage.add(format!("/small/{number}/x").as_bytes(), 1);
+        }
+        usage.add(b"blob", 500);
+
+        assert!(usage.by_prefix.len() <= MAX_PREFIXES);
+        let largest = usage.largest_prefixes();
+        let expected = [("/registry/secrets/".to_owned(), 2042), ("(no prefix)".to_owned(), 504)];
+        assert_eq!(largest[..2], expected);
+        assert_eq!(largest.len(), MAX_REPORTED);
+    }
+}

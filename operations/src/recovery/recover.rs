@@ -1,0 +1,210 @@
+//! Recovers the control plane of a kubeadm host, and prints the steps for other hosts.
+//!
+//! ```text
+//! probe ─▶ diagnose ─▶ plan ─▶ preflight ─▶ execute ─▶ confirm
+//! (reads)  (pure)      (pure)  (reads)      (journaled)
+//! ```
+//! [`run`] is the entry point. Without [`Mode::Execute`] it stops after the preflight, and reports
+//! the commands that would run the plan on each host.
+
+use etcdr_schemas::report::{Instead, RecoverInstruction, RecoverReport};
+use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
+
+pub use crate::Error;
+pub use crate::snapshots::resolve::DATABASE;
+
+// Inputs and shared types.
+mod context;
+mod error;
+mod request;
+mod steps;
+mod wait;
+
+// Probing.
+mod backups;
+mod declarations;
+mod facts;
+mod files;
+mod health;
+mod local;
+mod members;
+mod probe;
+mod replay;
+
+// Decisions and their descriptions.
+mod advice;
+mod diagnosis;
+mod findings;
+mod instructions;
+mod plan;
+mod platform;
+mod target;
+
+// Preflight, execution and confirmation.
+mod api_server;
+mod checklist;
+mod components;
+mod confirm;
+mod encryption;
+mod execute;
+mod host_control;
+mod join;
+mod journal;
+mod preflight;
+mod restore;
+mod save;
+mod space;
+
+mod deprecated;
+#[cfg(test)]
+mod tests;
+
+pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
+#[expect(deprecated, reason = "kept for compatibility")]
+pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubelet};
+pub use error::RecoverError;
+pub use files::SavedFiles;
+pub use health::FULL;
+pub use host_control::Recovery;
+pub use journal::{Done, Journal, Origin, receipt};
+pub use local::{WalReplay, database_in, databases, revision_of};
+pub use request::{Action, JoinOptions, Mode, Request};
+pub(crate) use wait::POD_TIMEOUT;
+
+use advice::Adviser;
+use execute::Execution;
+use facts::Facts;
+use plan::{Objection, Plan, Source, Task};
+use steps::Steps;
+
+/// The result of a run.
+#[derive(Debug)]
+pub struct Outcome {
+    /// The report.
+    pub report: RecoverReport,
+    /// The exit code, unless there is a `failure`.
+    pub code: ExitCode,
+    /// Whether the plan was executed.
+    pub is_executed: bool,
+    /// The command that previews how to undo a restore.
+    pub undo_command: Option<String>,
+    /// The error of a dry run's preflight, to be shown after the report.
+    pub failure: Option<Error>,
+    /// The same as a warning, for a run that only diagnoses.
+    pub warning: Option<Notice>,
+}
+
+/// Diagnoses this host, and runs the recovery if the request says so.
+///
+/// # Errors
+/// Fails if the host cannot be examined, or if an executed step fails. The journal then allows the
+/// same request to continue.
+pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Error> {
+    let recovery = Recovery::at(&request.manifests);
+    let facts = Box::pin(probe::probe(request, context, &recovery)).await?;
+    let plan = plan::plan(request, &facts)?;
+    let report = findings::report(&facts, plan.situation);
+
+    let is_supported =
+        facts.host.is_some() || matches!(plan.task, Task::RestoreFiles | Task::ReclaimSpace);
+    if request.mode != Mode::Execute || plan.objection.is_some() || !is_supported {
+        let mut outcome = Box::pin(preview(request, context, &facts, plan, report)).await;
+        if request.mode == Mode::Execute && !is_supported {
+            outcome.code = ExitCode::NotCovered;
+        }
+        return Ok(outcome);
+    }
+
+    report.found.iter().for_each(|finding| (context.on_event)(Event::Info(finding)));
+    for name in &request.give_up {
+        context.notify(&NoticeKind::RecoverFenceHost.with(format!(
+            "keep {name} off the network until you can run `etcdr recover` on it. With its old \
+             data, that host could serve stale objects or form a second cluster"
+        )));
+    }
+
+    let is_restore = match &plan.task {
+        Task::Continue(journal) => !matches!(journal.origin, Origin::Cluster(_)),
+        task => matches!(task, Task::Restore(_)),
+    };
+    let steps = Steps::start(context.on_event);
+    let execution =
+        Execution { request, context, facts: &facts, recovery: &recovery, steps, report };
+    let report = Box::pin(execution.run(plan.task)).await.inspect_err(|_| {
+        if recovery.is_stopped() && !facts.is_parked {
+            (context.on_event)(Event::Info(&format!(
+                "etcd is stopped on this host. Repeat the command to continue the recovery. To \
+                 undo it instead, run: {}",
+                request.render(Action::Undo.command())
+            )));
+        }
+    })?;
+
+    let has_work_left = report.running && !report.next.is_empty();
+    let can_undo = is_restore && recovery.journal()?.is_some_and(|last| last.before.is_some());
+    Ok(Outcome {
+        code: if has_work_left { ExitCode::Warnings } else { ExitCode::Done },
+        is_executed: true,
+        undo_command: can_undo.then(|| request.render(Action::Undo.command())),
+        failure: None,
+        warning: None,
+        report,
+    })
+}
+
+/// Runs the preflight, and completes the report with the commands to run next.
+async fn preview(
+    request: &Request,
+    context: &Context<'_>,
+    facts: &Facts,
+    mut plan: Plan,
+    mut report: RecoverReport,
+) -> Outcome {
+    let is_dry_run = request.mode == Mode::DryRun;
+    let mut failure = None;
+    if plan.objection.is_none() || is_dry_run {
+        let mut task = plan.task.clone();
+        match preflight::preflight(request, context, facts, &mut task).await {
+            Ok(()) => plan.task = task,
+            Err(error) => failure = Some(error),
+        }
+    }
+
+    if let Task::Restore(sources) = &plan.task {
+        report.moments = facts.backups.offered();
+        report.survivors = findings::local_databases(facts);
+        let is_named = request.action != Action::Recover;
+        let source = sources.first().filter(|_| plan.objection.is_none() || is_dry_run || is_named);
+        report.found.extend(source.map(|source| findings::describe_source(facts, source)));
+        report.source = source.map(|source: &Source| source.report(facts));
+    }
+    if is_dry_run && facts.host.is_some() {
+        report.plan = instructions::steps(facts, &plan.task);
+    }
+
+    report.instructions = match plan.objection {
+        Some(Objection::WrongRemedy) => Adviser { request, facts }.advise(plan.situation),
+        Some(Objection::ChoiceRequired(doubt)) => instructions::to_choose(request, facts, doubt),
+        None if failure.is_some() => Vec::new(),
+        None => instructions::to_run(request, facts, &plan),
+    };
+    if plan.objection.is_some() {
+        report.instead = report.instructions.first().map(instead);
+    } else if facts.host.is_none() {
+        let here = report.instructions.iter().filter(|step| step.host.is_some());
+        report.next = here.flat_map(|step| step.commands.clone()).collect();
+    }
+
+    let is_blocked = plan.objection.is_some() || failure.is_some();
+    let warning = failure.take_if(|_| !is_dry_run).map(|error| {
+        let text =
+            message![format!("the recovery would fail: {error}. "), error.diagnosis().advice()];
+        NoticeKind::RecoverPreflightFailed.with(text)
+    });
+    let code = if is_blocked { ExitCode::Warnings } else { ExitCode::Done };
+    Outcome { report, code, is_executed: false, undo_command: None, failure, warning }
+}
+
+fn instead(instruction: &RecoverInstruction) -> Instead {
+    Instead { why: instruction.why.clone(), command: instruction.commands.join(" && ") }
+}

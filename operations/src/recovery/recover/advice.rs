@@ -1,0 +1,335 @@
+//! Turns a diagnosis into the commands that deal with it, where a restore would not (pure).
+
+use etcdr_schemas::Subcommand;
+use etcdr_schemas::message::{SuggestedCommand, quote};
+use etcdr_schemas::report::RecoverInstruction;
+
+use super::backups::deleted_objects;
+use super::diagnosis::{Situation, failed_peers, newer_peer, stale_peers};
+use super::facts::Facts;
+use super::files::is_server_token;
+use super::members::{MemberState, Peer};
+use super::platform::{Platform, elsewhere};
+use super::request::{Action, JoinOptions, Request};
+use crate::archive::MomentName;
+use crate::kubernetes::kubeadm::{Host, is_shared};
+
+/// Writes instructions for one run.
+pub(super) struct Adviser<'a> {
+    pub(super) request: &'a Request,
+    pub(super) facts: &'a Facts,
+}
+
+/// Creates an instruction for one host.
+pub(super) fn on_host(host: &str, why: impl Into<String>, command: String) -> RecoverInstruction {
+    RecoverInstruction { host: Some(host.to_owned()), why: why.into(), commands: vec![command] }
+}
+
+impl Adviser<'_> {
+    /// Returns what to do instead of a restore. The first instruction always has a command.
+    pub(super) fn advise(&self, situation: Situation) -> Vec<RecoverInstruction> {
+        let facts = self.facts;
+        let serving_url = facts.serving_peer().map_or("", |(peer, _)| peer.url());
+
+        match situation {
+            Situation::QuorumLost | Situation::EmptyCluster => Vec::new(),
+            Situation::Healthy | Situation::ObjectsDeleted => vec![self.undelete()],
+            Situation::PeerDown => {
+                let why = "If the host does not come back on its own, replace its member. The \
+                           cluster continues to serve requests in the meantime:";
+                failed_peers(facts).map(|peer| self.rejoin_peer(peer, why, false)).collect()
+            }
+            Situation::StalePeers => {
+                let why = "This member still belongs to the cluster from before the recovery, and \
+                           may be serving stale data. Join it to the restored cluster now. Any \
+                           writes that exist only on this member will remain in its old data \
+                           directory:";
+                stale_peers(facts).map(|peer| self.rejoin_peer(peer, why, true)).collect()
+            }
+            Situation::NoSpace => self.here(
+                "etcd has reached its quota and refuses writes. No data is lost. Compact the \
+                 history, defragment the members and disarm the alarm:",
+                self.request.render_confirmed(&Action::ReclaimSpace),
+            ),
+            Situation::CorruptAlarm => self.corrupt_alarm(),
+            Situation::MemberLost => {
+                let why = "The cluster is serving requests without this member. Leave the other \
+                           hosts running, and rejoin the cluster with a copy of their data:";
+                vec![self.rejoin(&facts.name, serving_url, why, false)]
+            }
+            Situation::Replaced => {
+                let why = "A recovery replaced this host's cluster, so this host's API server may \
+                           be serving stale data. Join the restored cluster now. Any writes that \
+                           exist only on this host remain in its old data directory:";
+                vec![self.rejoin(&facts.name, serving_url, why, true)]
+            }
+            Situation::Stopped => self.here(
+                "This host was stopped for a recovery, but the cluster is serving requests. Start \
+                 this host again:",
+                self.request.render_confirmed(&Action::Undo),
+            ),
+            Situation::NoSavedFiles => self.kubeadm_route(),
+            _ => self.uncertain(situation).unwrap_or_else(|| self.host_problem(situation)),
+        }
+    }
+
+    fn here(&self, why: impl Into<String>, command: String) -> Vec<RecoverInstruction> {
+        vec![on_host(&self.facts.name, why, command)]
+    }
+
+    fn own_url(&self) -> String {
+        let listed = self.facts.declarations.own.as_ref().and_then(|own| own.client_urls.first());
+        let configured = self.facts.host.as_ref().map(Host::client_url);
+        configured.or(listed.cloned()).unwrap_or_else(|| "URL".to_owned())
+    }
+
+    fn rejoin_peer(&self, peer: &Peer, why: &str, rollback: bool) -> RecoverInstruction {
+        let why = format!("{} {}. {why}", peer.member.name, peer.state.describe());
+        self.rejoin(&peer.member.name, &self.own_url(), &why, rollback)
+    }
+
+    fn rejoin(&self, host: &str, url: &str, why: &str, rollback: bool) -> RecoverInstruction {
+        let facts = self.facts;
+        if facts.host.is_some() {
+            let options = JoinOptions { rollback, ..JoinOptions::default() };
+            let command = self.request.render_confirmed(&Action::Join(url.to_owned(), options));
+            return on_host(host, why, command);
+        }
+
+        let steps = match Platform::detect(&facts.data_dir, facts.backups.files.as_ref()) {
+            Platform::Systemd => {
+                "follow docs/how-to/restore-one-member.md, or use `kubeadm join --control-plane` \
+                 on a kubeadm host"
+            }
+            Platform::K3s | Platform::Rke2 => {
+                "delete its Node, stop its service, move server/db aside, and start the service \
+                 with `server:` set to a healthy host (untested)"
+            }
+        };
+        let why = format!("Replace only the member {host}: {steps}. To list the members:");
+        on_host(host, why, format!("etcdctl --endpoints {} member list", quote(url)))
+    }
+
+    fn undelete(&self) -> RecoverInstruction {
+        let (why, command) = match &self.facts.backups.deletion {
+            Some(deletion) => {
+                let point = MomentName::Revision(deletion.before);
+                let undelete = Subcommand::Undelete.command().value(point);
+                let why = format!(
+                    "{} were deleted at {}. Undelete them without rolling back the cluster:",
+                    deleted_objects(deletion),
+                    deletion.at.format("%F %T UTC")
+                );
+                (why, deletion.undelete_arguments().iter().fold(undelete, SuggestedCommand::value))
+            }
+            None => (
+                "You can restore deleted objects without rolling back the cluster. To find them:"
+                    .to_owned(),
+                Subcommand::StreamHistory.args(["/", "--prefix", "--within", "1h"]),
+            ),
+        };
+        on_host(&self.facts.name, why, self.request.render(command))
+    }
+
+    /// A CORRUPT alarm names the member whose hash differs. It is only replaced if a majority
+    /// remains to copy from.
+    fn corrupt_alarm(&self) -> Vec<RecoverInstruction> {
+        let facts = self.facts;
+        let Some(own) = facts.own.status() else { return Vec::new() };
+        let is_corrupt =
+            |id| own.alarms.iter().any(|alarm| alarm.kind == "CORRUPT" && alarm.member_id == id);
+        let (corrupt, intact): (Vec<_>, Vec<_>) =
+            own.members.iter().partition(|member| is_corrupt(member.id));
+
+        let url = intact.iter().find_map(|member| member.client_urls.first());
+        match url.filter(|_| !corrupt.is_empty() && intact.len() > corrupt.len()) {
+            Some(url) => {
+                let why = "This member's data differs from that of the majority, so etcd refuses \
+                           writes. Replacing the member also disarms its alarm. To replace it:";
+                corrupt.iter().map(|member| self.rejoin(&member.name, url, why, false)).collect()
+            }
+            None => self.here(
+                "etcd has raised a CORRUPT alarm, and etcdr cannot confirm that a majority of the \
+                 members is intact. List the sources that you can restore from:",
+                self.request.render(Subcommand::Recover.args(["--restore"])),
+            ),
+        }
+    }
+
+    /// Covers the situations in which a restore on this host could do harm.
+    fn uncertain(&self, situation: Situation) -> Option<Vec<RecoverInstruction>> {
+        let render = |command| self.request.render(command);
+        let look_again = render(Subcommand::Recover.command());
+
+        Some(match situation {
+            Situation::Behind => self.here(
+                "A member is serving an older revision than this cluster had already reached, \
+                 probably because of a manual restore. Restoring again would discard all writes \
+                 made since that restore. Compare the two timelines:",
+                render(Subcommand::Timeline.command()),
+            ),
+            Situation::OtherCluster => self.here(
+                "The backups are from a different Kubernetes cluster than the one running here. \
+                 Check --repository and --cluster:",
+                render(Subcommand::Status.args(["--all-clusters"])),
+            ),
+            Situation::PeerIsNewer => {
+                let (peer, status) = newer_peer(self.facts)?;
+                let why = format!(
+                    "{} has newer data than this host and the backups, up to revision {}. Start \
+                     the recovery on that host:",
+                    peer.member.name, status.revision
+                );
+                vec![on_host(&peer.member.name, why, look_again)]
+            }
+            Situation::PeersUnqueryable if !self.facts.health.restorable.is_empty() => self.here(
+                "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
+                 this host's certificates first:",
+                self.request.render_confirmed(&Action::RestoreFiles),
+            ),
+            Situation::PeersUnqueryable => self.here(
+                "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
+                 this host's etcd client certificate first, or run this command on another host:",
+                look_again,
+            ),
+            Situation::ArchiveAdvancing => vec![elsewhere(
+                "The change archive is still advancing, so the cluster is running somewhere that \
+                 this host cannot reach. Check the network, and run this command on another host:",
+                [look_again],
+            )],
+            _ => return None,
+        })
+    }
+
+    fn host_problem(&self, situation: Situation) -> Vec<RecoverInstruction> {
+        let health = &self.facts.health;
+        let kubernetes_dir = self.request.manifests.parent().unwrap_or(&self.request.manifests);
+        let kubernetes_dir = quote(&kubernetes_dir.to_string_lossy());
+
+        match situation {
+            Situation::FilesLost => self.here(
+                "Restore the missing host files first:",
+                self.request.render_confirmed(&Action::RestoreFiles),
+            ),
+            Situation::FilesMissing if health.missing.iter().any(|file| is_shared(file)) => self
+                .here(
+                    "etcd and the API server cannot start without the missing files, and newly \
+                     generated files would not match the cluster. Copy the missing files from \
+                     another control-plane host or from a backup. To see which files remain:",
+                    format!("ls -lR {kubernetes_dir}/pki"),
+                ),
+            Situation::FilesMissing => self.here(
+                "Certificates are missing, but their CAs are present. Regenerate the \
+                 certificates. Add --config if this cluster has a kubeadm configuration file:",
+                "kubeadm init phase certs all".to_owned(),
+            ),
+            Situation::OtherAuthorities => {
+                let token = health.other_authorities.iter().find(|file| is_server_token(file));
+                let (why, path) = match token {
+                    Some(token) => (
+                        "This host's server token differs from the saved token, so it cannot \
+                         decrypt the restored bootstrap data. Move this host's token aside so \
+                         that the saved token can be restored:",
+                        quote(&token.to_string_lossy()),
+                    ),
+                    None => (
+                        "This host's CAs would reject the nodes and tokens of the restored \
+                         cluster. Unless you replaced the CAs on purpose, move them aside so that \
+                         the saved CAs can be restored:",
+                        kubernetes_dir,
+                    ),
+                };
+                let look_again = self.request.render(Subcommand::Recover.command());
+                self.here(why, format!("mv -T {path} {path}.new && {look_again}"))
+            }
+            Situation::KubeletStopped => self.here(
+                "Static pods cannot start without the kubelet. Restart it:",
+                "systemctl restart kubelet".to_owned(),
+            ),
+            Situation::CertificatesExpired => self.here(
+                "Expired certificates stop the cluster, but do not affect its data. Renew the \
+                 certificates, then restart the static pods by moving their manifests out of the \
+                 manifests directory for 20 seconds:",
+                "kubeadm certs renew all".to_owned(),
+            ),
+            _ => self.here(
+                "etcd cannot write to a full disk, but its data is not affected. Free up space:",
+                format!("df -h {}", quote(&self.facts.data_dir.to_string_lossy())),
+            ),
+        }
+    }
+
+    /// Returns the steps for a kubeadm host whose own files are in no snapshot.
+    fn kubeadm_route(&self) -> Vec<RecoverInstruction> {
+        let facts = self.facts;
+        let restore_files = self.request.render_confirmed(&Action::RestoreFiles);
+        let mut steps = self.here(
+            "No snapshot contains the files that are specific to this host. Restore the CAs and \
+             keys that all hosts share:",
+            restore_files,
+        );
+
+        // `kubeadm init` next to a serving member would create a second cluster.
+        let may_be_serving = |peer: &Peer| match peer.state {
+            MemberState::Refused => false,
+            MemberState::Unreachable => !self.request.declares_stopped(&peer.member.name),
+            _ => true,
+        };
+        if !facts.is_archive_advancing && !facts.peers.iter().any(may_be_serving) {
+            let why = "No other host is running etcd. If another host still has its files or data, \
+                       restore that host instead. Otherwise, set up this host with the restored \
+                       CAs:";
+            let commands = vec![
+                "kubeadm init --config YOUR-KUBEADM.yaml".to_owned(),
+                self.request.render(Subcommand::Recover.command()),
+            ];
+            steps.push(RecoverInstruction { commands, ..on_host(&facts.name, why, String::new()) });
+            return steps;
+        }
+
+        let serving = facts.serving_peer();
+        if serving.is_none() {
+            steps.push(elsewhere(
+                "Recover the cluster on another control-plane host first. If all other \
+                 control-plane hosts are permanently lost, run this command again with \
+                 --others-stopped.",
+                [],
+            ));
+        }
+        steps.extend(self.kubeadm_join(serving.map(|(peer, _)| peer)));
+        steps
+    }
+
+    fn kubeadm_join(&self, serving: Option<&Peer>) -> [RecoverInstruction; 2] {
+        let name = &self.facts.name;
+        let members = serving.and_then(|peer| peer.state.status()).map(|status| &status.members);
+        let old_member = members.into_iter().flatten().find(|member| member.name == *name);
+
+        // kubeadm refuses to join while the cluster lists a member or a ready Node of this name.
+        let remove_member = serving.zip(old_member).map(|(peer, member)| {
+            let pki = "/etc/kubernetes/pki/etcd";
+            format!(
+                "kubectl -n kube-system exec {} -- etcdctl --cacert {pki}/ca.crt --cert \
+                 {pki}/server.crt --key {pki}/server.key member remove {}",
+                quote(&format!("etcd-{}", peer.member.name)),
+                member.id
+            )
+        });
+        let commands = remove_member.into_iter().chain([
+            format!("kubectl delete node {} --ignore-not-found", quote(name)),
+            "kubeadm token create --print-join-command".to_owned(),
+        ]);
+
+        let prepare = RecoverInstruction {
+            host: serving.map(|peer| peer.member.name.clone()),
+            why:
+                "On a working control-plane host, remove the old member and Node of the host that \
+                 you are rebuilding:"
+                    .to_owned(),
+            commands: commands.collect(),
+        };
+        let why = "Run the `kubeadm join` command that the previous step prints, and add \
+                   --control-plane to it:";
+        [prepare, on_host(name, why, "kubeadm join JOIN-ARGUMENTS --control-plane".to_owned())]
+    }
+}

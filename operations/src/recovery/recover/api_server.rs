@@ -1,0 +1,143 @@
+//! A client for this host's API server.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::Path;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use etcdr_repository::BoxError;
+use reqwest::{Certificate, Client, Identity, StatusCode};
+use serde_json::Value;
+
+use crate::kubernetes::kubeadm::Host;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
+
+/// The API server of this host, with every client certificate that may be accepted.
+pub(super) struct ApiServer {
+    url: String,
+    clients: Vec<Client>,
+}
+
+impl ApiServer {
+    /// Prefers `admin.conf`. The certificate that the API server uses for kubelets is the last
+    /// resort, because newer Kubernetes versions give it few permissions.
+    pub(super) fn new(host: &Host, kubernetes_dir: &Path) -> Result<Self, BoxError> {
+        let (url, ca_file) = host.api_url().ok_or("its manifest has no --client-ca-file")?;
+        let ca_certificates = Certificate::from_pem_bundle(&read_file(&ca_file)?)?;
+
+        let kubeconfigs = ["admin.conf", "super-admin.conf"].map(|name| kubernetes_dir.join(name));
+        let from_kubeconfigs = kubeconfigs.iter().filter_map(|path| kubeconfig_identity(path));
+        let identities = from_kubeconfigs.chain(kubelet_client_identity(host));
+
+        let mut clients = Vec::new();
+        for pem in identities {
+            let Ok(identity) = Identity::from_pem(&pem) else { continue };
+            let builder = Client::builder().no_proxy().timeout(REQUEST_TIMEOUT);
+            let builder = builder.identity(identity).tls_certs_only(ca_certificates.clone());
+            clients.push(builder.build()?);
+        }
+        if clients.is_empty() {
+            return Err(format!("{} has no client certificate", kubeconfigs[0].display()).into());
+        }
+        Ok(Self { url, clients })
+    }
+
+    /// Returns the body of a successful response.
+    pub(super) async fn get(&self, path: &str) -> Result<Vec<u8>, BoxError> {
+        let mut failure = BoxError::from("no client certificate");
+
+        for client in &self.clients {
+            let sent = client.get(format!("{}{path}", self.url)).send().await;
+            let mut response = sent.map_err(|error| root_cause(&error))?;
+            let status = response.status();
+            failure = format!("GET {path} returned {status}").into();
+            if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+                continue;
+            }
+            if !status.is_success() {
+                break;
+            }
+
+            let mut body = Vec::new();
+            while let Some(chunk) = response.chunk().await? {
+                body.extend_from_slice(&chunk);
+                if body.len() > MAX_RESPONSE_BYTES {
+                    return Err(format!("the response to GET {path} is too long").into());
+                }
+            }
+            return Ok(body);
+        }
+        Err(failure)
+    }
+}
+
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    causes.last().unwrap_or(error).to_string()
+}
+
+/// Reads a certificate, a key or a kubeconfig. An oversized file is truncated, and fails to parse.
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Returns the certificate and key of a kubeconfig's current user, as PEM.
+fn kubeconfig_identity(path: &Path) -> Option<Vec<u8>> {
+    let text = String::from_utf8(read_file(path).ok()?).ok()?;
+    let config: Value = serde_saphyr::from_str(&text).ok()?;
+    let named = |list: &str, name: &Value| {
+        let entries = config[list].as_array()?;
+        entries.iter().find(|entry| entry["name"] == *name).or(entries.first())
+    };
+    let context = named("contexts", &config["current-context"])?;
+    let user = &named("users", &context["context"]["user"])?["user"];
+
+    let read = |field: &str| match user[format!("{field}-data")].as_str() {
+        Some(encoded) => STANDARD.decode(encoded).ok(),
+        None => read_file(&path.with_file_name(user[field].as_str()?)).ok(),
+    };
+    Some([read("client-certificate")?, read("client-key")?].join(&b'\n'))
+}
+
+fn kubelet_client_identity(host: &Host) -> Option<Vec<u8>> {
+    let read = |flag| read_file(&host.api_server.as_ref()?.path_flag(flag)?).ok();
+    Some([read("kubelet-client-certificate")?, read("kubelet-client-key")?].join(&b'\n'))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn an_endless_file_is_read_up_to_the_limit() {
+        assert_eq!(read_file(Path::new("/dev/zero")).unwrap().len() as u64, MAX_FILE_BYTES);
+    }
+
+    #[test]
+    fn the_current_user_of_a_kubeconfig_is_used() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("admin.conf");
+        fs::write(root.path().join("b.key"), "file").unwrap();
+        let config = "contexts: [{name: a, context: {user: a}}, {name: b, context: {user: b}}]
+users:
+- {name: a, user: {client-certificate-data: YQ==, client-key-data: a2V5}}
+- {name: b, user: {client-certificate-data: Yg==, client-key: b.key}}
+";
+        for (context, expected) in [("a", "a\nkey"), ("b", "b\nfile")] {
+            fs::write(&path, format!("{config}current-context: {context}")).unwrap();
+            assert_eq!(kubeconfig_identity(&path).unwrap(), expected.as_bytes());
+        }
+
+        fs::write(&path, "users: 7").unwrap();
+        assert_eq!(kubeconfig_identity(&path), None);
+    }
+}

@@ -1,0 +1,481 @@
+//! Runs a plan. A restore and a join are journaled, and every step of them can be repeated.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use etcdr_node::Client;
+use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
+use etcdr_schemas::manifest::Member;
+use etcdr_schemas::plural::counted;
+use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
+use etcdr_schemas::{NoticeKind, Revision, Subcommand};
+
+use super::advice::on_host;
+use super::checklist::run as run_checklist;
+use super::components::{self, Restarts};
+use super::confirm;
+use super::context::{Context, Event};
+use super::error::RecoverError;
+use super::facts::Facts;
+use super::findings::{describe_source, paths};
+use super::host_control::Recovery;
+use super::join::{Join, identify};
+use super::journal::{Done, Journal, Origin, receipt};
+use super::local::{database_in, revision_of};
+use super::members::is_same_host;
+use super::plan::{Source, SourceData, Task, check_peers, join_options};
+use super::platform::elsewhere;
+use super::preflight::preflight;
+use super::probe::connect_options;
+use super::replay;
+use super::request::{Action, JoinOptions, Request};
+use super::restore::restore_in_place;
+use super::save::save;
+use super::space::reclaim_space;
+use super::steps::Steps;
+use super::target::Expectation;
+use super::wait::{POD_TIMEOUT, Wait};
+use crate::Error;
+use crate::kubernetes::kubeadm::Host;
+use crate::recovery::restore::Opened;
+use crate::snapshots::resolve::DATABASE;
+
+/// How long the agent's pod may take to start after the API server.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long the restored host waits for the other hosts, once the first has started to join.
+const JOINERS_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// A run with `--yes`.
+pub(super) struct Execution<'a> {
+    pub(super) request: &'a Request,
+    pub(super) context: &'a Context<'a>,
+    pub(super) facts: &'a Facts,
+    pub(super) recovery: &'a Recovery,
+    pub(super) steps: Steps<'a>,
+    pub(super) report: RecoverReport,
+}
+
+impl Execution<'_> {
+    pub(super) async fn run(mut self, mut task: Task) -> Result<RecoverReport, Error> {
+        let (request, context, facts) = (self.request, self.context, self.facts);
+        if task == Task::ReclaimSpace {
+            let (connect, _credentials) = connect_options(context, facts)?;
+            reclaim_space(context, facts, connect, &self.steps).await?;
+            return Ok(RecoverReport { steps: self.steps.finish(), running: true, ..self.report });
+        }
+
+        let _lock = self.recovery.lock().await?;
+        if self.recovery.journal()? != facts.journal {
+            return Err(Error::RecoveryRuns);
+        }
+        check_peers(request, facts, &task)?;
+
+        // `now` includes what the snapshot adds, but `latest~1` means what the operator has seen.
+        let saves_first = matches!(&request.action, Action::RestoreBackup(name) if name.is_now());
+        if saves_first {
+            self.save_current_data(&task).await;
+        }
+        preflight(request, context, facts, &mut task).await?;
+        if let Task::Restore(sources) = &task {
+            self.steps.record("Verified the source, the encryption keys and the disk space");
+            for source in sources {
+                (context.on_event)(Event::Info(&describe_source(facts, source)));
+                self.report.source = Some(source.report(facts));
+            }
+        }
+        if !saves_first {
+            self.save_current_data(&task).await;
+        }
+
+        if !matches!(task, Task::Stop | Task::AlreadyJoined) {
+            self.restore_files().await?;
+        }
+        if let Some(host) = &facts.host {
+            Box::pin(self.run_on_host(host, task)).await?;
+        }
+        Ok(RecoverReport { steps: self.steps.finish(), ..self.report })
+    }
+
+    async fn run_on_host(&mut self, host: &Host, task: Task) -> Result<(), Error> {
+        let journal = match task {
+            Task::Restore(sources) => {
+                self.restore_journal(host, sources.first().ok_or(RecoverError::NoSource)?)
+            }
+            Task::Join(url, join) => Journal { join, ..self.journal(host, Origin::Cluster(url)) },
+            Task::Continue(journal) => *journal,
+            Task::AlreadyJoined => {
+                self.confirm_api_server(host, false).await?;
+                self.report.running = true;
+                return Ok(());
+            }
+            Task::RestoreFiles => return self.start_restored_manifests(host).await,
+            Task::Stop => return self.stop(host).await,
+            Task::Start => return self.start(host).await,
+            Task::ReclaimSpace => return Ok(()),
+        };
+
+        self.recovery.note(&journal)?;
+        self.recover(host, journal).await
+    }
+
+    /// Saves writes that are in no backup yet, unless they are the very data to restore.
+    async fn save_current_data(&self, task: &Task) {
+        let facts = self.facts;
+        let (Task::Restore(sources), Some(host)) = (task, &facts.host) else { return };
+        // A member that is behind the backups would become the newest backup.
+        let has_newest_data = facts.own.status().is_some()
+            && facts.local_revision().is_some()
+            && facts.local_revision() >= facts.backup_revision();
+        if !has_newest_data || sources.iter().any(|source| source.is_data_dir(facts)) {
+            return;
+        }
+
+        match save(self.context, &host.connect(), Duration::ZERO).await {
+            Ok(()) => self.steps.record("Saved a snapshot of the current data"),
+            Err(reason) => self.context.notify(&NoticeKind::RecoverSaveFailed.with(format!(
+                "cannot save a snapshot of the current data (the data is still kept in the old \
+                 data directory): {reason}"
+            ))),
+        }
+    }
+
+    async fn restore_files(&self) -> Result<(), Error> {
+        let Some(saved) = &self.facts.backups.files else { return Ok(()) };
+        let count = self.recovery.put_back(&saved.files)?;
+        if count == 0 {
+            return Ok(());
+        }
+
+        if self.facts.health.restorable.iter().any(|file| file.ends_with("kubelet.conf")) {
+            self.recovery.restart_kubelet().await;
+        }
+        let files = counted(count, "host file");
+        self.steps.record(format!("Restored {files} from snapshot {}", saved.snapshot));
+        Ok(())
+    }
+
+    /// Starts a host that had only lost its files.
+    async fn start_restored_manifests(&mut self, host: &Host) -> Result<(), Error> {
+        let can_start = self.facts.local_revision().is_some() && self.facts.unfinished().is_none();
+        if can_start && self.recovery.has_restored_manifests() {
+            self.unpark(host).await?;
+        }
+
+        let command = self.request.render(Subcommand::Recover.command());
+        self.instruct(on_host(&host.name, "Check the host again:", command));
+        Ok(())
+    }
+
+    async fn stop(&mut self, host: &Host) -> Result<(), Error> {
+        let context = self.context;
+        self.stop_pods(host).await?;
+
+        let declared = self.facts.declarations.declare(context.settings, (context.clock)()).await;
+        if let Err(error) = &declared {
+            let text =
+                format!("cannot record in the repository that this host has stopped: {error}");
+            context.notify(&NoticeKind::RecoverStopNotRecorded.with(text));
+        }
+
+        let flag = (!declared.unwrap_or(false)).then_some("--others-stopped");
+        let restore = self.request.render(Subcommand::Recover.args(flag).args(["--yes"]));
+        let why = "Once all other hosts are stopped, run this on the host that you want to \
+                   restore. It prints the command for joining this host to the restored cluster:";
+        self.instruct(elsewhere(why, [restore]));
+
+        let undo = self.request.render_confirmed(&Action::Undo);
+        self.instruct(on_host(&host.name, "Or start this host again:", undo));
+        Ok(())
+    }
+
+    async fn start(&self, host: &Host) -> Result<(), Error> {
+        if let Err(error) = self.facts.declarations.withdraw(self.context.settings).await
+            && self.facts.backups.snapshot.is_some()
+        {
+            let text = format!("this host may still be recorded as stopped: {error}");
+            self.context.notify(&NoticeKind::RecoverResumeNotRecorded.with(text));
+        }
+        self.unpark(host).await
+    }
+
+    /// Starts the pods unchanged. Whether etcd can serve then depends on the other members.
+    async fn unpark(&self, host: &Host) -> Result<(), Error> {
+        self.recovery.unpark()?;
+
+        let mut wait = Wait::start(self.context.on_event);
+        while !host.etcd_process().is_running() {
+            if !wait.retry(POD_TIMEOUT, "the kubelet to start etcd").await {
+                let reason = "no etcd process is running".to_owned();
+                return Err(Error::PodSilent { program: "etcd", reason });
+            }
+        }
+        self.steps.record("Started etcd on its existing data");
+        Ok(())
+    }
+
+    async fn stop_pods(&self, host: &Host) -> Result<(), Error> {
+        self.recovery.stop_pods(host, self.context.on_event).await?;
+        self.steps.record("Stopped etcd and the API server");
+        Ok(())
+    }
+
+    fn journal(&self, host: &Host, origin: Origin) -> Journal {
+        let context = self.context;
+        let token = format!("etcdr-{:016x}", context.random);
+        let key = self.request.action.journal_key();
+        Journal {
+            peers: self.facts.peers.iter().map(|peer| peer.member.clone()).collect(),
+            ..Journal::new(host, key, origin, token, (context.clock)())
+        }
+    }
+
+    fn restore_journal(&self, host: &Host, source: &Source) -> Journal {
+        let facts = self.facts;
+        let highest_revision = facts.highest_revision().max(source.revision);
+        let (origin, replay) = match &source.data {
+            SourceData::Backup(name) => (Origin::Moment(name.to_string()), None),
+            SourceData::Database { file, replay, .. } => {
+                (database_origin(file.clone(), highest_revision), replay.clone())
+            }
+        };
+
+        let repository = &self.context.settings.config.repository;
+        Journal {
+            stopped: facts.peers.iter().map(|peer| peer.member.name.clone()).collect(),
+            repository: repository.is_copy().then(|| repository.called().to_owned()),
+            highest_revision,
+            replay,
+            join: JoinOptions { wait: false, ..join_options(self.request, facts, source) },
+            ..self.journal(host, origin)
+        }
+    }
+
+    /// Runs the phases that the journal does not record as done.
+    async fn recover(&mut self, host: &Host, mut journal: Journal) -> Result<(), Error> {
+        let is_restore = !matches!(journal.origin, Origin::Cluster(_));
+        match journal.origin.clone() {
+            _ if journal.done == Done::Confirmed => {
+                self.recovery.unpark()?;
+                confirm::serving_etcd(host, self.context.on_event).await?;
+            }
+            Origin::Cluster(url) => Box::pin(self.join(host, &url, &mut journal)).await?,
+            _ => Box::pin(self.restore(host, &mut journal)).await?,
+        }
+
+        self.confirm_api_server(host, is_restore).await?;
+        if is_restore {
+            self.name_missing_members(host, &journal).await;
+        }
+        match save(self.context, &host.connect(), AGENT_TIMEOUT).await {
+            Ok(()) => self.steps.record("Saved a snapshot"),
+            Err(reason) => self.report.next.push(format!(
+                "Save a snapshot manually, because the automatic snapshot failed: {reason}"
+            )),
+        }
+
+        let mounts = &self.facts.health.missing_mounts;
+        if !mounts.is_empty() {
+            let advice = format!(
+                "Provide these hostPath volumes, which static pods need: {}",
+                paths(mounts)
+            );
+            self.report.next.push(advice);
+        }
+        self.report.running = true;
+        self.advance(&mut journal, Done::Started)
+    }
+
+    fn advance(&self, journal: &mut Journal, phase: Done) -> Result<(), Error> {
+        journal.done = phase;
+        self.recovery.note(journal)
+    }
+
+    async fn restore(&mut self, host: &Host, journal: &mut Journal) -> Result<(), Error> {
+        let (context, recovery) = (self.context, self.recovery);
+        let mut restored = receipt(host, journal);
+
+        if journal.done == Done::Decided {
+            self.stop_pods(host).await?;
+            Box::pin(self.secure_source(host, journal)).await?;
+            if restored.is_none() {
+                let work = Box::pin(restore_in_place(context, host, journal));
+                restored = Some(Wait::start(context.on_event).attempt("the restore", work).await?);
+            }
+
+            journal.before = journal.moved_aside(host);
+            self.advance(journal, Done::Restored)?;
+            self.steps.record(format!("Restored {}", host.data_dir.display()));
+        }
+        // The copy only exists if the host's own database was restored.
+        let _ = fs::remove_file(recovery.copied_database());
+
+        let missing = || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
+        let restored = restored.ok_or_else(missing)?;
+        recovery.place_etcd(&host.alone())?;
+        let client = confirm::serving_etcd(host, context.on_event).await?;
+        confirm::identity(&client, restored.plan.cluster_id, restored.hash_kv.revision).await?;
+
+        let is_compared = confirm::hash(&client, restored.hash_kv).await?;
+        self.advance(journal, Done::Confirmed)?;
+        if is_compared {
+            self.steps.record("Started etcd, and confirmed its cluster ID, revision and HashKV");
+        } else {
+            self.steps.record("Started etcd, and confirmed its cluster ID and revision");
+            let advice = "Check your data: etcd accepted writes before its HashKV could be \
+                compared";
+            self.report.next.push(advice.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Replays the source's WAL, and copies its database out of the data directory. The restore
+    /// moves that directory aside, and must find its source again after a kill.
+    async fn secure_source(&mut self, host: &Host, journal: &mut Journal) -> Result<(), Error> {
+        let Origin::Database { path, bump } = &journal.origin else { return Ok(()) };
+        let gap = bump.saturating_sub(DEFAULT_BUMP_MARGIN);
+
+        let mut replayed = None;
+        if let Some(replay) = &journal.replay {
+            let work = replay::open(self.context, replay, Some(&host.data_dir));
+            let mut wait = Wait::start(self.context.on_event);
+            let opened = wait.attempt("the replay of the WAL", work).await?;
+            let warnings = replay::warnings(&opened).into_iter();
+            self.report
+                .next
+                .extend(warnings.map(|notice| format!("Check your data: {}", notice.text)));
+            replayed = Some(opened);
+        }
+
+        let in_data_dir = database_in(&host.data_dir).filter(|own| own == path);
+        let written = replayed.as_ref().and_then(Opened::written_file);
+        if let Some(database) = written.or(in_data_dir.as_deref()) {
+            let copy = self.recovery.copy_database(database)?;
+            // Journals of earlier versions only record the bump.
+            let highest =
+                journal.highest_revision.or(revision_of(&copy).and_then(|at| at.checked_add(gap)));
+            journal.origin = database_origin(copy, highest);
+        }
+        journal.replay = None;
+        self.recovery.note(journal)
+    }
+
+    async fn join(&self, host: &Host, url: &str, journal: &mut Journal) -> Result<(), Error> {
+        let (context, recovery) = (self.context, self.recovery);
+        let on_event = context.on_event;
+        let mut join = Join { recovery, host, url, cluster_id: journal.joined_cluster, on_event };
+
+        if journal.done == Done::Decided {
+            self.stop_pods(host).await?;
+            if journal.join.wait && self.facts.local_revision().is_some() {
+                let undo = self.request.render_confirmed(&Action::Undo);
+                on_event(Event::Info(&format!("To cancel, press Ctrl-C and run: {undo}")));
+            }
+
+            // The member may have taken more writes before it stopped.
+            let mut expectation = Expectation::new(self.facts, journal.join, self.request.force);
+            let final_revision = revision_of(&host.data_dir.join(DATABASE));
+            expectation.local_revision = expectation.local_revision.and(final_revision);
+            let target = identify(&host.connect().at(url), &expectation, on_event).await?;
+
+            join.cluster_id = Some(target.cluster_id);
+            journal.joined_cluster = join.cluster_id;
+            join.retire_old_member((context.clock)()).await?;
+            journal.before = journal.moved_aside(host);
+            self.advance(journal, Done::Restored)?;
+            self.steps.record(format!(
+                "Found cluster {}, and moved the old data aside",
+                target.cluster_id
+            ));
+        }
+
+        join.become_voter((context.clock)()).await?;
+        let client = confirm::serving_etcd(host, on_event).await?;
+        if let Some(cluster_id) = join.cluster_id {
+            confirm::identity(&client, cluster_id, Revision(0)).await?;
+        }
+        join.disarm_stale_alarms().await.map_err(confirm::unconfirmed)?;
+        self.advance(journal, Done::Confirmed)?;
+        self.steps.record("Joined the cluster as a voting member");
+        Ok(())
+    }
+
+    async fn confirm_api_server(&mut self, host: &Host, is_restore: bool) -> Result<(), Error> {
+        let recovery = self.recovery;
+        let mut api_server = None;
+        if host.api_server.is_some() {
+            recovery.place_api_server()?;
+            let directory = recovery.kubernetes_dir();
+            api_server = Some(confirm::api_server(host, directory, self.context.on_event).await?);
+            self.steps.record("The API server is ready, and can list Secrets");
+        }
+
+        let Restarts { restarted, pending } =
+            components::restart(recovery, self.context.on_event).await?;
+        if !restarted.is_empty() {
+            self.steps.record(format!("Restarted {}", restarted.join(", ")));
+        }
+        if !pending.is_empty() {
+            self.report.next.push(format!(
+                "Restart {} manually. etcdr could not confirm the restart, and an old process may \
+                 act on stale data",
+                pending.join(", ")
+            ));
+        }
+
+        if let Some(api_server) = api_server.filter(|_| is_restore) {
+            self.report.next.extend(run_checklist(host, &api_server).await);
+        }
+        Ok(())
+    }
+
+    /// Waits for hosts that are joining, and gives the command for each one that is still missing.
+    async fn name_missing_members(&mut self, host: &Host, journal: &Journal) {
+        let from_receipt = || {
+            let others = receipt(host, journal).into_iter().flat_map(|r| r.plan.join_commands);
+            others.map(|other| other.member).collect()
+        };
+        let mut wait = Wait::start(self.context.on_event);
+
+        let missing: Vec<String> = loop {
+            let members = current_members(host).await;
+            let is_voter = |peer: &&Member| {
+                members.iter().any(|member| is_same_host(member, peer) && !member.learner)
+            };
+            let missing = journal.peers.iter().filter(|peer| !is_voter(peer));
+            let missing: Vec<_> = missing.map(|peer| peer.name.clone()).collect();
+
+            let is_expected = |name: &String| !self.request.give_up.contains(name);
+            let are_joining = members.len() > 1 && missing.iter().any(is_expected);
+            let waiting_for = format!("{} to join", missing.join(" and "));
+            if !are_joining || !wait.retry(JOINERS_TIMEOUT, &waiting_for).await {
+                // Journals of earlier versions do not list the peers.
+                break if journal.peers.is_empty() { from_receipt() } else { missing };
+            }
+        };
+
+        let join = Action::Join(host.client_url(), journal.join);
+        for name in missing {
+            let why = "Join the restored cluster, unless a join is already running on that host:";
+            self.instruct(on_host(&name, why, self.request.render_confirmed(&join)));
+        }
+    }
+
+    fn instruct(&mut self, instruction: RecoverInstruction) {
+        let place = instruction.host.as_deref().unwrap_or("the host to restore");
+        self.report.next.push(format!("on {place}: {}", instruction.commands.join(" && ")));
+        self.report.instructions.push(instruction);
+    }
+}
+
+/// Returns the origin for a database, with a bump that puts it one margin above `highest`.
+fn database_origin(path: PathBuf, highest: Option<Revision>) -> Origin {
+    let revision = revision_of(&path).unwrap_or_default();
+    let gap = highest.unwrap_or_default().0.saturating_sub(revision.0).max(0);
+    Origin::Database { path, bump: gap.saturating_add(DEFAULT_BUMP_MARGIN) }
+}
+
+async fn current_members(host: &Host) -> Vec<Member> {
+    let list = async { Client::connect(&host.connect()).await?.member_list(false).await };
+    list.await.unwrap_or_default()
+}

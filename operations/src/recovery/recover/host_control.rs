@@ -1,0 +1,361 @@
+//! Stops and starts the static pods of this host, and keeps the journal.
+//!
+//! A pod is stopped by parking its manifest in a directory next to the manifests directory. Both
+//! are on one file system, so a manifest is always complete in one of them.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use etcdr_node::ProcessFilter;
+use etcdr_repository::HostFile;
+use etcdr_restore_engine::check::data_dir::is_in_use;
+use etcdr_restore_engine::outfile;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::error::RecoverError;
+use super::journal::{Done, Journal};
+use super::wait::{OnEvent, POD_TIMEOUT, Wait};
+use crate::Error;
+use crate::backup::host_files;
+use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
+use crate::setup::state;
+
+/// Marks manifests that are parked because they came from a snapshot.
+const RESTORED_MARKER: &str = "manifests-restored";
+/// The time between SIGTERM and SIGKILL. An API server would wait a minute for its clients.
+const API_SERVER_GRACE: Duration = Duration::from_secs(3);
+/// The same for etcd, which should flush its database.
+const ETCD_GRACE: Duration = Duration::from_secs(15);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A run that was just killed releases its lock within this time.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
+    let path = path.to_owned();
+    move |source| Error::HostFile { path, source }
+}
+
+/// The static pods and the recovery state of this host.
+#[derive(Debug)]
+pub struct Recovery {
+    manifests: PathBuf,
+    /// Holds the parked manifests and the journal.
+    directory: PathBuf,
+}
+
+impl Recovery {
+    /// Refers to the host with this manifests directory.
+    #[must_use]
+    pub fn at(manifests: &Path) -> Self {
+        let directory = manifests.parent().unwrap_or(Path::new("/")).join("etcdr-recovery");
+        Self { manifests: manifests.to_owned(), directory }
+    }
+
+    /// Returns the directory that contains the manifests directory and the kubeconfig files.
+    pub(super) fn kubernetes_dir(&self) -> &Path {
+        self.directory.parent().unwrap_or(&self.directory)
+    }
+
+    /// Reads the manifests of the host, whether they are parked or not.
+    ///
+    /// # Errors
+    /// Fails if a manifest cannot be read or is not supported.
+    pub fn host(&self) -> Result<Option<Host>, Error> {
+        Host::read(&[&self.manifests, &self.directory]).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => {
+                RecoverError::UnsupportedManifest(error.to_string()).into()
+            }
+            _ => file_error(&self.manifests)(error),
+        })
+    }
+
+    /// Reads the journal of this host's last recovery.
+    ///
+    /// # Errors
+    /// Fails if it cannot be read.
+    pub fn journal(&self) -> Result<Option<Journal>, Error> {
+        let path = self.directory.join("journal.json");
+        state::read(&path).map_err(file_error(&path))
+    }
+
+    /// Writes the journal.
+    ///
+    /// # Errors
+    /// Fails if it cannot be written.
+    pub fn note(&self, journal: &Journal) -> Result<(), Error> {
+        let path = self.directory.join("journal.json");
+        state::write(&path, journal).map_err(file_error(&path))
+    }
+
+    /// Excludes other recoveries on this host for as long as the returned file is open.
+    ///
+    /// # Errors
+    /// [`Error::RecoveryRuns`], [`Error::HostFile`].
+    pub async fn lock(&self) -> Result<File, Error> {
+        let path = self.directory.join("lock");
+        let open = || {
+            fs::create_dir_all(&self.manifests)?;
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+            File::create(&path)
+        };
+        let lock = open().map_err(file_error(&path))?;
+
+        let mut wait = Wait::start(&|_| {});
+        while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
+            if !wait.retry(LOCK_TIMEOUT, "the lock").await {
+                return Err(Error::RecoveryRuns);
+            }
+        }
+        Ok(lock)
+    }
+
+    /// Returns where a saved file is written. The manifests of etcd and the API server are parked,
+    /// because etcd would start an empty cluster without its data.
+    fn destination(&self, path: &Path) -> PathBuf {
+        let parked = [ETCD, API_SERVER].into_iter().find(|name| path == self.manifests.join(name));
+        parked.map_or_else(|| path.to_owned(), |name| self.directory.join(name))
+    }
+
+    /// Returns whether a saved file is missing on this host.
+    #[must_use]
+    pub fn lacks(&self, file: &HostFile) -> bool {
+        let is_absent = |path: &Path| {
+            path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        };
+        let is_recovery_state = file.path.starts_with(&self.directory);
+        !is_recovery_state && is_absent(&file.path) && is_absent(&self.destination(&file.path))
+    }
+
+    /// Writes the files that this host lacks, and returns their number.
+    ///
+    /// # Errors
+    /// [`Error::HostFile`].
+    pub fn put_back(&self, files: &[HostFile]) -> Result<usize, Error> {
+        let mut missing: Vec<_> = files.iter().filter(|file| self.lacks(file)).collect();
+        // Manifests come last, so that pods start with their keys in place.
+        missing.sort_by_key(|file| file.path.starts_with(&self.manifests));
+
+        if missing.iter().any(|file| file.path == self.manifests.join(ETCD)) {
+            let marker = self.directory.join(RESTORED_MARKER);
+            outfile::replace(&marker, b"").map_err(Error::HostWrite)?;
+        }
+        for file in &missing {
+            let written = host_files::write(file, &self.destination(&file.path));
+            written.map_err(file_error(&file.path))?;
+        }
+        Ok(missing.len())
+    }
+
+    /// Returns whether the manifest of etcd is parked.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.directory.join(ETCD).exists() && !self.manifests.join(ETCD).exists()
+    }
+
+    /// Returns whether the manifests are parked only because they came from a snapshot.
+    #[must_use]
+    pub fn has_restored_manifests(&self) -> bool {
+        self.is_stopped() && self.directory.join(RESTORED_MARKER).exists()
+    }
+
+    /// Copies a database of the stopped host next to the journal, and returns the copy.
+    ///
+    /// # Errors
+    /// [`Error::HostFile`], [`Error::HostWrite`].
+    pub fn copy_database(&self, database: &Path) -> Result<PathBuf, Error> {
+        let target = self.copied_database();
+        let mut out = outfile::OutFile::in_place_of(&target).map_err(Error::HostWrite)?;
+        let copied = File::open(database).and_then(|mut from| io::copy(&mut from, &mut out));
+        copied.map_err(file_error(database))?;
+        out.commit().map_err(Error::HostWrite)?;
+        Ok(target)
+    }
+
+    /// Returns the path that [`Recovery::copy_database`] writes to.
+    #[must_use]
+    pub fn copied_database(&self) -> PathBuf {
+        self.directory.join("survivor.db")
+    }
+
+    /// Stops the API server and etcd, and returns once both have exited.
+    pub(super) async fn stop_pods(&self, host: &Host, on_event: OnEvent<'_>) -> Result<(), Error> {
+        // The marker usually does not exist.
+        let _ = fs::remove_file(self.directory.join(RESTORED_MARKER));
+        for name in [API_SERVER, ETCD] {
+            move_if_present(&self.manifests.join(name), &self.directory.join(name))?;
+        }
+
+        // A kubelet that has not reached an API server since it started ignores removed manifests
+        // (kubernetes/kubernetes#112814), and would restart the containers. A new kubelet does not
+        // know these pods, and has no crash back-off for them when they return.
+        let restart = self.restart_kubelet();
+        Wait::start(on_event).attempt("the kubelet to restart", restart).await;
+
+        if let Some(process) = host.api_server_process() {
+            end(&process, API_SERVER_GRACE, || false, "kube-apiserver", on_event).await?;
+        }
+        let is_locked = || is_in_use(&host.data_dir).unwrap_or(false);
+        end(&host.etcd_process(), ETCD_GRACE, is_locked, "etcd", on_event).await
+    }
+
+    /// Restarts the kubelet, if this host has one.
+    #[expect(clippy::disallowed_methods, reason = "systemd does the work, and outlives us")]
+    pub(super) async fn restart_kubelet(&self) {
+        let kubelet = ProcessFilter::in_host_network("kubelet");
+        if !kubelet.is_running() && !self.kubernetes_dir().join("kubelet.conf").exists() {
+            return;
+        }
+
+        let mut systemctl = Command::new("systemctl");
+        systemctl.args(["restart", "kubelet"]).stdin(Stdio::null()).kill_on_drop(true);
+        let result = timeout(SYSTEMCTL_TIMEOUT, systemctl.output()).await;
+        if !matches!(result, Ok(Ok(output)) if output.status.success()) {
+            // Without systemd, the kubelet's own supervisor starts it again.
+            kubelet.terminate();
+        }
+    }
+
+    /// Starts etcd as a member of `initial_cluster`. Does nothing if it already runs that way.
+    pub(super) fn place_etcd(&self, initial_cluster: &str) -> Result<(), Error> {
+        let active = self.manifests.join(ETCD);
+        let parked = self.directory.join(ETCD);
+        let source = if active.exists() { &active } else { &parked };
+        let Some(pod) = StaticPod::read(source).map_err(file_error(source))? else { return Ok(()) };
+
+        let edited = edit_for_cluster(&pod, initial_cluster)?;
+        if *source == parked || edited != pod {
+            let staged = self.directory.join("etcd.new.yaml");
+            outfile::replace(&staged, edited.text().as_bytes()).map_err(Error::HostWrite)?;
+            let install = || {
+                let original = fs::metadata(source)?;
+                fs::set_permissions(&staged, original.permissions())?;
+                chown(&staged, Some(original.uid()), Some(original.gid()))?;
+                fs::rename(&staged, &active)
+            };
+            install().map_err(file_error(source))?;
+        }
+
+        // The original is kept for comparison.
+        move_if_present(&parked, &self.directory.join("etcd.before.yaml"))
+    }
+
+    /// Starts the API server.
+    pub(super) fn place_api_server(&self) -> Result<(), Error> {
+        move_if_present(&self.directory.join(API_SERVER), &self.manifests.join(API_SERVER))
+    }
+
+    /// Starts both pods unchanged, and closes the journal of a recovery that replaced nothing.
+    pub(super) fn unpark(&self) -> Result<(), Error> {
+        self.place_api_server()?;
+        move_if_present(&self.directory.join(ETCD), &self.manifests.join(ETCD))?;
+
+        match self.journal()? {
+            Some(journal) if journal.done == Done::Decided => {
+                self.note(&Journal { done: Done::Started, ..journal })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Ends the controller manager and the scheduler, whose caches predate the restore. The kubelet
+    /// starts them again. Returns `false` if this host has neither.
+    ///
+    /// # Errors
+    /// Fails if a manifest cannot be read.
+    pub fn restart_controllers(&self) -> Result<bool, Error> {
+        let controllers = self.controllers()?;
+        controllers.iter().for_each(ProcessFilter::terminate);
+        Ok(!controllers.is_empty())
+    }
+
+    /// Returns the processes of the controller manager and the scheduler, if they are static pods.
+    pub(super) fn controllers(&self) -> Result<Vec<ProcessFilter>, Error> {
+        let mut controllers = Vec::new();
+        for program in ["kube-controller-manager", "kube-scheduler"] {
+            let path = self.manifests.join(format!("{program}.yaml"));
+            if let Some(pod) = StaticPod::read(&path).map_err(file_error(&path))? {
+                let arguments = Some(pod.arguments());
+                controllers
+                    .push(ProcessFilter { arguments, ..ProcessFilter::in_host_network(program) });
+            }
+        }
+        Ok(controllers)
+    }
+}
+
+/// Returns etcd's manifest for a member of an existing cluster. If it loses its data again, such a
+/// member does not start an empty cluster.
+pub(super) fn edit_for_cluster(pod: &StaticPod, initial_cluster: &str) -> Result<StaticPod, Error> {
+    let edited = pod
+        .with_flag("initial-cluster", initial_cluster, "name")
+        .and_then(|pod| pod.with_flag("initial-cluster-state", "existing", "initial-cluster"));
+
+    // Left over from a manual attempt, this flag would split the cluster at the next restart.
+    let edited = match pod.flag("force-new-cluster") {
+        Some(_) => edited.and_then(|pod| pod.with_flag("force-new-cluster", "false", "name")),
+        None => edited,
+    };
+    edited.ok_or(Error::OtherManifest)
+}
+
+/// Sends SIGTERM, and SIGKILL after `grace`, until the process is gone and `is_busy` is false.
+async fn end(
+    process: &ProcessFilter,
+    grace: Duration,
+    is_busy: impl Fn() -> bool,
+    program: &'static str,
+    on_event: OnEvent<'_>,
+) -> Result<(), Error> {
+    let mut wait = Wait::start(on_event);
+    process.terminate();
+
+    while process.is_running() || is_busy() {
+        if wait.elapsed() > grace {
+            process.kill();
+        }
+        if !wait.retry(POD_TIMEOUT, &format!("{program} to exit")).await {
+            return Err(Error::StillRuns { program });
+        }
+    }
+    Ok(())
+}
+
+fn move_if_present(from: &Path, to: &Path) -> Result<(), Error> {
+    if from.exists() { fs::rename(from, to).map_err(file_error(from)) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_parked_manifest_returns_with_the_new_cluster_however_often_that_is_repeated() {
+        let root = tempfile::tempdir().unwrap();
+        let recovery = Recovery::at(&root.path().join("manifests"));
+        assert!(recovery.host().unwrap().is_none());
+        for directory in [&recovery.manifests, &recovery.directory] {
+            fs::create_dir(directory).unwrap();
+        }
+
+        let etcd = "spec: {containers: [{command: [etcd, --name=a, --data-dir=/d, \
+            --force-new-cluster, '--initial-advertise-peer-urls=http://a:1']}]}";
+        fs::write(recovery.directory.join(ETCD), etcd).unwrap();
+        assert!(recovery.is_stopped());
+        assert_eq!(recovery.host().unwrap().unwrap().name, "a");
+
+        for cluster in ["a=x", "a=x", "a=x,b=y"] {
+            recovery.place_etcd(cluster).unwrap();
+            assert!(!recovery.is_stopped());
+
+            let pod = recovery.host().unwrap().unwrap().etcd;
+            let flags = ["initial-cluster", "initial-cluster-state", "force-new-cluster"];
+            assert_eq!(flags.map(|name| pod.flag(name)), [cluster, "existing", "false"].map(Some));
+        }
+        assert_eq!(fs::read_to_string(recovery.directory.join("etcd.before.yaml")).unwrap(), etcd);
+    }
+}

@@ -1,0 +1,327 @@
+//! Collects the [`Facts`]. Nothing on the host is changed.
+
+use std::io::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use chrono::TimeDelta;
+use etcdr_node::ConnectOptions;
+use etcdr_repository::Identities;
+use etcdr_restore_engine::outfile::OutFile;
+use etcdr_schemas::manifest::Member;
+use etcdr_schemas::{MemberId, NoticeKind};
+
+use super::backups::Backups;
+use super::context::Context;
+use super::declarations::Declarations;
+use super::facts::Facts;
+use super::files::bytes;
+use super::health::HostHealth;
+use super::host_control::Recovery;
+use super::local::{self, LocalDatabase};
+use super::members::{self, MemberState, is_same_host};
+use super::platform::default_data_dir;
+use super::replay;
+use super::request::{Action, Request};
+use super::wait::Wait;
+use crate::Error;
+use crate::archive::{Finder, LastChange};
+use crate::kubernetes::kubeadm::Host;
+use crate::support::this_host;
+
+/// An archive whose last change is older than this is not watched for progress.
+const RECENT_CHANGE: TimeDelta = TimeDelta::seconds(75);
+/// How long the archive is watched: two of its default write intervals.
+const ARCHIVE_WATCH: Duration = Duration::from_secs(11);
+
+/// Reads the host, the backups and the members.
+pub(super) async fn probe(
+    request: &Request,
+    context: &Context<'_>,
+    recovery: &Recovery,
+) -> Result<Facts, Error> {
+    let mut wait = Wait::start(context.on_event);
+    let host = recovery.host()?;
+
+    // Revisions only grow. Members are queried last, so that they never seem to be behind.
+    let backups = wait.attempt("the repository", Backups::read(context, host.as_ref())).await;
+    let mut facts = read_host(request, context, recovery, host, backups)?;
+
+    // Without a backup or a readable database, only the WAL shows that there are other members.
+    if let Some(data) = facts.data.as_mut().filter(|data| data.members.is_empty())
+        && facts.backups.snapshot.is_none()
+    {
+        wait.attempt("the replay of the WAL", replay::examine(context, data)).await;
+    }
+
+    let (connect, _credentials) = connect_options(context, &facts)?;
+    let mut wait = Wait::start(context.on_event);
+    wait.attempt("the members to respond", read_members(context, &connect, &mut facts)).await;
+
+    let mut wait = Wait::start(context.on_event);
+    let check = Box::pin(check_disk(request, context, recovery, &mut facts));
+    wait.attempt("the check of the local databases", check).await;
+    drop_peers_of_clone(&mut facts);
+
+    if facts.current_peers().any(|peer| !peer.state.is_running()) {
+        facts.declared = read_declarations(context, &facts).await;
+    }
+    if let Some(last) = archive_to_watch(request, context, &facts) {
+        facts.is_archive_advancing = watch_archive(context, last).await;
+    }
+    Ok(facts)
+}
+
+fn read_host(
+    request: &Request,
+    context: &Context<'_>,
+    recovery: &Recovery,
+    host: Option<Host>,
+    backups: Backups,
+) -> Result<Facts, Error> {
+    let saved = backups.files.as_ref();
+    let host = host.or_else(|| saved?.host.clone());
+    let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
+    let data_dir = match (&host, &request.data_dir) {
+        (Some(host), _) => host.data_dir.clone(),
+        (None, Some(directory)) => directory.clone(),
+        (None, None) => default_data_dir(saved),
+    };
+
+    let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
+    let data = LocalDatabase::of_member(&data_dir, wal_dir);
+    let now = (context.clock)();
+    let health = HostHealth::read(&request.manifests, host.as_ref(), &data_dir, saved, now);
+
+    let journal = recovery.journal()?;
+    let unfinished = journal.as_ref().filter(|journal| journal.is_unfinished());
+    let is_untouched = match (unfinished, &host) {
+        (Some(journal), Some(host)) => journal.is_untouched(host),
+        _ => recovery.is_stopped(),
+    };
+    let requested = match &request.action {
+        Action::RestoreDirectory(path) => {
+            let file = local::database_in(path).or(path.is_file().then(|| path.clone()));
+            let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
+            opened.or_else(|| LocalDatabase::of_member(path, None))
+        }
+        Action::Undo => {
+            let last = journal.as_ref().zip(host.as_ref());
+            last.and_then(|(journal, host)| journal.moved_aside(host)).map(LocalDatabase::open)
+        }
+        _ => None,
+    };
+
+    Ok(Facts {
+        is_only_stopped: is_untouched && data.as_ref().is_some_and(|data| data.revision.is_some()),
+        is_parked: recovery.is_stopped(),
+        requested,
+        host,
+        health,
+        data,
+        backups,
+        journal,
+        ..Facts::new(name, data_dir)
+    })
+}
+
+/// Returns how to reach this host's member. A host that has lost its certificates uses saved ones,
+/// from private temporary files that exist as long as the returned handles.
+pub(super) fn connect_options(
+    context: &Context<'_>,
+    facts: &Facts,
+) -> Result<(ConnectOptions, Vec<OutFile>), Error> {
+    let mut connect = match &facts.host {
+        Some(host) => host.connect(),
+        None => context.settings.own_member()?,
+    };
+
+    let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
+    let is_complete = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists));
+    let saved = facts.backups.files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
+
+    let mut handles = Vec::new();
+    for (path, file) in paths.into_iter().zip(saved.filter(|_| !is_complete).into_iter().flatten())
+    {
+        let mut handle = (context.new_file)(None)?;
+        handle.write_all(bytes(file).unwrap_or_default())?;
+        handle.flush()?;
+        *path = Some(handle.now_at());
+        handles.push(handle);
+    }
+    Ok((connect, handles))
+}
+
+/// Queries this host's member, and every member that any source lists. A member that has lost its
+/// data may have started a cluster of its own, so its own list is not enough.
+async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &mut Facts) {
+    let is_own = |member: &Member| match &facts.host {
+        Some(host) => host.is_member(member) || member.name == host.name,
+        None => is_at_this_host(&context.host_name, connect, member),
+    };
+
+    let snapshot = facts.backups.snapshot.as_ref();
+    let saved = snapshot.map(|snapshot| snapshot.members.clone()).unwrap_or_default();
+    let on_disk = facts.data.as_ref().map(|data| data.members.clone()).unwrap_or_default();
+    let mut listed = members::merge(saved.into_iter().chain(on_disk));
+    if listed.is_empty() {
+        listed = facts.host.as_ref().map(Host::members).unwrap_or_default();
+    }
+    let remembered = facts.journal.iter().flat_map(|journal| journal.peers.clone());
+    let mut others = members::merge(listed.iter().cloned().chain(remembered));
+    others.retain(|member| !is_own(member));
+
+    let (own, mut peers) =
+        tokio::join!(members::query(connect), members::query_peers(connect, others));
+
+    // Running members know of members that were added after the last snapshot.
+    let states = std::iter::once(&own).chain(peers.iter().map(|peer| &peer.state));
+    let live = states.filter_map(MemberState::status).flat_map(|status| status.members.clone());
+    listed = members::merge(listed.into_iter().chain(live));
+    let is_new = |member: &&Member| {
+        !is_own(member) && !peers.iter().any(|peer| is_same_host(&peer.member, member))
+    };
+    let added = listed.iter().filter(is_new).cloned().collect();
+    peers.extend(members::query_peers(connect, added).await);
+
+    // Without manifests, this host's member may also be listed under an address of its own.
+    let own_ids = own.status().map(|status| (status.cluster_id, status.member_id));
+    peers.retain(|peer| {
+        peer.state.status().is_none_or(|found| Some((found.cluster_id, found.member_id)) != own_ids)
+    });
+    peers.sort_by(|first, second| first.member.name.cmp(&second.member.name));
+
+    facts.declarations = Declarations {
+        cluster_id: snapshot.and_then(|snapshot| snapshot.cluster_id).or(own_ids.map(|ids| ids.0)),
+        own: listed.iter().find(|member| is_own(member)).cloned(),
+        others: peers.iter().map(|peer| peer.member.clone()).collect(),
+    };
+    (facts.own, facts.peers) = (own, peers);
+
+    // The list of a serving cluster is authoritative.
+    let serving = facts.serving_peer().map(|(_, status)| status);
+    let current = serving.or(facts.own_serving()).map_or(listed, |status| status.members.clone());
+    for peer in &mut facts.peers {
+        peer.is_former = !current.iter().any(|member| is_same_host(member, &peer.member));
+    }
+}
+
+/// Returns whether a member uses the configured client port on an address of this host.
+fn is_at_this_host(host_name: &str, connect: &ConnectOptions, member: &Member) -> bool {
+    let port = |url: &str| url.rsplit_once(':').map(|(_, port)| port.to_owned());
+    let is_own = |url: &String| port(url) == port(&connect.endpoint);
+    member.client_urls.iter().any(|url| is_own(url) && this_host::has_url(host_name, url))
+}
+
+/// Checks the local databases in full, unless the cluster is healthy and no restore is requested.
+async fn check_disk(
+    request: &Request,
+    context: &Context<'_>,
+    recovery: &Recovery,
+    facts: &mut Facts,
+) {
+    let may_restore = match request.action {
+        Action::RestoreBackup(_) | Action::RestoreDirectory(_) | Action::Undo => true,
+        Action::Recover => request.force || facts.own_serving().is_none(),
+        Action::Join(..) => false,
+        Action::RestoreFiles | Action::Stop | Action::ReclaimSpace => return,
+    };
+
+    let is_serving = facts.own.serving().is_some();
+    if let Some(data) = facts.data.as_mut().filter(|_| may_restore || !is_serving) {
+        data.check().await;
+        data.read_wal().await;
+    }
+
+    let is_requested = request.force || request.action != Action::Recover;
+    if !may_restore || !is_requested && facts.serving_peer().is_some() {
+        return;
+    }
+    facts.copies = local::copies(&facts.data_dir, recovery.kubernetes_dir()).await;
+
+    // A member that is running on an intact database has applied its WAL.
+    let is_running = facts.own.is_running();
+    if let Some(data) = facts.data.as_mut().filter(|data| !is_running || data.corruption.is_some())
+    {
+        replay::examine(context, data).await;
+    }
+    if let Some(requested) = &mut facts.requested {
+        match facts.data.as_ref().filter(|data| data.path == requested.path) {
+            Some(data) => requested.clone_from(data),
+            None => replay::examine(context, requested).await,
+        }
+    }
+}
+
+/// A clone that was restored at other addresses may back up under the same name. It replaces
+/// nothing, so neither its members nor its revisions count for a host that has its own data.
+fn drop_peers_of_clone(facts: &mut Facts) {
+    let (Some(snapshot), Some(data)) = (&facts.backups.snapshot, &facts.data) else { return };
+    let uid = facts.own.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
+    let remembered = facts.journal.iter().flat_map(|journal| &journal.peers);
+    let ours: Vec<_> = data.members.iter().chain(remembered).collect();
+    let is_ours = |member: &Member| ours.iter().any(|own| is_same_host(own, member));
+
+    facts.are_backups_of_clone = uid.is_some()
+        && *uid == facts.backups.cluster_uid
+        && !ours.is_empty()
+        && !snapshot.members.is_empty()
+        && !snapshot.members.iter().any(is_ours);
+    if !facts.are_backups_of_clone {
+        return;
+    }
+
+    facts.peers.retain(|peer| is_ours(&peer.member));
+    for peer in &mut facts.peers {
+        peer.is_former = !data.members.iter().any(|member| is_same_host(member, &peer.member));
+    }
+}
+
+async fn read_declarations(context: &Context<'_>, facts: &Facts) -> Vec<MemberId> {
+    if facts.backups.snapshot.is_none() {
+        return Vec::new();
+    }
+    facts.declarations.read(context.settings, (context.clock)()).await.unwrap_or_else(|error| {
+        let text = format!("cannot determine which hosts have stopped: {error}");
+        context.notify(&NoticeKind::RecoverStopsUnreadable.with(text));
+        Vec::new()
+    })
+}
+
+/// Returns the last archived change if the unreachable members might still be serving.
+fn archive_to_watch(request: &Request, context: &Context<'_>, facts: &Facts) -> Option<LastChange> {
+    let is_in_doubt = facts.own.serving().is_none()
+        && facts.serving_peer().is_none()
+        && facts.peers.iter().any(|peer| peer.state == MemberState::Unreachable);
+    let may_restore = !request.force
+        && !facts.are_backups_of_clone
+        && matches!(
+            request.action,
+            Action::Recover | Action::RestoreBackup(_) | Action::RestoreDirectory(_)
+        );
+
+    let is_recent = |last: &LastChange| (context.clock)() - last.at < RECENT_CHANGE;
+    facts.backups.last_change.filter(|last| is_in_doubt && may_restore && is_recent(last))
+}
+
+/// Returns whether the archive stores a change that was received from now on.
+async fn watch_archive(context: &Context<'_>, last: LastChange) -> bool {
+    let Ok(repository) = context.settings.open().await else { return false };
+    let identities = Identities::none();
+    let started = (context.clock)();
+
+    let mut wait = Wait::start(context.on_event);
+    let waiting_for = "new changes in the archive, in case the unreachable members are serving";
+    while wait.retry(ARCHIVE_WATCH, waiting_for).await {
+        let finder =
+            Finder::new(&repository, &context.settings.config.cluster, &identities, started);
+        if let Ok(Some(newest)) = finder.last_change().await
+            && newest.revision > last.revision
+            && newest.at > started
+        {
+            return true;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    false
+}

@@ -1,0 +1,73 @@
+//! Restores this host's data directory in place, as a cluster of one member.
+
+use std::sync::Arc;
+
+use etcdr_restore_engine::membership::{InitialCluster, parse_urls};
+use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Selection, Target};
+use etcdr_schemas::report::{History, RestoreReceipt};
+use etcdr_schemas::{HasNotices as _, NoticeKind};
+
+use super::context::Context;
+use super::error::RecoverError;
+use super::journal::{Journal, Origin};
+use crate::Error;
+use crate::kubernetes::kubeadm::Host;
+use crate::recovery::restore;
+use crate::snapshots::resolve::{BuildOptions, Reference};
+
+/// Restores the origin of a journal. The old directory is moved aside.
+pub(super) async fn restore_in_place(
+    context: &Context<'_>,
+    host: &Host,
+    journal: &Journal,
+) -> Result<RestoreReceipt, Error> {
+    let target = Target {
+        name: host.name.clone(),
+        data_dir: host.data_dir.clone(),
+        // A half-deleted directory does not show whether etcd keeps its WAL elsewhere.
+        wal_dir: Some(host.wal_dir.clone().unwrap_or_else(|| host.data_dir.join("member/wal"))),
+        advertise: Some(parse_urls(&host.peer_urls)?),
+    };
+    let targets = vec![target];
+
+    let (reference, bump) = match &journal.origin {
+        Origin::Moment(name) => {
+            let highest_seen = restore::highest_replaced(&targets).max(journal.highest_revision);
+            let bump = Bump::Auto { highest_seen, margin: DEFAULT_BUMP_MARGIN };
+            (Reference::Name(name.parse()?), bump)
+        }
+        Origin::Database { path, bump } => (Reference::Path(path.clone()), Bump::By(*bump)),
+        Origin::Cluster(_) => return Err(RecoverError::NoSource.into()),
+    };
+
+    let secondary = journal.repository.as_deref().and_then(|name| context.settings.at(name).ok());
+    let resolver = context.resolver(secondary.as_ref().unwrap_or(context.settings));
+    let new_file = context.new_file;
+    let file = move || new_file(Some(&host.data_dir));
+    // The restore marks all history as compacted, and replaying it could exceed etcd's quota.
+    let build =
+        BuildOptions { history: History::Current, file: &file, progress: &resolver.progress };
+    let source = resolver.build(&reference, build).await.result?;
+    let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
+
+    let history = if point_in_time.is_some() { History::Current } else { History::All };
+    let cluster = InitialCluster::parse(&host.alone())?;
+    let (command, token) = ("etcdr restore".to_owned(), journal.token.clone());
+    let options = RestoreOptions {
+        bump,
+        mark_compacted: matches!(bump, Bump::By(_)),
+        replace: true,
+        selection: Selection { kubernetes: true, history, ..Selection::default() },
+        ..RestoreOptions::new(command, cluster, token, targets, (context.clock)())
+    };
+
+    let (clock, progress) = (Arc::clone(&context.clock), Arc::clone(&resolver.progress));
+    let receipt = opened.plan(options)?.carry_out(clock, progress, &context.stop).await?;
+
+    // The manifest shows where etcd looks for its WAL, so a missing one is not elsewhere.
+    let mut notices = receipt.plan.notices();
+    let about_wal = [NoticeKind::RestoreOldWalElsewhere, NoticeKind::RestoreOldWalNotFound];
+    notices.retain(|notice| !about_wal.iter().any(|kind| notice.is(*kind)));
+    context.warn(&notices);
+    Ok(receipt)
+}

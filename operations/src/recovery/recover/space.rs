@@ -1,0 +1,114 @@
+//! Runs `--reclaim-space`: protects the backups, then ends the NOSPACE alarm.
+
+use std::time::Duration;
+
+use chrono::TimeDelta;
+use etcdr_node::{Client, ConnectOptions};
+use etcdr_repository::Identities;
+use etcdr_schemas::{NoticeKind, Revision};
+
+use super::context::Context;
+use super::error::RecoverError;
+use super::facts::Facts;
+use super::save::save;
+use super::steps::Steps;
+use super::wait::Wait;
+use crate::Error;
+use crate::archive::Finder;
+use crate::recovery::reclaim::{self, Outcome};
+use crate::support::byte_size::ByteSize;
+
+/// How long a running archive may take to store the current revision.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// An archive that is behind, and has stored nothing for this long, is not running.
+const MAX_SILENCE: TimeDelta = TimeDelta::minutes(10);
+
+pub(super) async fn reclaim_space(
+    context: &Context<'_>,
+    facts: &Facts,
+    connect: ConnectOptions,
+    steps: &Steps<'_>,
+) -> Result<(), Error> {
+    let current = Client::connect(&connect).await?.current_revision().await?;
+
+    match save(context, &connect, Duration::ZERO).await {
+        Ok(()) => steps.record("Saved a snapshot"),
+        Err(reason) => {
+            let text = format!("cannot save a snapshot before compacting: {reason}");
+            context.notify(&NoticeKind::RecoverSaveFailed.with(text));
+        }
+    }
+
+    let archived = archived_revision(context, facts, current).await.unwrap_or_else(|reason| {
+        let text =
+            format!("compacting anyway, which may leave a gap in the change archive: {reason}");
+        context.notify(&NoticeKind::RecoverArchiveIgnored.with(text));
+        None
+    });
+    let flag = facts.host.as_ref().and_then(|host| host.etcd.flag("quota-backend-bytes"));
+    let quota = flag.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes > 0);
+
+    let request = reclaim::Request { connect, archived, quota };
+    let record = |step| steps.record(step);
+    let work = reclaim::reclaim(&request, &context.stop, &record);
+    match Wait::start(context.on_event).attempt("compaction and defragmentation", work).await? {
+        Outcome::Reclaimed => Ok(()),
+        Outcome::LiveDataFillsQuota { quota, size, largest_prefixes } => {
+            Err(quota_too_small(quota, size, &largest_prefixes).into())
+        }
+    }
+}
+
+/// Returns the last revision that a running change archive has stored, after giving it time to
+/// catch up. Returns the reason if an archive exists but cannot be protected.
+async fn archived_revision(
+    context: &Context<'_>,
+    facts: &Facts,
+    current: Revision,
+) -> Result<Option<Revision>, String> {
+    let settings = context.settings;
+    if facts.backups.last_change.is_none() && !settings.config.stream.enabled {
+        return Ok(None);
+    }
+    let repository = settings.open().await.map_err(|error| error.to_string())?;
+    let identities = Identities::none();
+
+    let mut wait = Wait::start(context.on_event);
+    loop {
+        let now = (context.clock)();
+        let finder = Finder::new(&repository, &settings.config.cluster, &identities, now);
+        let last = finder.last_change().await.map_err(|error| error.to_string())?;
+        let Some(last) = last.filter(|last| Some(last.cluster_id) == facts.own_cluster_id()) else {
+            return Ok(None);
+        };
+
+        let waiting_for = format!("the change archive to store revision {current}");
+        if last.revision >= current {
+            return Ok(Some(last.revision));
+        }
+        if !wait.retry(CATCH_UP_TIMEOUT, &waiting_for).await {
+            let stopped = format!("the change archive stopped at revision {}", last.revision);
+            return if now - last.at < MAX_SILENCE {
+                Ok(Some(last.revision))
+            } else {
+                Err(stopped)
+            };
+        }
+    }
+}
+
+fn quota_too_small(quota: u64, size: u64, prefixes: &[(String, u64)]) -> RecoverError {
+    let sizes: Vec<_> =
+        prefixes.iter().map(|(prefix, bytes)| format!("{prefix} ({})", ByteSize(*bytes))).collect();
+    let mut largest = String::new();
+    if !sizes.is_empty() {
+        largest += &format!("; the largest prefixes are {}", sizes.join(", "));
+    }
+
+    RecoverError::QuotaTooSmall {
+        size: ByteSize(size).to_string(),
+        quota: ByteSize(quota).to_string(),
+        largest,
+        suggested_quota: quota.max(size).saturating_mul(2),
+    }
+}

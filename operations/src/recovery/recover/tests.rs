@@ -1,0 +1,546 @@
+//! Tables for the pure parts of a recovery. Each row changes the facts of a healthy cluster of
+//! cp1, cp2 and cp3, as seen from cp1.
+
+use std::path::{Path, PathBuf};
+
+use chrono::DateTime;
+use etcdr_schemas::manifest::{Alarm, Member};
+use etcdr_schemas::report::{RecoverMoment, SalvageBase};
+use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, SnapshotId, Term};
+
+use super::advice::Adviser;
+use super::diagnosis::{Situation, diagnose};
+use super::facts::Facts;
+use super::files::SavedFiles;
+use super::instructions;
+use super::journal::{Done, Journal, Origin};
+use super::local::{LocalDatabase, Replayed, WalState};
+use super::members::MemberState::{NoQuorum, NotReady, Refused, Serving, Unqueryable, Unreachable};
+use super::members::{MemberStatus, Peer};
+use super::plan::{Doubt, Objection, Source, Task, check_peers, plan};
+use super::request::{Action, JoinOptions, Mode, Request};
+use super::target::{Expectation, Rejection};
+use crate::Error;
+use crate::archive::MassDeletion;
+use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
+
+const OLD: ClusterId = ClusterId(0xa);
+const NEW: ClusterId = ClusterId(0xb);
+/// The first revision of a cluster that was restored at revision 100.
+const RESTORED: i64 = 1_000_000_100;
+
+type Change = fn(&mut Facts);
+
+fn member(number: u64) -> Member {
+    Member {
+        id: MemberId(number),
+        name: format!("cp{number}"),
+        peer_urls: vec![format!("https://cp{number}:2380")],
+        client_urls: vec![format!("https://cp{number}:2379")],
+        learner: false,
+    }
+}
+
+fn status(revision: i64) -> MemberStatus {
+    MemberStatus {
+        cluster_id: OLD,
+        member_id: MemberId(1),
+        revision: Revision(revision),
+        raft_term: Term(2),
+        raft_index: RaftIndex(9),
+        cluster_uid: Some("ours".into()),
+        alarms: Vec::new(),
+        members: (1..=3).map(member).collect(),
+    }
+}
+
+/// A member that lost its data and started again. Its cluster ID is the old one.
+fn empty(number: u64) -> MemberStatus {
+    MemberStatus { cluster_uid: Some("new".into()), members: vec![member(number)], ..status(7) }
+}
+
+fn restored(number: u64) -> MemberStatus {
+    MemberStatus { cluster_id: NEW, members: vec![member(number)], ..status(RESTORED) }
+}
+
+fn database(directory: &str, revision: i64) -> LocalDatabase {
+    LocalDatabase {
+        path: Path::new(directory).join("member/snap/db"),
+        revision: Some(Revision(revision)),
+        cluster_id: Some(OLD),
+        cluster_uid: Some("ours".into()),
+        ..LocalDatabase::default()
+    }
+}
+
+fn healthy() -> Facts {
+    let etcd = "[--name=cp1, --data-dir=/d, '--initial-advertise-peer-urls=https://cp1:2380', \
+        '--advertise-client-urls=https://cp1:2379']";
+    let peer = |n| Peer { member: member(n), state: Serving(status(100)), is_former: false };
+
+    let mut facts = Facts::new("cp1".into(), "/d".into());
+    facts.host = Some(Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap());
+    facts.data = Some(database("/d", 100));
+    facts.own = Serving(status(100));
+    facts.peers = vec![peer(2), peer(3)];
+    facts.backups.cluster_uid = Some("ours".into());
+    facts.backups.points = vec![RecoverMoment {
+        name: "now".into(),
+        at: DateTime::UNIX_EPOCH,
+        revision: Some(Revision(90)),
+        what: String::new(),
+    }];
+    facts
+}
+
+fn facts(changes: &[Change]) -> Facts {
+    let mut facts = healthy();
+    changes.iter().for_each(|change| change(&mut facts));
+    facts
+}
+
+fn request(action: Action) -> Request {
+    Request { action, manifests: MANIFESTS.into(), ..Request::default() }
+}
+
+fn pki(name: &str) -> Vec<PathBuf> {
+    vec![Path::new("/etc/kubernetes/pki").join(name)]
+}
+
+fn alarm(facts: &mut Facts, member: u64, kind: &str) {
+    let alarms = vec![Alarm { member_id: MemberId(member), kind: kind.into() }];
+    facts.own = Serving(MemberStatus { alarms, ..status(100) });
+}
+
+fn replayed(facts: &mut Facts, base: SalvageBase, revision: i64) {
+    let replayed = Replayed { base, snapshot: None, revision: Revision(revision) };
+    facts.data.as_mut().unwrap().wal = WalState::Replayed(replayed);
+}
+
+const DOWN: Change = |f| f.own = Refused;
+const NO_DATA: Change = |f| (f.own, f.data) = (Refused, None);
+const CORRUPT: Change = |f| f.data.as_mut().unwrap().corruption = Some("page 7".into());
+const PEERS_DOWN: Change = |f| f.peers.iter_mut().for_each(|peer| peer.state = Refused);
+const PEERS_LOST: Change = |f| f.peers.iter_mut().for_each(|peer| peer.state = Unreachable);
+const NO_BACKUPS: Change = |f| f.backups = Default::default();
+const EMPTY: Change = |f| {
+    f.own = Serving(empty(1));
+    f.data = Some(LocalDatabase { cluster_uid: Some("new".into()), ..database("/d", 7) });
+};
+const LOST_FILES: Change =
+    |f| (f.health.restorable, f.health.needs_restorable) = (pki("ca.crt"), true);
+const DELETION: Change = |f| {
+    f.backups.deletion = Some(MassDeletion {
+        before: Revision(50),
+        at: DateTime::UNIX_EPOCH,
+        keys: vec!["/registry/namespaces/shop".into()],
+        namespace: Some("shop".into()),
+    });
+};
+const ONLY_SHARED_FILES: Change = |f| {
+    (f.host, f.data, f.own) = (None, None, Refused);
+    f.backups.files = Some(SavedFiles {
+        snapshot: SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1),
+        host: None,
+        files: Vec::new(),
+        is_from_other_host: true,
+        etcd_credentials: None,
+    });
+};
+
+/// Returns the advice as lines of `host: command`.
+fn advice(facts: &Facts, request: &Request) -> String {
+    let instructions = Adviser { request, facts }.advise(diagnose(facts));
+    let lines = instructions.iter().flat_map(|step| {
+        let host = step.host.as_deref().unwrap_or("?");
+        step.commands.iter().map(move |command| format!("{host}: {command}"))
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+fn check_diagnoses(rows: &[(&[Change], Situation, &str)]) {
+    for (index, (changes, situation, commands)) in rows.iter().enumerate() {
+        let facts = facts(changes);
+        assert_eq!(diagnose(&facts), *situation, "row {index}");
+        assert_eq!(advice(&facts, &request(Action::Recover)), *commands, "row {index}");
+    }
+}
+
+#[test]
+fn a_serving_cluster_is_never_restored() {
+    use Situation::*;
+    let history = "cp1: etcdr stream history / --prefix --within 1h";
+    let rejoin = "cp1: etcdr recover --join https://cp2:2379 --yes";
+    let rejoin_cp3 = "cp3: etcdr recover --join https://cp1:2379 --yes";
+    let replaced = "cp1: etcdr recover --join https://cp3:2379 --rollback --yes";
+    let excludes_cp3: Change = |f| {
+        (f.own, f.data) = (Serving(restored(1)), Some(database("/d", RESTORED)));
+        f.peers.iter_mut().for_each(|peer| peer.is_former = true);
+        f.peers[0].state = Unreachable;
+    };
+    let stale = "cp3: etcdr recover --join https://cp1:2379 --rollback --yes";
+    let clone: Change = |f| {
+        f.backups.points[0].revision = Some(Revision(RESTORED));
+        f.are_backups_of_clone = true;
+    };
+
+    check_diagnoses(&[
+        (&[], Healthy, history),
+        (&[clone], Healthy, history),
+        (&[DELETION], ObjectsDeleted, "cp1: etcdr undelete @r50 -n shop"),
+        (&[|f| f.peers[1].state = Unreachable], PeerDown, rejoin_cp3),
+        (&[|f| f.peers[1].state = Serving(empty(3))], PeerDown, rejoin_cp3),
+        (&[|f| alarm(f, 2, "NOSPACE")], NoSpace, "cp1: etcdr recover --reclaim-space --yes"),
+        (&[|f| alarm(f, 1, "CORRUPT")], CorruptAlarm, rejoin),
+        (&[|f| alarm(f, 3, "CORRUPT")], CorruptAlarm, rejoin_cp3),
+        (&[|f| alarm(f, 0, "CORRUPT")], CorruptAlarm, "cp1: etcdr recover --restore"),
+        (&[NO_DATA], MemberLost, rejoin),
+        (&[NO_DATA, LOST_FILES, |f| f.health.is_kubelet_stopped = true], MemberLost, rejoin),
+        (&[DOWN, CORRUPT], MemberLost, rejoin),
+        (&[EMPTY], MemberLost, rejoin),
+        (&[EMPTY, NO_BACKUPS], MemberLost, rejoin),
+        (&[DOWN, |f| f.is_only_stopped = true], Stopped, "cp1: etcdr recover --undo --yes"),
+        // The stale cluster has regained its quorum, or has not.
+        (&[|f| f.peers[1].state = Serving(restored(3))], Replaced, replaced),
+        (&[DOWN, PEERS_DOWN, |f| f.peers[1].state = Serving(restored(3))], Replaced, replaced),
+        (&[excludes_cp3], StalePeers, stale),
+        (&[excludes_cp3, |f| f.peers[1].state = NotReady], StalePeers, stale),
+        (&[excludes_cp3, PEERS_LOST], Healthy, history),
+    ]);
+}
+
+#[test]
+fn an_outage_is_only_restored_if_nothing_else_explains_it() {
+    use Situation::*;
+    let look = "cp1: etcdr recover";
+    let files = "cp1: etcdr recover --files --yes";
+    let unqueryable: Change = |f| f.peers[0].state = Unqueryable("no certificate".into());
+    let other_cluster: Change =
+        |f| f.own = Serving(MemberStatus { revision: Revision(500), ..empty(1) });
+    let rolled_back: Change = |f| (f.own, f.data) = (Serving(status(40)), Some(database("/d", 40)));
+
+    check_diagnoses(&[
+        (&[DOWN, PEERS_DOWN], QuorumLost, ""),
+        (&[|f| f.own = NotReady, PEERS_LOST], QuorumLost, ""),
+        (&[|f| f.own = NoQuorum(status(100)), PEERS_LOST], QuorumLost, ""),
+        (&[NO_DATA, PEERS_DOWN, LOST_FILES], QuorumLost, ""),
+        (&[EMPTY, PEERS_DOWN], EmptyCluster, ""),
+        (&[DOWN, PEERS_DOWN, |f| f.peers[0].state = Serving(empty(2))], EmptyCluster, ""),
+        (&[NO_DATA, PEERS_DOWN, |f| f.peers[0].state = Serving(empty(2))], EmptyCluster, ""),
+        (
+            &[EMPTY, NO_BACKUPS, PEERS_DOWN, |f| f.peers[1].state = NoQuorum(status(100))],
+            PeerIsNewer,
+            "cp3: etcdr recover",
+        ),
+        (&[rolled_back, PEERS_DOWN], Behind, "cp1: etcdr timeline"),
+        (&[other_cluster, PEERS_DOWN], OtherCluster, "cp1: etcdr status --all-clusters"),
+        (&[NO_DATA, PEERS_DOWN, unqueryable], PeersUnqueryable, look),
+        (&[NO_DATA, PEERS_DOWN, unqueryable, LOST_FILES], PeersUnqueryable, files),
+        (
+            &[DOWN, PEERS_LOST, |f| f.is_archive_advancing = true],
+            ArchiveAdvancing,
+            "?: etcdr recover",
+        ),
+        (
+            &[DOWN, PEERS_DOWN, |f| f.peers[1].state = NoQuorum(status(101))],
+            PeerIsNewer,
+            "cp3: etcdr recover",
+        ),
+    ]);
+}
+
+#[test]
+fn a_problem_of_the_host_is_fixed_without_a_restore() {
+    use Situation::*;
+    let list = "cp1: ls -lR /etc/kubernetes/pki";
+    let rows: [(Change, _, _); 9] = [
+        (LOST_FILES, FilesLost, "cp1: etcdr recover --files --yes"),
+        (|f| f.health.expired = pki("a.crt"), CertificatesExpired, "cp1: kubeadm certs renew all"),
+        (|f| f.health.free_bytes = Some(100), DiskFull, "cp1: df -h /d"),
+        (|f| f.health.is_kubelet_stopped = true, KubeletStopped, "cp1: systemctl restart kubelet"),
+        (|f| f.health.missing = pki("a.key"), FilesMissing, "cp1: kubeadm init phase certs all"),
+        // New CAs or keys would invalidate every node, token and Secret.
+        (|f| f.health.missing = pki("front-proxy-ca.crt"), FilesMissing, list),
+        (|f| f.health.missing = pki("sa.pub"), FilesMissing, list),
+        (|f| f.health.missing = pki("encryption.yaml"), FilesMissing, list),
+        (
+            |f| f.health.other_authorities = pki("ca.crt"),
+            OtherAuthorities,
+            "cp1: mv -T /etc/kubernetes /etc/kubernetes.new && etcdr recover",
+        ),
+    ];
+    for (problem, situation, commands) in rows {
+        check_diagnoses(&[
+            (&[DOWN, PEERS_DOWN, problem], situation, commands),
+            (&[DOWN, problem], situation, commands),
+        ]);
+    }
+}
+
+#[test]
+fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
+    let rows: [(&[Change], bool, bool); 7] = [
+        (&[], true, false),
+        (&[PEERS_LOST], false, false),
+        (&[PEERS_DOWN, |f| f.peers[0].state = NotReady], true, false),
+        (&[PEERS_DOWN, |f| f.peers[0].state = Unqueryable(String::new())], true, false),
+        (&[PEERS_LOST, |f| f.is_archive_advancing = true], true, false),
+        (&[PEERS_LOST], true, true),
+        (&[PEERS_DOWN], false, true),
+    ];
+    for (index, (changes, others_stopped, prints_init)) in rows.into_iter().enumerate() {
+        let facts = facts(&[&[ONLY_SHARED_FILES], changes].concat());
+        let commands = advice(&facts, &Request { others_stopped, ..request(Action::Recover) });
+        assert_eq!(commands.contains("kubeadm init"), prints_init, "row {index}: {commands}");
+        assert_eq!(commands.contains("kubeadm join"), !prints_init, "row {index}: {commands}");
+    }
+}
+
+#[test]
+fn the_default_source_is_the_most_recent_intact_data_of_this_cluster() {
+    let copy: Change = |f| f.copies = vec![database("/etc/kubernetes/tmp/kubeadm-backup", 999)];
+    let locked: Change = |f| f.data.as_mut().unwrap().wal = WalState::Locked;
+    let foreign: Change = |f| f.data.as_mut().unwrap().cluster_uid = Some("other".into());
+    let alarm: Change = |f| f.data.as_mut().unwrap().has_corrupt_alarm = true;
+    let rows: [(&[Change], &[&str], Option<Doubt>); 17] = [
+        (&[], &["/d", "now"], None),
+        (&[copy], &["/d", "now"], None),
+        (&[|f| f.data = Some(database("/d", 90))], &["now", "/d"], None),
+        (&[CORRUPT], &["now"], None),
+        (&[CORRUPT, |f| replayed(f, SalvageBase::Snapshot, 95)], &["/d", "now"], None),
+        (&[CORRUPT, |f| replayed(f, SalvageBase::OlderMetaPage, 80)], &["now", "/d"], None),
+        (&[CORRUPT, |f| replayed(f, SalvageBase::Empty, 80)], &["now"], None),
+        (&[CORRUPT, |f| replayed(f, SalvageBase::Empty, 95)], &["now"], Some(Doubt::EmptyBase)),
+        (
+            &[CORRUPT, NO_BACKUPS, |f| replayed(f, SalvageBase::Empty, 9)],
+            &[],
+            Some(Doubt::EmptyBase),
+        ),
+        (&[CORRUPT, locked], &["now"], Some(Doubt::LockedWal)),
+        (&[foreign], &["now"], None),
+        (&[EMPTY], &["now"], None),
+        (&[NO_BACKUPS], &["/d"], None),
+        (&[NO_BACKUPS, NO_DATA, copy], &[], None),
+        (&[alarm], &["/d", "now"], Some(Doubt::CorruptAlarm)),
+        (&[DELETION], &["/d", "now"], Some(Doubt::MassDeletion)),
+        (&[|f| f.are_backups_of_clone = true], &["/d", "now"], Some(Doubt::BackupsOfClone)),
+    ];
+    for (index, (changes, expected, doubt)) in rows.into_iter().enumerate() {
+        let facts = facts(&[&[DOWN, PEERS_DOWN], changes].concat());
+        let planned = plan(&request(Action::Recover), &facts).unwrap();
+        let Task::Restore(sources) = planned.task else { panic!("row {index}") };
+        assert_eq!(sources.iter().map(Source::name).collect::<Vec<_>>(), expected);
+        assert_eq!(planned.objection, doubt.map(Objection::ChoiceRequired), "row {index}");
+
+        let chosen = request(Action::RestoreBackup("@r50".parse().unwrap()));
+        assert_eq!(plan(&chosen, &facts).unwrap().objection, None, "row {index}");
+    }
+}
+
+#[test]
+fn a_rehearsal_on_a_healthy_cluster_tests_the_backups() {
+    let request = Request { mode: Mode::DryRun, ..request(Action::Recover) };
+    let planned = plan(&request, &healthy()).unwrap();
+    assert_eq!(planned.objection, Some(Objection::WrongRemedy));
+    let Task::Restore(sources) = planned.task else { panic!() };
+    assert_eq!(sources.iter().map(Source::name).collect::<Vec<_>>(), ["now"]);
+}
+
+#[test]
+fn a_restore_prints_one_command_per_host_with_its_source_pinned() {
+    let join = "etcdr recover --join https://cp1:2379 --wait --seed-revision 100";
+    let older = || Action::RestoreBackup("@r50".parse().unwrap());
+    let undo: Change = |f| f.requested = Some(database("/d.old", 60));
+    let rows: [(&[Change], _, _, _, _); 5] = [
+        (&[DOWN, PEERS_LOST], Action::Recover, None, "--from /d --give-up cp2 --give-up cp3", 0),
+        (&[DOWN, PEERS_DOWN], Action::Recover, Some(""), "--from /d --others-stopped", 0),
+        (&[DOWN, PEERS_DOWN], older(), Some(" --rollback"), "--to @r50 --others-stopped", 50),
+        (&[], older(), Some(" --rollback"), "--to @r50 --restore --others-stopped", 50),
+        (&[undo], Action::Undo, Some(" --rollback"), "--undo --others-stopped", 40),
+    ];
+    for (changes, action, join_flags, seed, given_up) in rows {
+        let facts = facts(changes);
+        let global_arguments = vec!["--repository".into(), "a b".into()];
+        let request = Request { global_arguments, ..request(action) };
+        let planned = plan(&request, &facts).unwrap();
+
+        let printed = instructions::to_run(&request, &facts, &planned).into_iter();
+        let printed: Vec<_> = printed.map(|step| (step.host.unwrap(), step.commands)).collect();
+        let joins =
+            join_flags.iter().flat_map(|f| ["cp2", "cp3"].map(|h| (h, join.to_owned() + f)));
+        let expected =
+            joins.chain([("cp1", format!("etcdr recover {seed}"))]).map(|(host, start)| {
+                (host.to_owned(), vec![format!("{start} --yes --repository 'a b'")])
+            });
+        assert_eq!(printed, expected.collect::<Vec<_>>());
+
+        let Task::Restore(sources) = planned.task else { panic!("{seed}") };
+        assert_eq!(sources[0].revisions_given_up(&facts), given_up, "{seed}");
+    }
+}
+
+#[test]
+fn silence_never_counts_as_stopped_and_no_declaration_counts_for_a_running_member() {
+    let declared = Request { others_stopped: true, ..request(Action::Recover) };
+    let check =
+        |request: &Request, facts: &Facts| check_peers(request, facts, &Task::Restore(vec![]));
+
+    for state in [Serving(status(1)), NoQuorum(status(1)), NotReady, Unqueryable(String::new())] {
+        for is_former in [false, true] {
+            let mut facts = facts(&[DOWN, PEERS_DOWN]);
+            facts.peers[1] = Peer { member: member(3), state: state.clone(), is_former };
+            let result = check(&declared, &facts);
+            assert!(
+                matches!(&result, Err(Error::OthersRun(names)) if names == &["cp3"]),
+                "{state:?}"
+            );
+        }
+    }
+
+    for silence in [PEERS_DOWN, PEERS_LOST] {
+        let mut facts = facts(&[DOWN, silence]);
+        check(&declared, &facts).unwrap();
+
+        let partly = Request { give_up: vec!["cp2".into()], ..request(Action::Recover) };
+        let result = check(&partly, &facts);
+        assert!(matches!(result, Err(Error::OthersUnconfirmed(names)) if names == ["cp3"]));
+        facts.declared = vec![MemberId(3)];
+        check(&partly, &facts).unwrap();
+    }
+}
+
+#[test]
+fn a_journal_is_continued_by_the_same_request() {
+    let url = || "https://cp2:2379".to_owned();
+    let join = |options| Action::Join(url(), options);
+    let rollback = JoinOptions { rollback: true, ..JoinOptions::default() };
+    let rows: [(_, _, &[Change], _); 7] = [
+        (Done::Decided, Action::Recover, &[], true),
+        (Done::Decided, join(rollback), &[], true),
+        (Done::Restored, join(rollback), &[NO_DATA], true),
+        (Done::Confirmed, join(rollback), &[NO_DATA], false),
+        (Done::Decided, Action::Join("https://cp3:2379".into(), rollback), &[], false),
+        (Done::Decided, Action::Stop, &[], false),
+        (Done::Started, Action::Recover, &[], false),
+    ];
+    for (done, action, changes, is_continued) in rows {
+        let mut facts = facts(changes);
+        let (key, origin) = (join(rollback).journal_key(), Origin::Cluster(url()));
+        let host = facts.host.as_ref().unwrap();
+        let journal = Journal::new(host, key, origin, String::new(), DateTime::UNIX_EPOCH);
+        facts.journal = Some(Journal { done, ..journal });
+
+        let task = plan(&request(action.clone()), &facts).unwrap().task;
+        assert_eq!(matches!(task, Task::Continue(_)), is_continued, "{done:?} {action:?}");
+        if let Task::Continue(journal) = task {
+            assert_eq!(journal.join.rollback, action != Action::Recover);
+        }
+    }
+}
+
+#[test]
+fn a_host_joins_only_the_cluster_that_it_expects() {
+    let plain = JoinOptions::default();
+    let waiting = JoinOptions { wait: true, ..plain };
+    let seed = |revision| JoinOptions { seed_revision: Some(Revision(revision)), ..waiting };
+    let foreign = MemberStatus { cluster_uid: Some("other".into()), ..restored(2) };
+    let unnamed_empty = MemberStatus { cluster_uid: None, ..empty(2) };
+    let newer: Change = |f| f.data = Some(database("/d", 120));
+
+    let rows: [(&[Change], _, _, &str); 15] = [
+        (&[DOWN], plain, status(100), "join"),
+        (&[DOWN], waiting, restored(2), "join"),
+        (&[DOWN], seed(100), restored(2), "join"),
+        (&[NO_DATA], waiting, restored(2), "join"),
+        // The old cluster, and the one from an earlier recovery.
+        (&[DOWN], waiting, status(150), "wrong"),
+        (&[NO_DATA], waiting, status(150), "wrong"),
+        (&[DOWN], seed(100), MemberStatus { cluster_id: NEW, ..status(150) }, "wrong"),
+        (&[NO_DATA], seed(RESTORED), restored(2), "wrong"),
+        (&[NO_DATA], plain, foreign, "wrong"),
+        (&[NO_DATA], plain, unnamed_empty.clone(), "wrong"),
+        (&[DOWN, NO_BACKUPS], JoinOptions { rollback: true, ..plain }, unnamed_empty, "wrong"),
+        (&[DOWN, newer], seed(100), restored(2), "newer"),
+        (&[DOWN, newer], waiting, restored(2), "newer"),
+        (&[DOWN, newer], JoinOptions { rollback: true, ..seed(100) }, restored(2), "join"),
+        (&[DOWN, newer, CORRUPT], seed(100), restored(2), "join"),
+    ];
+    for (index, (changes, options, target, expected)) in rows.into_iter().enumerate() {
+        let expectation = Expectation::new(&facts(changes), options, false);
+        let compacted = (target.revision.0 >= RESTORED).then_some(Revision(RESTORED));
+        let verdict = match expectation.judge(&target, compacted) {
+            Ok(()) => "join",
+            Err(Rejection::WrongCluster(_)) => "wrong",
+            Err(Rejection::NewerLocalData { .. }) => "newer",
+        };
+        assert_eq!(verdict, expected, "row {index}");
+    }
+}
+
+#[test]
+fn manual_steps_follow_the_platform() {
+    let rows: [(&str, &[&str]); 3] = [
+        (
+            "/var/lib/etcd",
+            &["kube-apiserver", "systemctl stop etcd", "verify", "--kubernetes", "start etcd"],
+        ),
+        (
+            "/var/lib/rancher/k3s/server/db/etcd",
+            &["UNTESTED", "export", "stop k3s", "server:", "--etcd-s3=false", "mv -T", "rm $PWD"],
+        ),
+        (
+            "/var/lib/rancher/rke2/server/db/etcd",
+            &["UNTESTED", "stop rke2-server", "rke2-killall.sh", "rke2 server --cluster-reset"],
+        ),
+    ];
+    for (data_dir, in_order) in rows {
+        let facts =
+            Facts { host: None, data_dir: data_dir.into(), ..facts(&[NO_DATA, PEERS_DOWN]) };
+        let request = request(Action::Recover);
+        let steps = instructions::to_run(&request, &facts, &plan(&request, &facts).unwrap());
+        let text: String = steps.into_iter().map(|s| s.why + &s.commands.join("\n")).collect();
+
+        in_order.iter().fold(text.as_str(), |rest, part| {
+            rest.split_once(part).unwrap_or_else(|| panic!("no {part} in order: {text}")).1
+        });
+    }
+}
+
+#[test]
+#[expect(deprecated, reason = "the earlier API must keep working")]
+fn the_deprecated_advice_follows_the_diagnosis() {
+    use super::{Etcd, Survey};
+    let survey = |etcd| Survey {
+        etcd,
+        known: Some(Revision(9)),
+        data: None,
+        data_dir: "/var/lib/etcd".into(),
+        restorable: Vec::new(),
+        other_authorities: Vec::new(),
+        expired: Vec::new(),
+        missing: Vec::new(),
+        free: u64::MAX,
+        kubelet: true,
+    };
+    let down = || survey(Etcd::Down("refused".into()));
+    let serves = |at| survey(Etcd::Serves { revision: Revision(at), alarms: Vec::new() });
+    let url = || "https://b:2379".to_owned();
+
+    let rows = [
+        (down(), None),
+        (survey(Etcd::NoQuorum), None),
+        (serves(9), Some("undelete")),
+        (serves(1), None),
+        (survey(Etcd::ServesElsewhere(url())), Some("--join https://b:2379")),
+        (survey(Etcd::Replaced(url())), Some("--join https://b:2379")),
+        (Survey { expired: pki("a.crt"), ..down() }, Some("certs renew")),
+        (Survey { restorable: pki("ca.crt"), kubelet: false, ..down() }, None),
+        (Survey { restorable: pki("ca.crt"), data: Some(Revision(9)), ..down() }, Some("--files")),
+        (Survey { other_authorities: pki("ca.crt"), ..serves(1) }, Some("mv -T")),
+    ];
+    for (survey, part) in rows {
+        let command = super::advice(&survey, Some("undelete")).map(|instead| instead.command);
+        assert_eq!(command.is_some(), part.is_some(), "{survey:?}");
+        assert!(command.zip(part).is_none_or(|(all, part)| all.contains(part)), "{survey:?}");
+    }
+}

@@ -1,0 +1,182 @@
+//! Compares the objects with the live cluster, and lists the writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use etcdr_node::{Client, Error};
+use etcdr_restore_engine::kubernetes::facts::Details;
+use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, PLAIN_KEYS, encoding};
+use etcdr_schemas::Revision;
+use etcdr_schemas::escape::key_text;
+use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Verdict};
+
+use super::candidate::Candidate;
+use super::keys::{VOLUMES, containers_of};
+use super::live::LiveState;
+use super::preflight::{self, Decision};
+use super::{Object, schedule};
+use crate::snapshots::get::EncryptionConfig;
+
+pub use super::preflight::Options;
+
+/// An object that is written.
+#[derive(Debug, Clone)]
+pub struct Lost {
+    /// The object.
+    pub object: Object,
+    /// The revision of the live value that it replaces.
+    pub replaces: Option<Revision>,
+    pub(super) previous: Option<PreviousVersion>,
+    pub(super) stage: usize,
+    pub(super) transaction: usize,
+    /// The transactions that must not have failed.
+    pub(super) requires: Vec<usize>,
+    /// Its position in [`Plan::verdicts`].
+    pub(super) position: usize,
+    /// Whether both its key and its value are those of a Kubernetes object.
+    pub(super) is_object: bool,
+    pub(super) has_owners: bool,
+    /// The volume whose disk Kubernetes would erase if this object were deleted again.
+    pub(super) erases_volume: Option<String>,
+}
+
+/// The result of the preflight.
+#[derive(Debug, Clone, Default)]
+pub struct Plan {
+    /// The writes, in order.
+    pub lost: Vec<Lost>,
+    /// The verdict on each object.
+    pub verdicts: Vec<ObjectVerdict>,
+    /// The number of requested objects that are already present.
+    pub left: usize,
+    /// The keys that are blocked because the recovery point has them, or their namespace or CRD,
+    /// only as terminating.
+    pub being_deleted: Vec<String>,
+    /// The terminating namespaces and CRDs that objects would be written into.
+    pub terminating: Vec<String>,
+}
+
+impl Plan {
+    /// Reads the related live objects, and gives each object a verdict. Writes nothing.
+    ///
+    /// # Errors
+    /// Those of any call to etcd.
+    pub async fn preflight(
+        client: &Client,
+        objects: &[Object],
+        options: Options,
+        encryption: &EncryptionConfig,
+    ) -> Result<Self, Error> {
+        let candidates: Vec<_> =
+            objects.iter().map(|object| Candidate::new(object, encryption)).collect();
+        let live = LiveState::read(client, &candidates, options.replace, encryption).await?;
+        let decisions = preflight::decide(&candidates, &live, options);
+        Ok(Self::new(&candidates, &live, &decisions))
+    }
+
+    /// Runs the preflight without `--force`.
+    ///
+    /// # Errors
+    /// Those of [`Plan::preflight`].
+    #[deprecated(note = "use `Plan::preflight`")]
+    pub async fn of(
+        client: &Client,
+        objects: &[Object],
+        replace: bool,
+        encryption: &EncryptionConfig,
+    ) -> Result<Self, Error> {
+        Self::preflight(client, objects, Options { replace, force: false }, encryption).await
+    }
+
+    fn new(candidates: &[Candidate<'_>], live: &LiveState, decisions: &[Decision]) -> Self {
+        let stages = schedule::stages(candidates, decisions);
+        let terminating = candidates.iter().filter(|it| it.content.is_terminating());
+        let terminating: BTreeSet<_> = terminating.map(Candidate::key).collect();
+
+        let mut plan = Self::default();
+        for (candidate, decision) in candidates.iter().zip(decisions) {
+            let key = candidate.key();
+            if decision.is_unneeded {
+                continue;
+            }
+            if decision.verdict.is_write() {
+                let previous = live.objects.get(key).map(|object| object.version);
+                let requires = decision.requires.iter().map(|index| decisions[*index].transaction);
+                plan.lost.push(Lost {
+                    object: candidate.object.clone(),
+                    replaces: previous.map(|version| version.mod_revision),
+                    previous,
+                    stage: stages[decision.transaction],
+                    transaction: decision.transaction,
+                    requires: requires.collect(),
+                    position: plan.verdicts.len(),
+                    is_object: candidate.content.facts.is_some() || candidate.content.is_opaque,
+                    has_owners: !candidate.content.owners().is_empty(),
+                    erases_volume: erased_volume(candidate, live),
+                });
+            }
+
+            let was_terminating = terminating.contains(key)
+                || containers_of(key).iter().any(|container| terminating.contains(container));
+            if decision.verdict == Verdict::Blocked && was_terminating {
+                plan.being_deleted.push(key_text(key));
+            }
+            plan.left += usize::from(decision.verdict == Verdict::Present);
+            plan.verdicts.push(object_verdict(key, decision.verdict, decision.reasons.clone()));
+        }
+
+        plan.lost.sort_by_key(|write| (write.stage, write.transaction));
+        plan.terminating = plan.terminating_containers(live);
+        plan
+    }
+
+    fn terminating_containers(&self, live: &LiveState) -> Vec<String> {
+        let containers = self.lost.iter().flat_map(|write| containers_of(&write.object.key));
+        let terminating = containers
+            .filter(|key| live.objects.get(key).is_some_and(|it| it.content.is_terminating()));
+        terminating.collect::<BTreeSet<_>>().iter().map(|key| key_text(key)).collect()
+    }
+
+    /// Counts the values that an API server with this configuration could not read, by their
+    /// encryption key.
+    #[must_use]
+    pub fn unreadable(&self, encryption: &EncryptionConfig) -> Vec<String> {
+        let mut counts = BTreeMap::<String, u64>::new();
+        for Object { key, value, .. } in self.lost.iter().map(|write| &write.object) {
+            if encryption.open(key, value).is_none() {
+                let name = match encoding(value) {
+                    Encoding::Encrypted { provider, key } => format!("{provider} {key}"),
+                    Encoding::Unknown { .. } => "malformed values".to_owned(),
+                    _ => "unencrypted values without the provider `identity`".to_owned(),
+                };
+                *counts.entry(name).or_default() += 1;
+            }
+        }
+        counts.into_iter().map(|(name, count)| format!("{name} ({count} values)")).collect()
+    }
+}
+
+pub(super) fn object_verdict(key: &[u8], verdict: Verdict, reasons: Vec<Reason>) -> ObjectVerdict {
+    let (kind, namespace, name) = match ObjectKey::parse(key) {
+        Some(object) => {
+            (object.full_resource(), object.namespace.map(str::to_owned), object.name.to_owned())
+        }
+        None => (PLAIN_KEYS.to_owned(), None, key_text(key)),
+    };
+    ObjectVerdict { kind, namespace, name, verdict, reasons, result: None }
+}
+
+fn erased_volume(candidate: &Candidate<'_>, live: &LiveState) -> Option<String> {
+    let (root, name) = candidate.location?;
+    let (name, details) = match candidate.content.details() {
+        Details::Claim { volume, .. } => {
+            let live = live.objects.get(&root.key(VOLUMES, None, volume))?;
+            (volume.as_str(), live.content.details())
+        }
+        details => (name.name, details),
+    };
+
+    let Details::Volume(volume) = details else { return None };
+    let is_own = candidate.is(VOLUMES)
+        || volume.claim.as_ref().is_none_or(|claim| claim.uid == candidate.content.uid());
+    (is_own && volume.is_erased_on_release()).then(|| name.to_owned())
+}

@@ -1,0 +1,178 @@
+//! The rules for Services and for the objects that refer to them.
+//!
+//! The API server allocates ClusterIPs and node ports when it handles a request, so a write to etcd
+//! allocates nothing. Its repair loops record the allocation later, but never resolve a conflict.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use etcdr_restore_engine::kubernetes::ObjectKey;
+use etcdr_restore_engine::kubernetes::facts::{Details, Service};
+use etcdr_schemas::report::undelete::ReasonCode;
+
+use super::{Findings, Preflight, Subject};
+use crate::recovery::undelete::candidate::Content;
+use crate::recovery::undelete::keys::{IP_ADDRESSES, RANGES, SERVICE_CIDRS, SERVICES, describe};
+use crate::recovery::undelete::live::LiveState;
+
+/// The keys of the live Services that use each address and port.
+#[derive(Default)]
+pub(super) struct Allocations<'a> {
+    ips: HashMap<IpAddr, Vec<&'a [u8]>>,
+    ports: HashMap<u64, Vec<&'a [u8]>>,
+    opaque_services: usize,
+}
+
+impl<'a> Allocations<'a> {
+    pub(super) fn new(live: &'a LiveState) -> Self {
+        let mut allocations = Self::default();
+        for (key, object) in &live.objects {
+            if let Details::Service(service) = object.content.details() {
+                for ip in &service.cluster_ips {
+                    allocations.ips.entry(*ip).or_default().push(key);
+                }
+                for port in &service.node_ports {
+                    allocations.ports.entry(*port).or_default().push(key);
+                }
+            } else if object.content.is_opaque {
+                let is_service = ObjectKey::parse(key).is_some_and(|it| it.resource == "services");
+                allocations.opaque_services += usize::from(is_service);
+            }
+        }
+        allocations
+    }
+}
+
+pub(super) fn check(preflight: &Preflight<'_>, subject: Subject<'_>, findings: &mut Findings) {
+    let Subject { root, name, .. } = subject;
+    match subject.content.details() {
+        Details::Service(service) => check_service(preflight, subject, service, findings),
+        Details::Backends(services) => {
+            for key in services.iter().map(|service| root.referenced(SERVICES, service)) {
+                findings.requires.extend(preflight.write_to(&key));
+                if preflight.future_content(&key).is_none() {
+                    let service = describe(&key);
+                    let text = format!("{service} does not exist, so API requests would fail");
+                    findings.block(ReasonCode::BackendMissing, text);
+                }
+            }
+            findings.blocks.dedup();
+        }
+        _ if (name.group, name.resource) == (None, "endpoints") => {
+            preflight.require(&root.key(SERVICES, name.namespace, name.name), findings);
+        }
+        _ => {}
+    }
+}
+
+fn check_service(
+    preflight: &Preflight<'_>,
+    subject: Subject<'_>,
+    service: &Service,
+    findings: &mut Findings,
+) {
+    // What the live version of this Service already has is allocated to it.
+    let held = match subject.replaced.map(|live| live.content.details()) {
+        Some(Details::Service(live)) => live,
+        _ => &Service::default(),
+    };
+    let ips: Vec<_> =
+        service.cluster_ips.iter().filter(|ip| !held.cluster_ips.contains(ip)).collect();
+    let ports: Vec<_> =
+        service.node_ports.iter().filter(|port| !held.node_ports.contains(port)).collect();
+    if ips.is_empty() && ports.is_empty() {
+        return;
+    }
+
+    let cidrs = service_cidrs(preflight, subject);
+    for ip in &ips {
+        if let Some(holder) = ip_holder(preflight, subject, **ip) {
+            findings.block(
+                ReasonCode::AddressConflict,
+                format!("ClusterIP {ip} is now used by {holder}"),
+            );
+        } else if !cidrs.is_empty() && !cidrs.iter().any(|cidr| is_in_cidr(**ip, cidr)) {
+            let text = format!("ClusterIP {ip} is outside the service CIDR {}", cidrs.join(", "));
+            findings.block(ReasonCode::AddressConflict, text);
+        }
+    }
+
+    let range = node_port_range(preflight, subject);
+    for port in ports {
+        if let Some(holder) = preflight.allocations.ports.get(port).and_then(|keys| keys.first()) {
+            let text = format!("node port {port} is now used by {}", describe(holder));
+            findings.block(ReasonCode::AddressConflict, text);
+        } else if let Some((first, last)) = range.filter(|(from, to)| port < from || port > to) {
+            let text = format!("node port {port} is outside the range {first}-{last}");
+            findings.block(ReasonCode::AddressConflict, text);
+        }
+    }
+
+    let opaque = preflight.allocations.opaque_services;
+    if opaque > 0 {
+        let text = format!("{opaque} live Services cannot be decoded to check for conflicts");
+        findings.warn(ReasonCode::Unchecked, text);
+    }
+    if !ips.is_empty() && cidrs.is_empty() {
+        findings.note(
+            ReasonCode::Unchecked,
+            "the ClusterIP cannot be checked, because etcd contains no service CIDR",
+        );
+    }
+    findings.note(
+        ReasonCode::AddressUnallocated,
+        "its ClusterIP and node ports stay unallocated until the API server's repair loop runs, \
+         within about 3 minutes. Until then, they could be assigned to a new Service",
+    );
+}
+
+fn ip_holder(preflight: &Preflight<'_>, subject: Subject<'_>, ip: IpAddr) -> Option<String> {
+    if let Some(service) = preflight.allocations.ips.get(&ip).and_then(|keys| keys.first()) {
+        return Some(describe(service));
+    }
+
+    let key = subject.root.key(IP_ADDRESSES, None, &ip.to_string());
+    match preflight.live_content(&key)?.details() {
+        Details::IpAddress(parent) if subject.root.referenced(SERVICES, parent) == subject.key => {
+            None
+        }
+        Details::IpAddress(parent) => Some(format!("{} ({})", describe(&key), parent.name)),
+        _ => Some(describe(&key)),
+    }
+}
+
+/// Reads the ServiceCIDR objects, or the allocation bitmaps of a cluster that has none.
+fn service_cidrs<'a>(preflight: &Preflight<'a>, subject: Subject<'_>) -> Vec<&'a str> {
+    let objects = preflight.live.with_prefix(subject.root.directory(SERVICE_CIDRS));
+    let cidrs: Vec<_> = objects.flat_map(|(_, content)| ranges(content)).collect();
+    if !cidrs.is_empty() {
+        return cidrs;
+    }
+
+    let keys = ["serviceips", "secondaryserviceips"].map(|it| subject.root.key(RANGES, None, it));
+    keys.iter().filter_map(|key| preflight.live_content(key)).flat_map(ranges).collect()
+}
+
+fn node_port_range(preflight: &Preflight<'_>, subject: Subject<'_>) -> Option<(u64, u64)> {
+    let bitmap = preflight.live_content(&subject.root.key(RANGES, None, "servicenodeports"))?;
+    let (first, last) = ranges(bitmap).next()?.split_once('-')?;
+    Some((first.parse().ok()?, last.parse().ok()?))
+}
+
+fn ranges(content: &Content) -> impl Iterator<Item = &str> {
+    let ranges = match content.details() {
+        Details::Ranges(ranges) => ranges.as_slice(),
+        _ => &[],
+    };
+    ranges.iter().map(String::as_str).filter(|range| !range.is_empty())
+}
+
+fn is_in_cidr(ip: IpAddr, cidr: &str) -> bool {
+    let Some((network, length)) = cidr.split_once('/') else { return false };
+    let common_bits = match (ip, network.parse()) {
+        (IpAddr::V4(ip), Ok(IpAddr::V4(base))) => (ip.to_bits() ^ base.to_bits()).leading_zeros(),
+        (IpAddr::V6(ip), Ok(IpAddr::V6(base))) => (ip.to_bits() ^ base.to_bits()).leading_zeros(),
+        _ => return false,
+    };
+    length.parse().is_ok_and(|length: u32| common_bits >= length)
+}

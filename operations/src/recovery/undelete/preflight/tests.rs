@@ -1,0 +1,463 @@
+//! One table for each family of rules. A case lists the objects of the backup with their expected
+//! verdicts, and the live objects.
+
+use etcdr_restore_engine::kubernetes::ObjectKind;
+use etcdr_schemas::pb::etcd as pb;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::recovery::undelete::live::depends_on;
+use crate::recovery::undelete::{Object, schedule};
+use crate::snapshots::get::EncryptionConfig;
+
+const PLAIN: Options = Options { replace: false, force: false };
+const REPLACE: Options = Options { replace: true, force: false };
+const FORCE: Options = Options { replace: true, force: true };
+
+/// An object under `/registry/`.
+#[derive(Clone)]
+struct Stored {
+    path: String,
+    json: Value,
+    origin: Origin,
+    version: i64,
+}
+
+fn object(path: &str, uid: &str) -> Stored {
+    let json = json!({"metadata": {"uid": uid, "ownerReferences": []}});
+    Stored { path: path.to_owned(), json, origin: Origin::Bulk, version: 2 }
+}
+
+impl Stored {
+    fn with(mut self, path: &str, value: impl Into<Value>) -> Self {
+        *path.split('/').fold(&mut self.json, |json, name| &mut json[name]) = value.into();
+        self
+    }
+
+    /// `owner` is `API-VERSION KIND NAME UID`.
+    fn owned_by(mut self, owner: &str) -> Self {
+        let [version, kind, name, uid] = owner.split(' ').collect::<Vec<_>>()[..] else { panic!() };
+        let reference = json!({"apiVersion": version, "kind": kind, "name": name, "uid": uid,
+            "controller": true});
+        self.json["metadata"]["ownerReferences"].as_array_mut().unwrap().push(reference);
+        self
+    }
+
+    fn terminating(self) -> Self {
+        self.with("metadata/deletionTimestamp", "2026-01-01T00:00:00Z")
+    }
+
+    fn encrypted(self) -> Self {
+        Self { json: format!("k8s:enc:kms:v2:vault:{}", self.json).into(), ..self }
+    }
+
+    fn origin(self, origin: Origin) -> Self {
+        Self { origin, ..self }
+    }
+
+    fn untouched(self) -> Self {
+        Self { version: 1, ..self }
+    }
+
+    fn to_object(&self) -> Object {
+        let value = self.json.as_str().map_or_else(|| self.json.to_string(), str::to_owned);
+        let key = format!("/registry/{}", self.path);
+        Object { key: key.into(), value: value.into(), origin: self.origin }
+    }
+}
+
+/// Returns the decisions, and the stage of each object.
+fn run(options: Options, backup: &[Stored], cluster: &[Stored]) -> (Vec<Decision>, Vec<usize>) {
+    let encryption = EncryptionConfig::default();
+    let mut live = LiveState { kinds: ObjectKind::built_in().collect(), ..LiveState::default() };
+    for stored in cluster {
+        let Object { key, value, .. } = stored.to_object();
+        live.kinds.extend(ObjectKind::defined_by(&value));
+        let row = pb::KeyValue { key, value, version: stored.version, ..Default::default() };
+        let object = LiveObject::new(&row, &encryption);
+        live.dependents.extend(depends_on(&object.content).map(|it| (it.into(), row.key.clone())));
+        live.objects.insert(row.key, object);
+    }
+
+    let objects: Vec<_> = backup.iter().map(Stored::to_object).collect();
+    let candidates: Vec<_> = objects.iter().map(|it| Candidate::new(it, &encryption)).collect();
+    let decisions = decide(&candidates, &live, options);
+    let stages = schedule::stages(&candidates, &decisions);
+    let stages = decisions.iter().map(|decision| stages[decision.transaction]).collect();
+    (decisions, stages)
+}
+
+/// An expectation is the verdict, then the code of each reason; `!` marks a warning.
+#[track_caller]
+fn check(options: Options, backup: &[(Stored, &str)], cluster: &[Stored]) {
+    let (objects, expected): (Vec<_>, Vec<_>) = backup.iter().cloned().unzip();
+    let summary = |decision: &Decision| {
+        let code = |it: &Reason| format!(" {:?}{}", it.code, if it.warning { "!" } else { "" });
+        let reasons: String = decision.reasons.iter().map(code).collect();
+        if decision.is_unneeded { "-".into() } else { format!("{:?}{reasons}", decision.verdict) }
+    };
+    let (decisions, _) = run(options, &objects, cluster);
+    assert_eq!(decisions.iter().map(summary).collect::<Vec<_>>(), expected, "{decisions:#?}");
+}
+
+fn claim(uid: &str, volume: &str) -> Stored {
+    object("persistentvolumeclaims/shop/data-db-0", uid).with("spec/volumeName", volume)
+}
+
+fn volume(policy: &str, phase: &str, claim_uid: &str) -> Stored {
+    object("persistentvolumes/disk", "v")
+        .with("spec/claimRef", json!({"namespace": "shop", "name": "data-db-0", "uid": claim_uid}))
+        .with("spec/persistentVolumeReclaimPolicy", policy)
+        .with("status/phase", phase)
+}
+
+fn stateful_set() -> Stored {
+    object("statefulsets/shop/db", "s")
+        .with("spec/volumeClaimTemplates", json!([{"metadata": {"name": "data"}}]))
+}
+
+fn service(name: &str, ip: &str, port: u64) -> Stored {
+    object(&format!("services/specs/shop/{name}"), name)
+        .with("spec", json!({"clusterIP": ip, "ports": [{"nodePort": port}]}))
+}
+
+fn token(account: &str, uid: &str) -> Stored {
+    let annotations = json!({"kubernetes.io/service-account.name": account,
+        "kubernetes.io/service-account.uid": uid});
+    object("secrets/shop/token", "t")
+        .with("type", "kubernetes.io/service-account-token")
+        .with("metadata/annotations", annotations)
+}
+
+fn definition(versions: &[&str]) -> Stored {
+    let names: Vec<_> = versions.iter().map(|name| json!({"name": name})).collect();
+    object("apiextensions.k8s.io/customresourcedefinitions/mice.a.io", "crd")
+        .with("spec", json!({"group": "a.io", "scope": "Namespaced", "versions": names}))
+        .with("spec/names", json!({"plural": "mice", "kind": "Mouse"}))
+        .with("status/storedVersions", json!(versions))
+}
+
+fn mouse(version: &str) -> Stored {
+    object("a.io/mice/shop/m", "m")
+        .with("apiVersion", format!("a.io/{version}"))
+        .with("kind", "Mouse")
+}
+
+#[test]
+fn a_replacement_must_not_change_a_uid_that_others_rely_on() {
+    let account = |name: &str, uid| object(&format!("serviceaccounts/shop/{name}"), uid);
+    let web = |uid| object("deployments/shop/web", uid);
+    let replica_set = object("replicasets/shop/web-1", "r").owned_by("apps/v1 Deployment web new");
+    let free = |uid| object("persistentvolumes/free", uid);
+    let blank = account("default", "new").untouched();
+
+    let blocked = "Blocked Recreated!";
+    let cases = [
+        (claim("old", ""), vec![claim("new", "")], blocked),
+        (claim("old", "").with("spec/x", 1), vec![claim("old", "")], "Replace"),
+        (claim("old", ""), vec![claim("old", "").encrypted()], blocked),
+        (claim("old", ""), vec![claim("old", "disk")], "Blocked VolumeBinding!"),
+        (free("old"), vec![free("new")], blocked),
+        (account("robot", "old"), vec![account("robot", "new").untouched()], blocked),
+        (account("default", "old"), vec![account("default", "new")], blocked),
+        (account("default", "old"), vec![blank.clone()], "Replace"),
+        (account("default", "old"), vec![blank, token("default", "new")], blocked),
+        (web("old"), vec![web("new")], "Replace"),
+        (web("old"), vec![web("new"), replica_set.clone()], blocked),
+        (web("new").with("spec/x", 1), vec![web("new"), replica_set], "Replace"),
+        (web("old"), vec![web("old")], "Present"),
+        (web("old"), vec![web("old").terminating()], "Blocked Terminating!"),
+        (web("old"), vec![web("old").encrypted()], "Replace Unchecked!"),
+    ];
+    for (backup, cluster, expected) in cases {
+        check(REPLACE, &[(backup, expected)], &cluster);
+    }
+
+    let namespace = |uid| object("namespaces/shop", uid);
+    let kept = [(namespace("old"), "Present Recreated"), (web("old"), "Create")];
+    check(REPLACE, &kept, &[namespace("new")]);
+    check(PLAIN, &[(web("old"), "Present Recreated")], &[web("new")]);
+    check(PLAIN, &[(web("a").origin(Origin::Name), "Present Differs!")], &[web("a").with("x", 1)]);
+}
+
+#[test]
+fn a_volume_is_written_only_if_kubernetes_would_not_reclaim_it() {
+    let blocked = "Blocked VolumeReclaim!";
+    for policy in ["Delete", "Recycle"] {
+        let cases = [
+            ("Bound", vec![claim("c", "disk")], "Create VolumeReclaim"),
+            ("Released", vec![claim("c", "disk")], blocked),
+            ("Bound", vec![], blocked),
+            ("Bound", vec![claim("new", "disk")], blocked),
+            ("Bound", vec![claim("c", "other")], blocked),
+            ("Bound", vec![claim("c", "")], blocked),
+            ("Bound", vec![claim("c", "disk").terminating()], blocked),
+            ("Bound", vec![claim("c", "disk").encrypted()], blocked),
+        ];
+        for (phase, cluster, expected) in cases {
+            check(PLAIN, &[(volume(policy, phase, "c"), expected)], &cluster);
+        }
+    }
+
+    let retained = volume("Retain", "Bound", "c");
+    check(PLAIN, &[(retained.clone(), "Create VolumeReclaim")], &[]);
+    check(PLAIN, &[(retained.clone().encrypted(), "Blocked Unchecked!")], &[]);
+    check(REPLACE, &[(retained, "Blocked VolumeBinding!")], &[volume("Retain", "Bound", "new")]);
+}
+
+#[test]
+fn a_claim_without_its_volume_gets_a_warning() {
+    let cases = [
+        (vec![volume("Retain", "Released", "c")], "Create"),
+        (vec![], "Create ClaimLost!"),
+        (vec![volume("Retain", "Bound", "other")], "Create ClaimLost!"),
+        (vec![volume("Delete", "Released", "c")], "Create ClaimLost!"),
+        (vec![volume("Retain", "Bound", "c").terminating()], "Create ClaimLost!"),
+    ];
+    for (cluster, expected) in cases {
+        check(PLAIN, &[(claim("c", "disk"), expected)], &cluster);
+    }
+}
+
+#[test]
+fn a_claim_its_owners_and_its_volume_share_a_transaction_or_a_block() {
+    let owned = claim("c", "disk").owned_by("apps/v1 StatefulSet db s");
+    let set = stateful_set().owned_by("a.io/v1 Mouse m m");
+    let other = object("configmaps/shop/a", "a");
+    let backup = [volume("Delete", "Bound", "c"), owned.clone(), set.clone(), mouse("v1"), other];
+    let (decisions, _) = run(PLAIN, &backup, &[]);
+    assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
+    assert_eq!(decisions.iter().map(|it| it.transaction).collect::<Vec<_>>(), [0, 0, 0, 0, 4]);
+
+    let without_operator = [
+        (volume("Delete", "Bound", "c"), "Blocked Dependency!"),
+        (owned, "Blocked OwnerMissing!"),
+        (set, "Blocked OwnerMissing!"),
+    ];
+    check(PLAIN, &without_operator, &[]);
+    let released = [
+        (volume("Delete", "Released", "c"), "Blocked VolumeReclaim!"),
+        (claim("c", "disk"), "Blocked Dependency!"),
+        (stateful_set(), "Blocked Dependency!"),
+    ];
+    check(PLAIN, &released, &[]);
+
+    // The claim was read for a StatefulSet that is present, but the volume needs it too.
+    let dependency = claim("c", "disk").origin(Origin::Dependency);
+    let for_volume = [
+        (volume("Delete", "Bound", "c"), "Create VolumeReclaim"),
+        (dependency.clone(), "Create"),
+        (stateful_set(), "Present"),
+    ];
+    check(PLAIN, &for_volume, &[stateful_set()]);
+    check(PLAIN, &[(dependency, "-"), (stateful_set(), "Present")], &[stateful_set()]);
+
+    for (claims, expected) in [(127, "Create"), (128, "Blocked TransactionTooLarge!")] {
+        let claim = |number| {
+            object(&format!("persistentvolumeclaims/shop/data-db-{number}"), &format!("c{number}"))
+                .owned_by("apps/v1 StatefulSet db s")
+        };
+        let backup = (0..claims).map(claim).chain([stateful_set()]);
+        check(PLAIN, &backup.map(|object| (object, expected)).collect::<Vec<_>>(), &[]);
+    }
+}
+
+#[test]
+fn a_service_needs_free_addresses_and_ports() {
+    let cidr =
+        object("servicecidrs/a", "a").with("spec/cidrs", json!(["10.96.0.0/16", "fd00::/64"]));
+    let ports = object("ranges/servicenodeports", "").with("range", "30000-32767");
+    let address = |parent: &str| {
+        object("ipaddresses/10.96.0.5", "i")
+            .with("spec/parentRef", json!({"namespace": "shop", "name": parent}))
+    };
+    let web = service("web", "10.96.0.5", 30080);
+    let other = |ip, port| service("other", ip, port);
+
+    let free = "Create AddressUnallocated";
+    let blocked = "Blocked AddressConflict!";
+    let cases = [
+        (web.clone(), other("10.96.0.6", 30081), free),
+        (web.clone(), other("10.96.0.5", 0), blocked),
+        (web.clone(), other("10.96.0.6", 30080), blocked),
+        (web.clone(), other("None", 0).with("spec/healthCheckNodePort", 30080), blocked),
+        (web.clone().with("spec/healthCheckNodePort", 30081), other("None", 30081), blocked),
+        (web.clone().with("spec/clusterIPs", json!(["fd00::5"])), other("fd00::5", 0), blocked),
+        (web.clone(), address("other"), blocked),
+        (web.clone(), address("web"), free),
+        (web.clone(), other("", 0).encrypted(), "Create Unchecked! AddressUnallocated"),
+        (web.clone(), web.clone().with("spec/x", 1), "Replace"),
+        (service("web", "10.97.0.5", 0), other("None", 0), blocked),
+        (service("web", "fd01::5", 0), other("None", 0), blocked),
+        (service("web", "10.96.0.5", 80), other("None", 0), blocked),
+        (service("web", "None", 0), other("None", 0), "Create"),
+    ];
+    for (backup, live, expected) in cases {
+        check(REPLACE, &[(backup, expected)], &[live, cidr.clone(), ports.clone()]);
+    }
+
+    let bitmap = object("ranges/serviceips", "").with("range", "10.0.0.0/24");
+    check(PLAIN, &[(web.clone(), blocked)], &[bitmap]);
+    check(PLAIN, &[(web, "Create Unchecked AddressUnallocated")], &[]);
+}
+
+#[test]
+fn a_custom_resource_must_match_its_definition() {
+    let blocked = "Blocked DefinitionMismatch!";
+    let cases = [
+        (definition(&["v1", "v2"]), "Create"),
+        (definition(&["v2"]), blocked),
+        (definition(&["v1"]).with("spec/scope", "Cluster"), blocked),
+        (definition(&["v1"]).with("spec/names/kind", "Rat"), blocked),
+        (definition(&["v1"]).encrypted(), "Create Unchecked!"),
+    ];
+    for (live, expected) in cases {
+        let needed = definition(&["v1"]).origin(Origin::Dependency);
+        check(REPLACE, &[(mouse("v1"), expected), (needed, "-")], &[live]);
+    }
+
+    let both = [(mouse("v1"), blocked), (definition(&["v1"]), blocked)];
+    check(REPLACE, &both, &[definition(&["v2"])]);
+}
+
+#[test]
+fn an_object_needs_an_owner_and_a_token_its_account() {
+    let child = object("configmaps/shop/a", "a");
+    let web = |uid| object("deployments/shop/web", uid);
+    let aggregated = object("apiregistration.k8s.io/apiservices/v1.b.io", "b")
+        .with("spec/service", json!({"namespace": "b", "name": "b"}));
+    let blocked = "Blocked OwnerMissing!";
+    let cases = [
+        ("apps/v1 Deployment web w", vec![web("w")], "Create"),
+        ("apps/v1 Deployment web w", vec![], blocked),
+        ("apps/v1 Deployment web w", vec![web("new")], blocked),
+        ("apps/v1 Deployment web w", vec![web("w").terminating()], blocked),
+        ("apps/v1 Deployment web w", vec![web("w").encrypted()], "Create Unchecked!"),
+        ("v1 Node cp n", vec![object("minions/cp", "n")], "Create"),
+        ("v1 Service web web", vec![service("web", "", 0)], "Create"),
+        ("a.io/v1 Mouse m m", vec![definition(&["v1"]), mouse("v1")], "Create"),
+        ("a.io/v1 Mouse m m", vec![definition(&["v1"])], blocked),
+        ("b.io/v1 Thing t t", vec![aggregated], "Create Unchecked!"),
+    ];
+    for (owner, cluster, expected) in cases {
+        check(PLAIN, &[(child.clone().owned_by(owner), expected)], &cluster);
+    }
+    let shared = child.owned_by("apps/v1 Deployment web w").owned_by("v1 Node gone g");
+    check(PLAIN, &[(shared, "Create OwnerMissing"), (web("w"), "Create")], &[]);
+
+    let robot = |uid| object("serviceaccounts/shop/robot", uid);
+    let blocked = "Blocked AccountMissing!";
+    check(PLAIN, &[(token("robot", "r"), blocked)], &[]);
+    check(PLAIN, &[(token("robot", "r"), blocked)], &[robot("new")]);
+    check(PLAIN, &[(token("robot", ""), "Create")], &[robot("new")]);
+    check(PLAIN, &[(token("robot", "r"), "Create"), (robot("r"), "Create")], &[]);
+}
+
+#[test]
+fn work_is_not_repeated_and_the_api_is_not_broken() {
+    let job = |kind: &str, status: &str| {
+        object("jobs/shop/j", "j")
+            .with("status/conditions", json!([{"type": kind, "status": status}]))
+    };
+    let webhook = |policy: &str| {
+        let client = json!({"service": {"namespace": "shop", "name": "hook"}});
+        object("validatingwebhookconfigurations/w", "w")
+            .with("webhooks", json!([{"clientConfig": client, "failurePolicy": policy}]))
+    };
+    let cases = [
+        (object("jobs/shop/j", "j"), "Blocked RunsAgain!"),
+        (job("Complete", "False"), "Blocked RunsAgain!"),
+        (job("Suspended", "True"), "Blocked RunsAgain!"),
+        (job("Complete", "True"), "Create"),
+        (job("Failed", "True"), "Create"),
+        (object("cronjobs/shop/c", "c"), "Create RunsAgain"),
+        (object("cronjobs/shop/c", "c").with("spec/suspend", true), "Create"),
+        (webhook("Fail"), "Blocked BackendMissing!"),
+        (webhook("Ignore"), "Create"),
+        (object("secrets/shop/s", "s").encrypted(), "Create Unchecked!"),
+    ];
+    for case in cases {
+        check(PLAIN, &[case], &[]);
+    }
+    check(PLAIN, &[(webhook("Fail"), "Create")], &[service("hook", "", 0)]);
+}
+
+#[test]
+fn only_what_kubernetes_manages_is_skipped() {
+    let skipped = "Skipped ControllerManaged";
+    let pod = object("pods/shop/p", "p").with("status/phase", "Succeeded");
+    let managed = pod.clone().owned_by("apps/v1 ReplicaSet r r");
+    let slice = |manager: &str| {
+        object("endpointslices/shop/e", "e")
+            .with("metadata/labels", json!({"endpointslice.kubernetes.io/managed-by": manager}))
+    };
+    let cases = [
+        (pod.clone(), "Create"),
+        (pod.encrypted(), "Skipped Unchecked"),
+        (managed.clone(), skipped),
+        (managed.clone().origin(Origin::Kind), "Blocked OwnerMissing!"),
+        (object("replicasets/shop/r", "r"), "Create"),
+        (slice("endpointslice-controller.k8s.io"), skipped),
+        (slice("staff"), "Create"),
+        (object("events/shop/e", "e"), skipped),
+        (object("ipaddresses/10.0.0.1", "i"), skipped),
+        (object("services/endpoints/default/kubernetes", "e"), skipped),
+        (object("masterleases/10.0.0.1", "").origin(Origin::Kind), "Skipped InternalKey"),
+        (object("ranges/serviceips", "").origin(Origin::Name), "Blocked InternalKey!"),
+    ];
+    for case in cases {
+        check(FORCE, &[case], &[]);
+    }
+
+    let endpoints = object("services/endpoints/shop/db", "e");
+    let external = service("db", "None", 0);
+    let selecting = external.clone().with("spec/selector/app", "db");
+    check(PLAIN, &[(endpoints.clone(), "Create"), (external, "Create")], &[]);
+    check(PLAIN, &[(endpoints, skipped), (selecting, "Create")], &[]);
+    check(PLAIN, &[(managed, skipped), (claim("c", "").owned_by("v1 Pod p p"), skipped)], &[]);
+}
+
+#[test]
+fn a_block_spreads_and_force_lifts_it_only_for_named_objects() {
+    let namespace = object("namespaces/shop", "n").origin(Origin::Dependency);
+    let job = |origin| object("jobs/shop/j", "j").origin(origin);
+    let child = object("configmaps/shop/a", "a").owned_by("batch/v1 Job j j");
+
+    let blocked = [
+        (namespace.clone(), "-"),
+        (job(Origin::Kind), "Blocked RunsAgain!"),
+        (child.clone(), "Blocked OwnerMissing!"),
+    ];
+    check(FORCE, &blocked, &[]);
+    let forced =
+        [(namespace.clone(), "Create"), (job(Origin::Name), "Create RunsAgain"), (child, "Create")];
+    check(FORCE, &forced, &[]);
+
+    let secret = object("secrets/shop/s", "s");
+    let too_late = [
+        (namespace.terminating(), "Blocked Terminating!"),
+        (secret.clone(), "Blocked Dependency!"),
+    ];
+    check(PLAIN, &too_late, &[]);
+    check(FORCE, &[(secret.terminating().origin(Origin::Name), "Blocked Terminating!")], &[]);
+}
+
+#[test]
+fn an_object_is_written_after_everything_that_it_needs() {
+    let backup = [
+        object("namespaces/shop", "n"),
+        object("serviceaccounts/shop/robot", "r"),
+        token("robot", "r"),
+        object("deployments/shop/web", "d"),
+        object("configmaps/shop/a", "a").owned_by("apps/v1 Deployment web d"),
+        claim("c", "").owned_by("v1 ConfigMap a a"),
+        stateful_set(),
+        object("secrets/shop/cycle", "x").owned_by("v1 Secret cycle x"),
+        object("serviceaccounts/shop/default", "default"),
+    ];
+    let (decisions, stages) = run(PLAIN, &backup, &[]);
+    assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
+    // The namespace moves to the stage of its `default` account, and its contents follow.
+    assert_eq!(stages, [1, 2, 3, 4, 4, 4, 5, 2, 1]);
+    assert_eq!(decisions[8].transaction, decisions[0].transaction);
+}

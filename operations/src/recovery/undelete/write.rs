@@ -1,0 +1,127 @@
+//! Applies a plan. A transaction succeeds only if its keys are unchanged since the preflight.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use etcdr_node::{Client, Error, GuardedChange};
+use etcdr_schemas::Revision;
+use etcdr_schemas::escape::key_text;
+use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
+use futures_util::{StreamExt as _, stream};
+
+use super::CONCURRENCY;
+use super::plan::{Lost, Plan};
+use crate::support::stop::StopFlag;
+
+/// The result of applying a plan.
+#[derive(Debug, Default)]
+pub struct Outcome<'p> {
+    /// The objects that were written.
+    pub back: Vec<&'p Lost>,
+    /// The number of objects that were not written because another client wrote a key first.
+    pub overtaken: usize,
+    /// The first key that etcd rejected, and the error.
+    pub refused: Option<(String, Error)>,
+    /// The state of each attempted write, by its position in the verdicts. A write that etcd
+    /// rejected has none, so that an undo leaves its key alone.
+    pub(super) states: HashMap<usize, WriteState>,
+}
+
+#[derive(Debug)]
+pub(super) struct WriteState {
+    pub(super) result: WriteResult,
+    pub(super) revision: Option<Revision>,
+    pub(super) reason: Option<Reason>,
+}
+
+impl Plan {
+    /// Writes the objects until etcd rejects one or `stop` is raised. Completed writes stay, and a
+    /// second run writes the rest.
+    pub async fn carry_out(&self, client: &Client, stop: &StopFlag) -> Outcome<'_> {
+        let mut outcome = Outcome::default();
+        let mut conflicts = HashSet::new();
+        let errors = &AtomicUsize::new(0);
+
+        for stage in self.lost.chunk_by(|write, next| write.stage == next.stage) {
+            let transactions = stage.chunk_by(|write, next| write.transaction == next.transaction);
+            let (ready, orphaned): (Vec<_>, Vec<_>) = transactions.partition(|writes| {
+                !writes.iter().flat_map(|write| &write.requires).any(|it| conflicts.contains(it))
+            });
+            for write in orphaned.into_iter().flatten() {
+                conflicts.insert(write.transaction);
+                let text =
+                    "another client wrote an object that this object needs; run the command again";
+                outcome.add_conflict(write, Reason::warning(ReasonCode::Dependency, text));
+            }
+
+            // One value that is too large must not stop the rest of its stage.
+            let can_continue = || errors.load(Relaxed) < CONCURRENCY && !stop.is_raised();
+            let commits =
+                ready.into_iter().take_while(|_| can_continue()).map(|writes| async move {
+                    let committed =
+                        client.writer().commit_unchanged(writes.iter().map(change)).await;
+                    errors.fetch_add(usize::from(committed.is_err()), Relaxed);
+                    (writes, committed)
+                });
+            let mut commits = stream::iter(commits).buffered(CONCURRENCY);
+            while let Some((writes, committed)) = commits.next().await {
+                if matches!(committed, Ok(None)) {
+                    conflicts.extend(writes.iter().map(|write| write.transaction));
+                }
+                outcome.record(writes, committed);
+            }
+
+            if outcome.refused.is_some() {
+                break;
+            }
+        }
+        outcome
+    }
+}
+
+fn change(write: &Lost) -> GuardedChange {
+    GuardedChange {
+        key: write.object.key.clone(),
+        value: Some(write.object.value.clone()),
+        lease: 0,
+        mod_revision: write.replaces.map_or(0, |revision| revision.0),
+    }
+}
+
+impl<'p> Outcome<'p> {
+    fn record(&mut self, writes: &'p [Lost], committed: Result<Option<Revision>, Error>) {
+        match committed {
+            Ok(revision @ Some(_)) => {
+                for write in writes {
+                    self.back.push(write);
+                    let state = WriteState { result: WriteResult::Written, revision, reason: None };
+                    self.states.insert(write.position, state);
+                }
+            }
+            Ok(None) => {
+                let text = "another client was first to write this object or another object in the \
+                            same transaction";
+                for write in writes {
+                    self.add_conflict(write, Reason::warning(ReasonCode::NotRestored, text));
+                }
+            }
+            Err(error) => {
+                let key = writes.first().map(|write| key_text(&write.object.key));
+                let uncertain = if error.is_rejection() { &[] } else { writes };
+                self.refused.get_or_insert((key.unwrap_or_default(), error));
+                for write in uncertain {
+                    let result = WriteResult::NotWritten;
+                    let state = WriteState { result, revision: None, reason: None };
+                    self.states.insert(write.position, state);
+                }
+            }
+        }
+    }
+
+    fn add_conflict(&mut self, write: &Lost, reason: Reason) {
+        self.overtaken += 1;
+        let state =
+            WriteState { result: WriteResult::Conflict, revision: None, reason: Some(reason) };
+        self.states.insert(write.position, state);
+    }
+}

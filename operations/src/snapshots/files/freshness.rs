@@ -1,0 +1,278 @@
+//! Checks that new files hold new data: a job can upload the same old snapshot every night.
+//!
+//! A file's revision is only known once the file is unpacked, so the revisions that this machine
+//! has read are cached in its state directory. `status` then shows what a drill has read.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_restore_engine::bolt::Db;
+use etcdr_restore_engine::kubernetes::ObjectKey;
+use etcdr_restore_engine::local::LocalFile;
+use etcdr_restore_engine::{buckets, facts, mvcc};
+use etcdr_schemas::report::FileState;
+use etcdr_schemas::{MemberId, Notice, NoticeKind, Revision};
+use serde::{Deserialize, Serialize};
+
+use super::series::stopped_series;
+use super::{ClusterFiles, FetchedFile, Fetcher, FoundFile, RECENT, names};
+use crate::setup::settings::Settings;
+use crate::setup::state;
+
+/// Largest file or database that is read only to compare its revision, in bytes.
+const MAX_OPTIONAL_FILE: u64 = 128 << 20;
+/// Most bytes of such files that one command reads of one repository.
+pub(crate) const MAX_OPTIONAL_BYTES: u64 = 512 << 20;
+/// Most files of one cluster whose revisions are cached.
+const MAX_CACHED: usize = 64;
+/// Kubernetes renews its leases every few seconds, and members do not lag this long.
+const MIN_INTERVAL: TimeDelta = TimeDelta::minutes(1);
+
+/// Limits the files that a check may fetch.
+#[derive(Debug)]
+pub(crate) struct ReadBudget {
+    /// Files that are fetched whatever their size, and even if they are encrypted.
+    required_files: AtomicU64,
+    optional_bytes: AtomicU64,
+}
+
+impl ReadBudget {
+    pub(crate) const fn new(required_files: u64, optional_bytes: u64) -> Self {
+        Self {
+            required_files: AtomicU64::new(required_files),
+            optional_bytes: AtomicU64::new(optional_bytes),
+        }
+    }
+
+    fn spend_on(&self, FoundFile { facts, .. }: &FoundFile) -> bool {
+        let take = |left: &AtomicU64, amount| {
+            let rest = |left: u64| left.checked_sub(amount);
+            left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_ok()
+        };
+        let size = facts.db_size.unwrap_or(0).max(facts.size);
+        let is_cheap = size <= MAX_OPTIONAL_FILE && !facts.form.contains("age");
+        take(&self.required_files, 1) || is_cheap && take(&self.optional_bytes, size)
+    }
+}
+
+/// What was read of one file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct FileRevision {
+    name: String,
+    size: u64,
+    modified: DateTime<Utc>,
+    taken_at: DateTime<Utc>,
+    revision: Revision,
+    members: Vec<MemberId>,
+    /// Whether it has leases that a running Kubernetes cluster renews all the time.
+    has_heartbeats: bool,
+}
+
+/// The freshness check of one cluster.
+pub(crate) struct FreshnessCheck<'a> {
+    fetcher: Fetcher<'a>,
+    cache_file: Option<PathBuf>,
+    /// The last written first.
+    cache: Vec<FileRevision>,
+}
+
+impl<'a> FreshnessCheck<'a> {
+    /// Loads the cached revisions of a cluster.
+    pub(crate) fn new(fetcher: Fetcher<'a>, all: &ClusterFiles) -> Self {
+        let folder = fetcher.settings.state().ok().flatten();
+        let cache_file =
+            folder.map(|folder| folder.file(&format!("revisions/{}.json", all.cluster)));
+        let cache = cache_file.as_ref().and_then(|file| state::read(file).ok().flatten());
+        Self { fetcher, cache_file, cache: cache.unwrap_or_default() }
+    }
+
+    /// Caches the revision of a file that was fetched anyway.
+    pub(crate) async fn record(&mut self, fetched: &FetchedFile) {
+        if self.cached(&fetched.file).is_some() {
+            return;
+        }
+        let (path, file) = (fetched.path(), fetched.file.clone());
+        let read = tokio::task::spawn_blocking(move || read_revision(&path, &file)).await;
+        self.cache.extend(read.ok().flatten());
+        self.cache.sort_by_key(|entry| Reverse(entry.modified));
+
+        // The check goes on with entries that do not fit into the file.
+        let newest: Vec<_> = self.cache.iter().take(MAX_CACHED).collect();
+        if let Some(Err(error)) = self.cache_file.as_ref().map(|file| state::write(file, &newest)) {
+            tracing::debug!(%error, "cannot cache the revisions of the files");
+        }
+    }
+
+    /// Returns warnings for series that have stopped or hold old data, and notes for an idle
+    /// cluster and for revisions that could not be compared.
+    pub(crate) async fn run(
+        &mut self,
+        all: &ClusterFiles,
+        max_age: TimeDelta,
+        budget: &ReadBudget,
+    ) -> Vec<Notice> {
+        let usable: Vec<_> =
+            all.files.iter().filter(|file| file.facts.state == FileState::Listed).collect();
+        let listed = usable.iter().map(|file| &file.dated).chain(&all.unexamined);
+        let mut notices = stopped_series(listed, max_age, self.fetcher.repository.now);
+
+        let Some(newest) = usable.first() else { return notices };
+        let mut seen = BTreeSet::new();
+        for (position, file) in usable.iter().enumerate().take(RECENT) {
+            let series = file.dated.series.as_deref();
+            let is_active = newest.facts.id.time() - file.facts.id.time() <= max_age
+                && series.is_some_and(|series| !names::is_manual(series));
+            if !seen.insert(series) || position > 0 && !is_active {
+                continue;
+            }
+            let older = usable.iter().copied().skip(position + 1);
+            let mut earlier: Vec<_> =
+                older.clone().filter(|other| other.dated.series == file.dated.series).collect();
+            if earlier.is_empty() && position == 0 {
+                earlier.extend(older);
+            }
+            notices.extend(self.compare(file, &earlier, budget).await);
+        }
+        notices
+    }
+
+    /// Compares a file with earlier ones, until one has another revision.
+    async fn compare(
+        &mut self,
+        file: &FoundFile,
+        earlier: &[&FoundFile],
+        budget: &ReadBudget,
+    ) -> Option<Notice> {
+        let not_compared = || {
+            NoticeKind::ExternalNotCompared.with(format!(
+                "the revision of {} was not compared with that of the previous file; run a drill \
+                 to compare files of any size",
+                file.facts.name
+            ))
+        };
+        // Read even if it is the only file: a job may overwrite it every night.
+        let Some(newest) = self.read(file, budget).await else {
+            return (!earlier.is_empty()).then(not_compared);
+        };
+        let is_overwritten =
+            |entry: &&FileRevision| entry.name == newest.name && entry.modified < newest.modified;
+        let mut history: Vec<_> = self.cache.iter().filter(is_overwritten).cloned().collect();
+
+        for other in earlier.iter().take(RECENT) {
+            if history.last().is_some_and(|last| last.revision != newest.revision) {
+                break;
+            }
+            let Some(entry) = self.read(other, budget).await else {
+                return judge(&newest, &history).or_else(|| history.is_empty().then(not_compared));
+            };
+            // Files of another series may be from another cluster, or from the same moment.
+            let same_series =
+                file.dated.series.is_some() && other.dated.series == file.dated.series;
+            let same_cluster = entry.members.iter().any(|member| newest.members.contains(member));
+            if same_series || same_cluster && newest.taken_at - entry.taken_at >= MIN_INTERVAL {
+                history.push(entry);
+            }
+        }
+        judge(&newest, &history)
+    }
+
+    async fn read(&mut self, file: &FoundFile, budget: &ReadBudget) -> Option<FileRevision> {
+        if self.cached(file).is_none() && budget.spend_on(file) {
+            match self.fetcher.fetch(file).await {
+                Ok(fetched) => self.record(&fetched).await,
+                Err(error) => tracing::debug!(%error, "cannot read the revision of a file"),
+            }
+        }
+        let entry = self.cached(file)?.clone();
+        Some(FileRevision { taken_at: file.facts.id.time(), ..entry })
+    }
+
+    fn cached(&self, file: &FoundFile) -> Option<&FileRevision> {
+        let key = (&file.facts.name, file.facts.size, file.modified());
+        self.cache.iter().find(|entry| (&entry.name, entry.size, entry.modified) == key)
+    }
+}
+
+impl ClusterFiles {
+    /// Returns a note if the newest complete file is older than `max_age`.
+    pub(crate) fn age_note(&self, max_age: TimeDelta, now: DateTime<Utc>) -> Option<Notice> {
+        let newest = self.complete().next()?;
+        (now - newest.facts.taken_at? > max_age).then(|| {
+            NoticeKind::ExternalOld.with(format!(
+                "the latest file is older than watch.files_target_age: {}",
+                newest.describe()
+            ))
+        })
+    }
+}
+
+/// Returns `watch.files_target_age`.
+pub(crate) fn target_age(settings: &Settings) -> TimeDelta {
+    TimeDelta::from_std(settings.config.watch.files_target_age.0).unwrap_or(TimeDelta::MAX)
+}
+
+/// Judges a file by those before it, the newest first.
+fn judge(newest: &FileRevision, history: &[FileRevision]) -> Option<Notice> {
+    let FileRevision { name, revision, .. } = newest;
+    let unchanged = history.iter().take_while(|earlier| earlier.revision == *revision);
+    let before = history.get(unchanged.clone().count());
+    if let Some(higher) = before.filter(|earlier| earlier.revision > *revision) {
+        return Some(NoticeKind::RevisionWentBack.with(format!(
+            "{name} has revision {revision}, but {} from {} has revision {}: either an old file \
+             was uploaded, or the cluster was restored or has lost data",
+            higher.name,
+            higher.taken_at.format("%Y-%m-%d %H:%M UTC"),
+            higher.revision
+        )));
+    }
+
+    let first =
+        unchanged.last().filter(|first| newest.taken_at - first.taken_at >= MIN_INTERVAL)?;
+    let since = first.taken_at.format("%Y-%m-%d %H:%M UTC");
+    let fact =
+        format!("{name} has revision {revision}, which has not changed since {since} or earlier");
+    Some(if newest.has_heartbeats {
+        NoticeKind::ExternalUnchanged.with(format!(
+            "{fact}, although Kubernetes renews its leases every few seconds. Check whether the \
+             backup job is uploading an old file or backing up a stalled member"
+        ))
+    } else {
+        NoticeKind::ExternalIdle.with(format!(
+            "{fact}: either the cluster is idle, or the backup job is uploading an old file"
+        ))
+    })
+}
+
+fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
+    let db = Db::open(LocalFile::open(path).ok()?).ok()?;
+    let facts = facts::facts(&db).ok()?;
+
+    let mut has_heartbeats = false;
+    let scanned = db.scan(&db.bucket(buckets::KEY).ok()??, &mut |_, row| {
+        has_heartbeats = mvcc::key_of(row).and_then(ObjectKey::parse).is_some_and(is_heartbeat);
+        Ok(if has_heartbeats { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    });
+    scanned.ok()?;
+
+    Some(FileRevision {
+        name: file.facts.name.clone(),
+        size: file.facts.size,
+        modified: file.modified(),
+        taken_at: file.facts.id.time(),
+        revision: facts.revision,
+        members: facts.membership.members,
+        has_heartbeats,
+    })
+}
+
+/// The leases of kubelets, of the control plane's leader elections, and of API servers.
+fn is_heartbeat(key: ObjectKey<'_>) -> bool {
+    matches!(
+        (key.resource, key.namespace),
+        ("leases", Some("kube-node-lease" | "kube-system")) | ("masterleases", _)
+    )
+}

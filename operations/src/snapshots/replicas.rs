@@ -1,0 +1,159 @@
+//! Looks up snapshots in the secondary repositories.
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::newest::WINDOW;
+use etcdr_repository::{Candidate, Identities, Recent, Repository, SnapshotName};
+use etcdr_schemas::{ClusterId, ClusterName, Notice, NoticeKind, SnapshotId};
+
+use crate::Error;
+use crate::archive::Finder;
+use crate::setup::settings::Settings;
+use crate::setup::settings::secondaries::{not_considered, query_secondaries};
+use crate::snapshots::resolve::{Query, Stored, select};
+
+/// What another repository holds of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replica {
+    /// Its name.
+    pub repository: String,
+    /// How many snapshots.
+    pub snapshots: usize,
+    /// What was asked for, as that repository has it: the id of a snapshot, or the name of a moment
+    /// between two of them.
+    pub wanted: String,
+}
+
+#[doc(hidden)]
+pub use Replica as Elsewhere;
+
+/// Asks the other configured repositories for a snapshot. Those that do not answer in time, or do
+/// not have it, are left out.
+pub async fn look(settings: &Settings, name: &SnapshotName, now: DateTime<Utc>) -> Vec<Replica> {
+    let cluster = &settings.config.cluster;
+    let replies = query_secondaries(settings, |repository| async move {
+        let query = Query::new(name, false);
+        let identities =
+            if query.is_point_in_time() { settings.identities()? } else { Identities::none() };
+        let finder = Finder::new(&repository, cluster, &identities, now);
+        let snapshots = repository.list(cluster).await?.ids.len();
+
+        let id = match query.find(&finder, &mut Vec::new()).await {
+            Ok(Stored::PointInTime(_)) => return Ok((snapshots, name.to_string())),
+            Ok(Stored::Snapshot(snapshot)) => snapshot.id,
+            // The nearest snapshot still helps if the change archive does not cover the name.
+            Err(_) => repository.resolve(cluster, name, now).await?,
+        };
+        // A snapshot with an untrusted or corrupt manifest does not help.
+        repository.manifest(cluster, &id).await?;
+        Ok((snapshots, id.to_string()))
+    });
+    let replica = |(repository, reply): (String, Result<_, Error>)| {
+        reply.ok().map(|(snapshots, wanted)| Replica { repository, snapshots, wanted })
+    };
+    replies.await.into_iter().filter_map(replica).collect()
+}
+
+/// Which of these snapshots the other configured repositories have: names, each with some of them.
+pub async fn holding(settings: &Settings, ids: &[SnapshotId]) -> Vec<(String, Vec<SnapshotId>)> {
+    let cluster = &settings.config.cluster;
+    let replies = query_secondaries(settings, |opened| async move {
+        let listed = opened.list(cluster).await?.ids;
+        Ok(ids.iter().filter(|id| listed.contains(id)).copied().collect::<Vec<_>>())
+    });
+    let found = replies.await.into_iter().filter_map(|(name, ids)| Some((name, ids.ok()?)));
+    found.filter(|(_, ids)| !ids.is_empty()).collect()
+}
+
+/// A further repository that has the newest state of all that answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewestCopy {
+    /// Its name.
+    pub repository: String,
+    /// Whether the first one answered. If not, it may have more.
+    pub first_answers: bool,
+}
+
+/// Asks all repositories what `now` is. `None`: that of the first one counts, or its error.
+#[deprecated(note = "use `resolve::Resolver::select`")]
+pub async fn newest(
+    settings: &Settings,
+    name: &SnapshotName,
+    now: DateTime<Utc>,
+) -> Option<NewestCopy> {
+    let selection = select(settings, Query::new(name, false), now).await;
+    let is_failover = selection.notices.iter().any(|notice| notice.is(NoticeKind::ReplicaFailover));
+    Some(NewestCopy { repository: selection.secondary?, first_answers: !is_failover })
+}
+
+/// The snapshots of a cluster in one secondary repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SecondarySnapshots {
+    /// The name of the repository.
+    pub repository: String,
+    /// All listed snapshots.
+    pub ids: Vec<SnapshotId>,
+    /// The newest restorable snapshot.
+    pub newest: Option<Candidate>,
+}
+
+/// Lists a cluster in each secondary repository. Also returns a note for each that is unreachable.
+pub async fn snapshots(
+    settings: &Settings,
+    cluster: &ClusterName,
+    now: DateTime<Utc>,
+) -> (Vec<SecondarySnapshots>, Vec<Notice>) {
+    let replies = query_secondaries(settings, |repository| async move {
+        let listing = repository.list(cluster).await?;
+        let recent = Recent::of(&repository, cluster, &listing, now);
+        let newest = first_restorable(&repository, &recent, None).await?;
+        Ok((listing.ids, newest))
+    });
+
+    let mut found = Vec::new();
+    let mut notes = Vec::new();
+    for (repository, reply) in replies.await {
+        match reply {
+            Ok((ids, newest)) => found.push(SecondarySnapshots { repository, ids, newest }),
+            Err(error) => notes.push(not_considered(&repository, &error)),
+        }
+    }
+    (found, notes)
+}
+
+/// Returns the newest snapshot that is trusted, not suspect, and stored in full. With `cluster_id`,
+/// snapshots of other etcd clusters are ignored.
+///
+/// # Errors
+/// Fails if the repository cannot be read.
+pub async fn newest_restorable(
+    repository: &Repository,
+    cluster: &ClusterName,
+    cluster_id: Option<ClusterId>,
+    now: DateTime<Utc>,
+) -> Result<Option<Candidate>, Error> {
+    let listing = repository.list(cluster).await?;
+    first_restorable(repository, &Recent::of(repository, cluster, &listing, now), cluster_id).await
+}
+
+async fn first_restorable(
+    repository: &Repository,
+    recent: &Recent<'_>,
+    cluster_id: Option<ClusterId>,
+) -> Result<Option<Candidate>, Error> {
+    for id in recent.order().iter().take(WINDOW) {
+        let Some(snapshot) = recent.one(id).await? else { continue };
+        let Some(loaded) = &snapshot.loaded else { continue };
+        let candidate = snapshot.candidate;
+        let is_other_cluster = cluster_id.is_some() && candidate.cluster_id != cluster_id;
+        if is_other_cluster || !candidate.proof.is_sound() {
+            continue;
+        }
+
+        let manifest = &loaded.manifest;
+        let stored = repository.stored_image(&manifest.cluster, &manifest.image.key).await?;
+        if stored.is_some_and(|stored| stored.size == manifest.image.stored_size) {
+            return Ok(Some(candidate));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,244 @@
+//! Turns a snapshot name or a path into restorable data, for every command that takes one.
+//!
+//! ```text
+//! name ─▶ select a repository ─▶ snapshot, point in time, or another tool's file ─┐
+//! path ─▶ file or data directory ─────────────────────────────────────────────────┴▶ Source
+//! ```
+//! `selection` compares the configured repositories, [`Query`] resolves a name within one of them,
+//! and `access` reads the resulting [`Source`]. Each step returns typed notices, also when it
+//! fails, because they often explain the failure.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::{Identities, Repository, SnapshotName};
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress};
+
+pub use crate::Error;
+use crate::archive::{BuiltMoment, Finder, FoundMoment};
+use crate::setup::settings::Settings;
+use crate::setup::trust::memory::Memory;
+use crate::snapshots::files::{FetchedFile, Fetcher, FileRepository};
+
+mod access;
+mod local;
+mod query;
+mod selection;
+
+pub use access::Keys;
+pub use local::DATABASE;
+pub(crate) use local::{database_path, wal_notices};
+pub(crate) use query::base_warnings;
+pub use query::{BuildOptions, Query, Stored, StoredSnapshot, find_snapshot};
+pub use selection::Selection;
+pub(crate) use selection::select;
+
+/// A recovery point as the user gave it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reference {
+    /// The name of a snapshot or of a point in time.
+    Name(SnapshotName),
+    /// A snapshot file, possibly compressed or encrypted, or a data directory.
+    Path(PathBuf),
+}
+
+/// The repositories that a relative name such as `latest` or `@TIME` refers to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The primary repository and all secondary ones.
+    AllRepositories,
+    /// Only the repository of the settings: the user chose it, or the command modifies it.
+    OneRepository,
+}
+
+/// Restorable data. `P` is a point in time that was only found, or one that was also built.
+pub enum Source<P> {
+    /// A snapshot in a repository.
+    Snapshot(Box<OpenRepository>, StoredSnapshot),
+    /// A revision of the change archive.
+    PointInTime(Box<OpenRepository>, P),
+    /// Another tool's snapshot from a `files+` repository, downloaded and unpacked.
+    External(Box<FetchedFile>),
+    /// A local file, which may be compressed or encrypted.
+    File(PathBuf),
+    /// The data directory of an etcd member.
+    DataDirectory(PathBuf),
+}
+
+/// The repository that holds a source.
+pub struct OpenRepository {
+    /// The settings that select this repository.
+    pub settings: Settings,
+    /// The repository.
+    pub repository: Repository,
+    now: DateTime<Utc>,
+}
+
+impl OpenRepository {
+    /// Returns a finder that checks the repository against this host's state directory.
+    #[must_use]
+    pub fn finder<'a>(&'a self, identities: &'a Identities) -> Finder<'a> {
+        let cluster = &self.settings.config.cluster;
+        Finder::new(&self.repository, cluster, identities, self.now)
+            .with_memory(Memory::of(&self.settings))
+    }
+
+    /// Reads the identities only for a point in time, so that checks without a key stay possible.
+    fn identities_for(&self, query: &Query<'_>) -> Result<Identities, Error> {
+        if query.is_point_in_time() { self.settings.identities() } else { Ok(Identities::none()) }
+    }
+
+    fn into_source<P>(self, stored: Stored<P>) -> Source<P> {
+        match stored {
+            Stored::Snapshot(snapshot) => Source::Snapshot(Box::new(self), snapshot),
+            Stored::PointInTime(point) => Source::PointInTime(Box::new(self), point),
+        }
+    }
+}
+
+/// The outcome of resolving a reference.
+pub struct Resolution<T> {
+    /// The data, or the reason why there is none.
+    pub result: Result<T, Error>,
+    /// The secondary repository that was read, unless it was the one of the settings.
+    pub secondary: Option<String>,
+    /// The warnings and notes, which apply to an error too.
+    pub notices: Vec<Notice>,
+}
+
+/// Resolves references.
+#[derive(Clone)]
+pub struct Resolver<'a> {
+    /// The repositories, the cluster name and the keys.
+    pub settings: &'a Settings,
+    /// The repositories to consider.
+    pub scope: Scope,
+    /// Whether `@TIME`, `@rREVISION` and `now` mean a snapshot even if changes are archived.
+    pub snapshot_only: bool,
+    /// The directory for temporary files.
+    pub scratch: PathBuf,
+    /// Reports the progress of downloads and checks.
+    pub progress: Arc<dyn Progress>,
+    /// The current time.
+    pub now: DateTime<Utc>,
+}
+
+/// A reference after the steps that [`Resolver::find`] and [`Resolver::build`] share.
+enum Located<P> {
+    Source(Source<P>),
+    InRepository(Box<OpenRepository>, SnapshotName),
+}
+
+impl Resolver<'_> {
+    /// Selects the repository that has the newest match for a name.
+    pub async fn select(&self, name: &SnapshotName) -> Selection {
+        match self.scope {
+            Scope::OneRepository => Selection::primary(name),
+            Scope::AllRepositories => {
+                Box::pin(select(self.settings, self.query(name), self.now)).await
+            }
+        }
+    }
+
+    /// Resolves a reference without building the database of a point in time.
+    pub async fn find(&self, reference: &Reference) -> Resolution<Source<FoundMoment>> {
+        let Resolution { result, secondary, mut notices } = self.locate(reference).await;
+        let found = async {
+            let (repository, name) = match result? {
+                Located::Source(source) => return Ok(source),
+                Located::InRepository(repository, name) => (repository, name),
+            };
+            let query = self.query(&name);
+            let identities = repository.identities_for(&query)?;
+            let stored = query.find(&repository.finder(&identities), &mut notices).await?;
+            Ok(repository.into_source(stored))
+        };
+        let result = Box::pin(found).await;
+        Resolution { result, secondary, notices }
+    }
+
+    /// Resolves a reference, and builds the database if it is a point in time.
+    pub async fn build(
+        &self,
+        reference: &Reference,
+        options: BuildOptions<'_>,
+    ) -> Resolution<Source<BuiltMoment>> {
+        let Resolution { result, secondary, mut notices } = self.locate(reference).await;
+        let built = async {
+            let (repository, name) = match result? {
+                Located::Source(source) => return Ok(source),
+                Located::InRepository(repository, name) => (repository, name),
+            };
+            let query = self.query(&name);
+            let identities = repository.identities_for(&query)?;
+            let finder = repository.finder(&identities);
+            let stored = query.build(&finder, options, &mut notices).await?;
+            Ok(repository.into_source(stored))
+        };
+        let result = Box::pin(built).await;
+        Resolution { result, secondary, notices }
+    }
+
+    fn query<'n>(&self, name: &'n SnapshotName) -> Query<'n> {
+        Query::new(name, self.snapshot_only)
+    }
+
+    async fn locate<P>(&self, reference: &Reference) -> Resolution<Located<P>> {
+        let name = match reference {
+            Reference::Name(name) => name,
+            Reference::Path(path) => {
+                let result = Ok(Located::Source(local_source(path)));
+                return Resolution { result, secondary: None, notices: Vec::new() };
+            }
+        };
+
+        let Selection { secondary, name, mut notices } = self.select(name).await;
+        let result = if self.settings.config.repository.has_files() {
+            let fetched = Box::pin(self.fetch(&name, &mut notices)).await;
+            fetched.map(|file| Located::Source(Source::External(Box::new(file))))
+        } else {
+            let opened = self.open(secondary.as_deref()).await;
+            opened.map(|repository| Located::InRepository(Box::new(repository), name))
+        };
+        Resolution { result, secondary, notices }
+    }
+
+    async fn open(&self, secondary: Option<&str>) -> Result<OpenRepository, Error> {
+        let settings = match secondary {
+            Some(name) => self.settings.at(name)?,
+            None => self.settings.clone(),
+        };
+        let repository = settings.open().await?;
+        Ok(OpenRepository { settings, repository, now: self.now })
+    }
+
+    /// Downloads the file that a name refers to in a `files+` repository.
+    async fn fetch(
+        &self,
+        name: &SnapshotName,
+        notices: &mut Vec<Notice>,
+    ) -> Result<FetchedFile, Error> {
+        let Self { settings, scratch, progress, .. } = self;
+        let repository = &FileRepository::open(settings, self.now).await?;
+        notices.extend(repository.notices());
+
+        let cluster = repository.cluster(&settings.config.cluster).await?;
+        let fetcher = Fetcher { repository, settings, scratch, progress };
+        let fetched = fetcher.fetch_by_name(&cluster, name).await?;
+
+        notices.extend(fetched.notices());
+        let description = fetched.file.describe();
+        notices
+            .push(NoticeKind::ExternalResolved.with(format!("{name} resolves to {description}")));
+        Ok(fetched)
+    }
+}
+
+fn local_source<P>(path: &Path) -> Source<P> {
+    if path.is_dir() {
+        Source::DataDirectory(path.to_owned())
+    } else {
+        Source::File(path.to_owned())
+    }
+}

@@ -1,0 +1,295 @@
+//! Verifies, inspects and reads every kind of [`Source`].
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use etcdr_repository::{Identities, unpack};
+use etcdr_restore_engine::Error as EngineError;
+use etcdr_restore_engine::inspect::{self as engine, Options};
+use etcdr_schemas::report::{FileState, History, InspectReport, Level, VerifyReport};
+use etcdr_schemas::{ClusterId, Hidden, Notice, NoticeKind, Progress, SnapshotId};
+use tokio::task::spawn_blocking;
+
+use super::local::{PlainFile, database_path, wal_notices};
+use super::{BuildOptions, Reference, Resolution, Resolver, Source};
+use crate::Error;
+use crate::archive::{BuiltMoment, FoundMoment, MakeFile};
+use crate::snapshots::files::FetchedFile;
+use crate::snapshots::get::KeySource;
+use crate::snapshots::inspect;
+use crate::snapshots::verify::{self, VerifyOptions};
+use crate::support::stop::StopFlag;
+
+/// The keys of a source.
+pub struct Keys {
+    /// Reads the keys.
+    pub source: KeySource,
+    /// A name that keeps referring to the same data, unlike `latest` or `now`.
+    pub label: String,
+    /// Whether the keys come from a corrupt snapshot, so that some may be missing.
+    pub is_corrupt: bool,
+    /// The snapshots that were listed to resolve the name, if it refers to one of them.
+    pub listed: Option<Vec<SnapshotId>>,
+    /// The ID of the etcd cluster that was backed up, if the source records it.
+    pub cluster_id: Option<ClusterId>,
+}
+
+impl Keys {
+    const fn new(source: KeySource, label: String) -> Self {
+        Self { source, label, is_corrupt: false, listed: None, cluster_id: None }
+    }
+
+    fn at_point(source: KeySource, point: &FoundMoment) -> Self {
+        let keys = Self::new(source, format!("@r{}", point.revision));
+        Self { cluster_id: Some(point.history.cluster_id), ..keys }
+    }
+}
+
+impl Resolver<'_> {
+    /// Verifies a source up to `level`. Only a snapshot in a repository has the levels below
+    /// `content`. `new_file` creates a temporary file.
+    ///
+    /// # Errors
+    /// Fails if the check cannot run. Corruption is a finding in the report.
+    pub async fn verify(
+        &self,
+        source: Source<BuiltMoment>,
+        level: Level,
+        new_file: &MakeFile<'_>,
+        stop: &StopFlag,
+    ) -> Result<VerifyReport, Error> {
+        let options = VerifyOptions { level, scratch_dir: Some(self.scratch.clone()) };
+        match source {
+            Source::Snapshot(open, snapshot) => {
+                let (settings, id) = (&open.settings, &snapshot.id);
+                let identities = if level < Level::Content {
+                    Identities::none()
+                } else {
+                    settings.identities()?
+                };
+                let report = verify::snapshot(
+                    &open.repository,
+                    &settings.config.cluster,
+                    id,
+                    options,
+                    &identities,
+                    &self.progress,
+                    self.now,
+                )
+                .await?;
+                verify::remember(settings, id, &report);
+                Ok(report)
+            }
+            Source::PointInTime(_, mut built) => {
+                built.written.seal().await?;
+                let report = self.verify_file(&built.written.path(), options, new_file, stop).await;
+                Ok(VerifyReport { subject: built.found.name.to_string(), ..report? })
+            }
+            Source::External(fetched) => fetched.verify(options, &self.progress).await,
+            Source::File(path) | Source::DataDirectory(path) => {
+                self.verify_file(&database_path(path)?, options, new_file, stop).await
+            }
+        }
+    }
+
+    async fn verify_file(
+        &self,
+        path: &Path,
+        options: VerifyOptions,
+        new_file: &MakeFile<'_>,
+        stop: &StopFlag,
+    ) -> Result<VerifyReport, Error> {
+        let level = options.level;
+        let identities = self.identities_for(path)?;
+        let chunks = stop.guard(unpack::open_with(path, &identities)?);
+        if level <= Level::Content || unpack::is_plain(path)? {
+            return verify::file(path, chunks, options, &self.progress).await;
+        }
+
+        // Check the stream first, so that a corrupt archive is a finding and not an error.
+        let content = verify::file(path, chunks, Level::Content, &self.progress).await?;
+        if !content.ok {
+            return Ok(VerifyReport { level, ..content });
+        }
+
+        let plain = PlainFile::open(path, &identities, new_file).await?;
+        let chunks = stop.guard(unpack::open(&plain.path())?);
+        let report = verify::file(&plain.path(), chunks, options, &self.progress).await?;
+        Ok(VerifyReport { subject: path.display().to_string(), ..report })
+    }
+
+    /// Reads everything that can be read of a source. `wal_dir` applies to a data directory.
+    ///
+    /// # Errors
+    /// Fails if the source cannot be opened. Corruption is a finding in the report.
+    pub async fn inspect(
+        &self,
+        source: Source<BuiltMoment>,
+        options: Options,
+        wal_dir: Option<PathBuf>,
+        new_file: &MakeFile<'_>,
+    ) -> Result<InspectReport, Error> {
+        let progress = Arc::clone(&self.progress);
+        match source {
+            Source::Snapshot(open, snapshot) => {
+                let (repository, cluster) = (&open.repository, &open.settings.config.cluster);
+                let identities = open.settings.identities()?;
+                inspect::snapshot(
+                    repository,
+                    cluster,
+                    &snapshot.id,
+                    &identities,
+                    options,
+                    &progress,
+                )
+                .await
+            }
+            Source::PointInTime(_, mut built) => {
+                built.written.seal().await?;
+                self.inspect_file(built.written.path(), built.found.name.to_string(), options).await
+            }
+            Source::External(fetched) => {
+                self.inspect_file(fetched.path(), fetched.file.facts.name.clone(), options).await
+            }
+            Source::File(path) => {
+                let plain = PlainFile::open(&path, &self.identities_for(&path)?, new_file).await?;
+                self.inspect_file(plain.path(), path.display().to_string(), options).await
+            }
+            Source::DataDirectory(path) => {
+                let inspect =
+                    move || engine::data_dir(&path, wal_dir.as_deref(), options, progress.as_ref());
+                Ok(spawn_blocking(inspect).await??)
+            }
+        }
+    }
+
+    async fn inspect_file(
+        &self,
+        path: PathBuf,
+        subject: String,
+        options: Options,
+    ) -> Result<InspectReport, Error> {
+        let progress = Arc::clone(&self.progress);
+        let report = spawn_blocking(move || engine::file(&path, options, progress.as_ref())).await;
+        Ok(InspectReport { subject, ..report?? })
+    }
+
+    /// Resolves a reference and opens its keys, after checking what can be checked cheaply: the
+    /// digest of a file, or the HashKV of a point in time.
+    pub async fn keys(&self, reference: &Reference, new_file: &MakeFile<'_>) -> Resolution<Keys> {
+        let options =
+            BuildOptions { history: History::All, file: new_file, progress: &self.progress };
+        let Resolution { result, secondary, mut notices } = self.build(reference, options).await;
+
+        let result = match result {
+            Ok(source) => self.checked_keys(source, new_file, &mut notices).await,
+            // No intact snapshot leads to the point in time, but the corrupt one may have the keys.
+            Err(error) if has_unreadable_base(&error) => {
+                notices.push(NoticeKind::GetCorruptBase.with(error.to_string()));
+                let found = self.find(reference).await.result;
+                let keys = async { self.unchecked_keys(found?, new_file).await };
+                keys.await.map(|keys| Keys { is_corrupt: true, ..keys })
+            }
+            Err(error) => Err(error),
+        };
+        Resolution { result, secondary, notices }
+    }
+
+    async fn checked_keys(
+        &self,
+        source: Source<BuiltMoment>,
+        new_file: &MakeFile<'_>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<Keys, Error> {
+        match source {
+            // An open file stays readable after its temporary name is gone.
+            Source::PointInTime(_, built) => {
+                Ok(Keys::at_point(KeySource::file(&built.written.path())?, &built.found))
+            }
+            Source::Snapshot(open, snapshot) => {
+                self.unchecked_keys(Source::Snapshot(open, snapshot), new_file).await
+            }
+            Source::External(fetched) => {
+                check_digest(&fetched.path(), &fetched.file.facts.name, notices).await?;
+                external_keys(&fetched)
+            }
+            Source::File(path) | Source::DataDirectory(path) => {
+                let label = path.display().to_string();
+                let database = database_path(path.clone())?;
+                notices.extend(wal_notices(&path));
+
+                let plain = self.plain_file(&database, new_file).await?;
+                check_digest(&plain.path(), &label, notices).await?;
+                Ok(Keys::new(KeySource::file(&plain.path())?, label))
+            }
+        }
+    }
+
+    /// Opens the keys of a source in place, without building or checking a database.
+    ///
+    /// # Errors
+    /// Fails if the source cannot be opened or decrypted.
+    pub async fn unchecked_keys(
+        &self,
+        source: Source<FoundMoment>,
+        new_file: &MakeFile<'_>,
+    ) -> Result<Keys, Error> {
+        match source {
+            Source::Snapshot(open, snapshot) => {
+                let identities = open.settings.identities()?;
+                let keys = KeySource::snapshot(&open.finder(&identities), &snapshot.id).await?;
+                Ok(Keys {
+                    cluster_id: snapshot.cluster_id(),
+                    listed: Some(snapshot.listing.ids),
+                    ..Keys::new(keys, snapshot.id.to_string())
+                })
+            }
+            Source::PointInTime(open, found) => {
+                let identities = open.settings.identities()?;
+                let keys = KeySource::moment(&open.finder(&identities), &found).await?;
+                Ok(Keys::at_point(keys, &found))
+            }
+            Source::External(fetched) => external_keys(&fetched),
+            Source::File(path) | Source::DataDirectory(path) => {
+                let label = path.display().to_string();
+                let plain = self.plain_file(&database_path(path)?, new_file).await?;
+                Ok(Keys::new(KeySource::file(&plain.path())?, label))
+            }
+        }
+    }
+
+    async fn plain_file(&self, path: &Path, new_file: &MakeFile<'_>) -> Result<PlainFile, Error> {
+        PlainFile::open(path, &self.identities_for(path)?, new_file).await
+    }
+
+    /// Reads the identities only if the file is encrypted.
+    pub(crate) fn identities_for(&self, path: &Path) -> Result<Identities, Error> {
+        unpack::identities_for(path, || self.settings.identities())
+    }
+}
+
+fn external_keys(fetched: &FetchedFile) -> Result<Keys, Error> {
+    let label = format!("{:08x}", fetched.file.facts.id.nonce());
+    Ok(Keys::new(KeySource::file(&fetched.path())?, label))
+}
+
+/// Returns whether pages of the base snapshot are unreadable. A HashKV mismatch does not qualify,
+/// because any of the keys could then be wrong.
+fn has_unreadable_base(error: &Error) -> bool {
+    let Error::Damaged { source, .. } = error else { return false };
+    matches!(**source, Error::Engine(EngineError::Read { .. } | EngineError::Page { .. }))
+}
+
+/// Compares a plain file with the digest at its end, if it has one.
+async fn check_digest(path: &Path, name: &str, notices: &mut Vec<Notice>) -> Result<(), Error> {
+    let hidden: Arc<dyn Progress> = Arc::new(Hidden);
+    let report = verify::file(path, unpack::open(path)?, Level::Content, &hidden).await?;
+
+    let findings = report.findings.into_iter().map(|finding| finding.message);
+    if report.ok {
+        notices.extend(findings.map(|message| NoticeKind::GetFinding.with(message)));
+        return Ok(());
+    }
+    let reason = findings.collect::<Vec<_>>().join("; ");
+    Err(Error::UnusableFile { name: name.to_owned(), state: FileState::Damaged, reason })
+}

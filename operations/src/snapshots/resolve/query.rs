@@ -1,0 +1,247 @@
+//! Resolves a name within one repository, with the warnings about what it refers to.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::{Listing, SnapshotName};
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::report::History;
+use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
+
+use crate::Error;
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
+use crate::setup::trust::memory::Missing;
+use crate::snapshots::anomalies::{self, Anomaly};
+use crate::support::byte_size::ByteSize;
+
+/// A name to resolve.
+#[derive(Debug, Clone, Copy)]
+pub struct Query<'a> {
+    pub(super) name: &'a SnapshotName,
+    /// The point in time to look for in the change archive.
+    pub(super) point_in_time: Option<MomentName>,
+    /// The etcd cluster whose archive is searched; all of them if absent.
+    pub(super) cluster_id: Option<ClusterId>,
+}
+
+/// The data that a name refers to in a repository.
+#[derive(Debug)]
+pub enum Stored<P> {
+    /// A snapshot.
+    Snapshot(StoredSnapshot),
+    /// A revision of the change archive.
+    PointInTime(P),
+}
+
+/// A snapshot that a name was resolved to. Its manifest may be corrupt.
+#[derive(Debug)]
+pub struct StoredSnapshot {
+    /// The ID of the snapshot.
+    pub id: SnapshotId,
+    /// The listing in which it was found.
+    pub listing: Listing,
+    /// Whether the name was `latest`.
+    pub(crate) is_latest: bool,
+    manifest: Option<Box<Manifest>>,
+}
+
+impl StoredSnapshot {
+    pub(super) fn cluster_id(&self) -> Option<ClusterId> {
+        self.manifest.as_ref()?.cluster_id
+    }
+}
+
+/// The options for building the database of a point in time.
+#[derive(Clone, Copy)]
+pub struct BuildOptions<'a> {
+    /// The revisions to keep.
+    pub history: History,
+    /// Creates the file for the database.
+    pub file: &'a MakeFile<'a>,
+    /// Reports the progress.
+    pub progress: &'a Arc<dyn Progress>,
+}
+
+impl<'a> Query<'a> {
+    /// Creates a query. With `snapshot_only`, the change archive is ignored.
+    #[must_use]
+    pub fn new(name: &'a SnapshotName, snapshot_only: bool) -> Self {
+        let point_in_time = MomentName::of(name).filter(|_| !snapshot_only);
+        Self { name, point_in_time, cluster_id: name.cluster_id() }
+    }
+
+    /// Searches only the change archive of this etcd cluster.
+    #[must_use]
+    pub const fn in_archive_of(self, cluster_id: ClusterId) -> Self {
+        Self { cluster_id: Some(cluster_id), ..self }
+    }
+
+    /// Returns whether the name refers to a point in time if changes are archived.
+    #[must_use]
+    pub const fn is_point_in_time(&self) -> bool {
+        self.point_in_time.is_some()
+    }
+
+    /// Resolves the name, and appends the warnings and notes to `notices`.
+    ///
+    /// # Errors
+    /// Fails if nothing matches, the name is ambiguous, or the repository cannot be read.
+    pub async fn find(
+        &self,
+        finder: &Finder<'_>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<Stored<FoundMoment>, Error> {
+        if let Some(point) = self.point_in_time
+            && let Some(found) = finder.find(point, self.cluster_id).await?
+        {
+            // A corrupt base is reported by whatever reads it.
+            notices.extend(base_warnings(finder, &found).await.unwrap_or_default());
+            notices.extend(found.set_back_warning());
+            return Ok(Stored::PointInTime(found));
+        }
+        self.snapshot(finder, notices).await.map(Stored::Snapshot)
+    }
+
+    /// Like [`Self::find`], and builds the database of a point in time. Corrupt snapshots and
+    /// segments are skipped if others lead to the same revision.
+    ///
+    /// # Errors
+    /// Fails like [`Self::find`], and if the database cannot be built.
+    pub async fn build(
+        &self,
+        finder: &Finder<'_>,
+        BuildOptions { history, file, progress }: BuildOptions<'_>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<Stored<BuiltMoment>, Error> {
+        if let Some(point) = self.point_in_time
+            && let Some(built) =
+                finder.build(point, self.cluster_id, history, file, progress).await?
+        {
+            notices.extend(describe(self.name, &built));
+            notices.extend(base_warnings(finder, &built.found).await?);
+            notices.extend(built.notices());
+            return Ok(Stored::PointInTime(built));
+        }
+        self.snapshot(finder, notices).await.map(Stored::Snapshot)
+    }
+
+    /// Resolves the name to a snapshot.
+    pub(crate) async fn snapshot(
+        &self,
+        finder: &Finder<'_>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<StoredSnapshot, Error> {
+        let name = self.name;
+        if self.is_point_in_time() {
+            let meaning = if name.is_now() {
+                "latest snapshot"
+            } else {
+                "nearest snapshot at or before that point"
+            };
+            notices.push(NoticeKind::PitrNotArchived.with(format!(
+                "this repository has no change archive (`stream`), so `{name}` resolves to the \
+                 {meaning}"
+            )));
+        }
+
+        let snapshot = find_snapshot(finder, name, notices).await?;
+        let Some(manifest) = &snapshot.manifest else { return Ok(snapshot) };
+
+        let anomalies =
+            anomalies::of(finder.repository, &snapshot.listing, manifest, finder.now).await;
+        notices.extend(anomalies.iter().map(Anomaly::notice));
+        if anomalies.is_empty() && name.is_latest() {
+            // A fault in the change archive is no reason to reject a snapshot.
+            let archive = Finder { memory: None, ..*finder };
+            let newest = archive.find(MomentName::Now, None).await.ok().flatten();
+            notices.extend(newest.and_then(|newest| newest.set_back_warning()));
+        }
+        Ok(snapshot)
+    }
+}
+
+/// Finds a snapshot without judging its content, for commands that copy, hold or delete it. Warns
+/// about newer snapshots that have disappeared or are not trusted.
+///
+/// # Errors
+/// Fails if nothing matches, the name is ambiguous, or the repository cannot be read.
+pub async fn find_snapshot(
+    finder: &Finder<'_>,
+    name: &SnapshotName,
+    notices: &mut Vec<Notice>,
+) -> Result<StoredSnapshot, Error> {
+    let Finder { repository, cluster, now, .. } = *finder;
+    let memory = finder.memory.clone().unwrap_or_default();
+
+    let listing = repository.list(cluster).await?;
+    let missing = memory.missing(repository, cluster, &listing, now).await?;
+    notices.extend(missing.iter().map(Missing::notice));
+
+    let resolved = repository.resolve_in(cluster, &listing, name, now).await?;
+    notices.extend(resolved.notice());
+
+    let loaded = repository.manifest(cluster, &resolved.id).await.ok();
+    memory.note(&loaded, now);
+    let manifest = loaded.map(|loaded| Box::new(loaded.manifest));
+    Ok(StoredSnapshot { id: resolved.id, listing, is_latest: name.is_latest(), manifest })
+}
+
+/// Returns the warnings about the snapshot that a point in time is built from.
+pub(crate) async fn base_warnings(
+    finder: &Finder<'_>,
+    point: &FoundMoment,
+) -> Result<Vec<Notice>, Error> {
+    let Finder { repository, cluster, now, .. } = *finder;
+    let listing = repository.list(cluster).await?;
+    let base = repository.manifest(cluster, &point.base).await?.manifest;
+
+    let anomalies = anomalies::of(repository, &listing, &base, now).await;
+    let warnings = anomalies.iter().filter_map(|anomaly| match anomaly {
+        Anomaly::BeganAnew { .. } => Some(anomaly.notice()),
+        Anomaly::Suspect(reason) => Some(
+            NoticeKind::SnapshotSuspect
+                .with(format!("the base snapshot {} is suspect: {reason}", base.id)),
+        ),
+        // The change archive reports a rollback more precisely.
+        Anomaly::WentBack { .. } => None,
+    });
+    Ok(warnings.collect())
+}
+
+/// Describes which revision a name refers to, what it is built from, and how it was verified.
+fn describe(name: &SnapshotName, BuiltMoment { found, written, .. }: &BuiltMoment) -> Vec<Notice> {
+    let time = |at: DateTime<Utc>| at.format("%Y-%m-%d %H:%M:%S%.3f UTC");
+    let at = found.at.map(|at| format!(", {}", time(at))).unwrap_or_default();
+    let changes = if found.is_cut_back() {
+        ", which was taken later".to_owned()
+    } else {
+        let count = found.segments();
+        let noun = if count == 1 { "segment" } else { "segments" };
+        format!(" and {} of changes in {count} {noun}", ByteSize(found.changed_bytes()))
+    };
+    let resolved = NoticeKind::PitrResolved.with(format!(
+        "{name} resolves to revision {}{at}, built from snapshot {}{changes}",
+        found.revision, found.base
+    ));
+
+    let next_change = found.next.map(|next| {
+        if next.late {
+            NoticeKind::PitrNextChangeLate.with(format!(
+                "the next change was received late, at {}, and may have happened before {name}",
+                time(next.at)
+            ))
+        } else {
+            NoticeKind::PitrNextChange.with(format!("the next change was at {}", time(next.at)))
+        }
+    });
+
+    let verified = match &written.proven {
+        Some(recorded) => NoticeKind::PitrHashVerified.with(format!(
+            "the HashKV at revision {} matches the one recorded from a live member",
+            recorded.revision
+        )),
+        None => NoticeKind::PitrChecksumsVerified
+            .with("segment checksums match; no HashKV had been recorded yet for comparison"),
+    };
+    [Some(resolved), next_change, Some(verified)].into_iter().flatten().collect()
+}

@@ -1,0 +1,8 @@
+//! Small building blocks that do not depend on any operation.
+
+pub(crate) mod byte_size;
+pub(crate) mod key_prefix;
+pub mod schedule;
+pub mod stop;
+pub mod this_host;
+pub mod webhook;
