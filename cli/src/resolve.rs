@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
+use etcdr_operations::exit_code;
 use etcdr_operations::resolve::{
     self, BuildOptions, DATABASE, Reference, Resolution, Resolver, Scope, Source,
 };
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::History;
-use etcdr_schemas::{ExitCode, Notice, NoticeKind, SnapshotId};
+use etcdr_schemas::{ExitCode, Notice, SnapshotId};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -63,37 +64,8 @@ pub(crate) struct Resolved<T> {
 
 impl<T> Resolved<T> {
     /// Returns the exit code for a command that otherwise succeeded, other than a restore.
-    ///
-    /// Doubts about what a snapshot contains do not count: scripts export and read suspect
-    /// snapshots on purpose. A point in time after a rollback counts, because it may not be the
-    /// one that was meant.
     pub(crate) fn code(&self) -> ExitCode {
-        let is_point_in_time =
-            self.notices.iter().any(|notice| notice.is(NoticeKind::PitrResolved));
-        let is_about_content = |notice: &Notice| {
-            notice.is(NoticeKind::SnapshotSuspect)
-                || notice.is(NoticeKind::ClusterStartedEmpty)
-                || notice.is(NoticeKind::RevisionWentBack) && !is_point_in_time
-        };
-
-        let mut notices = self.notices.clone();
-        notices.retain(|notice| !is_about_content(notice));
-        exit_code(&notices)
-    }
-}
-
-/// Returns the exit code for a command that succeeded with these notices.
-///
-/// A failover is what a secondary repository is for, and a backup job may still be writing its
-/// file. Both are printed as warnings, but scripts rely on exit code 0 for them.
-pub(crate) fn exit_code(notices: &[Notice]) -> ExitCode {
-    let is_expected = |notice: &Notice| {
-        notice.is(NoticeKind::ReplicaFailover) || notice.is(NoticeKind::ExternalSkipped)
-    };
-    if notices.iter().any(|notice| notice.is_warning() && !is_expected(notice)) {
-        ExitCode::Warnings
-    } else {
-        ExitCode::Done
+        exit_code::of_resolution(&self.notices)
     }
 }
 
@@ -207,7 +179,7 @@ pub(crate) async fn snapshot_in(
 
     let snapshot = found?;
     name_cache::note_snapshots(global, snapshot.listing.ids);
-    Ok((snapshot.id, exit_code(&notices)))
+    Ok((snapshot.id, exit_code::of_notices(&notices)))
 }
 
 /// Returns a finder that checks the repository against this host's state directory.

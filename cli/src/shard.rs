@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::exit_code;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::ClusterFailure;
 use etcdr_schemas::{ClusterName, ExitCode, Sha256Digest};
@@ -129,13 +130,7 @@ impl Outcomes {
 
     /// The gravest exit code.
     pub(crate) fn code(&self) -> ExitCode {
-        let gravity = |code: &ExitCode| match code {
-            ExitCode::Done => 0,
-            ExitCode::Warnings => 1,
-            ExitCode::Damaged => 3,
-            _ => 2,
-        };
-        self.codes.iter().copied().max_by_key(gravity).unwrap_or(ExitCode::Done)
+        exit_code::most_severe(&self.codes)
     }
 }
 

@@ -22,6 +22,9 @@
 //! | `recovery` | Restores data and repairs clusters | [`restore`] |
 //! | `readiness` | Configuration checks and drills | [`drill`] |
 //!
+//! [`exit_code`] is above all layers. It classifies their reports as a success, a warning or a
+//! failure.
+//!
 //! # Invariants
 //!
 //! - **The manifest is written last.** A snapshot exists only after its data has been scanned,
@@ -80,6 +83,7 @@ use chrono::{DateTime, Utc};
 pub mod archive;
 mod backup;
 mod error;
+pub mod exit_code;
 mod kubernetes;
 mod management;
 mod readiness;

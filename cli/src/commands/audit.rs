@@ -8,6 +8,7 @@ use clap::ValueEnum;
 use etcdr_operations::audit::{
     self, AuditRequest, Audited, Budget, Destination, Error, Limits, Selection, Stop, kinds,
 };
+use etcdr_operations::exit_code;
 use etcdr_operations::stop::{Interrupted, StopFlag};
 use etcdr_operations::trust::TrustedRecipients;
 use etcdr_operations::trust::memory::Memory;
@@ -143,7 +144,7 @@ impl Args {
         if self.last {
             let (report, key) = audit::last(&repository, &files::cluster(global).await?).await?;
             output::say(format!("{key}:"));
-            let code = code_of(&report, false);
+            let code = exit_code::of_audit(&report, false);
             output::print(global.output, report, show::one)?;
             return Ok(code);
         }
@@ -169,7 +170,7 @@ impl Args {
         };
         let request = self.request(global, cluster, trusted).await?;
         let report = tools.audit(&repository, &request, &mut budget).await?;
-        let code = code_of(&report, tools.flag.is_raised());
+        let code = exit_code::of_audit(&report, tools.flag.is_raised());
         let damaged = report.results.iter().filter(|one| one.outcome == AuditOutcome::Damaged);
         let damaged: Vec<_> = damaged.map(|one| one.id).filter(|_| tools.files.is_none()).collect();
         for advice in replicas::mending(global, &damaged).await {
@@ -229,11 +230,12 @@ impl Args {
             }
         }
         let stopped = tools.flag.is_raised();
-        let codes: Vec<_> = audits.iter().map(|report| code_of(report, stopped)).collect();
+        let codes: Vec<_> =
+            audits.iter().map(|report| exit_code::of_audit(report, stopped)).collect();
         for finding in &findings {
             output::say(format!("{}: {}: {}", finding.code, finding.place, finding.message));
         }
-        let code = together(&codes, !findings.is_empty());
+        let code = exit_code::of_audits(&codes, !findings.is_empty());
         output::print(global.output, AuditSet { audits, findings }, show::all)?;
         Ok(code)
     }
@@ -348,36 +350,5 @@ impl Tools<'_> {
             output::say(format!("report: {key}"));
         }
         Ok(report)
-    }
-}
-
-/// Damage counts before everything; an audit that had no key at all has failed, and does not only
-/// warn.
-fn code_of(report: &AuditReport, stopped: bool) -> ExitCode {
-    use etcdr_schemas::report::AuditVerdict;
-    let totals = &report.totals;
-    let keyless = report.counts.contains_key(kinds::KEY.code);
-    match report.verdict {
-        AuditVerdict::Damaged => ExitCode::Damaged,
-        _ if stopped => ExitCode::Interrupted,
-        AuditVerdict::Warnings if keyless && totals.good == 0 => ExitCode::Key,
-        AuditVerdict::Warnings => ExitCode::Warnings,
-        AuditVerdict::Good => ExitCode::Done,
-    }
-}
-
-/// The code of several audits: the gravest one.
-fn together(codes: &[ExitCode], findings: bool) -> ExitCode {
-    let any = |code| codes.contains(&code);
-    if any(ExitCode::Damaged) {
-        ExitCode::Damaged
-    } else if any(ExitCode::Interrupted) {
-        ExitCode::Interrupted
-    } else if !findings && !codes.is_empty() && codes.iter().all(|code| *code == ExitCode::Key) {
-        ExitCode::Key
-    } else if findings || codes.iter().any(|code| *code != ExitCode::Done) {
-        ExitCode::Warnings
-    } else {
-        ExitCode::Done
     }
 }

@@ -8,7 +8,7 @@ use etcdr_operations::alias::{self, Relation};
 use etcdr_operations::copy::{
     self, Attendants, Copied, CopyChanges, CopyFiles, CopyRequest, Survey, Wanted,
 };
-use etcdr_operations::{key_pairs, trust};
+use etcdr_operations::{exit_code, key_pairs, trust};
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopySet};
 use etcdr_schemas::units::Span;
@@ -258,15 +258,7 @@ async fn refuse_itself(global: &Global, from: &Source<'_>, to: &Repository) -> R
 /// Says the warnings, and gives the exit code.
 fn conclude(Done { report, warned, .. }: &Done) -> ExitCode {
     output::notices(&report.notices(), false);
-    let any = |outcome| report.snapshots.iter().any(|row| row.outcome == outcome);
-    let damaged_changes = report.changes.iter().any(|changes| !changes.damaged.is_empty());
-    let apart = report.changes.iter().any(|changes| !changes.apart.is_empty());
-    let refused = any(CopyOutcome::Refused) || apart;
-    match () {
-        () if any(CopyOutcome::Damaged) || damaged_changes => ExitCode::Damaged,
-        () if refused || *warned || !report.warnings.is_empty() => ExitCode::Warnings,
-        () => ExitCode::Done,
-    }
+    exit_code::with_warnings(exit_code::of_copy(report), *warned)
 }
 
 fn human(report: &CopyReport) -> String {

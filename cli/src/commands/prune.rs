@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{Work, archive};
+use etcdr_operations::{Work, archive, exit_code};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -167,9 +167,9 @@ async fn prune(
         );
     }
     output::notices(&report.notices(), false);
-    let good = report.unusable.is_empty() && report.warnings.is_empty();
+    let code = exit_code::of_prune(&report);
     output::print(global.output, report, human)?;
-    Ok(if good { ExitCode::Done } else { ExitCode::Warnings })
+    Ok(code)
 }
 
 fn human(report: &PruneReport) -> String {

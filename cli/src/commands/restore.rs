@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use clap::ArgGroup;
 use etcdr_operations::archive::BuiltMoment;
+use etcdr_operations::exit_code;
 use etcdr_operations::resolve::{BuildOptions, Reference, Resolution};
 use etcdr_operations::restore::{self, Fallback, Opened, Planned};
 use etcdr_operations::stop::StopFlag;
@@ -25,7 +26,7 @@ use super::comparison;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{self, Lookup, MomentFlags};
+use crate::resolve::{Lookup, MomentFlags};
 use crate::scratch;
 use crate::{context, details, output, progress, replicas};
 use content::ContentFlags;
@@ -224,7 +225,7 @@ impl Args {
             // A plan that would be refused is still shown, and the command fails.
             let remarks = preflight?.notices();
             output::notices(&remarks, global.quiet);
-            return Ok(resolve::exit_code(&[notices, remarks].concat()));
+            return Ok(exit_code::of_notices(&[notices, remarks].concat()));
         }
         let printed = planned.report().notices();
         print_new(&printed);
@@ -238,7 +239,7 @@ impl Args {
             });
         }
         output::print(global.output, receipt, render::receipt)?;
-        Ok(if self.like_etcdutl { ExitCode::Done } else { resolve::exit_code(&notices) })
+        Ok(if self.like_etcdutl { ExitCode::Done } else { exit_code::of_notices(&notices) })
     }
 
     /// That a revision which was asked for is not above that of the replaced directory.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use etcdr_operations::exit_code;
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::kubeadm::{Host, MANIFESTS};
 use etcdr_operations::stop::StopFlag;
@@ -136,7 +137,7 @@ impl Args {
                 self.restore(global, &etcd, &request, &encryption, &stop).await?
             }
         };
-        Ok(if has_warnings && code == ExitCode::Done { ExitCode::Warnings } else { code })
+        Ok(exit_code::with_warnings(code, has_warnings))
     }
 
     /// Runs the preflight, and with `--yes` the writes. Returns whether there were warnings.

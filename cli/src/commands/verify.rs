@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use etcdr_operations::resolve::{BuildOptions, Query, Reference, Source};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::{Error, verify};
+use etcdr_operations::{Error, exit_code, verify};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{FileState, Finding, History, Level, VerifyReport};
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
@@ -149,19 +149,7 @@ impl Args {
             checked.map_err(|failure| self.offer_keyless_level(global, failure))?;
         let global = &global;
 
-        let caveats = [
-            verify::SUSPECT,
-            verify::REVISION_BACK,
-            verify::CHAIN_BROKEN,
-            verify::PIECES_UNUSABLE,
-            verify::FILES_UNUSABLE,
-        ];
-        let doubted = |finding: &Finding| caveats.iter().any(|kind| kind.code == finding.code);
-        let code = match report.ok {
-            true if warned || report.findings.iter().any(doubted) => ExitCode::Warnings,
-            true => ExitCode::Done,
-            false => ExitCode::Damaged,
-        };
+        let code = exit_code::with_warnings(exit_code::of_verification(&report), warned);
         say_findings(&report.findings);
         if !report.ok {
             let damaged = report.subject.parse().ok();

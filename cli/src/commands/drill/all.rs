@@ -1,13 +1,13 @@
 //! `etcdr drill --all-clusters`: one drill after the other.
 
 use etcdr_operations::drill::{self, Caller, DrillRequest};
-use etcdr_operations::drill_reports;
 use etcdr_operations::stop::StopFlag;
+use etcdr_operations::{drill_reports, exit_code};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DrillReport, DrillSet, DrillVerdict};
 use etcdr_schemas::{ExitCode, HasNotices as _};
 
-use super::{Args, reports};
+use super::Args;
 use crate::failure::Result;
 use crate::files::Files;
 use crate::options::Global;
@@ -52,7 +52,7 @@ async fn one(
             if !global.quiet {
                 output::say(format!("{cluster}: skipped, reusing the recent drill {}", last.drill));
             }
-            let code = reports::code_of(last.verdict);
+            let code = exit_code::of_drill(last.verdict);
             return Ok((last, code));
         }
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use etcdr_agent::pages;
 use etcdr_agent::pages::format::{moment, seconds};
 use etcdr_operations::drill_reports::{self, KeptDrills};
+use etcdr_operations::exit_code;
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillSummary, DrillVerdict};
 use etcdr_schemas::{ClusterName, ExitCode, HasNotices as _, NoticeKind, Subcommand, message};
@@ -95,7 +96,7 @@ impl ReportFlags {
         warn(&history);
         let newest = newest.ok_or_else(|| none(&global.cluster.to_string()))?;
         self.write(global, &newest).await?;
-        let code = code_of(newest.verdict);
+        let code = exit_code::of_drill(newest.verdict);
         output::print(global.output, newest, show::human)?;
         Ok(code)
     }
@@ -137,16 +138,6 @@ fn none(cluster: &str) -> CliError {
         safe: "Nothing was changed.".into(),
         next: message!["Run ", Subcommand::Drill, "."],
         code: ExitCode::NotCovered,
-    }
-}
-
-/// As the drill itself ended, as far as its report says.
-pub(super) const fn code_of(verdict: DrillVerdict) -> ExitCode {
-    match verdict {
-        DrillVerdict::Proven => ExitCode::Done,
-        DrillVerdict::ProvenWithWarnings => ExitCode::Warnings,
-        DrillVerdict::NotCarriedOut => ExitCode::Failed,
-        DrillVerdict::BackupBad => ExitCode::Damaged,
     }
 }
 

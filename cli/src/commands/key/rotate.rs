@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use etcdr_operations::keys::{RotateRequest, Rotated};
 use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{Work, trust};
+use etcdr_operations::{Work, exit_code, trust};
 use etcdr_repository::Recipients;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};
@@ -120,14 +120,7 @@ impl Args {
 
 fn finish(global: &Global, report: KeyRotateReport) -> Result<ExitCode> {
     output::notices(&report.notices(), false);
-    let any = |outcome| report.snapshots.iter().any(|row| row.outcome == outcome);
-    let code = match () {
-        () if any(RotateOutcome::Damaged) => ExitCode::Damaged,
-        () if any(RotateOutcome::Unopened) => ExitCode::Key,
-        () if any(RotateOutcome::Withheld) || any(RotateOutcome::Plain) => ExitCode::Warnings,
-        () if report.changes.left > 0 || !report.warnings.is_empty() => ExitCode::Warnings,
-        () => ExitCode::Done,
-    };
+    let code = exit_code::of_rotation(&report);
     output::print(global.output, report, human)?;
     Ok(code)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use etcdr_agent::format::{clusters_summary, problem, relative, span};
-use etcdr_operations::clusters;
+use etcdr_operations::{clusters, exit_code};
 use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
@@ -80,11 +80,7 @@ impl ClustersFlags {
                 );
             }
         }
-        let code = match () {
-            () if report.repositories.iter().any(|one| one.error.is_some()) => ExitCode::Failed,
-            () if report.clusters.iter().any(|one| !one.problems.is_empty()) => ExitCode::Warnings,
-            () => ExitCode::Done,
-        };
+        let code = exit_code::of_clusters(&report);
         Ok((report, code))
     }
 }

@@ -1,10 +1,11 @@
 //! `etcdr verify --stream`: checks what is archived between the snapshots.
 
 use etcdr_operations::archive::check::check;
+use etcdr_operations::exit_code;
 use etcdr_repository::Identities;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{Level, Severity, StreamVerifyReport};
+use etcdr_schemas::report::{Level, StreamVerifyReport};
 
 use super::super::stream::{NONE, table};
 use super::say_findings;
@@ -23,12 +24,7 @@ pub(super) async fn verify(global: &Global, level: Level) -> Result<ExitCode> {
     let finder = finder(global, &repository, &identities);
     let progress = progress::for_stderr(global.quiet);
     let report = check(&finder, level, &progress).await?;
-    let warned = report.findings.iter().any(|finding| finding.severity == Severity::Warning);
-    let code = match report.ok {
-        false => ExitCode::Damaged,
-        true if warned || report.parts.is_empty() => ExitCode::Warnings,
-        true => ExitCode::Done,
-    };
+    let code = exit_code::of_archive_verification(&report);
     say_findings(&report.findings);
     output::print(global.output, report, human)?;
     Ok(code)
