@@ -147,7 +147,7 @@ impl Args {
             on_event: &render::event,
             stop,
         };
-        let outcome = recover::run(&request, &context).await?;
+        let (outcome, situation) = recover::run_with_diagnosis(&request, &context).await?;
 
         let mut report = outcome.report;
         if outcome.is_executed {
@@ -164,7 +164,7 @@ impl Args {
             let name = database.map_or(source.name.clone(), |path| path.display().to_string());
             report.comparison = comparison::compare(global, &name, Selection::default()).await;
         }
-        output::print(global.output, report, render::preview)?;
+        output::print(global.output, report, |report| render::preview(report, situation))?;
         outcome.warning.iter().for_each(output::notice);
         outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
     }

@@ -62,6 +62,7 @@ mod tests;
 pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use deprecated::{Answer, Etcd, Members, Survey, advice, checklist, end_kubelet};
+pub use diagnosis::Situation;
 pub use error::RecoverError;
 pub use files::SavedFiles;
 pub use health::FULL;
@@ -100,10 +101,22 @@ pub struct Outcome {
 /// Fails if the host cannot be examined, or if an executed step fails. The journal then allows the
 /// same request to continue.
 pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Error> {
+    run_with_diagnosis(request, context).await.map(|(outcome, _)| outcome)
+}
+
+/// Like [`run`], but also returns the diagnosis, of which the report has only the code.
+///
+/// # Errors
+/// Those of [`run`].
+pub async fn run_with_diagnosis(
+    request: &Request,
+    context: &Context<'_>,
+) -> Result<(Outcome, Situation), Error> {
     let recovery = Recovery::at(&request.manifests);
     let facts = Box::pin(probe::probe(request, context, &recovery)).await?;
     let plan = plan::plan(request, &facts)?;
-    let report = findings::report(&facts, plan.situation);
+    let situation = plan.situation;
+    let report = findings::report(&facts, situation);
 
     let is_supported =
         facts.host.is_some() || matches!(plan.task, Task::RestoreFiles | Task::ReclaimSpace);
@@ -112,7 +125,7 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Er
         if request.mode == Mode::Execute && !is_supported {
             outcome.code = ExitCode::NotCovered;
         }
-        return Ok(outcome);
+        return Ok((outcome, situation));
     }
 
     report.found.iter().for_each(|finding| (context.on_event)(Event::Info(finding)));
@@ -142,14 +155,15 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Er
 
     let has_work_left = report.running && !report.next.is_empty();
     let can_undo = is_restore && recovery.journal()?.is_some_and(|last| last.before.is_some());
-    Ok(Outcome {
+    let outcome = Outcome {
         code: if has_work_left { ExitCode::Warnings } else { ExitCode::Done },
         is_executed: true,
         undo_command: can_undo.then(|| request.render(Action::Undo.command())),
         failure: None,
         warning: None,
         report,
-    })
+    };
+    Ok((outcome, situation))
 }
 
 /// Runs the preflight, and completes the report with the commands to run next.

@@ -1,6 +1,6 @@
 //! The output of `etcdr recover` for people.
 
-use etcdr_operations::recover::Event;
+use etcdr_operations::recover::{Event, Situation};
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 
@@ -21,9 +21,9 @@ pub(super) fn event(event: Event<'_>) {
 }
 
 /// Renders a run that changed nothing. What to do next comes last, where it stays on the screen.
-pub(super) fn preview(report: &RecoverReport) -> String {
-    let verdict = verdict(&report.situation).map(|text| format!(": {text}")).unwrap_or_default();
-    let mut lines = vec![prose::hanging(&format!("Host {}{verdict}", report.host), 2)];
+pub(super) fn preview(report: &RecoverReport, situation: Situation) -> String {
+    let verdict = verdict(situation);
+    let mut lines = vec![prose::hanging(&format!("Host {}: {verdict}", report.host), 2)];
     lines.extend(report.found.iter().map(|finding| item(finding)));
 
     // The data directory is among the findings.
@@ -49,10 +49,9 @@ pub(super) fn preview(report: &RecoverReport) -> String {
     }
 
     lines.push(String::new());
-    let needs_choice = ["quorum_lost", "empty_cluster"].contains(&report.situation.as_str());
-    let advice = match report.situation.as_str() {
-        _ if report.instead.is_none() || needs_choice => "",
-        "healthy" => " No recovery is needed. To roll back anyway, use --restore.",
+    let advice = match situation {
+        _ if report.instead.is_none() || situation.needs_restore() => "",
+        Situation::Healthy => " No recovery is needed. To roll back anyway, use --restore.",
         _ => " A restore is not recommended; --restore overrides this.",
     };
     lines.push(format!("Nothing was changed.{advice}"));
@@ -60,33 +59,32 @@ pub(super) fn preview(report: &RecoverReport) -> String {
     lines.join("\n")
 }
 
-/// Summarizes the diagnosis, given its code in the report.
-fn verdict(situation: &str) -> Option<&'static str> {
-    Some(match situation {
-        "healthy" => "the cluster is healthy",
-        "objects_deleted" => "the cluster is healthy, but objects were deleted",
-        "peer_down" => "the cluster is serving, but another member has failed",
-        "stale_peers" => "a former member is still running",
-        "no_space" => "etcd has reached its quota",
-        "corrupt_alarm" => "etcd has raised a CORRUPT alarm",
-        "member_lost" => "the cluster is serving without this member",
-        "replaced" => "a recovery has replaced this host's cluster",
-        "stopped" => "this host was stopped for a recovery",
-        "quorum_lost" => "the cluster has no quorum",
-        "empty_cluster" => "a member is serving without the cluster's data",
-        "behind" => "a member is serving an older revision",
-        "other_cluster" => "the backups are from another cluster",
-        "peer_is_newer" => "another host has newer data",
-        "peers_unqueryable" => "etcd is running but cannot be queried",
-        "archive_advancing" => "the cluster is serving, but not reachable from this host",
-        "no_saved_files" => "no snapshot has this host's files",
-        "files_lost" | "files_missing" => "host files are missing",
-        "other_authorities" => "this host's CAs or server token differ from the saved ones",
-        "kubelet_stopped" => "the kubelet is not running",
-        "certificates_expired" => "certificates have expired",
-        "disk_full" => "the disk is full",
-        _ => return None,
-    })
+/// Summarizes the diagnosis.
+const fn verdict(situation: Situation) -> &'static str {
+    match situation {
+        Situation::Healthy => "the cluster is healthy",
+        Situation::ObjectsDeleted => "the cluster is healthy, but objects were deleted",
+        Situation::PeerDown => "the cluster is serving, but another member has failed",
+        Situation::StalePeers => "a former member is still running",
+        Situation::NoSpace => "etcd has reached its quota",
+        Situation::CorruptAlarm => "etcd has raised a CORRUPT alarm",
+        Situation::MemberLost => "the cluster is serving without this member",
+        Situation::Replaced => "a recovery has replaced this host's cluster",
+        Situation::Stopped => "this host was stopped for a recovery",
+        Situation::QuorumLost => "the cluster has no quorum",
+        Situation::EmptyCluster => "a member is serving without the cluster's data",
+        Situation::Behind => "a member is serving an older revision",
+        Situation::OtherCluster => "the backups are from another cluster",
+        Situation::PeerIsNewer => "another host has newer data",
+        Situation::PeersUnqueryable => "etcd is running but cannot be queried",
+        Situation::ArchiveAdvancing => "the cluster is serving, but not reachable from this host",
+        Situation::NoSavedFiles => "no snapshot has this host's files",
+        Situation::FilesLost | Situation::FilesMissing => "host files are missing",
+        Situation::OtherAuthorities => "this host's CAs or server token differ from the saved ones",
+        Situation::KubeletStopped => "the kubelet is not running",
+        Situation::CertificatesExpired => "certificates have expired",
+        Situation::DiskFull => "the disk is full",
+    }
 }
 
 /// Renders a run that made changes.

@@ -6,17 +6,23 @@ use crate::kubernetes::kubeadm::is_shared;
 
 /// The diagnosis. If several apply, it is the one to deal with first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Situation {
+pub enum Situation {
     // The cluster is serving, and so is this member.
+    /// No problem was found.
     Healthy,
+    /// The backups show that objects were deleted.
     ObjectsDeleted,
+    /// Another member is down or serves other data.
     PeerDown,
     /// Hosts that a recovery excluded are running with their old data.
     StalePeers,
+    /// etcd has raised a NOSPACE alarm.
     NoSpace,
+    /// etcd has raised a CORRUPT alarm.
     CorruptAlarm,
 
     // The cluster is serving without this member.
+    /// This member is not serving, but another member is.
     MemberLost,
     /// This host belongs to a cluster that a recovery replaced.
     Replaced,
@@ -24,6 +30,7 @@ pub(super) enum Situation {
     Stopped,
 
     // A restore is the answer.
+    /// No member is serving.
     QuorumLost,
     /// The only serving member lost its data and started a new cluster.
     EmptyCluster,
@@ -33,8 +40,11 @@ pub(super) enum Situation {
     Behind,
     /// This member serves a cluster that the backups are not from.
     OtherCluster,
+    /// Another member has newer data than this host.
     PeerIsNewer,
+    /// A member is running, but cannot be queried.
     PeersUnqueryable,
+    /// The change archive is still growing, so the cluster is serving elsewhere.
     ArchiveAdvancing,
 
     // The host itself needs attention.
@@ -44,15 +54,20 @@ pub(super) enum Situation {
     FilesLost,
     /// Files are missing that no snapshot has.
     FilesMissing,
+    /// This host's CAs or server token differ from the saved ones.
     OtherAuthorities,
+    /// The kubelet is not running.
     KubeletStopped,
+    /// Certificates on this host have expired.
     CertificatesExpired,
+    /// The disk that contains the data directory is full.
     DiskFull,
 }
 
 impl Situation {
     /// Returns the stable code for reports.
-    pub(super) const fn code(self) -> &'static str {
+    #[must_use]
+    pub const fn code(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
             Self::ObjectsDeleted => "objects_deleted",
@@ -80,7 +95,10 @@ impl Situation {
         }
     }
 
-    pub(super) const fn needs_restore(self) -> bool {
+    /// Returns whether a restore is the remedy. An objection to the restore then only asks the user
+    /// to make a choice.
+    #[must_use]
+    pub const fn needs_restore(self) -> bool {
         matches!(self, Self::QuorumLost | Self::EmptyCluster)
     }
 }
