@@ -7,12 +7,10 @@ use etcdr_operations::exit_code;
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::kubeadm::{Host, MANIFESTS};
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::undelete::{Objects, Options, Outcome, Plan};
+use etcdr_operations::undelete::{self, Options, Outcome, Plan, Rejection};
 use etcdr_schemas::escape::shortened;
-use etcdr_schemas::report::UndeleteReport;
-use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, SuggestedCommand, message};
+use etcdr_schemas::{Diagnose as _, ExitCode, SuggestedCommand, message};
 
 use super::objects::{self, ObjectFlags};
 use crate::exit::CliError;
@@ -149,21 +147,10 @@ impl Args {
         encryption: &EncryptionConfig,
         stop: &StopFlag,
     ) -> Result<bool> {
-        if self.force && !objects.has_individual_names() {
-            let what = "--force applies only to objects that are named individually";
-            return Err(
-                CliError::usage(what, "Specify each object as KIND/NAME, or by its key.").into()
-            );
-        }
-
         let Connection { client, status, .. } = etcd;
-        let target = objects.identity.compare(client, status.cluster_id, encryption).await?;
-        warn_about_other_cluster(&target, objects);
-
         let options = Options { replace: self.replace, force: self.force };
-        let plan = Plan::preflight(client, &objects.all, options, encryption).await?;
-        reject_unsafe(&plan, encryption)?;
-        let mut report = UndeleteReport { target: Some(target), ..plan.preview(objects) };
+        let request = undelete::Request { objects, client, status, options, encryption };
+        let (plan, mut report) = request.plan(output::notice).await?.map_err(rejection_error)?;
 
         let mut ended = Ok(());
         if !self.yes {
@@ -226,45 +213,34 @@ fn with_yes(mut command: SuggestedCommand) -> SuggestedCommand {
     command
 }
 
-fn warn_about_other_cluster(target: &UndeleteTarget, objects: &Objects) {
-    if target.relation == ClusterRelation::Other {
-        output::notice(&NoticeKind::UndeleteOtherCluster.with(format!(
-            "the cluster at {} is not the cluster that {} was taken from, and was not restored \
-             from a backup of that cluster; check --endpoints and --cluster",
-            target.endpoint, objects.from
-        )));
-    }
-}
-
-/// Rejects a whole plan if Kubernetes would delete its objects again, or could not read them.
-fn reject_unsafe(plan: &Plan, encryption: &EncryptionConfig) -> Result<(), CliError> {
+fn rejection_error(rejection: Rejection) -> CliError {
     let safe = "Nothing was changed.".into();
-    if let Some(key) = plan.terminating.first() {
-        return Err(CliError {
+    match rejection {
+        Rejection::ForceWithoutNames => CliError::usage(
+            "--force applies only to objects that are named individually",
+            "Specify each object as KIND/NAME, or by its key.",
+        ),
+        Rejection::Terminating(key) => CliError {
             what: format!(
-                "Kubernetes is still deleting {key}, and would delete the restored \
-                 objects again"
+                "Kubernetes is still deleting {key}, and would delete the restored objects again"
             ),
             safe,
             next: "Wait until `kubectl get` no longer shows the object, then try again.".into(),
             code: ExitCode::Claimed,
-        });
+        },
+        Rejection::Unreadable(mut unreadable) => {
+            unreadable.truncate(5);
+            CliError {
+                what: format!("the API server may not be able to read {}", unreadable.join(", ")),
+                safe,
+                next: "Make sure that the --encryption-provider-config of every API server \
+                    contains these keys. Then pass that file with --encryption-config FILE. A \
+                    single unreadable object makes every list request for its kind fail."
+                    .into(),
+                code: ExitCode::Key,
+            }
+        }
     }
-
-    let mut unreadable = plan.unreadable(encryption);
-    if unreadable.is_empty() {
-        return Ok(());
-    }
-    unreadable.truncate(5);
-    Err(CliError {
-        what: format!("the API server may not be able to read {}", unreadable.join(", ")),
-        safe,
-        next: "Make sure that the --encryption-provider-config of every API server contains these \
-             keys. Then pass that file with --encryption-config FILE. A single unreadable object \
-             makes every list request for its kind fail."
-            .into(),
-        code: ExitCode::Key,
-    })
 }
 
 /// Fails if etcd or a signal ended the run early.

@@ -21,6 +21,8 @@ mod plan;
 mod point;
 mod preflight;
 mod receipt;
+mod request;
+mod reversal;
 mod schedule;
 mod skip;
 mod source;
@@ -31,6 +33,8 @@ pub use identity::SourceIdentity;
 pub use plan::{Lost, Options, Plan};
 pub use point::{ChosenPoint, choose_point};
 pub use receipt::{UndoTools, group_by_kind};
+pub use request::{Rejection, Request};
+pub use reversal::{Reversal, WrongCluster};
 #[expect(deprecated, reason = "kept for existing callers")]
 pub use source::read;
 pub use source::read_objects;

@@ -5,10 +5,10 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use etcdr_operations::kubeadm::Host;
-use etcdr_operations::undelete::{self, UndoOptions};
+use etcdr_operations::undelete::{Reversal, WrongCluster};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::UndeleteReport;
-use etcdr_schemas::report::undelete::{ObjectVerdict, UndeleteTarget, WriteResult};
+use etcdr_schemas::report::undelete::ObjectVerdict;
 
 use super::connection::Connection;
 use super::render;
@@ -33,9 +33,7 @@ pub(super) async fn run(
             "Set --undo to the path of the receipt file saved by `etcdr undelete --yes`.",
         )
     })?;
-    let (Some(target), Some(before), false) =
-        (receipt.target, receipt.revision_before, receipt.undo_entries.is_empty())
-    else {
+    let Some(reversal) = Reversal::from_receipt(receipt) else {
         let what = format!("{} contains no writes that --undo can revert", path.display());
         return Err(CliError::usage(
             what,
@@ -45,35 +43,22 @@ pub(super) async fn run(
     };
 
     let Connection { client, status, .. } = Connection::open(global, host).await?;
-    let endpoint = client.endpoint().to_owned();
-    if status.cluster_id != target.cluster_id {
-        let what = format!(
-            "the receipt is for etcd cluster {}, but {endpoint} is cluster {}",
-            target.cluster_id, status.cluster_id
-        );
-        return Err(CliError::usage(what, format!("Pass --endpoints {}.", target.endpoint)).into());
-    }
-
-    let options = UndoOptions { before, apply };
-    let objects = undelete::undo(&client, &receipt.undo_entries, options).await;
-    let objects = objects.map_err(|error| CliError {
+    let reverted = reversal.run(&client, &status, path.display().to_string(), apply).await;
+    let reverted = reverted.map_err(|error| CliError {
         what: format!("cannot undo the writes in the receipt: {error}"),
         safe: "Each key is either reverted or unchanged.".into(),
         next: "Run the same command again to revert the remaining keys.".into(),
         code: ExitCode::Failed,
     })?;
+    let report = reverted.map_err(|WrongCluster { expected }| {
+        let endpoint = client.endpoint();
+        let what = format!(
+            "the receipt is for etcd cluster {}, but {endpoint} is cluster {}",
+            expected.cluster_id, status.cluster_id
+        );
+        CliError::usage(what, format!("Pass --endpoints {}.", expected.endpoint))
+    })?;
 
-    let reverted = objects.iter().filter(|object| object.result == Some(WriteResult::Written));
-    let report = UndeleteReport {
-        from: path.display().to_string(),
-        back: apply.then(|| reverted.count() as u64),
-        target: Some(UndeleteTarget { endpoint, ..target }),
-        objects,
-        // The first command is this one.
-        undo_commands: receipt.undo_commands.into_iter().skip(1).collect(),
-        undo_limits: receipt.undo_limits,
-        ..UndeleteReport::default()
-    };
     let has_warnings = report.objects.iter().any(ObjectVerdict::has_warnings);
     output::print(global.output, report, render::undo_report)?;
     Ok(if has_warnings { ExitCode::Warnings } else { ExitCode::Done })
