@@ -96,7 +96,7 @@ pub use backup::{capture, host_files, import};
 pub use error::{Error, Work};
 pub use kubernetes::kubeadm;
 pub use management::{
-    audit, clusters, copy, data_loss, drill_reports, keys, list, prune, timeline,
+    audit, clusters, copy, data_loss, drill_reports, holds, keys, list, prune, timeline,
 };
 pub use readiness::{doctor, drill};
 pub use recovery::{maintenance, member, reclaim, recover, restore, salvage, undelete};

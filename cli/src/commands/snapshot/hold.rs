@@ -1,14 +1,13 @@
 //! `etcdr snapshot hold`: holds a snapshot, or releases it.
 
 use chrono::{DateTime, Duration, Utc};
-use etcdr_operations::archive::{self, FoundMoment, Held};
+use etcdr_operations::archive::{self, Held};
+use etcdr_operations::holds::{Release, Target};
 use etcdr_operations::resolve::{Reference, Source};
-use etcdr_operations::trust::memory::Memory;
-use etcdr_repository::{HoldState, Repository, SnapshotName};
-use etcdr_schemas::hold::StreamHold;
+use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::HoldReport;
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ExitCode, Hold, NoticeKind, SnapshotId};
+use etcdr_schemas::{ExitCode, Hold, NoticeKind};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
@@ -68,10 +67,16 @@ impl Args {
         };
 
         let now = context::now();
+        let target = Target {
+            repository: &repository,
+            cluster,
+            snapshot: id,
+            point_in_time: found.as_ref(),
+        };
         let (hold, code) = if self.release {
-            self.release(global, &repository, found.as_ref(), id, now).await?
+            self.release(global, target, now).await?
         } else {
-            let wanted = self.wanted(found.as_ref(), id, now)?;
+            let wanted = self.wanted(target, now)?;
             let hold = archive::hold(&repository, cluster, wanted).await?;
             (Some(hold), ExitCode::Done)
         };
@@ -84,65 +89,35 @@ impl Args {
     async fn release(
         &self,
         global: &Global,
-        repository: &Repository,
-        found: Option<&FoundMoment>,
-        id: SnapshotId,
+        target: Target<'_>,
         now: DateTime<Utc>,
     ) -> Result<(Option<Hold>, ExitCode)> {
-        let cluster = &global.cluster;
-        let held = match found {
-            Some(found) => archive::holds_of_moment(repository, cluster, found, now).await?,
-            None => archive::holds_of(repository, cluster, id, now).await?,
-        };
-        let last = found.map_or(id.revision(), |found| found.revision);
-        let named = |one: &&Held| {
-            let by = self.by.is_none() || one.by == self.by;
-            by && one.last.map_or(one.snapshot == id, |end| found.is_some() && end == last)
-        };
-        let why = match held.iter().filter(named).collect::<Vec<_>>().as_slice() {
-            [one] => {
-                // A prune on this machine would miss it. It notes again what is still held.
-                Memory::of(&global.settings).forget_hold(&one.snapshot);
-                let left = archive::release(repository, cluster, one, now).await?;
-                return Ok((left, ExitCode::Done));
-            }
-            [] if held.is_empty() => {
-                // One that cannot be read is nobody's, and is ended by the name of its snapshot.
-                if found.is_none() && self.by.is_none() {
-                    Memory::of(&global.settings).forget_hold(&id);
-                    if repository.release(cluster, &id).await? {
-                        return Ok((None, ExitCode::Done));
-                    }
+        let (holds, matching) =
+            match target.release(&global.settings, self.by.as_deref(), now).await? {
+                Release::Released { remaining } => {
+                    return Ok((remaining.map(|hold| *hold), ExitCode::Done));
                 }
-                format!("{} was not held", self.name)
-            }
-            [] => format!(
+                Release::Unchanged { holds, matching } => (holds, matching),
+            };
+
+        let why = if holds.is_empty() {
+            format!("{} was not held", self.name)
+        } else if matching.is_empty() {
+            format!(
                 "no matching hold; you can release one of these holds instead: {}",
-                names(held.iter())
-            ),
-            several => format!(
+                names(holds.iter())
+            )
+        } else {
+            format!(
                 "several holds match; use --by to select one of them: {}",
-                names(several.iter().copied())
-            ),
+                names(matching.iter())
+            )
         };
         output::notice(&NoticeKind::CommandNoChange.with(format!("nothing was changed: {why}")));
-        let still = match held.first() {
-            Some(one) => repository.hold_of(cluster, &one.snapshot, now).await?,
-            None => None,
-        };
-        let left = match still {
-            Some(HoldState::Holds(hold)) => Some(hold),
-            _ => None,
-        };
-        Ok((left, ExitCode::Warnings))
+        Ok((target.stored_hold(&holds, now).await?, ExitCode::Warnings))
     }
 
-    fn wanted(
-        self,
-        found: Option<&FoundMoment>,
-        snapshot: SnapshotId,
-        now: DateTime<Utc>,
-    ) -> Result<Hold> {
+    fn wanted(self, target: Target<'_>, now: DateTime<Utc>) -> Result<Hold> {
         let reason = self.reason.unwrap_or_default();
         if reason.trim().is_empty() || reason.chars().count() > MAX_REASON {
             let what = format!("the reason must be 1 to {MAX_REASON} characters long");
@@ -157,18 +132,7 @@ impl Args {
                 )
             })
         });
-        let moments = found.and_then(FoundMoment::to_hold);
-        Ok(Hold {
-            snapshot,
-            reason,
-            by: self.by,
-            created_at: now,
-            expires_at: end.transpose()?,
-            stream: moments.map(|one| StreamHold { moments: Some(one), needed_until: None }),
-            holders: Vec::new(),
-            of_archive: Some(false),
-            extra: serde_json::Map::new(),
-        })
+        Ok(target.new_hold(reason, self.by, end.transpose()?, now))
     }
 }
 

@@ -1,0 +1,126 @@
+//! Builds a user's hold on a recovery point, and selects the hold to release.
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::{Error, HoldState, Repository};
+use etcdr_schemas::hold::StreamHold;
+use etcdr_schemas::{ClusterName, Hold, SnapshotId};
+
+use crate::archive::{self, FoundMoment, Held};
+use crate::setup::settings::Settings;
+use crate::setup::trust::memory::Memory;
+
+/// The recovery point to hold or release.
+#[derive(Debug, Clone, Copy)]
+pub struct Target<'a> {
+    /// The repository that contains it.
+    pub repository: &'a Repository,
+    /// Its cluster.
+    pub cluster: &'a ClusterName,
+    /// The snapshot, or the base snapshot of the point in time.
+    pub snapshot: SnapshotId,
+    /// The point in time, unless the target is only a snapshot.
+    pub point_in_time: Option<&'a FoundMoment>,
+}
+
+/// The result of [`Target::release`].
+#[derive(Debug)]
+pub enum Release {
+    /// One hold was released.
+    Released {
+        /// The holds of other owners on the same snapshot.
+        remaining: Option<Box<Hold>>,
+    },
+    /// Nothing was changed, because not exactly one hold matches.
+    Unchanged {
+        /// All holds that protect the target.
+        holds: Vec<Held>,
+        /// The holds that match: none or several.
+        matching: Vec<Held>,
+    },
+}
+
+impl Target<'_> {
+    /// Returns the hold that protects this target once [`archive::hold`] has stored it.
+    #[must_use]
+    pub fn new_hold(
+        &self,
+        reason: String,
+        owner: Option<String>,
+        expires_at: Option<DateTime<Utc>>,
+        now: DateTime<Utc>,
+    ) -> Hold {
+        let moments = self.point_in_time.and_then(FoundMoment::to_hold);
+        Hold {
+            snapshot: self.snapshot,
+            reason,
+            by: owner,
+            created_at: now,
+            expires_at,
+            stream: moments.map(|held| StreamHold { moments: Some(held), needed_until: None }),
+            holders: Vec::new(),
+            of_archive: Some(false),
+            extra: serde_json::Map::new(),
+        }
+    }
+
+    /// Releases the hold on exactly this target, if only one matches. Without an `owner`, the holds
+    /// of all owners match.
+    ///
+    /// # Errors
+    /// Fails if the storage backend fails.
+    pub async fn release(
+        &self,
+        settings: &Settings,
+        owner: Option<&str>,
+        now: DateTime<Utc>,
+    ) -> Result<Release, Error> {
+        let Self { repository, cluster, snapshot, point_in_time } = *self;
+        let holds = match point_in_time {
+            Some(point) => archive::holds_of_moment(repository, cluster, point, now).await?,
+            None => archive::holds_of(repository, cluster, snapshot, now).await?,
+        };
+        let matching: Vec<_> =
+            holds.iter().filter(|hold| self.matches(hold, owner)).cloned().collect();
+
+        if let [hold] = matching.as_slice() {
+            // Otherwise the next prune on this host would report the hold as missing. That prune
+            // records the remaining holds again.
+            Memory::of(settings).forget_hold(&hold.snapshot);
+            let remaining = archive::release(repository, cluster, hold, now).await?;
+            return Ok(Release::Released { remaining: remaining.map(Box::new) });
+        }
+
+        // An unreadable hold has no owner, so the name of its snapshot releases it.
+        if holds.is_empty() && point_in_time.is_none() && owner.is_none() {
+            Memory::of(settings).forget_hold(&snapshot);
+            if repository.release(cluster, &snapshot).await? {
+                return Ok(Release::Released { remaining: None });
+            }
+        }
+        Ok(Release::Unchanged { holds, matching })
+    }
+
+    /// Reads the stored hold that the first of `holds` is part of.
+    ///
+    /// # Errors
+    /// Fails if the storage backend fails.
+    pub async fn stored_hold(
+        &self,
+        holds: &[Held],
+        now: DateTime<Utc>,
+    ) -> Result<Option<Hold>, Error> {
+        let Some(first) = holds.first() else { return Ok(None) };
+        Ok(match self.repository.hold_of(self.cluster, &first.snapshot, now).await? {
+            Some(HoldState::Holds(hold)) => Some(hold),
+            _ => None,
+        })
+    }
+
+    fn matches(&self, hold: &Held, owner: Option<&str>) -> bool {
+        let is_on_target = match hold.last {
+            Some(last) => self.point_in_time.is_some_and(|point| point.revision == last),
+            None => hold.snapshot == self.snapshot,
+        };
+        is_on_target && (owner.is_none() || hold.by.as_deref() == owner)
+    }
+}
