@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{Work, archive, exit_code};
+use etcdr_operations::{Work, exit_code};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -154,9 +154,7 @@ async fn prune(
     let now = context::now();
     let mode = if dry_run { Mode::DryRun } else { Mode::Execute { by: None } };
     let (cluster, memory) = (&global.cluster, Memory::of(&global.settings));
-    // This machine need not have the configuration of the agents.
-    let by_agents = archive::kept_by_agents(&repository, cluster, now).await?;
-    let keep = global.settings.config.stream.keep.max(by_agents);
+    let keep = prune::archive_retention(&global.settings, &repository, cluster, now).await?;
     let rules = Rules { retention: policy, grace, changes: keep };
     let report = prune::run(&repository, cluster, rules, &memory, now, mode)
         .await

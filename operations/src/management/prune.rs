@@ -9,6 +9,7 @@
 //! only write can still save, and another identity prunes.
 
 mod changes;
+mod manual;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +38,7 @@ use crate::management::audit;
 use crate::setup::trust::memory::Memory;
 
 pub use changes::old_changes;
+pub use manual::{archive_retention, delete_and_forget};
 
 /// Manifests that are deleted at the same time.
 const CONCURRENCY: usize = 4;

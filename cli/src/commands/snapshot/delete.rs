@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Work, prune};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::plural::counted;
@@ -64,11 +63,10 @@ impl Args {
             return Err(CliError::usage(what, "Add --yes to confirm.").into());
         }
         let (cluster, now) = (&global.cluster, context::now());
-        let report = prune::delete(&repository, cluster, &ids, self.force, now)
-            .await
-            .map_err(Failure::after(Work::Delete))?;
-        // Its own deletions are no loss.
-        Memory::of(&global.settings).forget(&ids);
+        let report =
+            prune::delete_and_forget(&global.settings, &repository, cluster, &ids, self.force, now)
+                .await
+                .map_err(Failure::after(Work::Delete))?;
         output::notices(&report.notices(), false);
         let deleted = |outcome: Option<PruneOutcome>| outcome == Some(PruneOutcome::Deleted);
         if report.snapshots.iter().any(|row| deleted(row.outcome)) && !global.quiet {

@@ -1,0 +1,45 @@
+//! The additional rules for deletions that a user starts, possibly on a host without an agent.
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::{Error as RepositoryError, Repository};
+use etcdr_schemas::report::DeleteReport;
+use etcdr_schemas::units::Span;
+use etcdr_schemas::{ClusterName, SnapshotId};
+
+use crate::setup::settings::Settings;
+use crate::setup::trust::memory::Memory;
+use crate::{Error, archive};
+
+/// Returns how long a prune on this host must keep archived changes.
+///
+/// This host may not have the agents' configuration, so the longer of the two periods applies.
+///
+/// # Errors
+/// Fails if the storage backend fails.
+pub async fn archive_retention(
+    settings: &Settings,
+    repository: &Repository,
+    cluster: &ClusterName,
+    now: DateTime<Utc>,
+) -> Result<Span, RepositoryError> {
+    let by_agents = archive::kept_by_agents(repository, cluster, now).await?;
+    Ok(settings.config.stream.keep.max(by_agents))
+}
+
+/// Deletes snapshots, and removes them from the local state so that this host does not report them
+/// as missing.
+///
+/// # Errors
+/// Those of [`delete`](super::delete). The local state is then unchanged.
+pub async fn delete_and_forget(
+    settings: &Settings,
+    repository: &Repository,
+    cluster: &ClusterName,
+    ids: &[SnapshotId],
+    force: bool,
+    now: DateTime<Utc>,
+) -> Result<DeleteReport, Error> {
+    let report = super::delete(repository, cluster, ids, force, now).await?;
+    Memory::of(settings).forget(ids);
+    Ok(report)
+}
