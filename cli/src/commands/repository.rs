@@ -7,12 +7,9 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::trust::memory::{Memory, Missing};
 use etcdr_operations::trust::recipients::{Anchor, Kept};
 use etcdr_operations::trust::{self, Accepted, NotAccepted};
-use etcdr_repository::{Error as RepositoryError, InfoSignature, Recipients, Repository};
+use etcdr_repository::{InfoSignature, Recipients, Repository};
 use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
-use etcdr_schemas::repository::CopyRecord;
-use etcdr_schemas::{
-    ExitCode, HasNotices as _, NoticeKind, NoticeLevel, SnapshotId, Subcommand, message,
-};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, SnapshotId, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -89,17 +86,7 @@ async fn sign(global: &Global, repository: &Repository, now: DateTime<Utc>) -> R
         )
         .into());
     };
-    trust::check_operator(&global.settings, Some(&key))?;
-    // Whoever signs vouches for what is there: it must be what this machine knows.
-    let weighed = trust::weigh(&global.settings, repository, now).await;
-    let change = match &weighed {
-        Ok(weighed) => weighed.decision.change.as_ref().filter(|change| change.is_of_content()),
-        // A signature that is not good is what a new one mends.
-        Err(etcdr_operations::settings::Error::Repository(
-            RepositoryError::UntrustedRecipients { .. },
-        )) => None,
-        Err(_) => return weighed.map(drop).map_err(Into::into),
-    };
+    let change = trust::check_before_signing(&global.settings, repository, &key, now).await?;
     if let Some(change) = change {
         return Err(CliError {
             what: format!("etcdr.json differs from this host's local state: {change}"),
@@ -270,20 +257,10 @@ impl AcceptArgs {
 async fn adopt(global: &Global, former: &str, now: DateTime<Utc>) -> Result<()> {
     // Opened again: it goes by the id that was accepted now.
     let repository = global.open().await?;
-    let record = CopyRecord {
-        copy_of: former.to_owned(),
-        repository_id: repository.id().to_owned(),
-        cluster: global.cluster.clone(),
-        written_at: now,
-    };
-    let key = global.settings.signing_key()?;
-    match repository.record_copy(&record, key.as_ref()).await {
-        Ok(_) => {}
-        Err(error) => output::notice(&NoticeKind::RepositoryFormerIdNotRecorded.with(format!(
-            "snapshots saved under the former repository ID {former} will be rejected, because \
-             that ID cannot be recorded in the repository: {error}"
-        ))),
-    }
+    let warning =
+        trust::record_former_id(&global.settings, &repository, &global.cluster, former, now)
+            .await?;
+    warning.iter().for_each(output::notice);
     Ok(())
 }
 

@@ -6,6 +6,7 @@ mod change;
 mod changes;
 mod rotate;
 mod survey;
+mod warnings;
 
 use std::collections::BTreeMap;
 
@@ -19,6 +20,7 @@ pub use crate::Error;
 
 pub use change::KeyChange;
 pub use rotate::{RotateRequest, Rotated};
+pub use warnings::change_warning;
 
 /// Reads the manifests of all clusters. `current` are those to whom new snapshots are encrypted.
 ///

@@ -17,12 +17,14 @@ use crate::setup::settings::Settings;
 use crate::setup::state::{Pin, StateFolder};
 use recipients::{Anchor, Change, Decision, Kept, Listed};
 
+mod endorsement;
 mod first_use;
 mod holds;
 pub(crate) mod known;
 pub mod memory;
 pub mod recipients;
 
+pub use endorsement::{check_before_signing, record_former_id};
 #[doc(hidden)]
 pub use memory as newest;
 

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::keys::KeyChange;
+use etcdr_operations::keys::{self, KeyChange};
+use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::KeyChangeReport;
-use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
 use crate::layers::Layers;
@@ -53,22 +53,10 @@ impl Args {
 async fn carry_out(global: &Global, change: &KeyChange, dry_run: bool) -> Result<ExitCode> {
     let (repository, settings) = (global.open_distinct().await?, &global.settings);
     let report = change.carry_out(settings, &repository, context::now(), dry_run).await?;
-    let configured = !settings.config.repository.recipients.is_empty();
-    if configured {
-        output::notice(&NoticeKind::KeysConfiguredRecipients.with(
-            "repository.recipients in this host's configuration overrides etcdr.json: update that \
-             setting too",
-        ));
-    }
-    let accepted = dry_run || report.accepted_here || configured;
-    if !accepted {
-        output::notice(&NoticeKind::KeysChangeNotSaved.with(
-            "cannot record the recipients because this host has no state directory: set \
-             agent.state_dir or repository.recipients",
-        ));
-    }
+    let warning = keys::change_warning(settings, &report);
+    warning.iter().for_each(output::notice);
     output::print(global.output, report, human)?;
-    Ok(if accepted && !configured { ExitCode::Done } else { ExitCode::Warnings })
+    Ok(if warning.is_none() { ExitCode::Done } else { ExitCode::Warnings })
 }
 
 fn human(report: &KeyChangeReport) -> String {
