@@ -249,12 +249,9 @@ impl Args {
     ) -> Option<AuditReport> {
         self.clusters.shard?;
         let (last, _) = audit::last(repository, &request.cluster).await.ok()?;
-        // A shallower audit, or one of a sample, does not stand for one with the defaults.
         let has_files = global.settings.config.repository.has_files();
-        let mut asked = request.selection;
-        asked.level.get_or_insert(if has_files { Level::Structure } else { Level::Object });
-        asked.sample.get_or_insert(AuditSample::All);
-        (self.repeat.counts(last.written_at) && asked.fits(&last.settings)).then_some(last)
+        let is_covered = request.selection.is_covered_by(&last, has_files);
+        (self.repeat.counts(last.written_at) && is_covered).then_some(last)
     }
 
     fn budget(&self) -> Budget {

@@ -51,6 +51,7 @@ mod history;
 pub mod kinds;
 mod manifest_facts;
 mod readers;
+mod reuse;
 mod secondaries;
 mod timeline;
 mod walk;

@@ -36,6 +36,7 @@ mod plant;
 mod rehearsal;
 pub mod request;
 mod restored;
+mod reuse;
 mod sandbox;
 mod scenario;
 mod steps;

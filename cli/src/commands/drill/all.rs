@@ -4,7 +4,7 @@ use etcdr_operations::drill::{self, Caller, DrillRequest};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::{drill_reports, exit_code};
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{DrillReport, DrillSet, DrillVerdict};
+use etcdr_schemas::report::{DrillReport, DrillSet};
 use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use super::Args;
@@ -47,7 +47,8 @@ async fn one(
     if args.clusters.shard.is_some() {
         let (repository, now) = (settings.open_reports_or_empty().await?, context::now());
         let last = drill_reports::of_cluster(settings, &repository, cluster, 1, now).await?.newest;
-        let counts = |last: &DrillReport| args.repeat.counts(last.ended_at) && fits(last, request);
+        let counts =
+            |last: &DrillReport| args.repeat.counts(last.ended_at) && request.is_covered_by(last);
         if let Some(last) = last.filter(counts) {
             if !global.quiet {
                 output::say(format!("{cluster}: skipped, reusing the recent drill {}", last.drill));
@@ -64,16 +65,6 @@ async fn one(
         output::say(format!(" next: {cluster}: {}", exit::capital(next)));
     }
     Ok((args.report.conclude(global, drilled.report).await, drilled.code))
-}
-
-/// Whether a drill has come to a verdict on what is asked for.
-fn fits(report: &DrillReport, request: &DrillRequest) -> bool {
-    let rehearsed = |scenario| {
-        let mut runs = report.scenarios.iter();
-        runs.any(|run| run.scenario == scenario && run.members >= request.members)
-    };
-    report.verdict != DrillVerdict::NotCarriedOut
-        && request.scenarios.iter().copied().all(rehearsed)
 }
 
 fn human(set: &DrillSet) -> String {
