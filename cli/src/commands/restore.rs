@@ -171,7 +171,11 @@ impl Args {
         opened.add_notices(members.note.clone());
 
         let reached = self.replace.then(|| restore::highest_replaced(&members.targets)).flatten();
-        let lower = self.lower(opened.source().facts.revision, reached);
+        let lower = restore::low_revision_warning(
+            self.bump_revision,
+            opened.source().facts.revision,
+            reached,
+        );
         opened.add_notices(lower);
 
         let options = self.wanted(command, self.history(built.is_some()), members, reached)?;
@@ -240,21 +244,6 @@ impl Args {
         }
         output::print(global.output, receipt, render::receipt)?;
         Ok(if self.like_etcdutl { ExitCode::Done } else { exit_code::of_notices(&notices) })
-    }
-
-    /// That a revision which was asked for is not above that of the replaced directory.
-    fn lower(&self, source: Revision, reached: Option<Revision>) -> Option<Notice> {
-        let new = match self.bump_revision {
-            Bump::Auto { .. } => return None,
-            Bump::By(by) => source.0.saturating_add(by),
-            Bump::None => source.0,
-        };
-        let reached = reached.filter(|reached| reached.0 >= new)?;
-        Some(NoticeKind::RestoreRevisionBelowReplaced.with(format!(
-            "The replaced data directory was at revision {reached}, but the new cluster starts at \
-             {new}, so clients that are not restarted will silently miss updates. To start the new \
-             cluster at a higher revision, omit --bump-revision."
-        )))
     }
 
     /// Between two snapshots there may be more changes than fit into etcd's quota, and what is

@@ -32,6 +32,7 @@ use question::{NoAnswer, Question, ask};
 use source::Source;
 
 pub(crate) use agreement::{Answer, MemberHash, weigh};
+pub use attempt::{may_retry, unsigned_warning};
 pub use compare::hash_at;
 pub(crate) use compare::keeps_hashes;
 pub use health::{ReachError, reach, reported_alarms};
@@ -40,6 +41,7 @@ pub use policy::AgreementPolicy;
 pub use question::PATIENCE;
 
 mod agreement;
+mod attempt;
 mod compare;
 mod comparison;
 pub(crate) mod health;

@@ -41,10 +41,12 @@ use crate::support::stop::{StopFlag, Stoppable};
 
 pub use file::{open_fetched, open_file, open_file_with};
 pub use replay::open_with_replay;
+pub use revision::low_revision_warning;
 pub use source::{Fallback, Restorable, open, open_source};
 
 mod file;
 mod replay;
+mod revision;
 mod source;
 
 /// Blocking chunks of the plain snapshot file.

@@ -13,10 +13,10 @@ use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::trust::{self, Chosen};
 use etcdr_operations::{Error, Work};
 use etcdr_repository::{Recipients, Repository, Succession};
-use etcdr_schemas::manifest::{AgreementKind, Manifest};
+use etcdr_schemas::manifest::AgreementKind;
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
 use etcdr_schemas::units::{Size, Span, UnitError};
-use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, Notice, NoticeKind};
+use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 use tokio::task::JoinSet;
 
 use crate::commands::status::AgentFiles;
@@ -143,7 +143,9 @@ impl Args {
         let saved = loop {
             let error = match save_once(&repository, global, asked).await? {
                 Ok(saved) => break saved,
-                Err(error) if is_final(&error) => return Err(Failure::after(Work::Save)(error)),
+                Err(error) if !capture::may_retry(&error) => {
+                    return Err(Failure::after(Work::Save)(error));
+                }
                 Err(error) => error,
             };
             let random = u32::from_le_bytes(context::random()?);
@@ -156,23 +158,11 @@ impl Args {
         };
         let mut saved = saved;
         if !signed && let Some(first) = saved.first_mut() {
-            let unsigned = unlike_others(&repository, &first.manifest).await;
+            let unsigned = capture::unsigned_warning(&repository, &first.manifest).await;
             first.add_notices(unsigned);
         }
         finish_all(global, saved, signed)
     }
-}
-
-/// That the snapshot before one is signed, and this one is not. Where that cannot be known, it is
-/// not said.
-async fn unlike_others(repository: &Repository, manifest: &Manifest) -> Option<Notice> {
-    let listing = repository.list(&manifest.cluster).await.ok()?;
-    let before = listing.ids.iter().filter(|id| **id < manifest.id).max()?;
-    listing.shown.get(before)?.signature.as_ref()?;
-    Some(NoticeKind::SnapshotUnsigned.with(
-        "this snapshot is unsigned but the previous one is signed, so hosts that verify signatures \
-         will reject it. Pass --signing-key FILE, or have an agent take the snapshot with --agent",
-    ))
 }
 
 /// How members are compared.
@@ -194,11 +184,6 @@ impl From<Compare> for AgreementKind {
             Compare::None => Self::None,
         }
     }
-}
-
-/// Whether another try is of no use, or could make a second snapshot.
-fn is_final(error: &Error) -> bool {
-    error.is_permanent() || matches!(error, Error::CommitUnsure { .. })
 }
 
 /// One try. The outer error is none of the capture's.
