@@ -182,7 +182,8 @@ groups:
           runbook: >-
             Run `etcdr snapshot list` to find the snapshot and `etcdr snapshot show ID` to see the
             reason: no quorum, a lagging member, inconsistent members or a CORRUPT alarm. If you
-            need to restore before the cause is fixed, use an earlier snapshot.
+            need to restore, prefer an earlier snapshot in the last two cases. After a loss of
+            quorum, the suspect snapshot often has the most recent data.
       - alert: EtcdDrillFoundBadBackup
         expr: >-
           max by (etcd_cluster) (etcdr_drill_outcome{outcome="backup_bad"}
