@@ -1,9 +1,11 @@
-//! The admin interface of a running agent: gRPC on a Unix socket that only its user can open, or on
-//! TCP for those who show a certificate of the configured authority. There is no third way in.
+//! The gRPC admin API of a running agent.
 //!
-//! Calls become [`Command`]s to the agent's loop, which answers when it has done them; status is
-//! read off the [`AgentStatus`]. Health and reflection are served beside it, so that any gRPC tool
-//! can be used.
+//! The API is served either on a Unix socket that only the agent's user can open, or over TCP with
+//! mutual TLS. There is no unauthenticated access.
+//!
+//! Most calls are sent as [`Command`]s to the agent's main loop, which replies when it has executed
+//! them. The status is read from [`AgentStatus`]. The gRPC health and reflection services are also
+//! served, so that generic gRPC tools work.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -33,103 +35,109 @@ pub use client::{Client, Credentials, RemoteSaved};
 pub use error::Error;
 pub use listen::Listener;
 
-/// An error of any of our crates.
+/// A boxed error from any etcdr crate.
 pub type AnyFailure = Box<dyn Diagnose + Send + Sync>;
 
-/// What the admin interface asks of the repository without the loop.
+/// The repository operations that the admin API performs without involving the main loop.
 pub trait RepositoryAccess: Send + Sync {
-    /// The cluster's snapshots, newest first.
+    /// Returns the IDs of the cluster's snapshots, newest first.
     fn list(&self) -> BoxFuture<'_, Result<Vec<SnapshotId>, AnyFailure>>;
 
-    /// What a prune would do now, as JSON of its report.
+    /// Plans a prune without deleting anything, and returns the report as JSON.
     fn plan_prune(&self) -> BoxFuture<'_, Result<String, AnyFailure>>;
 }
 
-/// What the calls are answered with.
+/// The state from which the admin API answers calls.
 #[derive(Clone)]
 pub struct Admin {
-    /// The agent's loop.
+    /// Sends commands to the agent's main loop.
     pub commands: mpsc::Sender<Command>,
-    /// The state of the agent.
+    /// The current status of the agent.
     pub status: Arc<AgentStatus>,
-    /// The time.
+    /// Returns the current time.
     pub clock: Arc<Clock>,
-    /// The repository.
+    /// Read access to the repository.
     pub repository: Arc<dyn RepositoryAccess>,
-    /// Whether the agent signs what it saves.
+    /// Whether the agent signs its snapshots.
     pub signs: bool,
 }
 
-/// Bytes of one request.
-const MAX_REQUEST: usize = 64 << 10;
-/// Requests of one connection at one time.
+/// The maximum size of a request message.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
+/// The maximum number of concurrent requests per connection.
 const MAX_STREAMS: u32 = 16;
-/// Time without a sign of life after which a connection is asked for one, and in which it must give
-/// it.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(10));
-/// Time that calls have to end after `shutdown`.
-const DRAIN_TIME: Duration = Duration::from_secs(3);
+/// The interval between HTTP/2 keepalive pings on an idle connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The time within which a client must acknowledge a keepalive ping.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that running calls are given to finish after shutdown starts.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Serves until `shutdown`. A socket is removed then.
+/// Serves the admin API until `shutdown` completes, and then removes the Unix socket, if any.
 ///
 /// # Errors
-/// [`Error::Listen`] when the listener breaks.
+/// Returns [`Error::Listen`] if the server fails.
 pub async fn serve(
     listener: Listener,
     admin: Admin,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), Error> {
-    let broken = |error: &dyn std::error::Error| Error::Listen {
+    let listen_error = |error: &dyn std::error::Error| Error::Listen {
         address: listener.address().to_owned(),
-        reason: error::chain(error),
+        reason: error::format_error_chain(error),
     };
+
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status(SERVICE_NAME, tonic_health::ServingStatus::Serving).await;
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(ADMIN_DESCRIPTOR)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
-        .map_err(|error| broken(&error))?;
+        .map_err(|error| listen_error(&error))?;
+
     let router = Server::builder()
         .max_concurrent_streams(MAX_STREAMS)
         .concurrency_limit_per_connection(MAX_STREAMS as usize)
-        .http2_keepalive_interval(Some(KEEPALIVE.0))
-        .http2_keepalive_timeout(Some(KEEPALIVE.1))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .http2_max_header_list_size(16 << 10)
         .add_service(health_service)
         .add_service(reflection)
-        .add_service(AdminServer::new(admin).max_decoding_message_size(MAX_REQUEST));
-    let (end, mut ended) = watch::channel(false);
-    let wait = async move {
-        let _ = ended.wait_for(|ended| *ended).await;
+        .add_service(AdminServer::new(admin).max_decoding_message_size(MAX_REQUEST_BYTES));
+
+    let (drain_sender, mut drain_receiver) = watch::channel(false);
+    let drain_signal = async move {
+        let _ = drain_receiver.wait_for(|is_draining| *is_draining).await;
     };
-    let serving = router.serve_with_incoming_shutdown(listen::connections(&listener), wait);
+    let serving =
+        router.serve_with_incoming_shutdown(listen::incoming_connections(&listener), drain_signal);
     tokio::pin!(serving);
     tokio::select! {
-        result = serving.as_mut() => return result.map_err(|error| broken(&error)),
+        result = serving.as_mut() => return result.map_err(|error| listen_error(&error)),
         () = shutdown => {}
     }
-    end.send_replace(true);
-    // Calls that take longer end with the process; what they asked for is the loop's to finish.
-    match tokio::time::timeout(DRAIN_TIME, serving).await {
-        Ok(Err(error)) => Err(broken(&error)),
+
+    drain_sender.send_replace(true);
+    // Slower calls end with the process. The main loop is responsible for finishing their work.
+    match tokio::time::timeout(DRAIN_TIMEOUT, serving).await {
+        Ok(Err(error)) => Err(listen_error(&error)),
         Ok(Ok(())) | Err(_) => Ok(()),
     }
 }
 
-// Progress on its way to another process: the last state counts, the steps between do not.
+// Progress reporting across processes. Only the latest state is sent, not every update.
 
-/// Keeps the last state.
-struct Relay(watch::Sender<SaveProgress>);
+/// Stores the latest progress of a save, so that the server can stream it to the client.
+struct ProgressRelay(watch::Sender<SaveProgress>);
 
-impl Relay {
+impl ProgressRelay {
     fn new() -> (Self, watch::Receiver<SaveProgress>) {
         let (sender, receiver) = watch::channel(SaveProgress::default());
         (Self(sender), receiver)
     }
 }
 
-impl Progress for Relay {
+impl Progress for ProgressRelay {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
         self.0.send_replace(SaveProgress { stage: stage.to_owned(), done: 0, total });
     }
@@ -143,21 +151,22 @@ impl Progress for Relay {
     }
 }
 
-/// Shows what arrives of a [`Relay`] on the caller's progress.
+/// Applies the progress states from a [`ProgressRelay`] to the client's own [`Progress`].
 struct ProgressReplay<'a> {
     progress: &'a dyn Progress,
     stage: String,
     done: u64,
 }
 
-/// Names of stages that are known here: a stage is a name of ours, not the other side's text.
-const STAGES: [&str; 7] = [
+/// The stage names that the client accepts from the agent. Any other name is replaced, so that text
+/// from the agent is never displayed as a stage.
+const KNOWN_STAGES: [&str; 7] = [
     "saving",
     "importing",
     "reading the stored object",
     "uploading",
     "waiting",
-    interlock::WAITING,
+    interlock::WAITING_STAGE,
     "verifying",
 ];
 
@@ -166,17 +175,19 @@ impl<'a> ProgressReplay<'a> {
         Self { progress, stage: String::new(), done: 0 }
     }
 
-    fn show(&mut self, state: &SaveProgress) {
+    fn apply(&mut self, state: &SaveProgress) {
         if state.stage.is_empty() {
             return;
         }
+
         if state.stage != self.stage || state.done < self.done {
             self.end();
-            let known = STAGES.into_iter().find(|name| *name == state.stage);
-            self.progress.begin(known.unwrap_or("working"), state.total);
+            let known_stage = KNOWN_STAGES.into_iter().find(|name| *name == state.stage);
+            self.progress.begin(known_stage.unwrap_or("working"), state.total);
             state.stage.clone_into(&mut self.stage);
             self.done = 0;
         }
+
         self.progress.advance(state.done.saturating_sub(self.done));
         self.done = state.done;
     }

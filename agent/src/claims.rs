@@ -1,9 +1,11 @@
-//! Takes a tick: claims it, renews the claim, takes it over, finishes. The store decides who has it
-//! (`etcdr_schemas::claim`).
+//! Acquires, renews, takes over and releases the lock (*claim*) for a scheduled run.
 //!
-//! Whether a holder is alive is judged by the observer's own clock that never jumps: a claim that
-//! has not been renewed for the grace since it was first seen. A holder whose own renewals have not
-//! arrived for so long stops believing that it holds anything.
+//! A lock is a sequence of numbered records (`etcdr_schemas::claim`). Each record is created with a
+//! conditional write, so the storage backend determines which agent holds the lock.
+//!
+//! An agent judges other agents' locks by its own monotonic clock: a lock is stale if its newest
+//! record was first seen a full takeover period ago. Likewise, a holder considers its lock lost if
+//! none of its renewals has succeeded for that long.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,194 +24,205 @@ use tokio::time::{Instant, sleep};
 use crate::Error;
 use crate::event::{ClaimOutcome, MemberSeen, MemberState};
 
-/// Who this agent is, in claims.
+/// The identity that this agent writes into its lock records.
 #[derive(Debug, Clone)]
-pub(crate) struct Identity {
-    /// Random text of this run.
+pub(crate) struct AgentIdentity {
+    /// A random ID that distinguishes this process from other runs of the same agent.
     pub(crate) instance: String,
-    /// Its name.
+    /// The name of the agent.
     pub(crate) agent: String,
 }
 
-/// How a tick is contended for.
+/// The parameters with which an agent competes for a lock.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Terms {
-    /// How many agents come before this one.
+pub(crate) struct ClaimTerms {
+    /// The number of agents that have priority over this agent.
     pub(crate) rank: usize,
-    /// Since when no other agent has been seen to claim anything. Those that come first are waited
-    /// for from then on and not from each tick, or ticks that follow one another quickly would
-    /// never be taken in their place.
+    /// The time since which no other agent has been seen holding a lock. The wait for
+    /// higher-priority agents is measured from this time rather than from each run. Otherwise, this
+    /// agent would never take over a schedule whose runs are close together.
     pub(crate) silent_since: Instant,
-    /// The member beside this agent.
+    /// The ID of the local etcd member, if known.
     pub(crate) member: Option<MemberId>,
-    /// Time without a sign of life after which another agent takes over.
-    pub(crate) grace: Duration,
+    /// The time without a renewal after which another agent may take over the lock.
+    pub(crate) takeover: Duration,
 }
 
-/// What became of contending for a tick.
+/// The result of competing for the lock of a scheduled run.
 pub(crate) enum ClaimResult<'a> {
-    /// It is ours to do.
+    /// This agent holds the lock and must perform the run.
     Held(Box<HeldClaim<'a>>, ClaimOutcome),
-    /// It is done; the record names the agent that did it.
+    /// The run is already complete. The record identifies the agent that performed it.
     Done(ClaimRecord),
 }
 
-/// Most time between two reads of a claim.
-pub(crate) const MAX_POLL: Duration = Duration::from_secs(5);
+/// The maximum interval between two reads of a lock.
+pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time between two reads of a claim.
-pub(crate) fn poll(grace: Duration) -> Duration {
-    (grace / 12).min(MAX_POLL)
+/// Returns the interval at which to poll a lock, given the takeover period.
+pub(crate) fn poll_interval(takeover: Duration) -> Duration {
+    (takeover / 12).min(MAX_POLL_INTERVAL)
 }
 
-/// Contends for a tick until it is ours or done. Ends early only with an error of the store, or
-/// when dropped. `beside` hears who else is seen holding it.
-pub(crate) async fn contend<'a>(
+/// Competes for the lock of `slot` until this agent holds it or the run is complete.
+///
+/// Calls `on_other_holder` whenever the newest record belongs to another agent. Fails only if a
+/// request to the storage backend fails. Drop the future to stop waiting.
+pub(crate) async fn acquire<'a>(
     repository: &'a Repository,
     slot: Slot,
-    identity: &'a Identity,
-    terms: Terms,
+    identity: &'a AgentIdentity,
+    terms: ClaimTerms,
     clock: &'a etcdr_operations::Clock,
-    mut beside: impl FnMut(&ClaimRecord),
+    mut on_other_holder: impl FnMut(&ClaimRecord),
 ) -> Result<ClaimResult<'a>, Error> {
     let mut held = HeldClaim::new(repository, slot, identity, terms, clock);
-    let poll = poll(terms.grace);
-    // The first agent waits for nobody, each later one a grace longer: who comes first has to have
-    // failed before the next one saves from a member that is less fit.
-    let may_claim_at = terms.silent_since + terms.grace * u32::try_from(terms.rank).unwrap_or(99);
-    let mut seen: Option<(u32, Instant)> = None;
+    let interval = poll_interval(terms.takeover);
+    // The first agent starts immediately, and each later agent waits one more takeover period. A
+    // less suitable member is therefore used only after the better ones have failed.
+    let may_claim_at =
+        terms.silent_since + terms.takeover * u32::try_from(terms.rank).unwrap_or(99);
+    let mut last_seen: Option<(u32, Instant)> = None;
+
     loop {
         let newest = repository.newest_claim(&held.slot).await?;
-        let (number, ready, outcome) = match &newest {
+        let (number, may_write, outcome) = match &newest {
             None => (0, Instant::now() >= may_claim_at, ClaimOutcome::Won),
-            Some(Claim { record, .. }) if held.is_done(record).await? => {
+            Some(Claim { record, .. }) if held.is_run_complete(record).await? => {
                 return Ok(ClaimResult::Done(record.clone()));
             }
             Some(Claim { number, record, .. }) => {
-                let since = match seen {
-                    Some((before, since)) if before == *number => since,
+                let since = match last_seen {
+                    Some((seen_number, since)) if seen_number == *number => since,
                     _ => Instant::now(),
                 };
-                seen = Some((*number, since));
-                // Nothing of this agent is under way here: an open claim of its own is one whose
-                // answer was lost.
-                let own = record.instance == identity.instance;
-                if !own {
-                    beside(record);
+                last_seen = Some((*number, since));
+
+                // This agent is not working on the run, so an open lock of its own comes from a
+                // write whose response was lost.
+                let is_own = record.instance == identity.instance;
+                if !is_own {
+                    on_other_holder(record);
                 }
-                // Those who come later give those before them the first chance.
-                let stagger = poll * u32::try_from(terms.rank.min(8)).unwrap_or(8);
-                let wait = match (record.stage.is_open(), own) {
-                    // An open claim of our own: its answer was lost, and no work runs under it.
+
+                // Give higher-priority agents the first chance.
+                let stagger = interval * u32::try_from(terms.rank.min(8)).unwrap_or(8);
+                let delay = match (record.stage.is_open(), is_own) {
+                    // No work is running under this agent's own open lock, so resume at once.
                     (true, true) => Duration::ZERO,
-                    // Another works on it, and counts as alive for a grace. Or this agent has
-                    // failed: the others get a grace to try before it tries again.
-                    (true, false) | (false, true) => terms.grace + stagger,
-                    // Another has given up: the next agent may try at once.
+                    // Either another agent holds the lock and is presumed alive for one takeover
+                    // period, or this agent failed and lets the others try for that long.
+                    (true, false) | (false, true) => terms.takeover + stagger,
+                    // Another agent released the lock, so the next agent may try at once.
                     (false, false) => stagger,
                 };
-                let outcome = if own { ClaimOutcome::Won } else { ClaimOutcome::TakenOver };
-                (number + 1, since.elapsed() >= wait, outcome)
+                let outcome = if is_own { ClaimOutcome::Won } else { ClaimOutcome::TakenOver };
+                (number + 1, since.elapsed() >= delay, outcome)
             }
         };
-        if ready {
-            if let Some(record) = held.done_already(newest.as_ref()).await? {
+
+        if may_write {
+            if let Some(record) = held.find_committed_record(newest.as_ref()).await? {
                 return Ok(ClaimResult::Done(record));
             }
-            // The store creates the number only where there is none: of several agents, one gets
-            // it, and the others read its claim in the next turn of the loop.
-            if held.write(number, ClaimStage::Working).await? {
-                *held.state.get_mut() = ClaimState::holding(number);
+            // The write is conditional, so only one agent can create this record number. The other
+            // agents read the winner's record in their next iteration.
+            if held.try_write_record(number, ClaimStage::Working).await? {
+                *held.state.get_mut() = ClaimState::acquired(number);
                 return Ok(ClaimResult::Held(Box::new(held), outcome));
             }
             continue;
         }
-        sleep(poll).await;
+        sleep(interval).await;
     }
 }
 
-/// Most seconds that are tried for a slot of one's own.
-const MAX_SECONDS: u32 = 60;
+/// The maximum number of consecutive one-second slots that an unscheduled task tries to lock.
+const MAX_SLOT_ATTEMPTS: u32 = 60;
 
-/// Holds a slot of one's own at once, for what is asked for and not scheduled: the first second
-/// from the slot's tick on that nobody has.
-pub(crate) async fn hold<'a>(
+/// Acquires a new lock for an unscheduled task, without waiting for other agents. Uses the first
+/// free one-second slot at or after `slot.tick`.
+pub(crate) async fn acquire_unscheduled<'a>(
     repository: &'a Repository,
     slot: Slot,
-    identity: &'a Identity,
-    terms: Terms,
+    identity: &'a AgentIdentity,
+    terms: ClaimTerms,
     clock: &'a etcdr_operations::Clock,
 ) -> Result<HeldClaim<'a>, Error> {
-    // As keys write it.
+    // Object keys store the time in whole seconds.
     let slot = Slot { tick: slot.tick.trunc_subsecs(0), ..slot };
     let mut held = HeldClaim::new(repository, slot, identity, terms, clock);
-    for _ in 0..MAX_SECONDS {
-        if held.write(0, ClaimStage::Working).await? {
-            *held.state.get_mut() = ClaimState::holding(0);
+
+    for _ in 0..MAX_SLOT_ATTEMPTS {
+        if held.try_write_record(0, ClaimStage::Working).await? {
+            *held.state.get_mut() = ClaimState::acquired(0);
             return Ok(held);
         }
         held.slot.tick += TimeDelta::seconds(1);
     }
-    Err(held.lost())
+    Err(held.lost_error())
 }
 
-/// A tick that this agent holds.
+/// A lock that this agent holds.
 pub(crate) struct HeldClaim<'a> {
     repository: &'a Repository,
     slot: Slot,
-    identity: &'a Identity,
-    terms: Terms,
+    identity: &'a AgentIdentity,
+    terms: ClaimTerms,
     clock: &'a etcdr_operations::Clock,
     state: Mutex<ClaimState>,
-    /// Whether it is lost because the store did not answer.
-    unanswered: AtomicBool,
+    /// Whether the lock expired because the storage backend did not respond.
+    is_expired: AtomicBool,
 }
 
 impl<'a> HeldClaim<'a> {
     fn new(
         repository: &'a Repository,
         slot: Slot,
-        identity: &'a Identity,
-        terms: Terms,
+        identity: &'a AgentIdentity,
+        terms: ClaimTerms,
         clock: &'a etcdr_operations::Clock,
     ) -> Self {
-        let (state, unanswered) = (Mutex::default(), AtomicBool::new(false));
-        Self { repository, slot, identity, terms, clock, state, unanswered }
+        let state = Mutex::default();
+        let is_expired = AtomicBool::new(false);
+        Self { repository, slot, identity, terms, clock, state, is_expired }
     }
 
-    /// Renews the claim three times a grace, until the tick is lost: two renewals may fail before
-    /// the claim looks dead. Never returns otherwise.
-    pub(crate) async fn keep(&self) {
+    /// Renews the lock periodically, and returns only when the lock is lost. There are three
+    /// renewals per takeover period, so two can fail before the lock becomes stale.
+    pub(crate) async fn renew_until_lost(&self) {
         loop {
-            sleep(self.terms.grace / 3).await;
+            sleep(self.terms.takeover / 3).await;
             if !self.renew().await {
                 return;
             }
         }
     }
 
-    /// Renews the claim of a slot that others do not take over, but ignore when it looks dead: it
-    /// counts as lost, too, when no renewal has arrived for a grace.
-    pub(crate) async fn keep_unbroken(&self) {
+    /// Like [`Self::renew_until_lost`], but also returns if no renewal has succeeded for a takeover
+    /// period. Use this for locks that other agents ignore once stale instead of taking over.
+    pub(crate) async fn renew_until_lost_or_expired(&self) {
         loop {
-            sleep(self.terms.grace / 3).await;
+            sleep(self.terms.takeover / 3).await;
             let mut state = self.state.lock().await;
-            if state.renewed.is_none_or(|renewed| renewed.elapsed() >= self.terms.grace) {
-                self.store_is_silent(&mut state);
+            if state.renewed_at.is_none_or(|renewed_at| renewed_at.elapsed() >= self.terms.takeover)
+            {
+                self.mark_expired(&mut state);
                 return;
             }
             drop(state);
+
             if !self.renew().await {
                 return;
             }
         }
     }
 
-    /// One sign of life; `false` when the tick is lost.
+    /// Renews the lock once. Returns `false` if the lock is lost.
     async fn renew(&self) -> bool {
         let committing = self.state.lock().await.committing;
         let stage = committing.map_or(ClaimStage::Working, |id| ClaimStage::Committing { id });
-        match self.advance(stage).await {
+        match self.write_stage(stage).await {
             Err(Error::ClaimLost { .. }) => return false,
             Err(error) => tracing::warn!(%error, "cannot renew the lock"),
             Ok(()) => {}
@@ -217,72 +230,83 @@ impl<'a> HeldClaim<'a> {
         true
     }
 
-    /// The work is done.
-    pub(crate) async fn done(&self, ids: Vec<SnapshotId>) -> Result<(), Error> {
-        self.advance(ClaimStage::Done { ids }).await
+    /// Marks the run as complete, and records the IDs of the snapshots that it took.
+    pub(crate) async fn mark_done(&self, ids: Vec<SnapshotId>) -> Result<(), Error> {
+        self.write_stage(ClaimStage::Done { ids }).await
     }
 
-    /// Gives the tick up: another agent may try at once.
-    pub(crate) async fn give_up(&self, reason: &(dyn Display + Sync)) -> Result<(), Error> {
+    /// Releases the lock after a failure, so that another agent can try immediately.
+    pub(crate) async fn release(&self, reason: &(dyn Display + Sync)) -> Result<(), Error> {
         let error = reason.to_string().chars().take(1000).collect();
-        self.advance(ClaimStage::Failed { error }).await
+        self.write_stage(ClaimStage::Failed { error }).await
     }
 
-    async fn advance(&self, stage: ClaimStage) -> Result<(), Error> {
+    /// Writes a new lock record with `stage`. Fails with [`Error::ClaimLost`] if the lock is lost.
+    async fn write_stage(&self, stage: ClaimStage) -> Result<(), Error> {
         let mut state = self.state.lock().await;
-        // A renewal that takes longer than half a grace leaves no time for another try before
-        // others may take over.
-        let limit = self.terms.grace / 2;
-        let stale = state.renewed.is_none_or(|renewed| renewed.elapsed() >= self.terms.grace);
+        // A renewal that takes more than half a takeover period leaves no time for a retry before
+        // other agents may take over.
+        let limit = self.terms.takeover / 2;
+        let is_stale =
+            state.renewed_at.is_none_or(|renewed_at| renewed_at.elapsed() >= self.terms.takeover);
+
         if !state.lost {
-            match tokio::time::timeout(limit, self.write_next(&mut state, &stage)).await {
+            match tokio::time::timeout(limit, self.write_next_record(&mut state, &stage)).await {
                 Ok(Ok(())) => {}
-                // No renewal has arrived for a grace: others may have taken over by now.
-                Ok(Err(error)) if stale => {
+                // No renewal has succeeded for a takeover period, so another agent may have taken
+                // over.
+                Ok(Err(error)) if is_stale => {
                     tracing::warn!(%error, "lock expired because it could not be renewed");
-                    self.store_is_silent(&mut state);
+                    self.mark_expired(&mut state);
                 }
-                Err(_) if stale => self.store_is_silent(&mut state),
+                Err(_) if is_stale => self.mark_expired(&mut state),
                 Ok(Err(error)) => return Err(error),
                 Err(_) => return Err(Error::ClaimUnsure { limit }),
             }
         }
-        if state.lost { Err(self.lost()) } else { Ok(()) }
+
+        if state.lost { Err(self.lost_error()) } else { Ok(()) }
     }
 
-    /// What is held.
+    /// Returns the slot that this lock reserves.
     pub(crate) const fn slot(&self) -> &Slot {
         &self.slot
     }
 
-    /// How it is held.
-    pub(crate) const fn terms(&self) -> Terms {
+    /// Returns the parameters with which the lock was acquired.
+    pub(crate) const fn terms(&self) -> ClaimTerms {
         self.terms
     }
 
-    /// Gives it up, as the store has taken no sign of life.
-    fn store_is_silent(&self, state: &mut ClaimState) {
+    /// Marks the lock as lost because no renewal reached the storage backend in time.
+    fn mark_expired(&self, state: &mut ClaimState) {
         state.lost = true;
-        self.unanswered.store(true, Ordering::Relaxed);
+        self.is_expired.store(true, Ordering::Relaxed);
     }
 
-    /// That another agent has it, or may have.
-    pub(crate) fn lost(&self) -> Error {
+    /// Returns the error that reports the loss of this lock.
+    pub(crate) fn lost_error(&self) -> Error {
         let Slot { schedule, tick, .. } = &self.slot;
-        let unanswered = self.unanswered.load(Ordering::Relaxed);
+        let unanswered = self.is_expired.load(Ordering::Relaxed);
         Error::ClaimLost { schedule: schedule.clone(), tick: *tick, unanswered }
     }
 
-    /// Writes the next number. Numbers of our own whose answers were lost are passed over.
-    async fn write_next(&self, state: &mut ClaimState, stage: &ClaimStage) -> Result<(), Error> {
-        // Bounded: each turn passes over numbers of our own, of which there are a few at most.
+    /// Writes the next lock record, or marks the lock as lost if another agent wrote it first.
+    /// Skips records that this agent wrote without receiving a response.
+    async fn write_next_record(
+        &self,
+        state: &mut ClaimState,
+        stage: &ClaimStage,
+    ) -> Result<(), Error> {
+        // Each iteration skips this agent's own records, of which there are only a few.
         for _ in 0..8 {
             let number = state.number + 1;
-            if self.write(number, stage.clone()).await? {
+            if self.try_write_record(number, stage.clone()).await? {
                 state.number = number;
-                state.renewed = Some(Instant::now());
+                state.renewed_at = Some(Instant::now());
                 return Ok(());
             }
+
             match self.repository.newest_claim(&self.slot).await? {
                 Some(claim) if claim.record.instance == self.identity.instance => {
                     state.number = claim.number.max(number);
@@ -290,11 +314,13 @@ impl<'a> HeldClaim<'a> {
                 _ => break,
             }
         }
+
         state.lost = true;
         Ok(())
     }
 
-    async fn write(&self, number: u32, stage: ClaimStage) -> Result<bool, Error> {
+    /// Creates lock record `number`. Returns `false` if that record already exists.
+    async fn try_write_record(&self, number: u32, stage: ClaimStage) -> Result<bool, Error> {
         let record = ClaimRecord {
             instance: self.identity.instance.clone(),
             agent: self.identity.agent.clone(),
@@ -305,38 +331,46 @@ impl<'a> HeldClaim<'a> {
         Ok(self.repository.write_claim(&self.slot, number, &record).await?)
     }
 
-    /// The holder before us may have written its manifest and died before it could close its claim.
-    async fn done_already(&self, newest: Option<&Claim>) -> Result<Option<ClaimRecord>, Error> {
+    /// Returns the `newest` lock record if its snapshot was committed. The previous holder may have
+    /// written the manifest and then died before marking the run as complete.
+    async fn find_committed_record(
+        &self,
+        newest: Option<&Claim>,
+    ) -> Result<Option<ClaimRecord>, Error> {
         let Some(Claim { record, .. }) = newest else { return Ok(None) };
         let ClaimStage::Committing { id } = record.stage else { return Ok(None) };
         if self.repository.checks_signatures() {
-            return Ok(self.is_of_this_tick(&id).await?.then(|| record.clone()));
+            return Ok(self.is_snapshot_of_this_run(&id).await?.then(|| record.clone()));
         }
-        let listed = self.repository.list(&self.slot.lineage.name).await?;
-        Ok(listed.ids.contains(&id).then(|| record.clone()))
+
+        let listing = self.repository.list(&self.slot.lineage.name).await?;
+        Ok(listing.ids.contains(&id).then(|| record.clone()))
     }
 
-    /// Whether a record shows that the tick is done. With a public key, its word is not enough:
-    /// whoever can write to the store could keep every tick from being taken. Duties leave no
-    /// manifest behind.
-    async fn is_done(&self, record: &ClaimRecord) -> Result<bool, Error> {
+    /// Returns `true` if `record` shows that the run is complete.
+    ///
+    /// If a public key is configured, another agent's record must be backed by a signed manifest.
+    /// Otherwise, an attacker with write access to the repository could suppress every run.
+    /// Maintenance tasks are exempt because they write no manifest.
+    async fn is_run_complete(&self, record: &ClaimRecord) -> Result<bool, Error> {
         let ClaimStage::Done { ids } = &record.stage else { return Ok(false) };
-        let own = record.instance == self.identity.instance;
-        let duty = self.slot.schedule.starts_with('_');
-        if own || duty || !self.repository.checks_signatures() {
+        let is_own = record.instance == self.identity.instance;
+        let is_maintenance = self.slot.schedule.starts_with('_');
+        if is_own || is_maintenance || !self.repository.checks_signatures() {
             return Ok(true);
         }
-        // Those of one run: a cluster without majority has a few.
+
+        // A run has only a few snapshots, even if the members' data has no majority.
         for id in ids.iter().take(8) {
-            if self.is_of_this_tick(id).await? {
+            if self.is_snapshot_of_this_run(id).await? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Whether a snapshot was taken for this tick, as its signed manifest says.
-    async fn is_of_this_tick(&self, id: &SnapshotId) -> Result<bool, Error> {
+    /// Returns `true` if the signed manifest of snapshot `id` shows that it was taken for this run.
+    async fn is_snapshot_of_this_run(&self, id: &SnapshotId) -> Result<bool, Error> {
         let loaded = match self.repository.manifest(&self.slot.lineage.name, id).await {
             Err(error) if error.store_fault().is_some_and(StoreFault::passes) => {
                 return Err(error.into());
@@ -344,23 +378,25 @@ impl<'a> HeldClaim<'a> {
             Err(_) => return Ok(false),
             Ok(loaded) => loaded,
         };
-        let tick = |trigger: &Trigger| {
+
+        let matches_slot = |trigger: &Trigger| {
             trigger.schedule.as_deref() == Some(&self.slot.schedule)
                 && trigger.tick.is_some_and(|tick| tick.timestamp() == self.slot.tick.timestamp())
         };
-        Ok(loaded.manifest.trigger.as_ref().is_some_and(tick))
+        Ok(loaded.manifest.trigger.as_ref().is_some_and(matches_slot))
     }
 }
 
 impl Gate for HeldClaim<'_> {
     type Error = Error;
 
-    /// Renews the claim, with the id of the snapshot in it: the store confirms that the tick is
-    /// still ours, and whoever takes over after a crash finds which manifest to look for. Others
-    /// may take over after the time that is given.
+    /// Renews the lock with the snapshot ID, and returns the time allowed for the commit.
     ///
-    /// A snapshot of another etcd cluster than the claim's is refused: agents that know the cluster
-    /// contend for its ticks elsewhere, and may have taken this one.
+    /// The renewal confirms that this agent still holds the lock. It also lets an agent that takes
+    /// over after a crash find the manifest. Other agents may take over after the returned time.
+    ///
+    /// Rejects a snapshot whose etcd cluster ID differs from the lock's. Agents that have that
+    /// cluster ID use a different lock, and may already have performed this run.
     fn may_commit<'a>(
         &'a self,
         manifest: &'a Manifest,
@@ -372,76 +408,85 @@ impl Gate for HeldClaim<'_> {
             {
                 return Err(Error::OtherCluster { cluster_id });
             }
+
             self.state.lock().await.committing = Some(id);
-            self.advance(ClaimStage::Committing { id }).await?;
-            Ok(Some(self.terms.grace / 2))
+            self.write_stage(ClaimStage::Committing { id }).await?;
+            Ok(Some(self.terms.takeover / 2))
         })
     }
 }
 
-/// Slots of the agent's own duties, which users' schedules cannot be named like.
-pub(crate) fn duty(lineage: Lineage, name: &str, tick: DateTime<Utc>) -> Slot {
+/// Returns the slot for a run of the maintenance task `name`. The schedule name starts with `_`,
+/// which user-defined schedules cannot use.
+pub(crate) fn maintenance_slot(lineage: Lineage, name: &str, tick: DateTime<Utc>) -> Slot {
     Slot { lineage, schedule: format!("_{name}"), tick }
 }
 
-// How far a claim is that this agent holds.
-
-/// How far it is.
+/// The mutable state of a held lock.
 #[derive(Default)]
 struct ClaimState {
-    /// Number of our newest claim.
+    /// The number of the newest lock record that this agent wrote.
     number: u32,
-    /// When the newest claim was known to be in the store.
-    renewed: Option<Instant>,
-    /// What the next sign of life says.
+    /// The time of the last successful write of a lock record.
+    renewed_at: Option<Instant>,
+    /// The snapshot that is being committed. Each renewal includes this ID.
     committing: Option<SnapshotId>,
-    /// Another agent has it.
+    /// Whether the lock has expired or was taken over by another agent.
     lost: bool,
 }
 
 impl ClaimState {
-    fn holding(number: u32) -> Self {
-        Self { number, renewed: Some(Instant::now()), ..Self::default() }
+    fn acquired(number: u32) -> Self {
+        Self { number, renewed_at: Some(Instant::now()), ..Self::default() }
     }
 }
 
-// Decides in which order the members' agents may take a tick: the same on every agent, from what
-// the members report.
+// Ranking of the agents. Each agent computes the same order from the members' status.
 
-/// The order, best first: members that answer and have started, without errors before those with,
-/// caught up before those behind, a follower or learner before the leader, then by id. The snapshot
-/// should come from a member whose data is whole and new, and reading it should not slow the leader
-/// down, which serves all writes. The id makes the order the same on every agent. A learner of etcd
-/// 3.4 cannot be saved from.
+/// Returns the members that can provide a snapshot, most suitable first.
+///
+/// Members are sorted by these criteria: up to date before lagging, without errors before with
+/// errors, followers and learners before the leader, and finally by ID. A snapshot should contain
+/// complete and recent data, and should not slow down the leader, which serves all writes. The ID
+/// makes the order the same on every agent.
+///
+/// Unreachable members are excluded, as are etcd 3.4 learners, which cannot serve snapshots.
 #[must_use]
-pub(crate) fn order(members: &[MemberSeen], max_lag: u64) -> Vec<MemberId> {
-    let newest = members
+pub(crate) fn rank_members(members: &[MemberSeen], max_lag: u64) -> Vec<MemberId> {
+    let newest_revision = members
         .iter()
         .filter_map(|member| Some(member.state.as_ref().ok()?.revision.0))
         .max()
         .unwrap_or(0);
-    let behind = |state: &MemberState| {
-        u64::try_from(newest.saturating_sub(state.revision.0)).unwrap_or(0) > max_lag
+    let is_lagging = |state: &MemberState| {
+        u64::try_from(newest_revision.saturating_sub(state.revision.0)).unwrap_or(0) > max_lag
     };
-    let mut able: Vec<_> = members
+
+    let mut candidates: Vec<_> = members
         .iter()
         .filter_map(|member| {
             let state = member.state.as_ref().ok()?;
-            let mute = state.learner && state.version.starts_with("3.4.");
-            let rank = (behind(state), !state.errors.is_empty(), state.leader, member.id);
-            (!mute).then_some(rank)
+            let is_unusable = state.learner && state.version.starts_with("3.4.");
+            let sort_key = (is_lagging(state), !state.errors.is_empty(), state.leader, member.id);
+            (!is_unusable).then_some(sort_key)
         })
         .collect();
-    able.sort_unstable();
-    able.into_iter().map(|(_, _, _, id)| id).collect()
+
+    candidates.sort_unstable();
+    candidates.into_iter().map(|(_, _, _, id)| id).collect()
 }
 
-/// How many others come first; after all that are able, when the own member is not.
+/// Returns the number of agents that have priority over the agent of `local_member`. If that member
+/// cannot provide a snapshot, its agent ranks last.
 #[must_use]
-pub(crate) fn rank(members: &[MemberSeen], own: Option<MemberId>, max_lag: u64) -> usize {
-    let order = order(members, max_lag);
-    let place = own.and_then(|own| order.iter().position(|id| *id == own));
-    place.unwrap_or(order.len())
+pub(crate) fn agent_rank(
+    members: &[MemberSeen],
+    local_member: Option<MemberId>,
+    max_lag: u64,
+) -> usize {
+    let order = rank_members(members, max_lag);
+    let position = local_member.and_then(|member| order.iter().position(|id| *id == member));
+    position.unwrap_or(order.len())
 }
 
 #[cfg(test)]
@@ -474,7 +519,7 @@ mod order_tests {
     }
 
     #[test]
-    fn sound_caught_up_followers_come_first() {
+    fn healthy_up_to_date_followers_rank_first() {
         let down = MemberSeen { state: Err("gone".to_owned()), ..member(1, |_| {}) };
         let members = [
             down,
@@ -485,11 +530,12 @@ mod order_tests {
             member(5, |state| state.learner = true),
             member(7, |state| (state.learner, state.version) = (true, "3.4.23".to_owned())),
         ];
-        let order: Vec<u64> = order(&members, 1000).iter().map(|id| id.0).collect();
+
+        let order: Vec<u64> = rank_members(&members, 1000).iter().map(|id| id.0).collect();
         assert_eq!(order, [5, 6, 2, 3, 4]);
-        assert_eq!(rank(&members, Some(MemberId(6)), 1000), 1);
-        assert_eq!(rank(&members, Some(MemberId(1)), 1000), 5, "own member is down");
-        assert_eq!(rank(&members, None, 1000), 5);
+        assert_eq!(agent_rank(&members, Some(MemberId(6)), 1000), 1);
+        assert_eq!(agent_rank(&members, Some(MemberId(1)), 1000), 5, "own member is down");
+        assert_eq!(agent_rank(&members, None, 1000), 5);
     }
 }
 

@@ -1,4 +1,4 @@
-//! What a running agent can be asked to do, through its admin interface or by a signal.
+//! Requests that a running agent receives through its admin API or from a signal.
 
 use std::sync::Arc;
 
@@ -10,48 +10,48 @@ use tokio::sync::oneshot;
 use crate::Error;
 use crate::maintenance::Round;
 
-/// Where an answer goes.
+/// The channel on which the agent sends the result of a [`Command`].
 pub type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
-/// One request to the agent's loop.
+/// A request to the agent's main loop.
 pub enum Command {
-    /// Takes a snapshot now, of the member beside this agent where its data agrees with the
-    /// majority's.
+    /// Takes a snapshot immediately. The local member is used if its data matches the majority's.
     Save {
-        /// Hears how far the capture is.
+        /// Receives progress updates while the snapshot is taken.
         progress: Arc<dyn Progress>,
-        /// The manifests (two where there is no majority) and warnings.
+        /// Receives the snapshot manifests and the warnings. There are two manifests if the members
+        /// have different data and neither side has a majority.
         reply: Reply<(Vec<Manifest>, Vec<String>)>,
         /// Receives the warnings with their codes, before `reply` is sent.
         notices: oneshot::Sender<Vec<Notice>>,
     },
     /// Verifies a snapshot.
     Verify {
-        /// Which.
+        /// The ID of the snapshot to verify.
         id: SnapshotId,
-        /// How deep.
+        /// The verification level.
         level: Level,
-        /// Findings as sentences; none when it is sound.
+        /// Receives a description of each problem. The list is empty if the snapshot is intact.
         reply: Reply<Vec<String>>,
     },
-    /// Pauses schedules: one, or all.
+    /// Pauses or resumes one schedule or all schedules.
     Pause {
-        /// Name of the schedule; `None` for all.
+        /// The name of the schedule, or `None` for all schedules.
         schedule: Option<String>,
-        /// `true` pauses, `false` resumes.
+        /// `true` to pause, or `false` to resume.
         pause: bool,
-        /// Whether that is for all agents of the cluster.
+        /// Whether the change applies to all agents of the cluster rather than only this agent.
         all: bool,
-        /// Names that changed.
+        /// Receives the names of the schedules whose state changed.
         reply: Reply<Vec<String>>,
     },
-    /// Begins a round of defragmentation now; answers when it is over.
+    /// Starts a defragmentation round immediately, and replies when the round has finished.
     Defragment {
-        /// Also members that are below the configured bounds.
+        /// Whether to also defragment members that are below the configured thresholds.
         force: bool,
-        /// What came of it.
+        /// Receives the result of the round.
         reply: Reply<Round>,
     },
-    /// Reads the configuration again.
+    /// Reloads the configuration.
     Reload,
 }

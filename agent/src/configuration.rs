@@ -1,4 +1,4 @@
-//! Checks a configuration for an agent: the settings of all operations, and schedules.
+//! Validates an agent's configuration: the schedules, and the settings shared by all operations.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,11 @@ use etcdr_schemas::config::{Config, Problem};
 use crate::schedule;
 use etcdr_operations::settings::Settings;
 
-/// Checks what can be checked without asking anybody. `variables` are the object store's.
+/// Validates `config` without contacting etcd or the storage backend. `variables` holds the
+/// environment variables for the storage backend.
 ///
 /// # Errors
-/// Every value that cannot be used, with the path of its key.
+/// Returns every invalid value, each with the path of its configuration key.
 pub fn check(
     config: Config,
     variables: BTreeMap<String, String>,
@@ -19,8 +20,8 @@ pub fn check(
     match Settings::new(config, variables) {
         Ok(settings) if problems.is_empty() => Ok(settings),
         Ok(_) => Err(problems),
-        Err(more) => {
-            problems.extend(more);
+        Err(settings_problems) => {
+            problems.extend(settings_problems);
             Err(problems)
         }
     }
@@ -31,13 +32,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_that_cannot_be_used_is_named() {
+    fn check_reports_every_invalid_value() {
         let mut config = Config::default();
         config.repository.url = "ftp://x".to_owned();
         config.etcd.endpoint = "carrier pigeon".to_owned();
         if let Some(schedule) = config.schedules.first_mut() {
             schedule.cron = "61 * * * *".to_owned();
         }
+
         let problems = check(config, BTreeMap::new()).err().unwrap();
         let paths: Vec<_> = problems.iter().map(|problem| problem.path.as_str()).collect();
         assert_eq!(paths, ["schedules[0].cron", "repository.url", "etcd.endpoint"]);

@@ -1,4 +1,4 @@
-//! Why an agent does not do, or gives up, what it would do.
+//! The agent's error type.
 
 use std::time::Duration;
 
@@ -7,84 +7,85 @@ use etcdr_operations::Work;
 use etcdr_repository::StoreFault;
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, ExitCode, Message, Subcommand, message};
 
-/// Why an agent does not do, or gives up, what it would do.
+/// An error that prevents or aborts one of the agent's tasks.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The operation failed.
+    /// An operation, such as a save or a verification, failed.
     #[error(transparent)]
     Operation(#[from] etcdr_operations::Error),
-    /// The admin interface cannot be served.
+    /// The admin API cannot be served.
     #[error(transparent)]
     Admin(#[from] crate::admin::Error),
-    /// Another agent holds the tick that was worked on.
+    /// The agent lost the lock for a run that it was performing.
     #[error(
         "lost the lock for the {tick} run of schedule {schedule}: either another agent took over \
          the run, or the lock was not renewed in time"
     )]
     ClaimLost {
-        /// The schedule.
+        /// The name of the schedule.
         schedule: String,
-        /// The time that it named.
+        /// The scheduled time of the run.
         tick: DateTime<Utc>,
-        /// Whether the store is the cause, which did not answer.
+        /// Whether the lock expired because the storage backend did not respond.
         unanswered: bool,
     },
-    /// The tick was claimed before it was known which etcd cluster it is of.
+    /// The lock was not acquired for the etcd cluster that the member belongs to, typically because
+    /// the cluster ID was still unknown.
     #[error(
         "the agent acquired the lock for this scheduled run before it had determined the etcd \
          cluster ID ({cluster_id})"
     )]
     OtherCluster {
-        /// The cluster.
+        /// The ID of the member's etcd cluster.
         cluster_id: ClusterId,
     },
-    /// The store did not say in time whether the tick is still held.
+    /// The storage backend did not confirm in time that the agent still holds the lock.
     #[error(
         "cannot confirm that this agent still holds the lock: the storage backend did not \
          respond within {limit:?}"
     )]
     ClaimUnsure {
-        /// How long it was waited for.
+        /// The timeout that expired.
         limit: Duration,
     },
-    /// The store did not say in time what is paused for all agents.
+    /// Reading the cluster-wide pause state timed out.
     #[error(
         "cannot check whether schedules are paused cluster-wide: the storage backend did not \
          respond within {limit:?}"
     )]
     PauseUnsure {
-        /// How long it was waited for.
+        /// The timeout that expired.
         limit: Duration,
     },
-    /// No member has said which etcd cluster it is of.
+    /// The etcd cluster ID is unknown because no member has responded.
     #[error("cannot determine the etcd cluster ID: no member has responded")]
     ClusterUnknown,
-    /// The pause for all agents changed again and again while this agent changed it.
+    /// The cluster-wide pause state could not be updated because other agents kept changing it.
     #[error(
         "cannot pause or resume schedules cluster-wide: other agents are changing the pause state \
          at the same time"
     )]
     PauseContended,
-    /// No drill was made before the next one was due.
+    /// A drill did not finish before the next drill was due.
     #[error(
         "skipped the drill: the agent was busy with snapshots or defragmentation until the next \
          drill was due"
     )]
     NoTimeToDrill,
-    /// A drill ended without a verdict on the backup.
+    /// A drill exited without a verdict on the backup.
     #[error("cannot complete the drill, so the backup was not tested: {reason}")]
     DrillEnded {
-        /// What it said.
+        /// The reason why the drill did not complete.
         reason: String,
     },
-    /// The agent is going, and what was under way was given up.
+    /// The operation was aborted because the agent is shutting down.
     #[error("the agent is stopping")]
     Stopping,
 }
 
 impl Error {
-    /// The store's fault, where the store is the cause.
+    /// Returns the kind of storage failure, or `None` if the storage backend is not the cause.
     pub(crate) const fn store_fault(&self) -> Option<StoreFault> {
         match self {
             Self::Operation(etcdr_operations::Error::Repository(error)) => error.store_fault(),
@@ -96,13 +97,14 @@ impl Error {
         }
     }
 
-    /// Whether there is no repository where it was.
+    /// Returns `true` if the repository or its bucket does not exist.
     pub(crate) fn is_repository_missing(&self) -> bool {
         self.store_fault() == Some(StoreFault::NoBucket)
             || self.exit_code() == ExitCode::RepositoryMissing
     }
 
-    /// Returns what to do next, in terms of the configuration: the agent has no `--repository`.
+    /// Returns advice that refers to the configuration, because the agent has no `--repository`
+    /// flag.
     pub(crate) fn agent_advice(&self) -> Message {
         use etcdr_operations::Error::Repository;
         match self {
@@ -118,7 +120,7 @@ impl Error {
         }
     }
 
-    /// Whether the store takes no objects.
+    /// Returns `true` if the storage backend rejected a write.
     pub(crate) fn is_refused_write(&self) -> bool {
         use etcdr_operations::Error::Repository;
         matches!(self, Self::Operation(Repository(error)) if error.is_refused_write())

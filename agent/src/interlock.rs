@@ -1,18 +1,17 @@
-//! Keeps captures and rounds of defragmentation apart, across all agents of a cluster, by their
-//! claims in the store.
+//! Uses the agents' locks to keep snapshots and defragmentation from overlapping in a cluster.
 //!
-//! Both sides write their own claim first and read the other's afterwards: of two that begin at
-//! once, at least one sees the other. A capture wins. A round that sees one gives up; a capture
-//! that sees a round waits until it is over. A round that has read and seen none needs no second
-//! check, since whoever captures later waits for it. Claims of holders that are dead ([`Liveness`])
-//! hold nobody up.
+//! Each side writes its own lock first and then reads the other side's locks. If both start at the
+//! same time, at least one therefore sees the other. Snapshots have priority: a defragmentation
+//! round that sees a snapshot releases its lock, whereas a snapshot that sees a round waits for the
+//! round to end. A round needs to check only once, because any later snapshot waits for it. Locks
+//! of dead agents are ignored (see [`LivenessTracker`]).
 //!
-//! A drill gives way to both sides, and to a drill for an earlier tick. It looks for them as long
-//! as it runs, and nobody waits for it.
+//! A drill yields to snapshots, to defragmentation, and to drills with an earlier scheduled time.
+//! It keeps checking for them while it runs, and no other task waits for a drill.
 //!
-//! Another etcd cluster that is saved under the same name has claims of its own and concerns nobody
-//! here. Claims that name no cluster are of agents that do not know it yet, or of version 0.1: they
-//! count for every one.
+//! Locks of another etcd cluster with the same cluster name are ignored. A lock without a cluster
+//! ID applies to every cluster. Such locks are written by etcdr 0.1, and by agents that have not
+//! yet determined their cluster ID.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -25,223 +24,255 @@ use etcdr_schemas::claim::ClaimRecord;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;
-use crate::claims::{HeldClaim, poll};
+use crate::claims::{HeldClaim, poll_interval};
 use crate::maintenance::Refusal;
 
-/// Name of the slots of rounds.
-pub(crate) const ROUNDS: &str = "_defragment";
-/// Name of the slots of captures that no schedule asked for.
-pub(crate) const ON_DEMAND: &str = "_demand";
-/// What the names of the slots of copies begin with; the id of the repository follows.
-pub(crate) const COPIES: &str = "_copy-";
-/// Name of the slots of drills.
-pub(crate) const DRILLS: &str = "_drill";
-/// Stage that is shown while a capture waits.
-pub(crate) const WAITING: &str = "waiting for defragmentation";
+/// The schedule name used in defragmentation locks.
+pub(crate) const DEFRAGMENT_SCHEDULE: &str = "_defragment";
+/// The schedule name used in the locks of unscheduled snapshots.
+pub(crate) const ON_DEMAND_SCHEDULE: &str = "_demand";
+/// The prefix of the schedule name used in replication locks. The repository ID follows it.
+pub(crate) const COPY_SCHEDULE_PREFIX: &str = "_copy-";
+/// The schedule name used in drill locks.
+pub(crate) const DRILL_SCHEDULE: &str = "_drill";
+/// The progress stage that is shown while a snapshot waits for defragmentation.
+pub(crate) const WAITING_STAGE: &str = "waiting for defragmentation";
 
-/// Newest ticks of a schedule that a round reads: when a capture takes long, other agents take
-/// the ticks after it.
-const CAPTURE_TICKS: usize = 32;
-/// Newest ticks of rounds that a capture reads. Rounds refuse each other, so that one at most is
-/// under way.
-const ROUND_TICKS: usize = 8;
+/// The number of recent runs of each snapshot schedule to check for open locks. The newest run is
+/// not enough, because other agents perform later runs while a slow snapshot is in progress.
+const MAX_CAPTURE_TICKS: usize = 32;
+/// The number of recent defragmentation or drill runs to check for open locks. Defragmentation
+/// rounds exclude each other, so at most one is in progress.
+const MAX_MAINTENANCE_TICKS: usize = 8;
 
-/// Why the round of this slot may not begin; `None` when it may. Is asked before the round is
-/// claimed, so that nobody waits for it while it is found out whether a holder is alive, which
-/// takes up to the grace.
-pub(crate) async fn obstacle(
+/// Returns the reason why the defragmentation round for `slot` cannot start, or `None` if it can.
+///
+/// Finding out whether a lock holder is alive takes up to one takeover period. Call this before
+/// acquiring the round's lock, so that snapshots are not blocked during that time.
+pub(crate) async fn find_defragmentation_blocker(
     repository: &Repository,
-    round: &Slot,
-    liveness: &mut Liveness,
-    grace: Duration,
+    slot: &Slot,
+    liveness: &mut LivenessTracker,
+    takeover: Duration,
 ) -> Result<Option<Refusal>, Error> {
     loop {
-        let open = others(repository, round).await?;
+        let open_claims = conflicting_claims(repository, slot).await?;
         let now = Instant::now();
-        liveness.note(&open, now);
-        let lives: Vec<_> = open.iter().map(|(slot, _)| liveness.life(slot, now, grace)).collect();
-        if let Some(at) = lives.iter().position(|life| *life == Life::Alive) {
-            return Ok(open.get(at).map(refusal));
+        liveness.observe(&open_claims, now);
+
+        let statuses: Vec<_> = open_claims
+            .iter()
+            .map(|(slot, _)| liveness.holder_status(slot, now, takeover))
+            .collect();
+        if let Some(index) = statuses.iter().position(|status| *status == HolderStatus::Alive) {
+            return Ok(open_claims.get(index).map(refusal_for));
         }
-        if lives.iter().all(|life| *life == Life::Dead) {
+        if statuses.iter().all(|status| *status == HolderStatus::Dead) {
             return Ok(None);
         }
-        sleep(poll(grace)).await;
+        sleep(poll_interval(takeover)).await;
     }
 }
 
-/// The only check of a round whose claim is written. Whatever is not known to be dead makes it give
-/// the claim up.
-pub(crate) async fn admit(
+/// Checks for conflicts after a defragmentation round has acquired its lock. If another holder may
+/// be alive, releases the lock and returns the reason. This is the round's final check.
+pub(crate) async fn admit_defragmentation(
     repository: &Repository,
     held: &HeldClaim<'_>,
-    liveness: &mut Liveness,
+    liveness: &mut LivenessTracker,
 ) -> Result<Option<Refusal>, Error> {
-    let open = match others(repository, held.slot()).await {
-        Ok(open) => open,
+    let open_claims = match conflicting_claims(repository, held.slot()).await {
+        Ok(open_claims) => open_claims,
         Err(error) => {
-            held.give_up(&error).await?;
+            held.release(&error).await?;
             return Err(error);
         }
     };
-    let refusal = liveness.first_standing(&open, Instant::now(), held.terms().grace).map(refusal);
+
+    let blocker =
+        liveness.first_possibly_alive(&open_claims, Instant::now(), held.terms().takeover);
+    let refusal = blocker.map(refusal_for);
     if let Some(refusal) = &refusal {
-        held.give_up(refusal).await?;
+        held.release(refusal).await?;
     }
     Ok(refusal)
 }
 
-/// Waits until no round is under way, for a capture whose claim is written. `waits` hears once
-/// whose round it is. Rounds that were found dead are remembered in `liveness`, or every capture
-/// would wait for them.
-pub(crate) async fn rounds_over(
+/// Waits until no defragmentation round is running. The caller must already hold a snapshot lock.
+///
+/// If there is a wait, calls `on_wait` once with the round's lock record. `liveness` remembers
+/// stale locks across calls, so that not every snapshot has to wait for them.
+pub(crate) async fn wait_for_defragmentation(
     repository: &Repository,
     lineage: &Lineage,
-    liveness: &Mutex<Liveness>,
-    grace: Duration,
-    mut waits: impl FnMut(&ClaimRecord) + Send,
+    liveness: &Mutex<LivenessTracker>,
+    takeover: Duration,
+    mut on_wait: impl FnMut(&ClaimRecord) + Send,
 ) -> Result<(), Error> {
-    let mut announced = false;
+    let mut is_wait_reported = false;
     loop {
-        let mut open = repository.open_claims(lineage, ROUNDS, ROUND_TICKS).await?;
+        let mut open_claims =
+            repository.open_claims(lineage, DEFRAGMENT_SCHEDULE, MAX_MAINTENANCE_TICKS).await?;
         if lineage.cluster_id.is_some() {
-            let unnamed = Lineage { cluster_id: None, ..lineage.clone() };
-            open.extend(repository.open_claims(&unnamed, ROUNDS, ROUND_TICKS).await?);
+            let without_cluster_id = Lineage { cluster_id: None, ..lineage.clone() };
+            open_claims.extend(
+                repository
+                    .open_claims(&without_cluster_id, DEFRAGMENT_SCHEDULE, MAX_MAINTENANCE_TICKS)
+                    .await?,
+            );
         }
-        let standing = {
+
+        let blocker = {
             let mut liveness = liveness.lock().unwrap_or_else(PoisonError::into_inner);
-            liveness.first_standing(&open, Instant::now(), grace)
+            liveness.first_possibly_alive(&open_claims, Instant::now(), takeover)
         };
-        let Some((_, claim)) = standing else { return Ok(()) };
-        if !announced {
-            waits(&claim.record);
-            announced = true;
+        let Some((_, claim)) = blocker else { return Ok(()) };
+
+        if !is_wait_reported {
+            on_wait(&claim.record);
+            is_wait_reported = true;
         }
-        sleep(poll(grace)).await;
+        sleep(poll_interval(takeover)).await;
     }
 }
 
-/// What comes before a drill, in words: a capture, a round, or a drill for an earlier tick, whose
-/// holder is not known to be dead. Each call takes note of who is alive.
-pub(crate) async fn before_drill(
+/// Describes a task that the drill must yield to: a snapshot, a defragmentation round or an earlier
+/// drill whose lock holder may be alive. Each call updates `liveness`.
+pub(crate) async fn find_drill_blocker(
     repository: &Repository,
-    drill: &Slot,
-    liveness: &mut Liveness,
-    grace: Duration,
+    drill_slot: &Slot,
+    liveness: &mut LivenessTracker,
+    takeover: Duration,
 ) -> Result<Option<String>, Error> {
-    let mut open = others(repository, drill).await?;
-    let drills = repository.open_claims(&drill.lineage, DRILLS, ROUND_TICKS).await?;
-    open.extend(drills.into_iter().filter(|(slot, _)| slot.tick < drill.tick));
-    let first = liveness.first_standing(&open, Instant::now(), grace);
-    Ok(first.map(|(slot, claim)| {
-        let what = match slot.schedule.as_str() {
-            ROUNDS => "defragmentation",
-            DRILLS => "an earlier drill",
+    let mut open_claims = conflicting_claims(repository, drill_slot).await?;
+    let drills =
+        repository.open_claims(&drill_slot.lineage, DRILL_SCHEDULE, MAX_MAINTENANCE_TICKS).await?;
+    open_claims.extend(drills.into_iter().filter(|(slot, _)| slot.tick < drill_slot.tick));
+
+    let blocker = liveness.first_possibly_alive(&open_claims, Instant::now(), takeover);
+    Ok(blocker.map(|(slot, claim)| {
+        let activity = match slot.schedule.as_str() {
+            DEFRAGMENT_SCHEDULE => "defragmentation",
+            DRILL_SCHEDULE => "an earlier drill",
             _ => "a snapshot",
         };
-        format!("{what} by agent {}", claim.record.agent)
+        format!("{activity} by agent {}", claim.record.agent)
     }))
 }
 
-/// Open claims of captures, and of rounds but this one.
-async fn others(repository: &Repository, round: &Slot) -> Result<Vec<(Slot, Claim)>, Error> {
-    let mut open = Vec::new();
-    for (lineage, schedule) in repository.claimed_schedules(&round.lineage).await? {
-        if let Some(ticks) = ticks_of(&schedule) {
-            open.extend(repository.open_claims(&lineage, &schedule, ticks).await?);
+/// Returns the open locks of all snapshots and defragmentation rounds, excluding `own_slot`.
+async fn conflicting_claims(
+    repository: &Repository,
+    own_slot: &Slot,
+) -> Result<Vec<(Slot, Claim)>, Error> {
+    let mut open_claims = Vec::new();
+    for (lineage, schedule) in repository.claimed_schedules(&own_slot.lineage).await? {
+        if let Some(max_ticks) = max_ticks_to_check(&schedule) {
+            open_claims.extend(repository.open_claims(&lineage, &schedule, max_ticks).await?);
         }
     }
-    open.retain(|(slot, _)| slot != round);
-    Ok(open)
+    open_claims.retain(|(slot, _)| slot != own_slot);
+    Ok(open_claims)
 }
 
-/// How many of the newest ticks of a schedule count; `None` for the other duties of agents.
-fn ticks_of(schedule: &str) -> Option<usize> {
+/// Returns the number of recent runs of `schedule` to check for open locks, or `None` for internal
+/// tasks that never conflict.
+fn max_ticks_to_check(schedule: &str) -> Option<usize> {
     match schedule {
-        ROUNDS => Some(ROUND_TICKS),
-        ON_DEMAND => Some(CAPTURE_TICKS),
-        duty if duty.starts_with('_') => None,
-        _ => Some(CAPTURE_TICKS),
+        DEFRAGMENT_SCHEDULE => Some(MAX_MAINTENANCE_TICKS),
+        ON_DEMAND_SCHEDULE => Some(MAX_CAPTURE_TICKS),
+        internal if internal.starts_with('_') => None,
+        _ => Some(MAX_CAPTURE_TICKS),
     }
 }
 
-fn refusal((slot, claim): &(Slot, Claim)) -> Refusal {
+/// Returns the reason to report when an open lock blocks a defragmentation round.
+fn refusal_for((slot, claim): &(Slot, Claim)) -> Refusal {
     let agent = claim.record.agent.clone();
     match slot.schedule.as_str() {
-        ROUNDS => Refusal::NotMine,
-        ON_DEMAND => Refusal::CapturingBy(agent, None),
+        DEFRAGMENT_SCHEDULE => Refusal::NotMine,
+        ON_DEMAND_SCHEDULE => Refusal::CapturingBy(agent, None),
         schedule => Refusal::CapturingBy(agent, Some(schedule.to_owned())),
     }
 }
 
-// Decides whether holders of claims are alive, by the observer's own clock, which never jumps.
-// Pure.
+// Liveness of lock holders. This part does no I/O, and uses only the local monotonic clock.
 
-/// Open claims, and since when each was seen as it is.
+/// Tracks when each open lock last changed, to determine whether its holder is alive.
 #[derive(Debug, Default)]
-pub(crate) struct Liveness {
-    seen: BTreeMap<SlotKey, Sighting>,
+pub(crate) struct LivenessTracker {
+    observations: BTreeMap<SlotKey, ClaimObservation>,
 }
 
 type SlotKey = (Option<ClusterId>, String, DateTime<Utc>);
 
-fn key(slot: &Slot) -> SlotKey {
+fn slot_key(slot: &Slot) -> SlotKey {
     (slot.lineage.cluster_id, slot.schedule.clone(), slot.tick)
 }
 
+/// The newest record number of an open lock, and the time at which that number was first seen.
 #[derive(Debug, Clone, Copy)]
-struct Sighting {
+struct ClaimObservation {
     number: u32,
     since: Instant,
-    /// Whether its number was seen to rise.
-    renewed: bool,
+    /// Whether the record number has changed since the lock was first seen.
+    was_renewed: bool,
 }
 
-/// Whether the holder of a claim is alive.
+/// The liveness of the agent that holds a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Life {
-    /// It was seen to renew its claim, less than a grace ago.
+pub(crate) enum HolderStatus {
+    /// The holder renewed the lock less than one takeover period ago.
     Alive,
-    /// It has not renewed its claim for a grace.
+    /// The holder has not renewed the lock for a full takeover period.
     Dead,
-    /// It has not been observed for a grace yet.
+    /// No renewal has been seen, but the lock has been observed for less than a takeover period.
     Unknown,
 }
 
-impl Liveness {
-    /// Takes note of what is open now. What is not open any more is forgotten.
-    pub(crate) fn note(&mut self, open: &[(Slot, Claim)], now: Instant) {
-        let noted = open.iter().map(|(slot, claim)| {
-            let key = key(slot);
+impl LivenessTracker {
+    /// Records the locks that are currently open, and forgets all others.
+    pub(crate) fn observe(&mut self, open_claims: &[(Slot, Claim)], now: Instant) {
+        let observations = open_claims.iter().map(|(slot, claim)| {
+            let key = slot_key(slot);
             let number = claim.number;
-            let sighting = match self.seen.get(&key) {
-                Some(before) if before.number == number => *before,
-                // Only a number that rises proves life: a claim that is seen for the first time may
-                // be of an agent that died long ago.
-                before => Sighting { number, since: now, renewed: before.is_some() },
+            let observation = match self.observations.get(&key) {
+                Some(previous) if previous.number == number => *previous,
+                // Only a renewal shows that the holder is alive. A lock that is seen for the first
+                // time may belong to an agent that died long ago.
+                previous => {
+                    ClaimObservation { number, since: now, was_renewed: previous.is_some() }
+                }
             };
-            (key, sighting)
+            (key, observation)
         });
-        self.seen = noted.collect();
+        self.observations = observations.collect();
     }
 
-    /// Takes note, and gives the first whose holder is not known to be dead.
-    pub(crate) fn first_standing<'a>(
+    /// Records `open_claims`, and returns the first lock whose holder is not known to be dead.
+    pub(crate) fn first_possibly_alive<'a>(
         &mut self,
-        open: &'a [(Slot, Claim)],
+        open_claims: &'a [(Slot, Claim)],
         now: Instant,
-        grace: Duration,
+        takeover: Duration,
     ) -> Option<&'a (Slot, Claim)> {
-        self.note(open, now);
-        open.iter().find(|(slot, _)| self.life(slot, now, grace) != Life::Dead)
+        self.observe(open_claims, now);
+        open_claims
+            .iter()
+            .find(|(slot, _)| self.holder_status(slot, now, takeover) != HolderStatus::Dead)
     }
 
-    /// Whether the holder of a slot that was noted is alive.
-    pub(crate) fn life(&self, slot: &Slot, now: Instant, grace: Duration) -> Life {
-        match self.seen.get(&key(slot)) {
-            Some(seen) if now.duration_since(seen.since) >= grace => Life::Dead,
-            Some(seen) if seen.renewed => Life::Alive,
-            _ => Life::Unknown,
+    /// Returns the liveness of the holder of `slot`, based on the observations so far.
+    pub(crate) fn holder_status(
+        &self,
+        slot: &Slot,
+        now: Instant,
+        takeover: Duration,
+    ) -> HolderStatus {
+        match self.observations.get(&slot_key(slot)) {
+            Some(observed) if now.duration_since(observed.since) >= takeover => HolderStatus::Dead,
+            Some(observed) if observed.was_renewed => HolderStatus::Alive,
+            _ => HolderStatus::Unknown,
         }
     }
 }

@@ -1,42 +1,46 @@
-//! The agent: one process beside each etcd member, for years.
+//! The etcdr agent: a long-running daemon that runs next to each etcd member.
 //!
-//! It follows schedules, contends with the agents beside the other members for each tick, and
-//! carries the operations out ([`etcdr_operations`]). It also watches members and store, maintains
-//! the members' database files, and shows how all of them are. Nothing is written into etcd: the
-//! agents agree through claims, which are small objects in the repository that the store creates
-//! only where there is none.
+//! The agent runs operations ([`etcdr_operations`]) on a schedule. It also monitors the members and
+//! the storage backend, maintains the members' database files, and reports the state of each. The
+//! agents store no data in etcd. They decide which agent performs a scheduled run (a *tick* in the
+//! code) through locks (*claims*), which are small objects in the repository that are created with
+//! a conditional write.
 //!
 //! Modules in reading order:
 //!
-//! - [`schedule`] computes when a schedule fires; [`candidates`] the order in which agents may take
-//!   a tick. Both are pure, so that all agents come to the same result.
-//! - `claims` takes a tick, renews the claim, takes it over from an agent that died, and is the
-//!   gate that a capture asks before it commits. `interlock` keeps captures and rounds of
-//!   defragmentation apart, across all agents; `pauses` lets schedules rest for all of them.
-//! - [`run`] is the loop: a task for each schedule and each duty, the monitor, and requests
-//!   ([`command`]). [`maintenance`] decides and does what etcd itself needs.
-//! - [`event`] lists everything that can happen. [`log`], [`metrics`] and [`status`] are made of
-//!   events and of nothing else; [`pages`] shows them over HTTP, and [`admin`] answers requests.
-//! - `serve` wires all of this for the program around it ([`serve()`]).
-//! - [`night_watch`] is the agent without etcd: it shows all clusters, and drills files.
+//! - [`schedule`] computes when a schedule fires, and `claims` ranks the agents for each run. Both
+//!   computations are pure, so that all agents reach the same result.
+//! - `claims` also acquires and renews the lock for a run, takes over the lock of a dead agent, and
+//!   confirms the lock before a snapshot is committed. `interlock` keeps snapshots and
+//!   defragmentation from overlapping across all agents, and `run::pauses` pauses schedules
+//!   cluster-wide.
+//! - [`run`] is the main loop. It runs the schedules, the maintenance tasks, the monitors and the
+//!   requests ([`command`]). [`maintenance`] compacts and defragments etcd.
+//! - [`event`] defines all events. [`log`], [`metrics`] and [`status`] are derived only from
+//!   events. [`pages`] serves them over HTTP, and [`admin`] implements the admin API.
+//! - [`serve()`] assembles these parts for the calling binary.
+//! - [`night_watch`] is monitor-only mode, which runs without etcd. It reports on all clusters and
+//!   drills external snapshots.
 //!
-//! What always holds:
+//! Invariants:
 //!
-//! - **One snapshot a tick.** The store decides who has a claim; a claim is asked for again right
-//!   before the manifest is written, and the write must end before another agent may take over.
-//! - **Nobody trusts another's clock.** Whether a holder is alive is decided by the observer's own
-//!   monotonic clock: a claim that was not renewed for the grace is dead.
-//! - **A capture goes before a round of defragmentation**, and no member is defragmented while it
-//!   streams a snapshot or another member is not well.
-//! - **Ticks that were missed are caught up once**, however many there were.
-//! - **The loop never waits for an observer**, and what is remembered has a bound: an agent that
-//!   runs for years needs no more memory than one that runs for a day.
-//! - A configuration that cannot be used changes nothing: the old one stays in use.
+//! - **Each scheduled run takes one snapshot.** The storage backend determines which agent holds
+//!   the lock. The lock is confirmed just before the manifest is written, and the write must finish
+//!   before another agent may take over.
+//! - **No agent relies on another agent's clock.** Each agent uses its own monotonic clock to
+//!   decide whether a lock holder is alive. A lock that has not been renewed for the takeover
+//!   period (`agent.takeover`) is stale.
+//! - **Snapshots take priority over defragmentation.** No member is defragmented while it streams a
+//!   snapshot or while another member is unhealthy.
+//! - **One run catches up on any number of missed runs.**
+//! - **The main loop never waits for an observer**, and all state is bounded. An agent that runs
+//!   for years needs no more memory than an agent that runs for a day.
+//! - **An invalid configuration has no effect.** The previous configuration stays in use.
 //!
-//! To begin, follow one tick: `crate::run::capturing`, `run::capturing`, `claims`, and from there
+//! To learn the code, follow one scheduled run through `run::capturing`, `claims` and
 //! [`etcdr_operations::capture`].
 //!
-//! All agents of a cluster name the same ticks, whatever their own clocks say:
+//! All agents of a cluster identify a run by its scheduled time, even if their clocks differ:
 //!
 //! ```
 //! use etcdr_agent::schedule::Schedule;

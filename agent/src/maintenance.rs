@@ -1,4 +1,4 @@
-//! Runs the maintenance of [`etcdr_operations::maintenance`] and reports it as events of the agent.
+//! Runs the operations in [`etcdr_operations::maintenance`] and reports their results as events.
 
 use etcdr_node::Client;
 use etcdr_operations::maintenance::{self, RoundEvent};
@@ -10,14 +10,14 @@ pub use etcdr_operations::maintenance::{
     MAX_LAG, Members, Probe, Refusal, Round, Situation, plan, quorum_of,
 };
 
-/// Runs [`maintenance::defragment`] and emits each of its steps.
+/// Runs [`maintenance::defragment`] and emits an event for each step.
 pub async fn defragment(
     members: &Members,
     config: &DefragmentConfig,
     situation: &(dyn Fn() -> Situation + Sync),
     emit: &mut (dyn FnMut(Event) + Send),
 ) -> Round {
-    let mut forward = |step| {
+    let mut emit_step = |step| {
         emit(match step {
             RoundEvent::Defragmented { member, result, took } => {
                 Event::Defragmented { member, result, took }
@@ -25,16 +25,18 @@ pub async fn defragment(
             RoundEvent::Skipped { reason } => Event::DefragmentSkipped { reason },
         });
     };
-    maintenance::defragment(members, config, situation, &mut forward).await
+
+    maintenance::defragment(members, config, situation, &mut emit_step).await
 }
 
-/// Compacts all but the last revisions. `None` when there is nothing to compact.
+/// Compacts all but the most recent revisions. Returns `None` if there is nothing to compact.
 pub async fn compact(client: &Client, config: &CompactConfig) -> Option<Event> {
     let result = maintenance::compact(client, config).await.transpose()?;
     Some(Event::Compacted { result: result.map_err(|error| error.to_string()) })
 }
 
-/// Returns the forecast for the quota as an event; `None` without a quota.
+/// Returns an event that forecasts when the database will reach `quota`, or `None` if the quota or
+/// the database size is unknown.
 #[must_use]
 pub fn quota(forecast: &plan::Forecast, quota: Option<u64>) -> Option<Event> {
     let quota = quota?;

@@ -1,8 +1,11 @@
-//! An agent without etcd (`etcd: none`): it saves nothing, and writes into no repository. It lists
-//! all clusters periodically, shows how they are, and drills the newest of other programs' files.
+//! Monitor-only mode: an agent that runs without etcd (`etcd: none`).
 //!
-//! Two loops share the last survey, so that a long drill does not make the page old. What is due is
-//! decided from the reports of earlier drills: a restart neither repeats nor skips one.
+//! The agent takes no backups and writes to no repository. It periodically surveys all clusters,
+//! reports their backup health, and drills the newest external snapshots.
+//!
+//! Surveys and drills run in separate loops that share the latest survey, so that a long drill does
+//! not make the status page stale. The reports of earlier drills determine which drills are due, so
+//! a restart neither repeats nor skips a drill.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,72 +23,89 @@ use tokio::time::{sleep, timeout};
 
 use crate::Error;
 use crate::pages::{self, ClusterPages};
-use crate::run::drilling::{TEAR_DOWN, judge};
+use crate::run::drilling::{TEARDOWN_TIMEOUT, check_drill_exit};
 use crate::schedule::Schedule;
 use crate::serve::{Notice, Outside, listen};
 
-/// When files are drilled where `drills.cron` says nothing.
-const NIGHTLY: &str = "15 5 * * *";
-/// Time after which a drill that came to no verdict is tried again.
-const RETRY: TimeDelta = TimeDelta::hours(1);
+/// The drill schedule that applies if `drills.cron` is not set.
+const DEFAULT_DRILL_CRON: &str = "15 5 * * *";
+/// The delay before a drill that produced no verdict is retried.
+const DRILL_RETRY_DELAY: TimeDelta = TimeDelta::hours(1);
 
-/// The last survey, and the settings that it was made with.
-struct LastSeen {
+/// The latest survey of all repositories, and the settings that it used.
+struct LatestSurvey {
     settings: Settings,
     surveys: Vec<Survey>,
 }
 
-struct NightWatch {
+/// The state that the survey loop, the drill loop and the status page share.
+struct BackupMonitor {
     outside: Outside,
-    seen: watch::Sender<Option<Arc<LastSeen>>>,
-    /// Asks for a survey before its time.
-    look_again: Notify,
+    latest_survey: watch::Sender<Option<Arc<LatestSurvey>>>,
+    /// Triggers a survey before the next one is due.
+    survey_requested: Notify,
 }
 
-/// Runs an agent without etcd until `stop` is raised.
+/// Runs the agent in monitor-only mode until `stop` is raised.
 ///
 /// # Errors
-/// What makes it useless from the start: an address that cannot be listened on, or no folder for
-/// the reports of its drills.
+/// Fails at startup if the HTTP address cannot be bound, or if there is no directory for the drill
+/// reports.
 pub async fn serve(settings: Settings, outside: Outside, stop: &StopFlag) -> Result<(), Error> {
-    for one in clusters::repositories(&settings) {
-        if one.config.repository.has_files() {
-            one.open_reports().await?;
+    for repository_settings in clusters::repositories(&settings) {
+        if repository_settings.config.repository.has_files() {
+            repository_settings.open_reports().await?;
         }
     }
-    let agent = settings.config.agent.clone();
-    let listener = if agent.http.is_empty() { None } else { Some(listen(&agent.http).await?) };
-    let _winds_up = stop.wind_up(TEAR_DOWN + Duration::from_secs(2));
-    let watch = NightWatch { outside, seen: watch::Sender::default(), look_again: Notify::new() };
+
+    let agent_config = settings.config.agent.clone();
+    let listener =
+        if agent_config.http.is_empty() { None } else { Some(listen(&agent_config.http).await?) };
+    let _shutdown_receiver = stop.wind_up(TEARDOWN_TIMEOUT + Duration::from_secs(2));
+
+    let monitor = BackupMonitor {
+        outside,
+        latest_survey: watch::Sender::default(),
+        survey_requested: Notify::new(),
+    };
     let serving = async {
         if let Some(listener) = listener {
-            pages::serve_clusters(listener, watch.pages(), &agent.http_hosts, stop.raised()).await;
+            pages::serve_clusters(
+                listener,
+                monitor.pages(),
+                &agent_config.http_hosts,
+                stop.raised(),
+            )
+            .await;
         }
     };
-    (watch.outside.notify)(Notice::Ready);
+
+    (monitor.outside.notify)(Notice::Ready);
     tokio::select! {
-        () = watch.keep_looking(settings, stop) => {}
-        () = watch.keep_awake() => {}
-        _ = async { tokio::join!(serving, watch.keep_drilling(stop)) } => {}
+        () = monitor.run_survey_loop(settings, stop) => {}
+        () = monitor.feed_watchdog() => {}
+        _ = async { tokio::join!(serving, monitor.run_drill_loop(stop)) } => {}
     }
-    (watch.outside.notify)(Notice::Stopping);
+    (monitor.outside.notify)(Notice::Stopping);
     Ok(())
 }
 
-impl NightWatch {
+impl BackupMonitor {
     fn now(&self) -> DateTime<Utc> {
         (self.outside.clock)()
     }
 
     fn pages(&self) -> ClusterPages {
-        let (seen, clock) = (self.seen.subscribe(), Arc::clone(&self.outside.clock));
+        let receiver = self.latest_survey.subscribe();
+        let clock = Arc::clone(&self.outside.clock);
         Arc::new(move || {
-            let seen = seen.borrow().clone()?;
-            Some(clusters::report(&seen.surveys, &seen.settings.config, clock()))
+            let latest = receiver.borrow().clone()?;
+            Some(clusters::report(&latest.surveys, &latest.settings.config, clock()))
         })
     }
 
-    async fn keep_awake(&self) {
+    /// Notifies the service manager's watchdog twice per watchdog period. Never returns.
+    async fn feed_watchdog(&self) {
         let Some(limit) = self.outside.watchdog else { return std::future::pending().await };
         loop {
             sleep(limit / 2).await;
@@ -93,8 +113,8 @@ impl NightWatch {
         }
     }
 
-    /// Surveys all repositories, each time as the configuration is then.
-    async fn keep_looking(&self, mut settings: Settings, stop: &StopFlag) {
+    /// Surveys all repositories periodically, and reloads the configuration between surveys.
+    async fn run_survey_loop(&self, mut settings: Settings, stop: &StopFlag) {
         let mut hangups = stop.hangups();
         loop {
             let repositories = clusters::repositories(&settings);
@@ -108,21 +128,25 @@ impl NightWatch {
                     );
                 }
             }
-            self.seen
-                .send_replace(Some(Arc::new(LastSeen { settings: settings.clone(), surveys })));
-            let (now, every) = (self.now(), settings.config.watch.every.0);
-            let tick = schedule(&settings.config).and_then(|schedule| schedule.next_after(now));
-            let until_tick = tick.and_then(|tick| (tick - now).to_std().ok());
+            self.latest_survey
+                .send_replace(Some(Arc::new(LatestSurvey { settings: settings.clone(), surveys })));
+
+            let now = self.now();
+            let interval = settings.config.watch.every.0;
+            let next_drill =
+                drill_schedule(&settings.config).and_then(|schedule| schedule.next_after(now));
+            let until_drill = next_drill.and_then(|tick| (tick - now).to_std().ok());
             tokio::select! {
-                () = sleep(until_tick.unwrap_or(every).min(every)) => {}
-                () = self.look_again.notified() => {}
+                () = sleep(until_drill.unwrap_or(interval).min(interval)) => {}
+                () = self.survey_requested.notified() => {}
                 _ = hangups.changed() => {}
             }
+
             match (self.outside.load)() {
-                Ok(new) if new.config.has_etcd() => {
+                Ok(reloaded) if reloaded.config.has_etcd() => {
                     tracing::warn!("restart the agent to leave monitor-only mode");
                 }
-                Ok(new) => settings = Settings { user_state: settings.user_state, ..new },
+                Ok(reloaded) => settings = Settings { user_state: settings.user_state, ..reloaded },
                 Err(problems) => {
                     let problem = problems.first().map(ToString::to_string);
                     tracing::error!(
@@ -134,83 +158,107 @@ impl NightWatch {
         }
     }
 
-    /// After each survey, drills what is due, one after the other. Ends when `stop` is raised.
-    async fn keep_drilling(&self, stop: &StopFlag) {
-        let (mut surveyed, mut tried) = (self.seen.subscribe(), BTreeMap::new());
+    /// Runs the drills that are due after each survey, one at a time, until `stop` is raised.
+    async fn run_drill_loop(&self, stop: &StopFlag) {
+        let mut surveyed = self.latest_survey.subscribe();
+        let mut attempts = BTreeMap::new();
+
         surveyed.mark_changed();
         while !stop.is_raised() {
             tokio::select! {
                 _ = surveyed.changed() => {}
                 () = stop.raised() => return,
             }
-            let (Some(seen), now) = (surveyed.borrow_and_update().clone(), self.now()) else {
-                continue;
-            };
-            let tick = schedule(&seen.settings.config).and_then(|one| one.last_at_or_before(now));
-            tried.retain(|_, at| Some(*at) >= tick && now - *at < RETRY);
-            let mut drilled = false;
-            for Survey { repository, clusters, .. } in &seen.surveys {
-                let drills = repository.files && repository.error.is_none();
-                for one in clusters.iter().filter(|one| drills && is_due(one, tick)) {
-                    let key = (repository.name.clone(), one.cluster.clone());
-                    if !tried.contains_key(&key) && !stop.is_raised() {
-                        let began = self.now();
-                        self.drill(&seen.settings, &repository.name, &one.cluster, stop).await;
-                        tried.insert(key, began);
-                        drilled = true;
+
+            let latest = surveyed.borrow_and_update().clone();
+            let now = self.now();
+            let Some(latest) = latest else { continue };
+            let tick = drill_schedule(&latest.settings.config)
+                .and_then(|schedule| schedule.last_at_or_before(now));
+            attempts.retain(|_, started_at| {
+                Some(*started_at) >= tick && now - *started_at < DRILL_RETRY_DELAY
+            });
+
+            let mut has_drilled = false;
+            for Survey { repository, clusters, .. } in &latest.surveys {
+                let can_drill = repository.files && repository.error.is_none();
+                for status in
+                    clusters.iter().filter(|status| can_drill && is_drill_due(status, tick))
+                {
+                    let key = (repository.name.clone(), status.cluster.clone());
+                    if !attempts.contains_key(&key) && !stop.is_raised() {
+                        let started_at = self.now();
+                        self.run_drill(&latest.settings, &repository.name, &status.cluster, stop)
+                            .await;
+                        attempts.insert(key, started_at);
+                        has_drilled = true;
                     }
                 }
             }
-            if drilled {
-                self.look_again.notify_one();
+
+            if has_drilled {
+                self.survey_requested.notify_one();
             }
         }
     }
 
-    /// A process of its own, so that its needs and its faults are not the agent's.
-    async fn drill(&self, settings: &Settings, of: &str, cluster: &ClusterName, stop: &StopFlag) {
+    /// Drills one cluster and logs the result. The drill runs in a child process, so that its
+    /// resource use and crashes do not affect the agent.
+    async fn run_drill(
+        &self,
+        settings: &Settings,
+        repository: &str,
+        cluster: &ClusterName,
+        stop: &StopFlag,
+    ) {
         let mut program = self.outside.drill.clone();
-        program.args.extend(["--repository", of, "--cluster", cluster.as_str()].map(str::to_owned));
+        program
+            .args
+            .extend(["--repository", repository, "--cluster", cluster.as_str()].map(str::to_owned));
+
         let drills = &settings.config.drills;
-        // It keeps its own limit for each scenario. This one is for a process that hangs.
-        let parts = u32::try_from(drills.scenarios.len() + 1).unwrap_or(u32::MAX);
-        let limit = drills.max_time.0.saturating_mul(parts).saturating_add(TEAR_DOWN);
-        let ended = async {
-            let mut running = program.start(settings, &self.outside.name)?;
-            let ended = tokio::select! {
-                ended = timeout(limit, running.ended()) => ended.ok(),
+        // The drill enforces its own timeout for each scenario. This limit catches a hung process.
+        let phase_count = u32::try_from(drills.scenarios.len() + 1).unwrap_or(u32::MAX);
+        let limit = drills.max_time.0.saturating_mul(phase_count).saturating_add(TEARDOWN_TIMEOUT);
+
+        let drill = async {
+            let mut process = program.start(settings, &self.outside.name)?;
+            let exit = tokio::select! {
+                exit = timeout(limit, process.ended()) => exit.ok(),
                 () = stop.raised() => None,
             };
-            let Some(status) = ended.transpose()? else {
-                running.stop(TEAR_DOWN).await?;
+            let Some(status) = exit.transpose()? else {
+                process.stop(TEARDOWN_TIMEOUT).await?;
                 return Err(Error::DrillEnded {
                     reason: "it timed out or the agent is stopping".to_owned(),
                 });
             };
-            judge(status.code(), &running.last_lines()).map(|()| status.code())
+            check_drill_exit(status.code(), &process.last_lines()).map(|()| status.code())
         };
-        match ended.await {
-            Ok(Some(0)) => tracing::info!(repository = of, %cluster, "drill passed"),
-            Ok(Some(3)) => tracing::warn!(repository = of, %cluster, "drill passed with warnings"),
-            Ok(_) => tracing::error!(repository = of, %cluster, "drill failed: the backup is bad"),
-            Err(error) => tracing::warn!(repository = of, %cluster, %error, "drill did not finish"),
+
+        match drill.await {
+            Ok(Some(0)) => tracing::info!(repository, %cluster, "drill passed"),
+            Ok(Some(3)) => tracing::warn!(repository, %cluster, "drill passed with warnings"),
+            Ok(_) => tracing::error!(repository, %cluster, "drill failed: the backup is bad"),
+            Err(error) => tracing::warn!(repository, %cluster, %error, "drill did not finish"),
         }
     }
 }
 
-fn schedule(Config { drills, cluster, .. }: &Config) -> Option<Schedule> {
-    let cron = drills.cron.as_deref().unwrap_or(NIGHTLY);
+fn drill_schedule(Config { drills, cluster, .. }: &Config) -> Option<Schedule> {
+    let cron = drills.cron.as_deref().unwrap_or(DEFAULT_DRILL_CRON);
     Schedule::plain("drills", cron, &drills.time_zone, cluster).ok()
 }
 
-/// Whether a cluster has no verdict since the last tick, or a newer file after a bad one.
-fn is_due(one: &ClusterStatus, tick: Option<DateTime<Utc>>) -> bool {
-    let open = match one.drill {
+/// Returns `true` if the cluster has no drill verdict since the scheduled time `tick`, or has a new
+/// snapshot since a drill found a bad backup.
+fn is_drill_due(status: &ClusterStatus, tick: Option<DateTime<Utc>>) -> bool {
+    let needs_verdict = match status.drill {
         None | Some(DrillVerdict::NotCarriedOut) => true,
-        Some(DrillVerdict::BackupBad) => one.drilled_at < tick.max(one.taken_at),
-        Some(DrillVerdict::Proven | DrillVerdict::ProvenWithWarnings) => one.drilled_at < tick,
+        Some(DrillVerdict::BackupBad) => status.drilled_at < tick.max(status.taken_at),
+        Some(DrillVerdict::Proven | DrillVerdict::ProvenWithWarnings) => status.drilled_at < tick,
     };
-    open && one.snapshots > 0 && !one.has(ProblemKind::Gone)
+    needs_verdict && status.snapshots > 0 && !status.has(ProblemKind::Gone)
 }
 
 #[cfg(test)]
@@ -218,9 +266,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drill_is_due_until_the_tick_has_a_verdict() {
+    fn drill_is_due_until_the_scheduled_run_has_a_verdict() {
         use DrillVerdict::{BackupBad, NotCarriedOut, Proven};
-        let at = |second| DateTime::from_timestamp(second, 0);
+        let timestamp = |second| DateTime::from_timestamp(second, 0);
         for (verdict, drilled, taken, due) in [
             (Proven, 9, 1, true),
             (Proven, 10, 20, false),
@@ -228,10 +276,12 @@ mod tests {
             (BackupBad, 11, 1, false),
             (BackupBad, 11, 20, true),
         ] {
-            let (drill, drilled_at, taken_at) = (Some(verdict), at(drilled), at(taken));
-            let one =
+            let drill = Some(verdict);
+            let drilled_at = timestamp(drilled);
+            let taken_at = timestamp(taken);
+            let status =
                 ClusterStatus { drill, drilled_at, taken_at, snapshots: 1, ..Default::default() };
-            assert_eq!(is_due(&one, at(10)), due, "{one:?}");
+            assert_eq!(is_drill_due(&status, timestamp(10)), due, "{status:?}");
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The loop of the agent: runs a task for each schedule and duty, carries requests out, and ends
-//! all of them within the grace.
+//! The agent's main loop, which manages the background tasks and handles requests.
 //!
-//! Each schedule has a task that waits for its ticks ([`scheduled`]) and contends for them with the
-//! agents beside the other members ([`crate::claims`]). One capture runs at a time. The monitor
-//! asks members, alarms and store how they are ([`monitor`]). What happens is emitted as [`Event`]s
-//! to an observer; requests come as [`Command`]s.
+//! Each schedule has a task that waits for its runs (`capturing`) and competes for them with the
+//! other agents (`claims`). An agent takes one snapshot at a time. Further tasks run maintenance,
+//! and monitor the members and alarms (`monitor`) and the repository (`store_monitor`). On
+//! shutdown, all tasks are stopped within the grace period.
+//!
+//! The loop receives requests as [`Command`]s, and reports [`Event`]s to an observer.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -24,11 +25,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::Error;
-use crate::claims::Identity;
+use crate::claims::AgentIdentity;
 use crate::command::Command;
 use crate::event::{Event, FailureCause, MemberSeen, cluster_of};
-use crate::interlock::{self, Liveness};
-use tasks::Tasks;
+use crate::interlock::{self, LivenessTracker};
+use tasks::TaskSet;
 
 mod archiving;
 mod capturing;
@@ -46,92 +47,91 @@ mod trust;
 
 pub use drilling::DrillProgram;
 
-/// What the agent needs from outside.
+/// The settings, callbacks and environment that [`run`] needs to start an agent.
 pub struct Start {
-    /// The configuration to begin with.
+    /// The initial settings.
     pub settings: Settings,
-    /// Reads the configuration again.
+    /// Reloads the configuration.
     pub load: Box<Load>,
-    /// Name of this agent.
+    /// The name of this agent.
     pub name: String,
-    /// Random text of this run.
+    /// A random ID that distinguishes this process from other runs of the same agent.
     pub instance: String,
-    /// Version recorded in manifests.
+    /// The etcdr version to record in snapshot manifests.
     pub tool_version: String,
-    /// Asks for the time.
+    /// Returns the current time.
     pub clock: Arc<Clock>,
-    /// Random numbers for the ids of snapshots.
+    /// Generates random numbers for snapshot IDs and retry jitter.
     pub random: Box<dyn Fn() -> u32 + Send + Sync>,
-    /// How drills are started.
+    /// The command that runs a drill.
     pub drill: DrillProgram,
-    /// Hears everything that happens.
+    /// Receives every event.
     pub observer: Arc<dyn Fn(&Event) + Send + Sync>,
-    /// Hears that the loop turns.
+    /// Called about once per second to signal that the main loop is responsive.
     pub turned: Arc<dyn Fn() + Send + Sync>,
-    /// Hears which configuration is in use from now on.
+    /// Called with the new configuration after each reload that takes effect.
     pub configured: Box<dyn Fn(&Config) + Send + Sync>,
 }
 
-/// Reads the configuration again.
+/// A callback that reloads and validates the configuration.
 pub type Load = dyn Fn() -> Result<Settings, Vec<Problem>> + Send + Sync;
 
-/// How often the configuration file is read again.
-const RELOAD_EVERY: Duration = Duration::from_secs(5);
-/// Part of the grace that is kept for cleaning up.
-const CLEAN_UP_TIME: Duration = Duration::from_secs(4);
+/// The interval at which the configuration file is checked for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// The part of the shutdown grace period that is reserved for cleanup.
+const CLEANUP_RESERVE: Duration = Duration::from_secs(4);
 
-/// What all tasks share.
-struct Shared {
+/// The state that all of the agent's tasks share.
+struct SharedState {
     settings: channel::Sender<Arc<Settings>>,
-    identity: Identity,
+    identity: AgentIdentity,
     tool_version: String,
     clock: Arc<Clock>,
     random: Box<dyn Fn() -> u32 + Send + Sync>,
     drill: DrillProgram,
     observer: Arc<dyn Fn(&Event) + Send + Sync>,
-    /// Held during a capture of this agent, and during a round of defragmentation, beside which it
-    /// must not capture.
-    busy: tokio::sync::Mutex<()>,
-    /// Rounds of defragmentation that captures have waited for.
-    rounds: Mutex<Liveness>,
-    /// Names of schedules that rest at this agent.
-    paused: Mutex<BTreeSet<String>>,
-    /// What rests at all agents, as the repository said last.
-    paused_for_all: Mutex<pauses::LastRead>,
-    /// The members, as they were last seen.
+    /// Held while this agent takes a snapshot or defragments, so that these never overlap.
+    capture_mutex: tokio::sync::Mutex<()>,
+    /// The liveness of the defragmentation locks that snapshots have waited for.
+    defragmentation_liveness: Mutex<LivenessTracker>,
+    /// The names of the schedules that are paused on this agent only.
+    local_pauses: Mutex<BTreeSet<String>>,
+    /// The cluster-wide pauses, as last read from the repository.
+    cluster_pauses: Mutex<pauses::PauseCache>,
+    /// The most recent status of each member.
     members: channel::Sender<Vec<MemberSeen>>,
-    /// What was said of members and quorum.
-    reported: Mutex<monitor::Reported>,
-    /// The etcd cluster, as soon as a member has said so.
+    /// The member outages and quorum loss that have already been reported.
+    reported_health: Mutex<monitor::ReportedHealth>,
+    /// The etcd cluster ID, or `None` until a member has responded.
     cluster_id: Mutex<Option<ClusterId>>,
-    /// How far the archive of changes is.
-    archived: channel::Sender<Option<Archived>>,
-    /// The last good snapshot that this agent has saved, and the etcd cluster that it is of.
-    saved: channel::Sender<Option<(SnapshotId, Option<ClusterId>)>>,
-    /// How many captures of this agent are under way.
-    captures: channel::Sender<usize>,
-    /// Raised when the repository has changed.
-    stored: tokio::sync::Notify,
-    /// Who comes before this agent, and since when none of them has been heard of.
-    silence: monitor::PeerSilence,
-    /// Whether it answers.
-    first_store: Arc<store_monitor::FirstStore>,
-    /// How far the end is.
-    shutdown: channel::Sender<Shutdown>,
+    /// The current position of the change archive.
+    archive_progress: channel::Sender<Option<Archived>>,
+    /// The ID and etcd cluster ID of this agent's last snapshot, if that snapshot is healthy.
+    last_saved: channel::Sender<Option<(SnapshotId, Option<ClusterId>)>>,
+    /// The number of snapshots that this agent is currently taking.
+    active_captures: channel::Sender<usize>,
+    /// Notified when the repository has changed and should be listed again.
+    repository_changed: tokio::sync::Notify,
+    /// Tracks how long the higher-priority agents have been inactive.
+    peer_silence: monitor::PeerSilence,
+    /// The availability and recipients of the primary repository.
+    primary_state: Arc<store_monitor::PrimaryState>,
+    /// The current shutdown phase.
+    shutdown: channel::Sender<ShutdownPhase>,
 }
 
-/// How far the end of the agent is.
+/// The progress of the agent's shutdown, in chronological order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Shutdown {
-    /// It goes on.
-    No,
-    /// Nothing new is begun.
-    Soon,
-    /// What is under way is given up.
-    Now,
+enum ShutdownPhase {
+    /// No shutdown has been requested.
+    Running,
+    /// Running operations may finish, but no new operations start.
+    Draining,
+    /// Running operations are aborted.
+    Aborting,
 }
 
-impl Shared {
+impl SharedState {
     fn settings(&self) -> Arc<Settings> {
         Arc::clone(&self.settings.borrow())
     }
@@ -140,227 +140,261 @@ impl Shared {
         (self.observer)(event);
     }
 
-    /// The store, or the way to it, failed; with `write`, while something was written.
-    fn store_failed(&self, error: &Error, write: bool) {
+    /// Emits an event for a storage or network failure. `is_write` is `true` if a write failed.
+    fn report_store_failure(&self, error: &Error, is_write: bool) {
         let (next, next_parts) = error.agent_advice().into_fields();
-        let gone = error.is_repository_missing();
-        self.emit(&Event::StoreFailed { error: error.to_string(), next, next_parts, write, gone });
+        let is_missing = error.is_repository_missing();
+        self.emit(&Event::StoreFailed {
+            error: error.to_string(),
+            next,
+            next_parts,
+            write: is_write,
+            gone: is_missing,
+        });
     }
 
-    /// A capture failed. Where the store is the cause, that is one event more and not two troubles.
-    fn capture_failed(&self, schedule: Option<&str>, error: &Error, again: bool) {
-        let (schedule, text) = (schedule.map(str::to_owned), error.to_string());
+    /// Emits an event for a failed snapshot. If the storage backend is the cause, also emits a
+    /// storage failure, so that both are reported as one problem.
+    fn report_capture_failure(&self, schedule: Option<&str>, error: &Error, will_retry: bool) {
+        let schedule = schedule.map(str::to_owned);
+        let message = error.to_string();
         let cause = FailureCause::of(error);
-        self.emit(&Event::CaptureFailed { schedule, error: text, cause, again });
+        self.emit(&Event::CaptureFailed { schedule, error: message, cause, again: will_retry });
         if cause == FailureCause::Store {
-            self.store_failed(error, true);
+            self.report_store_failure(error, true);
         }
     }
 
-    /// The name in the repository, and the etcd cluster as far as it is known.
+    /// Returns the cluster name, together with the etcd cluster ID if it is known.
     fn lineage(&self) -> Lineage {
         let cluster_id = self.cluster_id.lock().map_or(None, |id| *id);
         Lineage { name: self.settings().config.cluster.clone(), cluster_id }
     }
 
-    /// The members were asked: those that answer know their cluster.
-    fn saw(&self, members: &[MemberSeen]) {
-        if let Some(seen) = cluster_of(members) {
-            self.saw_cluster(seen);
+    /// Updates the etcd cluster ID from the status of the members that responded.
+    fn update_cluster_id(&self, members: &[MemberSeen]) {
+        if let Some(cluster_id) = cluster_of(members) {
+            self.set_cluster_id(cluster_id);
         }
     }
 
-    /// A member said which cluster it is of.
-    fn saw_cluster(&self, seen: ClusterId) {
-        if let Ok(mut known) = self.cluster_id.lock() {
-            *known = Some(seen);
+    fn set_cluster_id(&self, cluster_id: ClusterId) {
+        if let Ok(mut current) = self.cluster_id.lock() {
+            *current = Some(cluster_id);
         }
     }
 
-    /// Returns when the agent's end is as far as `at`.
-    async fn ends(&self, at: Shutdown) {
+    /// Waits until the shutdown has reached `phase`.
+    async fn wait_for_shutdown(&self, phase: ShutdownPhase) {
         let mut shutdown = self.shutdown.subscribe();
-        // The sender is here.
-        let _ = shutdown.wait_for(|shutdown| *shutdown >= at).await;
+        // This cannot fail, because `self` owns the sender.
+        let _ = shutdown.wait_for(|shutdown| *shutdown >= phase).await;
     }
 
-    /// Whether it is paused at this agent.
-    fn is_paused(&self, schedule: &str) -> bool {
-        self.paused.lock().is_ok_and(|paused| paused.contains(schedule))
+    /// Returns `true` if `schedule` is paused on this agent.
+    fn is_paused_locally(&self, schedule: &str) -> bool {
+        self.local_pauses.lock().is_ok_and(|paused| paused.contains(schedule))
     }
 
-    /// The pause that holds for a schedule at all agents, by what was read lately.
-    fn pause_for_all(&self, schedule: &str) -> Option<SharedPause> {
-        let read = self.paused_for_all.lock().ok()?;
-        holding(read.pauses(Instant::now()), schedule).cloned()
+    /// Returns the cluster-wide pause that applies to `schedule`, based on recently read state.
+    fn cluster_pause(&self, schedule: &str) -> Option<SharedPause> {
+        let cache = self.cluster_pauses.lock().ok()?;
+        holding(cache.pauses(Instant::now()), schedule).cloned()
     }
 }
 
-/// Runs until `stop` becomes true, then finishes or gives up what is under way within the grace.
+/// Runs the agent until `stop` becomes `true`, and then finishes or aborts the running operations
+/// within the grace period.
 ///
 /// # Errors
-/// Only what makes the agent useless from the start. What may pass is an event.
+/// Fails only if the agent cannot work at all. Failures that may be transient are reported as
+/// events.
 pub async fn run(
     start: Start,
     mut commands: mpsc::Receiver<Command>,
     mut stop: channel::Receiver<bool>,
 ) -> Result<(), Error> {
-    let resting = start.settings.config.schedules.iter().filter(|schedule| schedule.paused);
-    let resting = resting.map(|schedule| schedule.name.clone()).collect();
-    let (first_store, observer) = store_monitor::FirstStore::before(start.observer);
-    let heard = Arc::clone(&observer);
-    let watch = StoreWatch::new(move |wait| heard(&Event::StoreWait(wait.clone())));
+    let schedules = &start.settings.config.schedules;
+    let paused = schedules.iter().filter(|schedule| schedule.paused);
+    let paused_names = paused.map(|schedule| schedule.name.clone()).collect();
+
+    let (primary_state, observer) = store_monitor::PrimaryState::wrap_observer(start.observer);
+    let wait_observer = Arc::clone(&observer);
+    let watch = StoreWatch::new(move |wait| wait_observer(&Event::StoreWait(wait.clone())));
     let settings = Settings { watch, ..start.settings };
-    let shared = Arc::new(Shared {
+
+    let shared = Arc::new(SharedState {
         settings: channel::Sender::new(Arc::new(settings)),
-        identity: Identity { instance: start.instance, agent: start.name },
+        identity: AgentIdentity { instance: start.instance, agent: start.name },
         tool_version: start.tool_version,
         clock: start.clock,
         random: start.random,
         drill: start.drill,
         observer,
-        first_store,
-        busy: tokio::sync::Mutex::default(),
-        rounds: Mutex::default(),
-        paused: Mutex::new(resting),
-        paused_for_all: Mutex::default(),
+        primary_state,
+        capture_mutex: tokio::sync::Mutex::default(),
+        defragmentation_liveness: Mutex::default(),
+        local_pauses: Mutex::new(paused_names),
+        cluster_pauses: Mutex::default(),
         members: channel::Sender::new(Vec::new()),
-        reported: Mutex::default(),
+        reported_health: Mutex::default(),
         cluster_id: Mutex::default(),
-        archived: channel::Sender::new(None),
-        saved: channel::Sender::new(None),
-        captures: channel::Sender::new(0),
-        stored: tokio::sync::Notify::new(),
-        silence: monitor::PeerSilence::default(),
-        shutdown: channel::Sender::new(Shutdown::No),
+        archive_progress: channel::Sender::new(None),
+        last_saved: channel::Sender::new(None),
+        active_captures: channel::Sender::new(0),
+        repository_changed: tokio::sync::Notify::new(),
+        peer_silence: monitor::PeerSilence::default(),
+        shutdown: channel::Sender::new(ShutdownPhase::Running),
     });
-    let mut tasks = Tasks::default();
+    let mut tasks = TaskSet::default();
     start_tasks(&mut tasks, &shared, &stop);
+
     let mut requests = JoinSet::new();
-    let mut checked = Instant::now();
-    let mut reloading =
-        Reloading { load: start.load, configured: start.configured, refused: Vec::new() };
-    let mut beat = tokio::time::interval(Duration::from_secs(1));
+    let mut last_reload = Instant::now();
+    let mut reloader = ConfigReloader {
+        load: start.load,
+        configured: start.configured,
+        last_problems: Vec::new(),
+    };
+    let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
     while !*stop.borrow() {
         tokio::select! {
             _ = stop.changed() => {}
             command = commands.recv() => match command {
-                Some(Command::Reload) => reload(&shared, &mut reloading, true),
+                Some(Command::Reload) => reload_config(&shared, &mut reloader, true),
                 Some(command) => requests::spawn(&mut requests, &shared, command),
-                // The admin interface is gone; schedules go on.
+                // All command senders are gone, but the schedules keep running.
                 None => sleep(Duration::from_secs(1)).await,
             },
-            _ = beat.tick() => {
+            _ = heartbeat.tick() => {
                 (start.turned)();
-                if checked.elapsed() >= RELOAD_EVERY {
-                    checked = Instant::now();
-                    reload(&shared, &mut reloading, false);
+                if last_reload.elapsed() >= RELOAD_INTERVAL {
+                    last_reload = Instant::now();
+                    reload_config(&shared, &mut reloader, false);
                 }
                 start_tasks(&mut tasks, &shared, &stop);
             }
-            Some(ended) = requests.join_next() => report_panic(&shared, ended),
+            Some(result) = requests.join_next() => report_request_panic(&shared, result),
         }
     }
-    shared.shutdown.send_replace(Shutdown::Soon);
+
+    shared.shutdown.send_replace(ShutdownPhase::Draining);
     shared.emit(&Event::Stopping);
-    finish(&shared, tasks, requests).await;
+    shut_down(&shared, tasks, requests).await;
     Ok(())
 }
 
-fn report_panic(shared: &Shared, ended: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = ended
+fn report_request_panic(shared: &SharedState, result: Result<(), tokio::task::JoinError>) {
+    if let Err(error) = result
         && error.is_panic()
     {
-        let error = tasks::words(error.into_panic().as_ref());
+        let error = tasks::panic_message(error.into_panic().as_ref());
         shared.emit(&Event::TaskFailed { task: "request".to_owned(), error });
     }
 }
 
-/// A task that asks one peer as long as the agent runs.
-type Monitor = fn(Arc<Shared>, channel::Receiver<bool>) -> BoxFuture<'static, ()>;
+/// A function that creates a long-running background task.
+type TaskFn = fn(Arc<SharedState>, channel::Receiver<bool>) -> BoxFuture<'static, ()>;
 
-/// Starts what the configuration asks for and does not run yet. What it does not ask for any more
-/// ends itself.
-fn start_tasks(tasks: &mut Tasks, shared: &Arc<Shared>, stop: &channel::Receiver<bool>) {
+/// Starts each task that the configuration requires and that is not running yet. A task that is no
+/// longer required exits by itself.
+fn start_tasks(tasks: &mut TaskSet, shared: &Arc<SharedState>, stop: &channel::Receiver<bool>) {
     tasks.reap(|task, error| {
         shared.emit(&Event::TaskFailed { task: task.to_owned(), error });
     });
+
     for schedule in &shared.settings().config.schedules {
-        let (own, name, stop) = (Arc::clone(shared), schedule.name.clone(), stop.clone());
-        tasks.start(&schedule.name, move || capturing::follow_schedule(own, name, stop).boxed());
+        let shared = Arc::clone(shared);
+        let name = schedule.name.clone();
+        let stop = stop.clone();
+        tasks.start(&schedule.name, move || capturing::run_schedule(shared, name, stop).boxed());
     }
-    for duty in duties::Duty::ALL {
-        if duty.cron(&shared.settings().config).is_some() {
-            let (shared, stop) = (Arc::clone(shared), stop.clone());
-            let name = format!("_{}", duty.name());
-            tasks.start(&name, move || duties::follow(shared, duty, stop).boxed());
+
+    for task in duties::MaintenanceTask::ALL {
+        if task.cron(&shared.settings().config).is_some() {
+            let shared = Arc::clone(shared);
+            let stop = stop.clone();
+            let name = format!("_{}", task.name());
+            tasks.start(&name, move || duties::run_on_schedule(shared, task, stop).boxed());
         }
     }
+
     for repository in shared.settings().config.copies() {
-        let (own, name) = (Arc::clone(shared), repository.name.clone());
-        let (task, stopped) = (format!("{}{name}", interlock::COPIES), stop.clone());
-        tasks.start(&task, move || copying::follow(own, name, stopped).boxed());
+        let name = &repository.name;
+        tasks.start(&format!("{}{name}", interlock::COPY_SCHEDULE_PREFIX), || {
+            copying::replicate_snapshots(Arc::clone(shared), name.clone(), stop.clone()).boxed()
+        });
         if repository.copy && shared.settings().config.stream.enabled {
-            let (own, name) = (Arc::clone(shared), repository.name.clone());
-            let stopped = stop.clone();
-            let follow = move || copying::follow_changes(own, name, stopped).boxed();
-            tasks.start(&format!("_changes-{}", repository.name), follow);
+            tasks.start(&format!("_changes-{}", repository.name), || {
+                copying::replicate_changes(Arc::clone(shared), name.clone(), stop.clone()).boxed()
+            });
         }
     }
+
     if !shared.settings().config.files.is_empty() {
-        let (shared, stop) = (Arc::clone(shared), stop.clone());
-        tasks.start("_files", move || host_files::follow(shared, stop).boxed());
+        let shared = Arc::clone(shared);
+        let stop = stop.clone();
+        tasks.start("_files", move || host_files::watch_host_files(shared, stop).boxed());
     }
-    let archiving: (&str, Monitor) =
-        ("_stream", |shared, stop| archiving::follow(shared, stop).boxed());
+
+    let archiving: (&str, TaskFn) =
+        ("_stream", |shared, stop| archiving::archive_changes(shared, stop).boxed());
     let archiving = shared.settings().config.stream.enabled.then_some(archiving);
-    // Each asks one peer: what one does not answer must not keep the others from being asked.
-    let monitors: [(&str, Monitor); 4] = [
-        ("_members", |shared, stop| monitor::follow_members(shared, stop).boxed()),
-        ("_certificates", |shared, stop| monitor::follow_certificates(shared, stop).boxed()),
-        ("_store", |shared, stop| store_monitor::follow(shared, stop).boxed()),
-        ("_ticks", |shared, stop| monitor::follow_ticks(shared, stop).boxed()),
+    // Each monitor has its own task, so that one unresponsive service does not block the others.
+    let monitors: [(&str, TaskFn); 4] = [
+        ("_members", |shared, stop| monitor::watch_members(shared, stop).boxed()),
+        ("_certificates", |shared, stop| monitor::watch_certificates(shared, stop).boxed()),
+        ("_store", |shared, stop| store_monitor::watch_repository(shared, stop).boxed()),
+        ("_ticks", |shared, stop| monitor::watch_schedules(shared, stop).boxed()),
     ];
-    for (name, follow) in monitors.into_iter().chain(archiving) {
-        let (shared, stop) = (Arc::clone(shared), stop.clone());
-        tasks.start(name, move || follow(shared, stop));
+    for (name, create_task) in monitors.into_iter().chain(archiving) {
+        tasks.start(name, || create_task(Arc::clone(shared), stop.clone()));
     }
 }
 
-/// What reading the configuration again needs, and what was wrong with it the last time.
-struct Reloading {
+/// The callbacks and state for reloading the configuration.
+struct ConfigReloader {
     load: Box<Load>,
     configured: Box<dyn Fn(&Config) + Send + Sync>,
-    refused: Vec<Problem>,
+    /// The problems that made the last reload fail. Empty if that reload succeeded.
+    last_problems: Vec<Problem>,
 }
 
-/// Reads the configuration again; a bad one is reported once, and the old one stays. Unasked, only
-/// a change counts.
-fn reload(shared: &Shared, Reloading { load, configured, refused }: &mut Reloading, asked: bool) {
+/// Reloads the configuration. If the new configuration is invalid, the old one stays in use.
+///
+/// Unless the reload was requested explicitly, an unchanged result is not reported again.
+fn reload_config(
+    shared: &SharedState,
+    ConfigReloader { load, configured, last_problems }: &mut ConfigReloader,
+    is_requested: bool,
+) {
     match load() {
         Ok(new) => {
             let old = shared.settings();
-            let (watch, ignores_condition) = (old.watch.clone(), old.ignores_condition);
+            let watch = old.watch.clone();
+            let ignores_condition = old.ignores_condition;
             let new = Settings { watch, ignores_condition, ..new };
-            let same = new.config == shared.settings().config && refused.is_empty();
-            refused.clear();
-            if asked || !same {
-                warn_about_fixed_keys(&shared.settings().config, &new.config);
+            let is_unchanged = new.config == shared.settings().config && last_problems.is_empty();
+            last_problems.clear();
+
+            if is_requested || !is_unchanged {
+                warn_if_restart_required(&shared.settings().config, &new.config);
                 configured(&new.config);
                 shared.settings.send_replace(Arc::new(new));
                 shared.emit(&Event::Reloaded);
             }
         }
-        Err(problems) if !asked && problems == *refused => {}
+        Err(problems) if !is_requested && problems == *last_problems => {}
         Err(problems) => {
-            refused.clone_from(&problems);
+            last_problems.clone_from(&problems);
             shared.emit(&Event::ReloadRefused { problems });
         }
     }
 }
 
-fn warn_about_fixed_keys(old: &Config, new: &Config) {
-    let fixed = [
+/// Logs a warning for each changed setting that takes effect only after a restart.
+fn warn_if_restart_required(old: &Config, new: &Config) {
+    let restart_only_settings = [
         ("agent.http", old.agent.http != new.agent.http),
         ("agent.http_hosts", old.agent.http_hosts != new.agent.http_hosts),
         ("agent.admin", old.agent.admin != new.agent.admin),
@@ -370,33 +404,36 @@ fn warn_about_fixed_keys(old: &Config, new: &Config) {
         ("capture.nice", old.capture.nice != new.capture.nice),
         ("cluster", old.cluster != new.cluster),
     ];
-    for (key, _) in fixed.into_iter().filter(|(_, changed)| *changed) {
+    for (key, _) in restart_only_settings.into_iter().filter(|(_, changed)| *changed) {
         tracing::warn!(key, "setting changed; restart the agent to apply it");
     }
 }
 
-/// A capture that is under way gets the grace, and then one last snapshot is taken where that is
-/// asked for. What is left after the grace is given up: its upload is aborted, and its tick is left
-/// to others.
-async fn finish(shared: &Arc<Shared>, mut tasks: Tasks, mut requests: JoinSet<()>) {
-    let grace = shared.settings().config.agent.grace.0.saturating_sub(CLEAN_UP_TIME);
-    let end = Instant::now() + grace;
-    let all_done = async {
-        tasks.all_ended().await;
+/// Stops all tasks within the shutdown grace period.
+///
+/// Lets a running snapshot finish, and then takes a final snapshot if a schedule requests one. Any
+/// work that remains at the deadline is aborted: its upload is canceled, and its scheduled run is
+/// left to other agents.
+async fn shut_down(shared: &Arc<SharedState>, mut tasks: TaskSet, mut requests: JoinSet<()>) {
+    let grace = shared.settings().config.agent.grace.0.saturating_sub(CLEANUP_RESERVE);
+    let deadline = Instant::now() + grace;
+    let drain = async {
+        tasks.join_all().await;
         while requests.join_next().await.is_some() {}
-        capturing::last_snapshot(shared).await;
+        capturing::take_shutdown_snapshot(shared).await;
     };
-    if timeout_at(end, all_done).await.is_err() {
+    if timeout_at(deadline, drain).await.is_err() {
         tracing::warn!("shutdown grace period expired; aborting running operations");
-        shared.shutdown.send_replace(Shutdown::Now);
+        shared.shutdown.send_replace(ShutdownPhase::Aborting);
     }
-    let rest = async {
-        tasks.all_ended().await;
+
+    let cleanup = async {
+        tasks.join_all().await;
         while requests.join_next().await.is_some() {}
     };
-    if timeout(CLEAN_UP_TIME / 2, rest).await.is_err() {
-        // Dropped tasks end at their next await.
-        tasks.abort();
+    if timeout(CLEANUP_RESERVE / 2, cleanup).await.is_err() {
+        // Aborted tasks stop at their next await point.
+        tasks.abort_all();
         requests.abort_all();
     }
 }

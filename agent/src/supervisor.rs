@@ -1,9 +1,12 @@
-//! Keeps one etcd member running: checks its data before each start, starts it again when it ends,
-//! and makes it a new member when its data are lost and that is allowed.
+//! The supervisor (`etcdr node`), which keeps one etcd member running.
 //!
-//! One loop, which does one thing at a time ([`Next`]) and says which ([`NodePhase`]). It runs on a
-//! thread of its own: nothing that the agent beside it does holds it up, and nothing that ends this
-//! process ends etcd. The next process finds the member by the lock on its data directory.
+//! The supervisor checks the member's data before each start, and restarts etcd when it exits. If
+//! the data is lost and the configuration allows it, the member rejoins its cluster as a new
+//! member.
+//!
+//! A single loop performs one action at a time (`NextAction`) and reports its [`NodePhase`]. The
+//! loop runs on its own thread, so the agent in the same process cannot block it. etcd can outlive
+//! this process, in which case the next supervisor finds it through the lock on its data directory.
 
 use std::ffi::OsString;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -32,145 +35,155 @@ use crate::Error;
 mod keep;
 mod recover;
 
-/// How often orders are looked for.
-const POLL: Duration = Duration::from_secs(1);
-/// Pause after something could not be found out.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
-/// How often the process says that it is alive.
-const BEAT: Duration = Duration::from_secs(1);
-/// Pauses after something has failed on its own. Later each is as long as an eighth of the time
-/// since the first.
-const PAUSES: Backoff = Backoff { first: Duration::from_secs(1), most: Duration::from_secs(60) };
-/// Longest of them.
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+/// The interval at which the supervisor checks for operator requests.
+const ORDER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The fixed delay before a failed check or start is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The interval at which the supervisor signals that it is alive.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The initial backoff after repeated failures. If the failures persist, the delay grows to one
+/// eighth of the time since the first failure.
+const RETRY_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(1), most: Duration::from_secs(60) };
+/// The maximum delay between retries.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// What a supervisor needs.
+/// The configuration and dependencies of a supervisor. Start it with [`Supervisor::run`].
 pub struct Supervisor {
-    /// The configuration, of which `node` counts, and how etcd and repository are reached.
+    /// The `node` configuration, and the settings for connecting to etcd and the repository.
     pub settings: Settings,
-    /// etcd's own settings.
+    /// The flags or configuration file with which etcd is started.
     pub etcd: EtcdSettings,
-    /// The program.
+    /// The etcd binary.
     pub binary: EtcdBinary,
-    /// What it is started through.
+    /// The launcher through which etcd is started.
     pub starter: MemberStarter,
-    /// Its environment.
+    /// The environment variables of the etcd process.
     pub environment: Vec<(OsString, OsString)>,
-    /// Asks for the time.
+    /// Returns the current time.
     pub clock: Arc<Clock>,
-    /// Random numbers for the ids of snapshots.
+    /// Generates random numbers for snapshot IDs.
     pub random: Box<dyn Fn() -> u32 + Send + Sync>,
-    /// Version recorded in manifests.
+    /// The etcdr version to record in snapshot manifests.
     pub tool_version: String,
-    /// Random text by which the disk of the data is recognised from now on.
+    /// A random ID that is written to the data disk, so that the disk can be recognized later.
     pub disk_id: String,
-    /// Whether a new cluster may begin although the repository has snapshots of its name.
+    /// Whether to create a new cluster even if the repository has snapshots with this cluster name.
     pub bootstrap_empty: bool,
-    /// Hears again and again that the loop turns.
+    /// Called about once per second to signal that the supervisor loop is responsive.
     pub alive: Box<dyn Fn() + Send + Sync>,
 }
 
-/// What a supervisor is to do.
+/// The desired state of a supervisor, which the caller can change while the supervisor runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
-    /// To look after its member.
+    /// Keep the member running.
     Member,
-    /// To end the member, and itself.
+    /// Stop the member, and then exit.
     End,
-    /// To end itself: the next supervisor takes care of the member.
+    /// Exit and leave the member running, for the next supervisor to take over.
     HandOver,
 }
 
-/// What is done next.
-enum Next {
-    /// The data directory is looked at.
+/// The next action of the supervisor loop.
+enum NextAction {
+    /// Check the data directory.
     Check,
-    /// etcd is started.
+    /// Start etcd.
     Start(Formation),
-    /// A member that runs is watched.
-    Watch(Box<LastingMember>),
-    /// The data are lost or damaged.
-    Heal(String),
-    /// The member becomes a new one of its cluster.
+    /// Monitor the running member.
+    Monitor(Box<LastingMember>),
+    /// Apply `node.on_data_loss`, because the data is lost or corrupt for the given reason.
+    HandleDataLoss(String),
+    /// Rejoin the cluster as a new member.
     Replace {
-        why: String,
-        /// Client URLs of other members, besides those that are known.
+        reason: String,
+        /// Client URLs of other members, in addition to those in the local state.
         endpoints: Vec<String>,
-        /// Whether a person asked for it.
-        asked: bool,
-        /// The cluster that was recovered without it, and that it joins in place of its own.
-        recovered: Option<ClusterId>,
+        /// Whether an operator or a recovery plan requested the replacement.
+        is_requested: bool,
+        /// The ID of a cluster that was recovered without this member. If set, the member joins
+        /// that cluster instead of its previous one.
+        recovered_cluster: Option<ClusterId>,
     },
-    /// It is tried again after a pause.
-    Pause { why: String, next: Message, pause: Duration },
-    /// A person is needed.
-    Rest { why: String, next: Message },
+    /// Wait for `delay` or for an operator request, and then try again.
+    RetryAfter { reason: String, advice: Message, delay: Duration },
+    /// Wait for an operator request, because manual intervention is needed.
+    AwaitOperator { reason: String, advice: Message },
 }
 
-/// The loop and what it remembers.
-struct Loop {
-    with: Supervisor,
-    folder: NodeFolder,
+/// The state of a running supervisor.
+struct SupervisorLoop {
+    supervisor: Supervisor,
+    state_dir: NodeFolder,
     phase: NodePhase,
-    /// What fails again and again.
-    failing: Option<Failing>,
-    /// Whether this thread is the parent of the etcd that runs.
+    /// The current series of consecutive failures, if any.
+    failures: Option<FailureStreak>,
+    /// Whether this thread is the parent of the running etcd process.
     is_parent: bool,
-    /// What was said last, so that it is said once.
-    summary: String,
-    /// What a person must know of data on which etcd can be started all the same.
-    remark: Option<Finding>,
+    /// The most recently reported status, which is used to avoid duplicate log messages.
+    last_status: String,
+    /// A problem found by the data check that does not prevent etcd from starting.
+    data_warning: Option<Finding>,
 }
 
-/// Tries that failed one after the other.
+/// A series of consecutive failed attempts.
 #[derive(Debug, Clone, Copy)]
-struct Failing {
-    times: u32,
+struct FailureStreak {
+    count: u32,
     since: Instant,
 }
 
-impl Failing {
-    /// One more try has failed.
-    fn again(before: Option<Self>) -> Self {
-        let Self { times, since } = before.unwrap_or(Self { times: 0, since: Instant::now() });
-        Self { times: times.saturating_add(1), since }
+impl FailureStreak {
+    /// Adds a failure to the `previous` series, or starts a new series.
+    fn extend(previous: Option<Self>) -> Self {
+        let Self { count, since } = previous.unwrap_or(Self { count: 0, since: Instant::now() });
+        Self { count: count.saturating_add(1), since }
     }
 
-    /// How long to wait before the next.
-    fn pause(self) -> Duration {
-        let grows = self.since.elapsed() / 8;
-        PAUSES.pause(self.times, u32::MAX).max(grows).min(LONGEST_PAUSE)
+    /// Returns the time to wait before the next attempt.
+    fn retry_delay(self) -> Duration {
+        let min_delay = self.since.elapsed() / 8;
+        RETRY_BACKOFF.pause(self.count, u32::MAX).max(min_delay).min(MAX_RETRY_DELAY)
     }
 }
 
 impl Supervisor {
-    /// Looks after the member until something else is `wanted`. Gives whether the calling thread is
-    /// the parent of a member that it handed over.
+    /// Supervises the member until `wanted` changes from [`Wanted::Member`]. Returns `true` if a
+    /// member was handed over and the calling thread is its parent.
     pub async fn run(self, mut wanted: watch::Receiver<Wanted>) -> bool {
-        let folder = NodeFolder::new(&self.settings.config.node.state_dir);
-        let (phase, summary) = (NodePhase::Checking, String::new());
-        let (failing, remark, is_parent) = (None, None, false);
-        let mut turning = Loop { with: self, folder, phase, failing, is_parent, summary, remark };
-        let mut next = Next::Check;
-        let mut beat = tokio::time::interval(BEAT);
-        let alive = std::mem::replace(&mut turning.with.alive, Box::new(|| ()));
+        let state_dir = NodeFolder::new(&self.settings.config.node.state_dir);
+        let mut supervisor_loop = SupervisorLoop {
+            supervisor: self,
+            state_dir,
+            phase: NodePhase::Checking,
+            failures: None,
+            is_parent: false,
+            last_status: String::new(),
+            data_warning: None,
+        };
+        let mut action = NextAction::Check;
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
+        let alive = std::mem::replace(&mut supervisor_loop.supervisor.alive, Box::new(|| ()));
+
         loop {
-            let done = {
-                let work = turning.carry_out(next);
+            let next_action = {
+                let work = supervisor_loop.perform(action);
                 tokio::pin!(work);
                 loop {
                     tokio::select! {
                         _ = wanted.wait_for(|wanted| *wanted != Wanted::Member) => break None,
-                        then = &mut work => break Some(then),
-                        _ = beat.tick() => alive(),
+                        next = &mut work => break Some(next),
+                        _ = heartbeat.tick() => alive(),
                     }
                 }
             };
-            match done {
-                Some(then) => next = then,
-                None if *wanted.borrow() == Wanted::HandOver => return turning.is_parent,
+
+            match next_action {
+                Some(next) => action = next,
+                None if *wanted.borrow() == Wanted::HandOver => return supervisor_loop.is_parent,
                 None => {
-                    turning.end().await;
+                    supervisor_loop.stop_member().await;
                     return false;
                 }
             }
@@ -178,87 +191,100 @@ impl Supervisor {
     }
 }
 
-impl Loop {
-    async fn carry_out(&mut self, next: Next) -> Next {
-        match next {
-            Next::Check => self.check().await,
-            Next::Start(formation) => self.start(&formation).await,
-            Next::Watch(member) => self.watch(member).await,
-            Next::Heal(why) => self.heal(why),
-            Next::Replace { why, endpoints, asked, recovered } => {
-                self.replace(&why, &endpoints, asked, recovered).await
+impl SupervisorLoop {
+    /// Performs `action`, and returns the action that follows it.
+    async fn perform(&mut self, action: NextAction) -> NextAction {
+        match action {
+            NextAction::Check => self.check().await,
+            NextAction::Start(formation) => self.start(&formation).await,
+            NextAction::Monitor(member) => self.monitor_member(member).await,
+            NextAction::HandleDataLoss(reason) => self.handle_data_loss(reason),
+            NextAction::Replace { reason, endpoints, is_requested, recovered_cluster } => {
+                self.replace_member(&reason, &endpoints, is_requested, recovered_cluster).await
             }
-            Next::Pause { why, next, pause } => {
-                self.say(NodePhase::Waiting, &why, next, None);
-                match tokio::time::timeout(pause, self.order()).await {
-                    Ok(order) => self.obey(order),
-                    Err(_) => Next::Check,
+            NextAction::RetryAfter { reason, advice, delay } => {
+                self.report_status(NodePhase::Waiting, &reason, advice, None);
+                match tokio::time::timeout(delay, self.wait_for_order()).await {
+                    Ok(order) => self.handle_order(order),
+                    Err(_) => NextAction::Check,
                 }
             }
-            Next::Rest { why, next } => {
-                self.say(NodePhase::Resting, &why, next, None);
-                let order = self.order().await;
-                self.obey(order)
+            NextAction::AwaitOperator { reason, advice } => {
+                self.report_status(NodePhase::Resting, &reason, advice, None);
+                let order = self.wait_for_order().await;
+                self.handle_order(order)
             }
         }
     }
 
-    /// Waits for an order.
-    async fn order(&self) -> Order {
+    /// Waits for an operator to submit a request through the state directory.
+    async fn wait_for_order(&self) -> Order {
         loop {
-            match self.folder.take_order() {
+            match self.state_dir.take_order() {
                 Ok(Some(order)) => return order,
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "cannot read a request to the supervisor"),
             }
-            sleep(POLL).await;
+            sleep(ORDER_POLL_INTERVAL).await;
         }
     }
 
-    /// What follows from an order while etcd does not run.
-    fn obey(&mut self, order: Order) -> Next {
-        self.failing = None;
+    /// Returns the action for an operator request that arrives while etcd is not running.
+    fn handle_order(&mut self, order: Order) -> NextAction {
+        self.failures = None;
         match order {
-            Order::Retry => Next::Check,
-            Order::Adopt => match self.folder.forget() {
-                Ok(()) => Next::Check,
-                Err(error) => self.trouble(
+            Order::Retry => NextAction::Check,
+            Order::Adopt => match self.state_dir.forget() {
+                Ok(()) => NextAction::Check,
+                Err(error) => self.retry_soon(
                     &error.to_string(),
                     "Check that node.state_dir is readable and writable.",
                 ),
             },
             Order::Replace { endpoints } => {
-                let why = "an operator requested the replacement of this member".to_owned();
-                Next::Replace { why, endpoints, asked: true, recovered: None }
+                let reason = "an operator requested the replacement of this member".to_owned();
+                NextAction::Replace {
+                    reason,
+                    endpoints,
+                    is_requested: true,
+                    recovered_cluster: None,
+                }
             }
             Order::Leave => {
-                let next = message!["Start the member first with ", Subcommand::NodeRetry, "."];
-                Next::Rest {
-                    why: "the member cannot leave the cluster while it is stopped".to_owned(),
-                    next,
+                let advice = message!["Start the member first with ", Subcommand::NodeRetry, "."];
+                NextAction::AwaitOperator {
+                    reason: "the member cannot leave the cluster while it is stopped".to_owned(),
+                    advice,
                 }
             }
         }
     }
 
-    fn trouble(&self, why: &str, next: impl Into<Message>) -> Next {
-        Next::Pause { why: why.to_owned(), next: next.into(), pause: LOOK_AGAIN }
+    /// Returns an action that retries after the fixed [`RETRY_DELAY`].
+    fn retry_soon(&self, reason: &str, advice: impl Into<Message>) -> NextAction {
+        NextAction::RetryAfter {
+            reason: reason.to_owned(),
+            advice: advice.into(),
+            delay: RETRY_DELAY,
+        }
     }
 
-    /// Tries again, ever more rarely: what is in the way may pass without a person.
-    fn later(&mut self, why: String, next: Message) -> Next {
-        let failing = Failing::again(self.failing);
-        self.failing = Some(failing);
-        Next::Pause { why, next, pause: failing.pause() }
+    /// Records a failure, and returns an action that retries with a growing delay. Use this for
+    /// problems that may go away without an operator.
+    fn retry_with_backoff(&mut self, reason: String, advice: Message) -> NextAction {
+        let failures = FailureStreak::extend(self.failures);
+        self.failures = Some(failures);
+        NextAction::RetryAfter { reason, advice, delay: failures.retry_delay() }
     }
 
-    /// Whether that is what was said last.
-    fn has_said(&self, phase: NodePhase, why: &str) -> bool {
-        self.summary == summary(phase, why)
+    /// Returns `true` if `phase` and `reason` match the most recently reported status.
+    fn is_last_reported(&self, phase: NodePhase, reason: &str) -> bool {
+        self.last_status == status_line(phase, reason)
     }
 
-    /// Says what the node does: in its log, and in its state folder for `etcdr node status`.
-    fn say(
+    /// Logs the supervisor's status if it has changed, and writes it to the state directory for
+    /// `etcdr node status`. `why` explains the status, and `next` is advice for the operator.
+    fn report_status(
         &mut self,
         phase: NodePhase,
         why: &str,
@@ -268,8 +294,9 @@ impl Loop {
         let (next, next_parts) = next.into().into_fields();
         debug_assert!(self.phase.may_become(phase), "{:?} to {phase:?}", self.phase);
         self.phase = phase;
-        let summary = summary(phase, why);
-        if self.summary != summary {
+
+        let status_line = status_line(phase, why);
+        if self.last_status != status_line {
             match phase {
                 NodePhase::Resting => {
                     tracing::error!(why, next, "supervisor needs manual intervention");
@@ -278,114 +305,119 @@ impl Loop {
                 _ => tracing::info!(phase = phase.name(), why, "supervisor status changed"),
             }
         }
-        self.summary = summary;
+        self.last_status = status_line;
+
         let status = NodeStatus {
             phase,
             why: why.to_owned(),
             next,
             next_parts,
-            since: (self.with.clock)(),
+            since: (self.supervisor.clock)(),
             etcdr_pid: std::process::id(),
             etcd_pid,
-            etcd_version: self.with.binary.version().to_string(),
+            etcd_version: self.supervisor.binary.version().to_string(),
         };
-        if let Err(error) = self.folder.write_status(&status) {
+        if let Err(error) = self.state_dir.write_status(&status) {
             tracing::warn!(%error, "cannot write to the supervisor's state directory");
         }
     }
 }
 
-fn summary(phase: NodePhase, why: &str) -> String {
-    format!("{} {why}", phase.name())
+fn status_line(phase: NodePhase, reason: &str) -> String {
+    format!("{} {reason}", phase.name())
 }
 
-// Starts the member, and ends it.
+// Starting and stopping the member.
 
-/// Makes a data directory that only its owner can enter, unless it is there.
+/// Creates the data directory with mode 0700, unless it already exists.
 fn create_data_dir(dir: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
-impl Loop {
-    async fn start(&mut self, formation: &Formation) -> Next {
-        if let Err(error) = self.prepare(formation) {
-            return self.trouble(
+impl SupervisorLoop {
+    async fn start(&mut self, formation: &Formation) -> NextAction {
+        if let Err(error) = self.prepare_start(formation) {
+            return self.retry_soon(
                 &error.to_string(),
                 "Fix the reported error. The supervisor retries automatically.",
             );
         }
-        let line = self.with.etcd.command_line(formation, &self.folder.etcd_file());
-        if let Some(content) = &line.file
-            && let Err(error) = self.folder.write_etcd_file(content)
+
+        let command_line =
+            self.supervisor.etcd.command_line(formation, &self.state_dir.etcd_file());
+        if let Some(content) = &command_line.file
+            && let Err(error) = self.state_dir.write_etcd_file(content)
         {
-            return self.trouble(
+            return self.retry_soon(
                 &error.to_string(),
                 "Check that node.state_dir is readable and writable.",
             );
         }
-        let node = &self.with.settings.config.node;
+
+        let node = &self.supervisor.settings.config.node;
         let start = LastingStart {
-            etcd: self.with.binary.path(),
-            args: &line.args,
-            data_dir: self.with.etcd.data_dir(),
-            environment: &self.with.environment,
+            etcd: self.supervisor.binary.path(),
+            args: &command_line.args,
+            data_dir: self.supervisor.etcd.data_dir(),
+            environment: &self.supervisor.environment,
             stops_with_us: node.on_supervisor_death == OnSupervisorDeath::Stop,
         };
-        match LastingMember::start(&self.with.starter, &start) {
+        match LastingMember::start(&self.supervisor.starter, &start) {
             Ok(member) => {
                 self.is_parent = true;
-                Next::Watch(Box::new(member))
+                NextAction::Monitor(Box::new(member))
             }
-            Err(error) => self.trouble(
+            Err(error) => self.retry_soon(
                 &error.to_string(),
                 "Fix the reported error. The supervisor retries automatically.",
             ),
         }
     }
 
-    /// Makes the directory for a member that begins without data, and notes that etcd runs from now
-    /// on: one that does not end well is checked in full.
-    fn prepare(&self, formation: &Formation) -> io::Result<()> {
-        let data_dir = self.with.etcd.data_dir();
+    /// Creates the data directory if the member has no data, and clears the clean shutdown flag. If
+    /// etcd then exits uncleanly, its data gets a full check before the next start.
+    fn prepare_start(&self, formation: &Formation) -> io::Result<()> {
+        let data_dir = self.supervisor.etcd.data_dir();
         if *formation != Formation::Continued {
             create_data_dir(data_dir)?;
         }
-        match self.folder.record()? {
+        match self.state_dir.record()? {
             Some(record) if record.clean => {
                 let record = MemberRecord { clean: false, ..record };
-                self.folder.write_record(&record)
+                self.state_dir.write_record(&record)
             }
             _ => Ok(()),
         }
     }
 
-    /// Ends the member, because the node ends.
-    async fn end(mut self) {
-        let holder = Holder::of(self.with.etcd.data_dir());
+    /// Stops the member because the supervisor is shutting down.
+    async fn stop_member(mut self) {
+        let holder = Holder::of(self.supervisor.etcd.data_dir());
         let Ok(Holder::Member(mut member)) = holder else {
-            return self.say(NodePhase::Stopping, "etcd is not running", "", None);
+            return self.report_status(NodePhase::Stopping, "etcd is not running", "", None);
         };
-        self.say(NodePhase::Stopping, "stopping etcd", "", Some(member.id()));
-        member.stop(self.with.settings.config.node.grace.0).await;
-        self.ended_well();
-        self.say(NodePhase::Stopping, "etcd has stopped", "", None);
+
+        self.report_status(NodePhase::Stopping, "stopping etcd", "", Some(member.id()));
+        member.stop(self.supervisor.settings.config.node.grace.0).await;
+        self.record_clean_shutdown();
+        self.report_status(NodePhase::Stopping, "etcd has stopped", "", None);
     }
 
-    /// Notes that etcd ended because it was asked to.
-    fn ended_well(&self) {
-        let noted = self.folder.record().and_then(|record| match record {
-            Some(record) => self.folder.write_record(&MemberRecord { clean: true, ..record }),
+    /// Records that etcd was stopped on request, so that its data does not need a full check.
+    fn record_clean_shutdown(&self) {
+        let result = self.state_dir.record().and_then(|record| match record {
+            Some(record) => self.state_dir.write_record(&MemberRecord { clean: true, ..record }),
             None => Ok(()),
         });
-        if let Err(error) = noted {
+        if let Err(error) = result {
             tracing::warn!(%error, "cannot write to the supervisor's state directory");
         }
     }
 }
 
-// Looks at the data directory before a start.
+// Checking the data directory before a start.
 
-/// How a person goes on with a member whose data are gone.
+/// Returns the advice for a member whose data is lost.
 fn lost_data_advice() -> Message {
     message![
         "If the other members have quorum, run ",
@@ -398,6 +430,7 @@ fn lost_data_advice() -> Message {
     ]
 }
 
+/// Returns the advice for a data directory that belongs to another member or cluster.
 fn foreign_data_advice() -> Message {
     message![
         "If you restored this data, run ",
@@ -406,37 +439,43 @@ fn foreign_data_advice() -> Message {
     ]
 }
 
-impl Loop {
-    async fn check(&mut self) -> Next {
-        self.say(NodePhase::Checking, "checking the data directory", "", None);
-        self.remark = None;
-        let data_dir = self.with.etcd.data_dir().to_owned();
+impl SupervisorLoop {
+    /// Checks the data directory and decides what to do. If etcd is already running, takes over its
+    /// supervision.
+    async fn check(&mut self) -> NextAction {
+        self.report_status(NodePhase::Checking, "checking the data directory", "", None);
+        self.data_warning = None;
+
+        let data_dir = self.supervisor.etcd.data_dir().to_owned();
         match Holder::of(&data_dir) {
             Ok(Holder::Member(member)) => {
                 self.is_parent = false;
-                return Next::Watch(member);
+                return NextAction::Monitor(member);
             }
             Ok(Holder::Nobody) => {}
             Ok(Holder::Unseen) => {
-                let why = format!(
+                let reason = format!(
                     "{} is in use by a process that is not visible to the supervisor",
                     data_dir.display()
                 );
-                return self
-                    .trouble(&why, "Stop that process. It may be running in another container.");
+                return self.retry_soon(
+                    &reason,
+                    "Stop that process. It may be running in another container.",
+                );
             }
             Err(error) => {
-                let next = "Move the data directory to a local disk. Without file locks, two etcd \
-                    processes could use the directory at the same time.";
-                return self.trouble(&error.to_string(), next);
+                let advice = "Move the data directory to a local disk. Without file locks, two \
+                    etcd processes could use the directory at the same time.";
+                return self.retry_soon(&error.to_string(), advice);
             }
         }
-        let record = match self.folder.record() {
+
+        let record = match self.state_dir.record() {
             Ok(record) => record,
             Err(error) => {
-                let why = format!("cannot read the member's local state: {error}");
-                return self.trouble(
-                    &why,
+                let reason = format!("cannot read the member's local state: {error}");
+                return self.retry_soon(
+                    &reason,
                     message![
                         "Repair the state file, or discard it with ",
                         Subcommand::NodeAdopt,
@@ -445,87 +484,95 @@ impl Loop {
                 );
             }
         };
-        match self.examine(record).await {
-            Condition::Fresh => self.first_start().await,
+
+        match self.examine_data(record).await {
+            Condition::Fresh => self.plan_first_start().await,
             Condition::Sound { remark } => {
-                self.remark = remark;
-                if let Some(Finding { message, advice, .. }) = &self.remark {
+                self.data_warning = remark;
+                if let Some(Finding { message, advice, .. }) = &self.data_warning {
                     tracing::warn!(
                         found = message,
                         next = advice,
                         "data directory check found a problem; starting etcd anyway"
                     );
                 }
-                Next::Start(Formation::Continued)
+                NextAction::Start(Formation::Continued)
             }
-            Condition::Foreign { member, cluster, why } => {
-                match self.finish_recovery(member, cluster).await {
+            Condition::Foreign { member, cluster, why: reason } => {
+                match self.resume_recovery(member, cluster).await {
                     Some(next) => next,
-                    None => self.trouble(&why, foreign_data_advice()),
+                    None => self.retry_soon(&reason, foreign_data_advice()),
                 }
             }
-            Condition::Lost(why) | Condition::Damaged(why) => Next::Heal(why),
-            Condition::Unchecked { why, next, next_parts } => {
-                self.trouble(&why, Message::from_fields(&next, &next_parts))
+            Condition::Lost(reason) | Condition::Damaged(reason) => {
+                NextAction::HandleDataLoss(reason)
+            }
+            Condition::Unchecked { why: reason, next, next_parts } => {
+                self.retry_soon(&reason, Message::from_fields(&next, &next_parts))
             }
         }
     }
 
-    /// Examines the data on a thread that may block. A full check that takes too long is given up,
-    /// and what etcd reads when it starts is checked alone.
-    async fn examine(&self, record: Option<MemberRecord>) -> Condition {
-        let node = &self.with.settings.config.node;
-        let unclean = record.as_ref().is_some_and(|record| !record.clean);
-        let full = node.validation == Validation::Full || unclean;
-        let too_late = Arc::new(AtomicBool::new(false));
-        let look = |pages: Option<TimeLimit>| {
-            let (settings, etcd) = (self.with.etcd.clone(), self.with.binary.version());
+    /// Examines the data on a blocking thread. If a full check times out, falls back to a quick
+    /// check of only the data that etcd reads at startup.
+    async fn examine_data(&self, record: Option<MemberRecord>) -> Condition {
+        let node = &self.supervisor.settings.config.node;
+        let was_unclean_shutdown = record.as_ref().is_some_and(|record| !record.clean);
+        let is_full_check = node.validation == Validation::Full || was_unclean_shutdown;
+
+        let is_canceled = Arc::new(AtomicBool::new(false));
+        let spawn_check = |pages: Option<CheckCancellation>| {
+            let settings = self.supervisor.etcd.clone();
+            let etcd = self.supervisor.binary.version();
             let record = record.clone();
             tokio::task::spawn_blocking(move || {
-                let pages = pages.as_ref().map(|limit| limit as &dyn Progress);
+                let pages = pages.as_ref().map(|cancellation| cancellation as &dyn Progress);
                 Examination { settings: &settings, record: record.as_ref(), etcd, pages }.run()
             })
         };
-        let mut looking = look(full.then(|| TimeLimit(Arc::clone(&too_late))));
-        let found = match tokio::time::timeout(node.max_validation.0, &mut looking).await {
-            Ok(found) => found,
+
+        let mut check =
+            spawn_check(is_full_check.then(|| CheckCancellation(Arc::clone(&is_canceled))));
+        let result = match tokio::time::timeout(node.max_validation.0, &mut check).await {
+            Ok(result) => result,
             Err(_) => {
-                too_late.store(true, Ordering::Relaxed);
-                let _ = looking.await;
+                is_canceled.store(true, Ordering::Relaxed);
+                let _ = check.await;
                 tracing::warn!(
                     limit = %node.max_validation,
                     "full data check timed out; falling back to a quick check"
                 );
-                look(None).await
+                spawn_check(None).await
             }
         };
-        found.unwrap_or_else(|error| Condition::Unchecked {
+        result.unwrap_or_else(|error| Condition::Unchecked {
             why: format!("cannot check the data directory: {error}"),
             next: "Report this bug and include the log.".to_owned(),
             next_parts: Vec::new(),
         })
     }
 
-    /// A member without data and without a past forms a cluster, unless that cluster was there
-    /// before and its snapshots are waiting to be restored.
-    async fn first_start(&self) -> Next {
-        if self.with.bootstrap_empty {
-            return Next::Start(Formation::New);
+    /// Decides how to start a member that has neither data nor local state. The member creates a
+    /// new cluster, unless the repository has snapshots that should be restored instead.
+    async fn plan_first_start(&self) -> NextAction {
+        if self.supervisor.bootstrap_empty {
+            return NextAction::Start(Formation::New);
         }
-        let settings = &self.with.settings;
-        let listed = async {
+
+        let settings = &self.supervisor.settings;
+        let snapshot_count = async {
             let repository = settings.open().await?;
             Ok::<_, Error>(repository.list(&settings.config.cluster).await?.ids.len())
         };
-        match listed.await {
-            Ok(0) => Next::Start(Formation::New),
-            Ok(count) => Next::Rest {
-                why: format!(
+        match snapshot_count.await {
+            Ok(0) => NextAction::Start(Formation::New),
+            Ok(count) => NextAction::AwaitOperator {
+                reason: format!(
                     "this member has no data, but the repository has snapshots of cluster {} \
                      ({count} found)",
                     settings.config.cluster
                 ),
-                next: message![
+                advice: message![
                     "Restore a snapshot (see ",
                     Subcommand::Restore.args(["--help"]),
                     ") and run ",
@@ -535,7 +582,7 @@ impl Loop {
                     ". To create an empty cluster instead, start once with --bootstrap-empty."
                 ],
             },
-            Err(error) => self.trouble(
+            Err(error) => self.retry_soon(
                 &format!("cannot check the repository for snapshots of this cluster: {error}"),
                 "Make sure that this host can access the repository. To create an empty cluster \
                  anyway, start once with --bootstrap-empty.",
@@ -543,20 +590,24 @@ impl Loop {
         }
     }
 
-    fn heal(&self, why: String) -> Next {
-        match self.with.settings.config.node.on_data_loss {
-            OnDataLoss::Join | OnDataLoss::Recover => {
-                Next::Replace { why, endpoints: Vec::new(), asked: false, recovered: None }
-            }
-            OnDataLoss::Fail => Next::Rest { why, next: lost_data_advice() },
+    /// Returns the action that `node.on_data_loss` prescribes for lost or corrupt data.
+    fn handle_data_loss(&self, reason: String) -> NextAction {
+        match self.supervisor.settings.config.node.on_data_loss {
+            OnDataLoss::Join | OnDataLoss::Recover => NextAction::Replace {
+                reason,
+                endpoints: Vec::new(),
+                is_requested: false,
+                recovered_cluster: None,
+            },
+            OnDataLoss::Fail => NextAction::AwaitOperator { reason, advice: lost_data_advice() },
         }
     }
 }
 
-/// Ends a check when its time is over.
-struct TimeLimit(Arc<AtomicBool>);
+/// A [`Progress`] implementation that interrupts a data check once its flag is set.
+struct CheckCancellation(Arc<AtomicBool>);
 
-impl Progress for TimeLimit {
+impl Progress for CheckCancellation {
     fn begin(&self, _: &'static str, _: Option<u64>) {}
 
     fn advance(&self, _: u64) {}

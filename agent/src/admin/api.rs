@@ -1,5 +1,7 @@
-//! Client and server of the admin API: generated from `schemas/proto/admin.proto` by
-//! `tests/generated.rs`, and committed. The messages are those of the contracts
-//! ([`etcdr_schemas::pb::admin`]), which may not name tonic.
+//! The gRPC client and server of the admin API.
+//!
+//! `tests/generated.rs` generates this code from `schemas/proto/admin.proto`, and the result is
+//! committed. The message types are in [`etcdr_schemas::pb::admin`], which must not depend on
+//! tonic.
 
 include!("api/generated.rs");

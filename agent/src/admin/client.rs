@@ -1,4 +1,4 @@
-//! Asks a running agent.
+//! The client of a running agent's admin API.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,56 +21,60 @@ use tower::{ServiceExt as _, service_fn};
 use super::api::admin_client::AdminClient;
 use super::{Error, ProgressReplay, error, listen};
 
-/// Time in which a connection must be made.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit of calls that need no work.
+/// The timeout for establishing a connection, and for the reply to a keepalive ping.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for calls that the agent can answer without lengthy work.
 const SHORT_CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time without a sign of life in a long call before one is asked for.
-const KEEPALIVE: Duration = Duration::from_secs(20);
-/// Bytes of one answer.
-const MAX_ANSWER: usize = 8 << 20;
+/// The interval between HTTP/2 keepalive pings during a long call.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+/// The maximum size of a response message.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
-/// Files for an agent on TCP.
+/// The TLS files for connecting to an agent over TCP.
 #[derive(Debug, Clone, Default)]
 pub struct Credentials {
-    /// CA certificates that the agent's is checked with.
+    /// The CA certificates with which the agent's certificate is verified.
     pub cacert: Option<PathBuf>,
-    /// Client certificate.
+    /// The client certificate.
     pub cert: Option<PathBuf>,
-    /// Its key.
+    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
 }
 
-/// A connection to an agent.
+/// A connection to an agent's admin API.
+///
+/// Every call can fail with [`Error::Unreachable`], [`Error::Lost`], [`Error::Answer`] or
+/// [`Error::Refused`].
 #[derive(Debug, Clone)]
 pub struct Client {
     address: String,
     channel: Channel,
 }
 
-/// What a save by an agent gave.
+/// The result of a snapshot that an agent took on request.
 #[derive(Debug)]
 pub struct RemoteSaved {
-    /// One manifest; two where the members hold different data and neither side has the majority.
-    /// Each with whether the agent signed it.
+    /// Each snapshot's manifest, and whether the agent signed it. There are two snapshots if the
+    /// members have different data and neither side has a majority.
     pub snapshots: Vec<(Manifest, bool)>,
-    /// Things that need a look.
+    /// Problems that need attention, as text.
     pub warnings: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
 }
 
 impl Client {
-    /// Connects to `unix:///path` or `https://host:port`.
+    /// Connects to the agent at `address`, which is `unix:///path` or `https://host:port`.
     ///
     /// # Errors
-    /// [`Error::Address`], [`Error::NotRunning`], [`Error::NotAllowed`], [`Error::File`],
-    /// [`Error::Unreachable`].
+    /// Returns [`Error::Address`] if the address or credentials are invalid. Returns
+    /// [`Error::NotRunning`], [`Error::NotAllowed`], [`Error::File`] or [`Error::Unreachable`] if
+    /// the connection cannot be established.
     pub async fn connect(address: &str, credentials: &Credentials) -> Result<Self, Error> {
         let channel = if let Some(path) = address.strip_prefix("unix://") {
-            over_socket(address, Path::new(path)).await?
+            connect_unix(address, Path::new(path)).await?
         } else if address.starts_with("https://") {
-            over_tls(address, credentials).await?
+            connect_tls(address, credentials).await?
         } else {
             let reason = "it must start with unix:// or https://".to_owned();
             return Err(Error::Address { address: address.to_owned(), reason });
@@ -78,41 +82,47 @@ impl Client {
         Ok(Self { address: address.to_owned(), channel })
     }
 
-    /// How the agent and the cluster are.
+    /// Returns the status of the agent and its cluster.
     ///
     /// # Errors
-    /// [`Error::Lost`], [`Error::Answer`], [`Error::Refused`], as all calls.
+    /// Fails if the call fails. See [`Client`].
     pub async fn status(&self) -> Result<StatusReport, Error> {
-        let answer: pb::GetStatusResponse =
-            self.short(async |mut api| api.get_status(pb::GetStatusRequest {}).await).await?;
-        let report: Report<StatusReport> = self.parse(&answer.report_json)?;
+        let response: pb::GetStatusResponse = self
+            .call_with_timeout(async |mut api| api.get_status(pb::GetStatusRequest {}).await)
+            .await?;
+        let report: Report<StatusReport> = self.parse(&response.report_json)?;
         Ok(report.body)
     }
 
-    /// Takes a snapshot now. When the connection breaks, the agent goes on.
+    /// Takes a snapshot immediately. The agent continues even if the connection is lost.
     ///
     /// # Errors
-    /// As all calls; [`Error::Refused`] when no snapshot was taken.
+    /// Returns [`Error::Refused`] if no snapshot was taken. See [`Client`] for the other errors.
     pub async fn save(&self, progress: &dyn Progress) -> Result<RemoteSaved, Error> {
         let mut stream =
             self.call(async |mut api| api.save_snapshot(pb::SaveSnapshotRequest {}).await).await?;
-        let mut drawn = ProgressReplay::new(progress);
-        let end = loop {
+
+        let mut replay = ProgressReplay::new(progress);
+        let outcome = loop {
             match stream.message().await {
                 Ok(Some(pb::SaveSnapshotResponse { step: Some(step) })) => match step {
-                    pb::save_snapshot_response::Step::Progress(state) => drawn.show(&state),
+                    pb::save_snapshot_response::Step::Progress(state) => replay.apply(&state),
                     pb::save_snapshot_response::Step::Result(result) => break Ok(result),
                 },
                 Ok(Some(_)) => {}
-                Ok(None) => break Err(self.answer("the response ended without a result")),
-                Err(status) => break Err(self.failed(&status)),
+                Ok(None) => break Err(self.invalid_response("the response ended without a result")),
+                Err(status) => break Err(self.status_error(&status)),
             }
         };
-        drawn.end();
-        let result = end?;
-        let snapshots = result.snapshots.iter().map(|one| {
-            let manifest = Manifest::from_json(one.manifest_json.as_bytes());
-            Ok((manifest.map_err(|error| self.answer(error.to_string()))?, one.signed))
+        replay.end();
+        let result = outcome?;
+
+        let snapshots = result.snapshots.iter().map(|snapshot| {
+            let manifest = Manifest::from_json(snapshot.manifest_json.as_bytes());
+            Ok((
+                manifest.map_err(|error| self.invalid_response(error.to_string()))?,
+                snapshot.signed,
+            ))
         });
         Ok(RemoteSaved {
             snapshots: snapshots.collect::<Result<_, _>>()?,
@@ -122,97 +132,110 @@ impl Client {
         })
     }
 
-    /// The newest snapshots, at most `limit` (0: a thousand), and how many there are.
+    /// Returns the IDs of the newest `limit` snapshots, and the total number of snapshots. A
+    /// `limit` of 0 means 1,000.
     ///
     /// # Errors
-    /// As all calls.
+    /// Fails if the call fails. See [`Client`].
     pub async fn list(&self, limit: u32) -> Result<(Vec<SnapshotId>, u64), Error> {
-        let answer: pb::ListSnapshotsResponse = self
-            .short(async |mut api| api.list_snapshots(pb::ListSnapshotsRequest { limit }).await)
+        let response: pb::ListSnapshotsResponse = self
+            .call_with_timeout(async |mut api| {
+                api.list_snapshots(pb::ListSnapshotsRequest { limit }).await
+            })
             .await?;
-        let ids = answer.snapshots.iter().map(|one| one.id.parse());
+        let ids = response.snapshots.iter().map(|snapshot| snapshot.id.parse());
         let ids = ids.collect::<Result<_, _>>();
-        Ok((ids.map_err(|error| self.answer(format!("{error}")))?, answer.total))
+        Ok((ids.map_err(|error| self.invalid_response(format!("{error}")))?, response.total))
     }
 
-    /// Verifies a snapshot; findings as sentences, none when it is sound.
+    /// Verifies a snapshot, and returns a description of each problem. The list is empty if the
+    /// snapshot is intact.
     ///
     /// # Errors
-    /// As all calls.
+    /// Fails if the call fails. See [`Client`].
     pub async fn verify(&self, id: &SnapshotId, level: Level) -> Result<Vec<String>, Error> {
         let request =
             pb::VerifySnapshotRequest { id: id.to_string(), level: level.name().to_owned() };
-        let answer: pb::VerifySnapshotResponse =
+        let response: pb::VerifySnapshotResponse =
             self.call(async |mut api| api.verify_snapshot(request).await).await?;
-        Ok(answer.findings)
+        Ok(response.findings)
     }
 
-    /// What a prune would do, as JSON.
+    /// Plans a prune without deleting anything, and returns the report as JSON.
     ///
     /// # Errors
-    /// As all calls.
+    /// Fails if the call fails. See [`Client`].
     pub async fn plan_prune(&self) -> Result<String, Error> {
-        let answer: pb::PlanPruneResponse =
+        let response: pb::PlanPruneResponse =
             self.call(async |mut api| api.plan_prune(pb::PlanPruneRequest {}).await).await?;
-        Ok(answer.report_json)
+        Ok(response.report_json)
     }
 
-    /// Pauses a schedule, or every one, at this agent or for `all` agents; names of those that
-    /// changed.
+    /// Pauses `schedule`, or every schedule if it is `None`. If `all` is set, the pause applies to
+    /// all agents of the cluster. Returns the names of the schedules whose state changed.
     ///
     /// # Errors
-    /// As all calls; [`Error::OneAgentOnly`].
+    /// Returns [`Error::OneAgentOnly`] if the agent does not support `all`. See [`Client`] for the
+    /// other errors.
     pub async fn pause(&self, schedule: Option<String>, all: bool) -> Result<Vec<String>, Error> {
         let schedule = schedule.unwrap_or_default();
         let request = pb::PauseSchedulesRequest { schedule, for_all_agents: all };
-        let ask = async |mut api: AdminClient<Channel>| api.pause_schedules(request).await;
-        // For all agents, the store is asked, which takes its time.
-        let answer: pb::PauseSchedulesResponse =
-            if all { self.call(ask).await? } else { self.short(ask).await? };
-        self.changed(answer.changed, all, answer.for_all_agents)
+
+        let rpc = async |mut api: AdminClient<Channel>| api.pause_schedules(request).await;
+        // A cluster-wide change writes to the repository, which can exceed the short timeout.
+        let response: pb::PauseSchedulesResponse =
+            if all { self.call(rpc).await? } else { self.call_with_timeout(rpc).await? };
+        self.check_scope(response.changed, all, response.for_all_agents)
     }
 
-    /// Resumes a schedule, or every one, at this agent or for `all` agents; names of those that
-    /// changed.
+    /// Resumes `schedule`, or every schedule if it is `None`. If `all` is set, the change applies
+    /// to all agents of the cluster. Returns the names of the schedules whose state changed.
     ///
     /// # Errors
-    /// As all calls; [`Error::OneAgentOnly`].
+    /// Returns [`Error::OneAgentOnly`] if the agent does not support `all`. See [`Client`] for the
+    /// other errors.
     pub async fn resume(&self, schedule: Option<String>, all: bool) -> Result<Vec<String>, Error> {
         let schedule = schedule.unwrap_or_default();
         let request = pb::ResumeSchedulesRequest { schedule, for_all_agents: all };
-        let ask = async |mut api: AdminClient<Channel>| api.resume_schedules(request).await;
-        let answer: pb::ResumeSchedulesResponse =
-            if all { self.call(ask).await? } else { self.short(ask).await? };
-        self.changed(answer.changed, all, answer.for_all_agents)
+        let rpc = async |mut api: AdminClient<Channel>| api.resume_schedules(request).await;
+        let response: pb::ResumeSchedulesResponse =
+            if all { self.call(rpc).await? } else { self.call_with_timeout(rpc).await? };
+        self.check_scope(response.changed, all, response.for_all_agents)
     }
 
-    /// An agent that knows no pause for all has done it for itself.
-    fn changed(&self, names: Vec<String>, all: bool, done: bool) -> Result<Vec<String>, Error> {
-        if all && !done {
+    /// Returns `names`, unless a cluster-wide change was requested and not applied. An older agent
+    /// ignores the flag and changes only its own schedules.
+    fn check_scope(
+        &self,
+        names: Vec<String>,
+        requested_for_all: bool,
+        applied_to_all: bool,
+    ) -> Result<Vec<String>, Error> {
+        if requested_for_all && !applied_to_all {
             Err(Error::OneAgentOnly { address: self.address.clone() })
         } else {
             Ok(names)
         }
     }
 
-    /// Defragments, one member after the other; a sentence a member, and whether all was done that
-    /// was meant to be.
+    /// Defragments the members one at a time. Returns a message for each member, and whether the
+    /// round completed.
     ///
     /// # Errors
-    /// As all calls.
+    /// Fails if the call fails. See [`Client`].
     pub async fn defragment(&self, force: bool) -> Result<(Vec<String>, bool), Error> {
-        let answer: pb::DefragmentResponse = self
+        let response: pb::DefragmentResponse = self
             .call(async |mut api| api.defragment(pb::DefragmentRequest { force }).await)
             .await?;
-        Ok((answer.members, !answer.incomplete))
+        Ok((response.members, !response.incomplete))
     }
 
-    async fn short<A>(
+    async fn call_with_timeout<A>(
         &self,
-        ask: impl AsyncFnOnce(AdminClient<Channel>) -> Result<Response<A>, Status>,
+        rpc: impl AsyncFnOnce(AdminClient<Channel>) -> Result<Response<A>, Status>,
     ) -> Result<A, Error> {
-        match timeout(SHORT_CALL_TIMEOUT, self.call(ask)).await {
-            Ok(answer) => answer,
+        match timeout(SHORT_CALL_TIMEOUT, self.call(rpc)).await {
+            Ok(response) => response,
             Err(_) => {
                 let reason = format!("timed out after {} s", SHORT_CALL_TIMEOUT.as_secs());
                 Err(Error::Lost { address: self.address.clone(), reason })
@@ -222,34 +245,34 @@ impl Client {
 
     async fn call<A>(
         &self,
-        ask: impl AsyncFnOnce(AdminClient<Channel>) -> Result<Response<A>, Status>,
+        rpc: impl AsyncFnOnce(AdminClient<Channel>) -> Result<Response<A>, Status>,
     ) -> Result<A, Error> {
         let mut channel = self.channel.clone();
-        // Checked first, to distinguish an agent that is gone from one that does not answer.
-        channel.ready().await.map_err(|error| unreachable(&self.address, &error))?;
-        let api = AdminClient::new(channel).max_decoding_message_size(MAX_ANSWER);
-        ask(api).await.map(Response::into_inner).map_err(|status| self.failed(&status))
+        // Check the connection first, to distinguish an unreachable agent from an unresponsive one.
+        channel.ready().await.map_err(|error| unreachable_error(&self.address, &error))?;
+        let api = AdminClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        rpc(api).await.map(Response::into_inner).map_err(|status| self.status_error(&status))
     }
 
-    fn failed(&self, status: &Status) -> Error {
+    fn status_error(&self, status: &Status) -> Error {
         error::from_status(&self.address, status)
     }
 
-    fn answer(&self, reason: impl Into<String>) -> Error {
+    fn invalid_response(&self, reason: impl Into<String>) -> Error {
         Error::Answer { address: self.address.clone(), reason: reason.into() }
     }
 
     fn parse<T: serde::de::DeserializeOwned>(&self, json: &str) -> Result<T, Error> {
-        serde_json::from_str(json).map_err(|error| self.answer(error.to_string()))
+        serde_json::from_str(json).map_err(|error| self.invalid_response(error.to_string()))
     }
 }
 
-fn unreachable(address: &str, error: &dyn std::error::Error) -> Error {
-    Error::Unreachable { address: address.to_owned(), reason: error::chain(error) }
+fn unreachable_error(address: &str, error: &dyn std::error::Error) -> Error {
+    Error::Unreachable { address: address.to_owned(), reason: error::format_error_chain(error) }
 }
 
-async fn over_socket(address: &str, path: &Path) -> Result<Channel, Error> {
-    // Tried once directly: a failure inside a channel does not say what is wrong with the socket.
+async fn connect_unix(address: &str, path: &Path) -> Result<Channel, Error> {
+    // Connect directly first, because a channel error does not show what is wrong with the socket.
     if let Err(source) = UnixStream::connect(path).await {
         let path = path.to_owned();
         return Err(match source.kind() {
@@ -257,7 +280,7 @@ async fn over_socket(address: &str, path: &Path) -> Result<Channel, Error> {
                 Error::NotRunning { path }
             }
             io::ErrorKind::PermissionDenied => Error::NotAllowed { path },
-            // It runs, and has taken nobody's call for long.
+            // The agent is running, but has not accepted connections for a long time.
             io::ErrorKind::WouldBlock => {
                 let reason = "the agent's connection queue is full".to_owned();
                 Error::Lost { address: address.to_owned(), reason }
@@ -265,57 +288,67 @@ async fn over_socket(address: &str, path: &Path) -> Result<Channel, Error> {
             _ => Error::File { path, source },
         });
     }
+
     let path = path.to_owned();
     let connector = service_fn(move |_| {
         let path = path.clone();
         async move { UnixStream::connect(path).await.map(TokioIo::new) }
     });
-    let endpoint = patient(Endpoint::from_static("http://agent"));
+    let endpoint = with_timeouts(Endpoint::from_static("http://agent"));
     let connected = endpoint.connect_with_connector(connector).await;
-    connected.map_err(|error| unreachable(address, &error))
+    connected.map_err(|error| unreachable_error(address, &error))
 }
 
-async fn over_tls(address: &str, files: &Credentials) -> Result<Channel, Error> {
-    let bad = |error: &dyn std::error::Error| Error::Address {
+async fn connect_tls(address: &str, credentials: &Credentials) -> Result<Channel, Error> {
+    let address_error = |error: &dyn std::error::Error| Error::Address {
         address: address.to_owned(),
-        reason: error::chain(error),
+        reason: error::format_error_chain(error),
     };
-    let (Some(cacert), Some(cert), Some(key)) = (&files.cacert, &files.cert, &files.key) else {
+    let (Some(cacert), Some(cert), Some(key)) =
+        (&credentials.cacert, &credentials.cert, &credentials.key)
+    else {
         let reason =
             "connecting over TCP requires a CA certificate, a client certificate and its key"
                 .to_owned();
         return Err(Error::Address { address: address.to_owned(), reason });
     };
+
     let config = etcdr_node::client_config(
-        &listen::read_tls(cacert)?,
-        listen::read_tls(cert)?,
-        listen::read_tls(key)?,
+        &listen::read_pem_file(cacert)?,
+        listen::read_pem_file(cert)?,
+        listen::read_pem_file(key)?,
     )
-    .map_err(|error| bad(&error))?;
-    let uri: Uri = address.parse().map_err(|error| bad(&error))?;
-    let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443));
+    .map_err(|error| address_error(&error))?;
+
+    let uri: Uri = address.parse().map_err(|error| address_error(&error))?;
+    let host = uri.host().unwrap_or_default();
+    let port = uri.port_u16().unwrap_or(443);
     let host = host.trim_matches(['[', ']']).to_owned();
-    let name = ServerName::try_from(host.clone()).map_err(|error| bad(&error))?;
-    let listen = TlsConnector::from(Arc::new(config));
+    let name = ServerName::try_from(host.clone()).map_err(|error| address_error(&error))?;
+
+    let tls = TlsConnector::from(Arc::new(config));
     let connector = service_fn(move |_| {
-        let (host, name, listen) = (host.clone(), name.clone(), listen.clone());
+        let host = host.clone();
+        let name = name.clone();
+        let tls = tls.clone();
         async move {
             let stream = TcpStream::connect((host.as_str(), port)).await?;
             stream.set_nodelay(true)?;
-            listen.connect(name, stream).await.map(TokioIo::new)
+            tls.connect(name, stream).await.map(TokioIo::new)
         }
     });
-    // TLS is the connector's: an address with https:// would ask for the library's own.
-    let endpoint = patient(Endpoint::from_static("http://agent"));
+
+    // The connector handles TLS. An `https://` URI would make tonic use its own TLS support.
+    let endpoint = with_timeouts(Endpoint::from_static("http://agent"));
     let connected = endpoint.connect_with_connector(connector).await;
-    connected.map_err(|error| unreachable(address, &error))
+    connected.map_err(|error| unreachable_error(address, &error))
 }
 
-fn patient(endpoint: Endpoint) -> Endpoint {
+fn with_timeouts(endpoint: Endpoint) -> Endpoint {
     endpoint
-        .connect_timeout(DIAL_TIMEOUT)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(DIAL_TIMEOUT)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(CONNECT_TIMEOUT)
 }
 
 etcdr_schemas::has_notices!(RemoteSaved { warnings: Warning });

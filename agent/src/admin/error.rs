@@ -1,4 +1,4 @@
-//! Why an agent could not be asked, or did not do it.
+//! The admin API's error type, and its conversion to and from a gRPC status.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,106 +8,107 @@ use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart, Subcomm
 use prost::Message as _;
 use tonic::{Code, Status};
 
-/// Why an agent could not be asked, or did not do it.
+/// An error in serving or calling the admin API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The address is none.
+    /// The agent address is invalid.
     #[error("invalid agent address {address:?}: {reason}")]
     Address {
-        /// As it was given.
+        /// The address as it was specified.
         address: String,
-        /// Why.
+        /// The reason why the address is invalid.
         reason: String,
     },
-    /// Nobody answers on the socket.
+    /// No agent is listening on the Unix socket.
     #[error("no agent is listening on {}", path.display())]
     NotRunning {
-        /// The socket.
+        /// The path of the socket.
         path: PathBuf,
     },
-    /// The socket belongs to somebody else.
+    /// The user does not have permission to open the Unix socket.
     #[error("cannot open the agent socket {}: permission denied", path.display())]
     NotAllowed {
-        /// The socket.
+        /// The path of the socket.
         path: PathBuf,
     },
-    /// An agent answers on that socket already.
+    /// Another agent is already listening on the Unix socket.
     #[error("another agent is already listening on {}", path.display())]
     InUse {
-        /// The socket.
+        /// The path of the socket.
         path: PathBuf,
     },
-    /// A file cannot be read, or the socket not be made.
+    /// A TLS file cannot be read, or the Unix socket cannot be created or opened.
     #[error("cannot use {}: {source}", path.display())]
     File {
-        /// The file.
+        /// The path of the file or socket.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The interface cannot be served.
+    /// The admin API cannot be served.
     #[error("cannot serve the admin API on {address}: {reason}")]
     Listen {
-        /// Where.
+        /// The listen address.
         address: String,
-        /// Why.
+        /// A description of the underlying error.
         reason: String,
     },
-    /// The agent was not reached.
+    /// A connection to the agent could not be established.
     #[error("cannot connect to the agent at {address}: {reason}")]
     Unreachable {
-        /// Its address.
+        /// The address of the agent.
         address: String,
-        /// Why.
+        /// A description of the underlying error.
         reason: String,
     },
-    /// The connection broke before the answer came.
+    /// The connection failed or timed out before the agent responded.
     #[error("the agent at {address} did not respond: {reason}")]
     Lost {
-        /// Its address.
+        /// The address of the agent.
         address: String,
-        /// Why.
+        /// A description of the underlying error.
         reason: String,
     },
-    /// The agent is of a version that cannot pause or resume for others.
+    /// The agent runs an older version that cannot pause or resume schedules cluster-wide.
     #[error("the agent at {address} runs an older version that does not support --all")]
     OneAgentOnly {
-        /// Its address.
+        /// The address of the agent.
         address: String,
     },
-    /// The agent answered with something that it should not.
+    /// The agent sent an unexpected or invalid response.
     #[error("unexpected response from the agent at {address}: {reason}")]
     Answer {
-        /// Its address.
+        /// The address of the agent.
         address: String,
-        /// Why.
+        /// A description of the problem with the response.
         reason: String,
     },
-    /// The agent tried, or refused, and says why.
+    /// The agent received the request, but rejected it or failed to execute it.
     #[error("{message}")]
     Refused {
-        /// What happened.
+        /// The agent's error message.
         message: String,
-        /// What is safe.
+        /// A description of the data that the failure did not affect.
         safe: String,
-        /// What to do next.
+        /// Advice on what to do next.
         next: String,
         /// The parts of `next`; empty if it is plain text.
         next_parts: Vec<MessagePart>,
-        /// The exit code.
+        /// The exit code that the command should return.
         exit_code: ExitCode,
     },
 }
 
-const NOT_ASKED: &str = "No request was sent to the agent.";
-const PERHAPS_GOING_ON: &str = "The agent may still be processing the request.";
+const NO_REQUEST_SENT: &str = "No request was sent to the agent.";
+const MAY_BE_IN_PROGRESS: &str = "The agent may still be processing the request.";
 
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         use ExitCode::{Failed, Usage};
-        let permanent = |code, next: &'static str| Diagnosis::permanent(code, NOT_ASKED, next);
-        let transient = |next: &'static str| Diagnosis::transient(Failed, NOT_ASKED, next);
+        let permanent =
+            |code, next: &'static str| Diagnosis::permanent(code, NO_REQUEST_SENT, next);
+        let transient = |next: &'static str| Diagnosis::transient(Failed, NO_REQUEST_SENT, next);
         match self {
             Self::Address { .. } => permanent(
                 Usage,
@@ -116,7 +117,7 @@ impl Diagnose for Error {
             ),
             Self::NotRunning { .. } => Diagnosis::transient(
                 Failed,
-                NOT_ASKED,
+                NO_REQUEST_SENT,
                 message![
                     "Start the agent with ",
                     Subcommand::Agent.args(["--config", "FILE"]),
@@ -152,10 +153,10 @@ impl Diagnose for Error {
                  and run the command once for each agent.",
             ),
             Self::Lost { .. } => {
-                transient("Check the agent's log, then retry.").with_safe(PERHAPS_GOING_ON)
+                transient("Check the agent's log, then retry.").with_safe(MAY_BE_IN_PROGRESS)
             }
             Self::Answer { .. } => permanent(Failed, "Use the same etcdr version as the agent.")
-                .with_safe(PERHAPS_GOING_ON),
+                .with_safe(MAY_BE_IN_PROGRESS),
             Self::Refused { safe, next, next_parts, exit_code, .. } => Diagnosis::transient(
                 *exit_code,
                 safe.clone(),
@@ -165,7 +166,7 @@ impl Diagnose for Error {
     }
 }
 
-/// A failure as it travels.
+/// Converts an error to a gRPC status, with its diagnosis in the status details.
 pub(super) fn to_status(error: &dyn Diagnose) -> Status {
     let Diagnosis { permanent, code, safe, next, next_parts } = error.diagnosis();
     let failure = pb::Failure {
@@ -174,14 +175,16 @@ pub(super) fn to_status(error: &dyn Diagnose) -> Status {
         exit_code: code as u32,
         next_parts_json: serde_json::to_string(&next_parts).unwrap_or_default(),
     };
+
     let code = if permanent { Code::FailedPrecondition } else { Code::Unavailable };
-    Status::with_details(code, chain(error), failure.encode_to_vec().into())
+    Status::with_details(code, format_error_chain(error), failure.encode_to_vec().into())
 }
 
-/// A failure as it arrived.
+/// Converts a gRPC status from the agent at `address` to an error.
 pub(super) fn from_status(address: &str, status: &Status) -> Error {
     let address = address.to_owned();
     let message: String = status.message().chars().filter(|c| !c.is_control()).take(1000).collect();
+
     match pb::Failure::decode(status.details()) {
         Ok(failure) if !failure.next.is_empty() => {
             let exit_code = ExitCode::of_failure(failure.exit_code);
@@ -203,20 +206,21 @@ pub(super) fn from_status(address: &str, status: &Status) -> Error {
             Code::Unimplemented | Code::Internal | Code::InvalidArgument => {
                 Error::Answer { address, reason: message }
             }
-            _ => Error::Lost { address, reason: reason(status, message) },
+            _ => Error::Lost { address, reason: failure_reason(status, message) },
         },
     }
 }
 
-fn reason(status: &Status, message: String) -> String {
+/// Returns the underlying cause of `status`, or `message` if it has none.
+fn failure_reason(status: &Status, message: String) -> String {
     match std::error::Error::source(status) {
-        Some(cause) => chain(cause),
+        Some(cause) => format_error_chain(cause),
         None => message,
     }
 }
 
-/// An error with its causes in one line; a cause that is already in the text is left out.
-pub(super) fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error and its causes on one line, omitting any cause that the text already contains.
+pub(super) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next.filter(|_| text.len() < 1000) {

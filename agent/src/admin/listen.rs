@@ -1,4 +1,4 @@
-//! Makes the socket on which the admin interface listens.
+//! Binds the admin API's Unix or TCP socket, and accepts connections on it.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ use tonic::transport::server::Connected;
 
 use super::Error;
 
-/// A socket that is listened on. The file of a Unix socket is removed when this is dropped.
+/// A bound admin API socket. Dropping the listener removes the file of a Unix socket.
 #[derive(Debug)]
 pub struct Listener {
     address: String,
@@ -40,16 +40,19 @@ pub struct Listener {
 #[derive(Debug)]
 pub(super) enum Socket {
     Unix { listener: UnixListener, path: PathBuf, inode: u64 },
-    Tcp { listener: TcpListener, certificates: Arc<Certificates> },
+    Tcp { listener: TcpListener, certificates: Arc<ReloadingCertificates> },
 }
 
 impl Listener {
-    /// Listens as configured; `None` when the interface is turned off. Must be called inside a
-    /// runtime.
+    /// Binds the configured address, or returns `None` if the admin API is disabled. Must be called
+    /// within a Tokio runtime.
     ///
     /// # Errors
-    /// [`Error::Address`] for an address that is none, or TCP without all three files;
-    /// [`Error::InUse`] when an agent answers on the socket; [`Error::File`] and [`Error::Listen`].
+    /// - [`Error::Address`] if the address is invalid, or if TCP is used without all three TLS
+    ///   files.
+    /// - [`Error::InUse`] if another agent is listening on the socket.
+    /// - [`Error::File`] or [`Error::Listen`] if a file cannot be used or the socket cannot be
+    ///   bound.
     pub fn bind(config: &AdminConfig) -> Result<Option<Self>, Error> {
         let address = config.listen.clone();
         let socket = match address.strip_prefix("unix://") {
@@ -57,16 +60,17 @@ impl Listener {
             Some(path) => bind_unix(Path::new(path), &address)?,
             None => bind_tcp(config, &address)?,
         };
+
         let address = match &socket {
             Socket::Unix { .. } => address,
             Socket::Tcp { listener, .. } => {
-                listener.local_addr().map_or(address, |at| at.to_string())
+                listener.local_addr().map_or(address, |socket_address| socket_address.to_string())
             }
         };
         Ok(Some(Self { address, socket }))
     }
 
-    /// Where it listens: `unix:///path`, or host and port.
+    /// Returns the bound address: `unix:///path`, or a host and port.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
@@ -76,119 +80,128 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         if let Socket::Unix { path, inode, .. } = &self.socket
-            && fs::symlink_metadata(path).is_ok_and(|found| found.ino() == *inode)
+            && fs::symlink_metadata(path).is_ok_and(|metadata| metadata.ino() == *inode)
         {
-            // Nobody is left to report a failure to; the next agent finds that no one answers on
-            // it.
+            // A failure cannot be reported here. The next agent detects and replaces a stale
+            // socket.
             let _ = fs::remove_file(path);
         }
     }
 }
 
 fn bind_unix(path: &Path, address: &str) -> Result<Socket, Error> {
-    let file = |source: io::Error| Error::File { path: path.to_owned(), source };
+    let file_error = |source: io::Error| Error::File { path: path.to_owned(), source };
     if !path.is_absolute() {
         let reason = "the path must be absolute".to_owned();
         return Err(Error::Address { address: address.to_owned(), reason });
     }
-    make_way(path)?;
+
+    check_socket_path(path)?;
     let parent = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(parent).map_err(file)?;
-    // Made in a directory that nobody else may enter, and moved when its mode is right: there is no
-    // moment at which another user could have connected.
-    let private = parent.join(format!(".e{}", std::process::id()));
-    let _ = fs::remove_dir_all(&private);
-    fs::DirBuilder::new().mode(0o700).create(&private).map_err(file)?;
-    let bound = bind_in(&private, path);
-    let _ = fs::remove_dir_all(&private);
-    let (listener, inode) = bound.map_err(file)?;
+    fs::create_dir_all(parent).map_err(file_error)?;
+
+    // Create the socket in a private directory, and move it into place only after setting its mode.
+    // Otherwise, another user could connect in between.
+    let private_dir = parent.join(format!(".e{}", std::process::id()));
+    let _ = fs::remove_dir_all(&private_dir);
+    fs::DirBuilder::new().mode(0o700).create(&private_dir).map_err(file_error)?;
+    let bound = bind_and_move(&private_dir, path);
+    let _ = fs::remove_dir_all(&private_dir);
+    let (listener, inode) = bound.map_err(file_error)?;
     Ok(Socket::Unix { listener, path: path.to_owned(), inode })
 }
 
-fn bind_in(private: &Path, path: &Path) -> io::Result<(UnixListener, u64)> {
-    let made = private.join("s");
-    let listener = unix::UnixListener::bind(&made)?;
+/// Binds a socket in `private_dir`, sets its mode to 0600, and moves it to `path`. Returns the
+/// listener and the socket's inode number.
+fn bind_and_move(private_dir: &Path, path: &Path) -> io::Result<(UnixListener, u64)> {
+    let temp_path = private_dir.join("s");
+    let listener = unix::UnixListener::bind(&temp_path)?;
     listener.set_nonblocking(true)?;
-    fs::set_permissions(&made, fs::Permissions::from_mode(0o600))?;
-    let inode = fs::symlink_metadata(&made)?.ino();
-    fs::rename(&made, path)?;
+    fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o600))?;
+    let inode = fs::symlink_metadata(&temp_path)?.ino();
+    fs::rename(&temp_path, path)?;
     Ok((UnixListener::from_std(listener)?, inode))
 }
 
-/// What is at the path already may be replaced only if it is a socket on which nobody answers.
-fn make_way(path: &Path) -> Result<(), Error> {
-    let file = |source: io::Error| Error::File { path: path.to_owned(), source };
+/// Checks that `path` does not exist or is a stale socket, which is safe to replace.
+fn check_socket_path(path: &Path) -> Result<(), Error> {
+    let file_error = |source: io::Error| Error::File { path: path.to_owned(), source };
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(file(error)),
-        Ok(found) if !found.file_type().is_socket() => Err(file(io::Error::new(
+        Err(error) => Err(file_error(error)),
+        Ok(metadata) if !metadata.file_type().is_socket() => Err(file_error(io::Error::new(
             io::ErrorKind::AlreadyExists,
             "the path exists and is not a socket",
         ))),
         Ok(_) => match unix::UnixStream::connect(path) {
             Ok(_) => Err(Error::InUse { path: path.to_owned() }),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
-            Err(error) => Err(file(error)),
+            Err(error) => Err(file_error(error)),
         },
     }
 }
 
 fn bind_tcp(config: &AdminConfig, address: &str) -> Result<Socket, Error> {
-    let bad =
+    let address_error =
         |reason: &str| Error::Address { address: address.to_owned(), reason: reason.to_owned() };
     let (Some(cacert), Some(cert), Some(key)) = (&config.cacert, &config.cert, &config.key) else {
-        return Err(bad(
+        return Err(address_error(
             "listening on TCP requires mutual TLS, so cacert, cert and key must be set",
         ));
     };
-    let at: SocketAddr = address.parse().map_err(|_| bad("expected an IP address and port"))?;
-    let certificates = Certificates::load([cacert, cert, key].map(PathBuf::from), address)?;
-    let listen =
+
+    let socket_address: SocketAddr =
+        address.parse().map_err(|_| address_error("expected an IP address and port"))?;
+    let certificates =
+        ReloadingCertificates::load([cacert, cert, key].map(PathBuf::from), address)?;
+
+    let listen_error =
         |error: io::Error| Error::Listen { address: address.to_owned(), reason: error.to_string() };
-    let listener = std::net::TcpListener::bind(at).map_err(listen)?;
-    listener.set_nonblocking(true).map_err(listen)?;
-    let listener = TcpListener::from_std(listener).map_err(listen)?;
+    let listener = std::net::TcpListener::bind(socket_address).map_err(listen_error)?;
+    listener.set_nonblocking(true).map_err(listen_error)?;
+    let listener = TcpListener::from_std(listener).map_err(listen_error)?;
     Ok(Socket::Tcp { listener, certificates: Arc::new(certificates) })
 }
 
-// Connections to the admin interface, a bounded number at one time.
+// Accepting connections.
 
-/// Connections at one time; those beyond wait in the kernel's queue.
+/// The maximum number of concurrent connections. Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 32;
-/// Pause after a failed accept: it mostly means that there are no file descriptors left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// Time in which a TLS handshake must be done.
+/// The delay after a failed `accept`, which usually means that the process is out of file
+/// descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
-/// A connection that gives its place back when it ends.
+/// An established connection, which counts toward [`MAX_CONNECTIONS`] until it is dropped.
 pub(super) struct Connection {
     stream: Box<dyn Duplex>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// Connections that may send calls. Handshakes are made beside one another: one that is slow holds
-/// up nobody.
-pub(super) fn connections(
+/// Returns a stream of connections that are ready for calls. TLS handshakes run concurrently, so a
+/// slow client does not block the others.
+pub(super) fn incoming_connections(
     listener: &Listener,
 ) -> impl Stream<Item = io::Result<Connection>> + Send + '_ {
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    stream::unfold((places, JoinSet::new()), move |(places, mut greeted)| async move {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    stream::unfold((permits, JoinSet::new()), move |(permits, mut handshakes)| async move {
         loop {
             tokio::select! {
-                Some(done) = greeted.join_next() => {
-                    if let Ok(Some(connection)) = done {
-                        return Some((Ok(connection), (places, greeted)));
+                Some(result) = handshakes.join_next() => {
+                    if let Ok(Some(connection)) = result {
+                        return Some((Ok(connection), (permits, handshakes)));
                     }
                 }
-                accepted = accept(listener, &places) => match accepted {
-                    Ok(caller) => drop(greeted.spawn(greet(caller))),
+                accepted = accept(listener, &permits) => match accepted {
+                    Ok(socket) => drop(handshakes.spawn(handshake(socket))),
                     Err(error) => {
                         tracing::debug!("cannot accept an admin API connection: {error}");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
             }
@@ -196,36 +209,38 @@ pub(super) fn connections(
     })
 }
 
-/// Who connected, with a place.
-enum Caller {
+/// An accepted socket before its TLS handshake, with its connection permit.
+enum AcceptedSocket {
     Unix(UnixStream, OwnedSemaphorePermit),
-    Tcp(TcpStream, OwnedSemaphorePermit, Arc<Certificates>),
+    Tcp(TcpStream, OwnedSemaphorePermit, Arc<ReloadingCertificates>),
 }
 
-async fn accept(listener: &Listener, places: &Arc<Semaphore>) -> io::Result<Caller> {
-    let place = Arc::clone(places).acquire_owned().await.map_err(io::Error::other)?;
+async fn accept(listener: &Listener, permits: &Arc<Semaphore>) -> io::Result<AcceptedSocket> {
+    let permit = Arc::clone(permits).acquire_owned().await.map_err(io::Error::other)?;
     Ok(match &listener.socket {
-        Socket::Unix { listener, .. } => Caller::Unix(listener.accept().await?.0, place),
+        Socket::Unix { listener, .. } => AcceptedSocket::Unix(listener.accept().await?.0, permit),
         Socket::Tcp { listener, certificates } => {
-            Caller::Tcp(listener.accept().await?.0, place, Arc::clone(certificates))
+            AcceptedSocket::Tcp(listener.accept().await?.0, permit, Arc::clone(certificates))
         }
     })
 }
 
-/// `None` for one who does not show the certificate that is asked for, in time.
-async fn greet(caller: Caller) -> Option<Connection> {
-    let (socket, place, certificates) = match caller {
-        Caller::Unix(stream, place) => {
-            return Some(Connection { stream: Box::new(stream), _place: place });
+/// Performs the TLS handshake on a TCP socket. A Unix socket needs none. Returns `None` if the
+/// client does not present a trusted certificate in time.
+async fn handshake(accepted: AcceptedSocket) -> Option<Connection> {
+    let (socket, permit, certificates) = match accepted {
+        AcceptedSocket::Unix(stream, permit) => {
+            return Some(Connection { stream: Box::new(stream), _permit: permit });
         }
-        Caller::Tcp(socket, place, certificates) => (socket, place, certificates),
+        AcceptedSocket::Tcp(socket, permit, certificates) => (socket, permit, certificates),
     };
-    let shaken = async {
+
+    let tls_handshake = async {
         let config = spawn_blocking(move || certificates.current()).await?;
         TlsAcceptor::from(config).accept(socket).await
     };
-    let refused = match timeout(HANDSHAKE_TIMEOUT, shaken).await {
-        Ok(Ok(stream)) => return Some(Connection { stream: Box::new(stream), _place: place }),
+    let refused = match timeout(HANDSHAKE_TIMEOUT, tls_handshake).await {
+        Ok(Ok(stream)) => return Some(Connection { stream: Box::new(stream), _permit: permit }),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("TLS handshake timed out after {} s", HANDSHAKE_TIMEOUT.as_secs()),
     };
@@ -267,108 +282,122 @@ impl AsyncWrite for Connection {
     }
 }
 
-// Reads the certificate files of the admin interface, again after they changed.
+// Loading and reloading the TLS certificates.
 
-/// Bytes of one PEM file.
-const MAX_PEM: u64 = 1 << 20;
+/// The maximum size of a PEM file.
+const MAX_PEM_BYTES: u64 = 1 << 20;
 
-/// What the interface shows, and whom it believes, as its files say: they are read again for each
-/// connection, since certificates are renewed under an agent that runs for years. What callers must
-/// show does not depend on them.
-pub(super) struct Certificates {
+/// The TLS configuration of the admin API, which follows changes to the certificate files.
+///
+/// The files are read again for each connection, because certificates are renewed while the agent
+/// runs. A client certificate is always required, regardless of the files' contents.
+pub(super) struct ReloadingCertificates {
+    /// The paths of the CA certificate, the server certificate and the private key.
     files: [PathBuf; 3],
-    loaded: Mutex<Loaded>,
+    loaded: Mutex<LoadedCertificates>,
 }
 
-struct Loaded {
-    /// Authority, certificate and key as they were read last.
-    read: [Vec<u8>; 3],
+/// The most recent valid TLS configuration.
+struct LoadedCertificates {
+    /// The contents of the files from which `config` was built.
+    contents: [Vec<u8>; 3],
     config: Arc<ServerConfig>,
-    /// Why the files cannot be used now, if so; logged once.
-    refused: Option<String>,
+    /// The reason why the current files are unusable, which is kept so that it is logged only once.
+    last_error: Option<String>,
 }
 
-impl fmt::Debug for Certificates {
+impl fmt::Debug for ReloadingCertificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The key is in it.
+        // Omit `loaded`, which contains the private key.
         f.debug_struct("Certificates").field("files", &self.files).finish_non_exhaustive()
     }
 }
 
-impl Certificates {
-    /// Reads authority, certificate and key.
+impl ReloadingCertificates {
+    /// Loads the CA certificate, the server certificate and the private key, in that order.
     ///
     /// # Errors
-    /// [`Error::File`], and [`Error::Listen`] when they do not belong together.
+    /// Returns [`Error::File`] if a file cannot be read, or [`Error::Listen`] if the files do not
+    /// form a valid TLS configuration.
     pub(super) fn load(files: [PathBuf; 3], address: &str) -> Result<Self, Error> {
-        let read = read_all(&files)?;
-        let config = config(&read).map_err(|error| Error::Listen {
+        let contents = read_pem_files(&files)?;
+        let config = server_config(&contents).map_err(|error| Error::Listen {
             address: address.to_owned(),
             reason: error.to_string(),
         })?;
-        Ok(Self { files, loaded: Mutex::new(Loaded { read, config, refused: None }) })
+        Ok(Self {
+            files,
+            loaded: Mutex::new(LoadedCertificates { contents, config, last_error: None }),
+        })
     }
 
-    /// As the files are now; as they were while they cannot be used, such as in the middle of a
-    /// renewal. Blocks.
+    /// Reads the files and returns the current TLS configuration. Returns the previous
+    /// configuration if the files are unusable, for example during a renewal. This function blocks.
     pub(super) fn current(&self) -> Arc<ServerConfig> {
-        let read = read_all(&self.files).map_err(|error| error.to_string());
+        let contents = read_pem_files(&self.files).map_err(|error| error.to_string());
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        match read.and_then(|read| loaded.take(read).map_err(|error| error.to_string())) {
-            Ok(()) => loaded.refused = None,
-            Err(reason) if loaded.refused.as_ref() == Some(&reason) => {}
+        match contents
+            .and_then(|contents| loaded.update(contents).map_err(|error| error.to_string()))
+        {
+            Ok(()) => loaded.last_error = None,
+            Err(reason) if loaded.last_error.as_ref() == Some(&reason) => {}
             Err(reason) => {
                 tracing::warn!(
                     reason,
                     "cannot reload the admin API certificates; keeping the previous ones"
                 );
-                loaded.refused = Some(reason);
+                loaded.last_error = Some(reason);
             }
         }
         Arc::clone(&loaded.config)
     }
 }
 
-impl Loaded {
-    fn take(&mut self, read: [Vec<u8>; 3]) -> Result<(), TlsFilesError> {
-        if read != self.read {
-            self.config = config(&read)?;
-            self.read = read;
+impl LoadedCertificates {
+    /// Rebuilds the TLS configuration if the files' contents have changed.
+    fn update(&mut self, contents: [Vec<u8>; 3]) -> Result<(), TlsFilesError> {
+        if contents != self.contents {
+            self.config = server_config(&contents)?;
+            self.contents = contents;
             tracing::info!("reloaded the admin API certificates");
         }
         Ok(())
     }
 }
 
-/// Nobody is answered who does not show a certificate of the authority.
-fn config([authority, cert, key]: &[Vec<u8>; 3]) -> Result<Arc<ServerConfig>, TlsFilesError> {
+/// Builds a TLS configuration that accepts only clients with a certificate signed by the CA.
+fn server_config([ca_cert, cert, key]: &[Vec<u8>; 3]) -> Result<Arc<ServerConfig>, TlsFilesError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let callers = etcdr_node::trust_of_clients(certificates(authority)?, &provider)?;
+    let client_verifier = etcdr_node::trust_of_clients(parse_certificates(ca_cert)?, &provider)?;
     let key = etcdr_node::private_key(key)?;
+
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(callers)
-        .with_single_cert(certificates(cert)?, key)?;
+        .with_client_cert_verifier(client_verifier)
+        .with_single_cert(parse_certificates(cert)?, key)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }
 
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsFilesError> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    Ok(read?)
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsFilesError> {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    Ok(certificates?)
 }
 
-fn read_all([authority, cert, key]: &[PathBuf; 3]) -> Result<[Vec<u8>; 3], Error> {
-    Ok([read_tls(authority)?, read_tls(cert)?, read_tls(key)?])
+fn read_pem_files([ca_cert, cert, key]: &[PathBuf; 3]) -> Result<[Vec<u8>; 3], Error> {
+    Ok([read_pem_file(ca_cert)?, read_pem_file(cert)?, read_pem_file(key)?])
 }
 
-pub(super) fn read_tls(path: &Path) -> Result<Vec<u8>, Error> {
+/// Reads a PEM file. Fails if the file exceeds [`MAX_PEM_BYTES`] or contains no PEM header.
+pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_PEM + 1).read_to_end(&mut bytes));
-    let good =
-        bytes.len() as u64 <= MAX_PEM && bytes.windows(11).any(|part| part == b"-----BEGIN ");
+    let read =
+        File::open(path).and_then(|file| file.take(MAX_PEM_BYTES + 1).read_to_end(&mut bytes));
+
+    let is_pem =
+        bytes.len() as u64 <= MAX_PEM_BYTES && bytes.windows(11).any(|part| part == b"-----BEGIN ");
     let read = read.and_then(|_| {
-        if good {
+        if is_pem {
             Ok(())
         } else {
             Err(io::Error::new(io::ErrorKind::InvalidData, "not a PEM file"))

@@ -1,11 +1,11 @@
-//! Ticks that many contend for, on a store in memory and with a clock that does not cost time.
+//! Tests of lock contention, with an in-memory repository and a paused Tokio clock.
 
 use etcdr_repository::{Location, StoreOptions};
 use etcdr_schemas::repository::RepositoryInfo;
 
 use super::*;
 
-pub(crate) const GRACE: Duration = Duration::from_secs(60);
+pub(crate) const TAKEOVER: Duration = Duration::from_secs(60);
 
 pub(crate) async fn repository() -> Repository {
     let info = RepositoryInfo {
@@ -29,33 +29,37 @@ pub(crate) fn lineage(cluster_id: Option<u64>) -> Lineage {
     Lineage { name: etcdr_schemas::ClusterName::default(), cluster_id }
 }
 
-pub(crate) fn agent(number: usize) -> Identity {
-    Identity { instance: format!("i{number}"), agent: format!("a{number}") }
+pub(crate) fn agent(number: usize) -> AgentIdentity {
+    AgentIdentity { instance: format!("i{number}"), agent: format!("a{number}") }
 }
 
 fn slot() -> Slot {
     Slot { lineage: lineage(Some(7)), schedule: "hourly".to_owned(), tick: clock() }
 }
 
-async fn contend_as<'a>(store: &'a Repository, who: &'a Identity, rank: usize) -> ClaimResult<'a> {
-    let terms = Terms { rank, silent_since: Instant::now(), member: None, grace: GRACE };
-    contend(store, slot(), who, terms, &clock, |_| {}).await.unwrap()
+async fn acquire_as<'a>(
+    store: &'a Repository,
+    identity: &'a AgentIdentity,
+    rank: usize,
+) -> ClaimResult<'a> {
+    let terms = ClaimTerms { rank, silent_since: Instant::now(), member: None, takeover: TAKEOVER };
+    acquire(store, slot(), identity, terms, &clock, |_| {}).await.unwrap()
 }
 
-fn id() -> SnapshotId {
+fn snapshot_id() -> SnapshotId {
     SnapshotId::new(clock(), etcdr_schemas::Revision(1), 7)
 }
 
 fn manifest(cluster: Option<u64>) -> Manifest {
-    let digest = "ab".repeat(32);
+    let checksum = "ab".repeat(32);
     let document = serde_json::json!({
-        "format": 1, "kind": "full", "id": id().to_string(), "cluster": "default",
+        "format": 1, "kind": "full", "id": snapshot_id().to_string(), "cluster": "default",
         "cluster_id": cluster.map(etcdr_schemas::ClusterId),
         "members": [], "source": {"endpoint": "http://127.0.0.1:2379"}, "revision": 1, "db_size": 1,
         "started_at": clock(), "finished_at": clock(),
         "image": {
-            "key": "default/images/x.db.zst", "plain_size": 1, "plain_sha256": digest,
-            "stored_size": 1, "stored_sha256": digest, "codec": {}
+            "key": "default/images/x.db.zst", "plain_size": 1, "plain_sha256": checksum,
+            "stored_size": 1, "stored_sha256": checksum, "codec": {}
         },
         "alarms": [], "tool_version": "0"
     });
@@ -63,28 +67,33 @@ fn manifest(cluster: Option<u64>) -> Manifest {
 }
 
 #[tokio::test(start_paused = true)]
-async fn agents_of_two_clusters_under_one_name_share_no_tick() {
+async fn clusters_with_the_same_name_use_separate_locks() {
     let store = repository().await;
-    let (one, other) = (agent(1), agent(2));
-    let terms = Terms { rank: 0, silent_since: Instant::now(), member: None, grace: GRACE };
-    for (who, cluster) in [(&one, 7), (&other, 8)] {
+    let (first, second) = (agent(1), agent(2));
+    let terms =
+        ClaimTerms { rank: 0, silent_since: Instant::now(), member: None, takeover: TAKEOVER };
+
+    for (identity, cluster) in [(&first, 7), (&second, 8)] {
         let slot = Slot { lineage: lineage(Some(cluster)), ..slot() };
-        let contest = contend(&store, slot, who, terms, &clock, |_| {}).await.unwrap();
-        let ClaimResult::Held(held, _) = contest else { panic!("{cluster} lost its tick") };
+        let result = acquire(&store, slot, identity, terms, &clock, |_| {}).await.unwrap();
+        let ClaimResult::Held(held, _) = result else { panic!("{cluster} lost its tick") };
         held.may_commit(&manifest(Some(cluster))).await.unwrap();
-        held.done(vec![id()]).await.unwrap();
+        held.mark_done(vec![snapshot_id()]).await.unwrap();
     }
-    // The second agent of a cluster finds the tick of its own cluster done.
-    let ClaimResult::Done(record) = contend_as(&store, &other, 0).await else { panic!() };
-    assert_eq!(record.agent, one.agent);
+
+    // Another agent of the first cluster finds that its cluster's run is complete.
+    let ClaimResult::Done(record) = acquire_as(&store, &second, 0).await else { panic!() };
+    assert_eq!(record.agent, first.agent);
 }
 
-/// Who knows the cluster contends elsewhere than who does not: the tick of each can be held at the
-/// same time, and one snapshot only may come of it.
+/// Agents with and without the cluster ID use different locks for the same run. Both locks can be
+/// held at once, but only one of them may produce a snapshot.
 #[tokio::test(start_paused = true)]
-async fn a_claim_admits_snapshots_of_its_own_cluster_only() {
-    let terms = Terms { rank: 0, silent_since: Instant::now(), member: None, grace: GRACE };
-    // A starved member that says nothing of itself is saved under whatever was claimed.
+async fn lock_allows_commits_only_for_its_own_cluster() {
+    let terms =
+        ClaimTerms { rank: 0, silent_since: Instant::now(), member: None, takeover: TAKEOVER };
+    // A snapshot without a cluster ID, from a member too overloaded to report its status, is
+    // accepted under any lock.
     let cases = [
         (None, None, true),
         (None, Some(7), false),
@@ -92,16 +101,22 @@ async fn a_claim_admits_snapshots_of_its_own_cluster_only() {
         (Some(7), Some(7), true),
         (Some(7), Some(8), false),
     ];
-    for (claimed, saved, admitted) in cases {
-        let (store, who) = (repository().await, agent(1));
-        let slot = Slot { lineage: lineage(claimed), ..slot() };
-        let contest = contend(&store, slot.clone(), &who, terms, &clock, |_| {}).await.unwrap();
-        let ClaimResult::Held(held, _) = contest else { panic!("{claimed:?}") };
-        let answer = held.may_commit(&manifest(saved)).await;
-        assert_eq!(answer.is_ok(), admitted, "{claimed:?} {saved:?}: {answer:?}");
-        if let Err(error) = answer {
+    for (lock_cluster, snapshot_cluster, is_allowed) in cases {
+        let store = repository().await;
+        let identity = agent(1);
+        let slot = Slot { lineage: lineage(lock_cluster), ..slot() };
+        let result = acquire(&store, slot.clone(), &identity, terms, &clock, |_| {}).await.unwrap();
+        let ClaimResult::Held(held, _) = result else { panic!("{lock_cluster:?}") };
+
+        let commit_result = held.may_commit(&manifest(snapshot_cluster)).await;
+        assert_eq!(
+            commit_result.is_ok(),
+            is_allowed,
+            "{lock_cluster:?} {snapshot_cluster:?}: {commit_result:?}"
+        );
+        if let Err(error) = commit_result {
             assert!(matches!(error, Error::OtherCluster { .. }), "{error:?}");
-            // Nobody may take it for a snapshot that may have been written.
+            // The lock record must not suggest that a snapshot may have been committed.
             let newest = store.newest_claim(&slot).await.unwrap().unwrap();
             assert!(matches!(newest.record.stage, ClaimStage::Working), "{newest:?}");
         }
@@ -109,89 +124,103 @@ async fn a_claim_admits_snapshots_of_its_own_cluster_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_agents_of_one_rank_take_a_tick_once() {
+async fn only_one_of_many_equally_ranked_agents_acquires_the_lock() {
     let store = repository().await;
     let agents: Vec<_> = (0..16).map(agent).collect();
-    let contests = agents.iter().map(|who| async {
-        match contend_as(&store, who, 0).await {
+    let attempts = agents.iter().map(|identity| async {
+        match acquire_as(&store, identity, 0).await {
             ClaimResult::Held(held, _) => {
                 held.may_commit(&manifest(Some(7))).await.unwrap();
-                held.done(vec![id()]).await.unwrap();
+                held.mark_done(vec![snapshot_id()]).await.unwrap();
                 1
             }
             ClaimResult::Done(_) => 0,
         }
     });
-    let taken: usize = futures_util::future::join_all(contests).await.into_iter().sum();
-    assert_eq!(taken, 1);
+
+    let winners: usize = futures_util::future::join_all(attempts).await.into_iter().sum();
+    assert_eq!(winners, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_takes_over_after_the_grace_and_the_first_finds_out() {
+async fn stale_lock_is_taken_over_and_previous_holder_cannot_commit() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let ClaimResult::Held(held, ClaimOutcome::Won) = contend_as(&store, &first, 0).await else {
-        panic!()
-    };
-    let began = Instant::now();
-    let ClaimResult::Held(other, ClaimOutcome::TakenOver) = contend_as(&store, &second, 1).await
+    let ClaimResult::Held(first_lock, ClaimOutcome::Won) = acquire_as(&store, &first, 0).await
     else {
         panic!()
     };
-    assert!(began.elapsed() >= GRACE, "{:?}", began.elapsed());
-    assert!(began.elapsed() < GRACE * 2, "{:?}", began.elapsed());
-    let refused = held.may_commit(&manifest(Some(7))).await;
-    assert!(matches!(refused, Err(Error::ClaimLost { unanswered: false, .. })), "{refused:?}");
-    other.may_commit(&manifest(Some(7))).await.unwrap();
-    assert!(matches!(held.done(vec![]).await, Err(Error::ClaimLost { .. })));
+
+    let start = Instant::now();
+    let ClaimResult::Held(second_lock, ClaimOutcome::TakenOver) =
+        acquire_as(&store, &second, 1).await
+    else {
+        panic!()
+    };
+    assert!(start.elapsed() >= TAKEOVER, "{:?}", start.elapsed());
+    assert!(start.elapsed() < TAKEOVER * 2, "{:?}", start.elapsed());
+
+    let commit_result = first_lock.may_commit(&manifest(Some(7))).await;
+    assert!(
+        matches!(commit_result, Err(Error::ClaimLost { unanswered: false, .. })),
+        "{commit_result:?}"
+    );
+    second_lock.may_commit(&manifest(Some(7))).await.unwrap();
+    assert!(matches!(first_lock.mark_done(vec![]).await, Err(Error::ClaimLost { .. })));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_that_shows_signs_of_life_keeps_it() {
+async fn renewed_lock_is_not_taken_over() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let ClaimResult::Held(held, _) = contend_as(&store, &first, 0).await else { panic!() };
+    let ClaimResult::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
+
     let work = async {
         tokio::select! {
-            () = sleep(GRACE * 10) => {}
-            () = held.keep() => panic!("lost"),
+            () = sleep(TAKEOVER * 10) => {}
+            () = held.renew_until_lost() => panic!("lost"),
         }
-        held.done(vec![id()]).await.unwrap();
+        held.mark_done(vec![snapshot_id()]).await.unwrap();
     };
-    let (other, ()) = tokio::join!(contend_as(&store, &second, 1), work);
-    let ClaimResult::Done(record) = other else { panic!("taken from a holder that is alive") };
+
+    let (second_result, ()) = tokio::join!(acquire_as(&store, &second, 1), work);
+    let ClaimResult::Done(record) = second_result else {
+        panic!("taken from a holder that is alive")
+    };
     assert_eq!(record.agent, "a1");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_given_up_goes_to_the_next_without_waiting() {
+async fn released_lock_is_acquired_without_waiting() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
-    let ClaimResult::Held(held, _) = contend_as(&store, &first, 0).await else { panic!() };
-    held.give_up(&etcdr_operations::Error::NoEndpoint).await.unwrap();
-    let began = Instant::now();
-    let ClaimResult::Held(..) = contend_as(&store, &second, 1).await else { panic!() };
-    assert!(began.elapsed() < GRACE / 2, "{:?}", began.elapsed());
+    let ClaimResult::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
+    held.release(&etcdr_operations::Error::NoEndpoint).await.unwrap();
+
+    let start = Instant::now();
+    let ClaimResult::Held(..) = acquire_as(&store, &second, 1).await else { panic!() };
+    assert!(start.elapsed() < TAKEOVER / 2, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_own_claim_whose_answer_was_lost_is_gone_on_with() {
+async fn agent_reacquires_its_own_open_lock_without_waiting() {
     let store = repository().await;
     let first = agent(1);
-    let ClaimResult::Held(held, _) = contend_as(&store, &first, 0).await else { panic!() };
+    let ClaimResult::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
     drop(held);
-    let began = Instant::now();
-    let ClaimResult::Held(..) = contend_as(&store, &first, 0).await else { panic!() };
-    assert!(began.elapsed() < GRACE / 2, "{:?}", began.elapsed());
+
+    let start = Instant::now();
+    let ClaimResult::Held(..) = acquire_as(&store, &first, 0).await else { panic!() };
+    assert!(start.elapsed() < TAKEOVER / 2, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_second_waits_one_grace_for_the_first() {
+async fn second_ranked_agent_waits_one_takeover_period() {
     let store = repository().await;
     let second = agent(2);
-    let began = Instant::now();
-    let ClaimResult::Held(_, ClaimOutcome::Won) = contend_as(&store, &second, 1).await else {
+    let start = Instant::now();
+    let ClaimResult::Held(_, ClaimOutcome::Won) = acquire_as(&store, &second, 1).await else {
         panic!()
     };
-    assert!(began.elapsed() >= GRACE, "{:?}", began.elapsed());
+    assert!(start.elapsed() >= TAKEOVER, "{:?}", start.elapsed());
 }

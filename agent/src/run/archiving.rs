@@ -1,5 +1,5 @@
-//! Archives every change between two snapshots, as long as the configuration asks for it. A
-//! snapshot that the archive needs to go on from is taken at once.
+//! Runs continuous backup, which records every change between snapshots in the change archive.
+//! Takes a base snapshot immediately whenever the archive needs one.
 
 use std::sync::Arc;
 
@@ -12,125 +12,137 @@ use etcdr_schemas::{Hidden, Progress, SnapshotId};
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 
-use super::{Shared, capturing};
+use super::{SharedState, capturing};
 use crate::event::{ArchiveSeen, Event, MemberSeen};
 
 mod turns;
 
-use turns::Turns;
+use turns::WriterElection;
 
-/// Archives until the agent stops.
-pub(super) async fn follow(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
-    let (pace, turns, mut backlog) = (BasePace::default(), Turns::default(), Backlog::default());
-    let (mut changed, accounts) = (shared.settings.subscribe(), Accounts::default());
+/// Archives changes until the agent stops or continuous backup is disabled.
+pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
+    let pace = BasePace::default();
+    let election = WriterElection::default();
+    let mut backlog = Backlog::default();
+    let mut settings_updates = shared.settings.subscribe();
+    let accounts = Accounts::default();
+
     while !*stop.borrow_and_update() {
-        let settings = Arc::clone(&changed.borrow_and_update());
+        let settings = Arc::clone(&settings_updates.borrow_and_update());
         if !settings.config.stream.enabled {
             return shared.emit(&Event::Stream(ArchiveSeen::Off));
         }
-        let hear = |archived: Archived| {
-            turns.record_progress(archived.writes);
+
+        let on_progress = |archived: Archived| {
+            election.record_progress(archived.writes);
             report_progress(&shared, archived);
         };
-        let compared = |said: &StreamHash| {
-            shared.emit(&Event::Stream(ArchiveSeen::Compared(said.clone())));
-            if said.agreed.len() + said.dissented.len() > 1 {
-                let members = said.dissented.iter().map(|one| one.member_id).collect();
-                shared.emit(&Event::Dissent { members, revision: said.revision });
+        let on_hash_compared = |hash: &StreamHash| {
+            shared.emit(&Event::Stream(ArchiveSeen::Compared(hash.clone())));
+            if hash.agreed.len() + hash.dissented.len() > 1 {
+                let members = hash.dissented.iter().map(|dissent| dissent.member_id).collect();
+                shared.emit(&Event::Dissent { members, revision: hash.revision });
             }
         };
-        let failed =
+        let on_failure =
             |error: &Error| shared.emit(&Event::Stream(ArchiveSeen::Failed(error.to_string())));
-        let may_begin = || turns.may_begin(&shared).boxed();
-        let take_base = || pace.take(take_base(&shared)).boxed();
+        let may_begin = || election.should_start_timeline(&shared).boxed();
+        let take_base = || pace.take(take_base_snapshot(&shared)).boxed();
         let prune = || prune::old_changes(&settings, (shared.clock)()).boxed();
-        let others = || other_members(&shared);
+        let fallback = || fallback_members(&shared);
+
         let archiver = Archiver {
             settings: &settings,
             agent: &shared.identity.agent,
             instance: &shared.identity.instance,
             clock: &*shared.clock,
-            others: &others,
-            rank: &|| turns.rank(&shared),
-            heard_other: &|| turns.record_peer(),
+            others: &fallback,
+            rank: &|| election.rank(&shared),
+            heard_other: &|| election.record_peer(),
             may_begin: &may_begin,
             take_base: &take_base,
             prune: &prune,
             accounts: &|| accounts.seen(),
-            compared: &compared,
-            hear: &hear,
+            compared: &on_hash_compared,
+            hear: &on_progress,
             report_lost: &|error| report_lost(&shared, error),
         };
 
-        // The archiver is asked to end and is never dropped, so that it stores what it has read.
-        let (end, ended) = watch::channel(false);
+        // Signal the archiver to stop instead of dropping it, so that it stores the changes it has
+        // read.
+        let (end_sender, end_receiver) = watch::channel(false);
         let request_end = async {
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => {}
-                _ = changed.changed() => {}
-                () = own_member_is_back(&shared) => {}
+                _ = settings_updates.changed() => {}
+                () = wait_for_local_member_recovery(&shared) => {}
                 never = accounts.follow(&archiver) => match never {},
             }
-            end.send_replace(true);
+            end_sender.send_replace(true);
         };
-        tokio::join!(archiver.resume(&mut backlog, ended, &failed), request_end);
+        tokio::join!(archiver.resume(&mut backlog, end_receiver, &on_failure), request_end);
         if stop.has_changed().is_err() {
             return;
         }
     }
 }
 
-fn report_progress(shared: &Shared, archived: Archived) {
-    let before = shared.archived.send_replace(Some(archived));
-    if before.is_none_or(|before| before.history != archived.history) {
-        // What is lost, or can be restored, shows in the histories.
-        shared.stored.notify_one();
+fn report_progress(shared: &SharedState, archived: Archived) {
+    let previous = shared.archive_progress.send_replace(Some(archived));
+    if previous.is_none_or(|previous| previous.history != archived.history) {
+        // A new timeline changes which points in time can be restored.
+        shared.repository_changed.notify_one();
     }
     shared.emit(&Event::Stream(ArchiveSeen::Archived(archived)));
 }
 
-fn report_lost(shared: &Shared, error: &Error) {
-    shared.archived.send_replace(None);
-    // The store monitor reports what is missing.
-    shared.stored.notify_one();
+fn report_lost(shared: &SharedState, error: &Error) {
+    shared.archive_progress.send_replace(None);
+    // The repository monitor reports the missing data.
+    shared.repository_changed.notify_one();
     shared.emit(&Event::Stream(ArchiveSeen::Lost(error.to_string())));
 }
 
-/// Whether the member beside this agent was silent when it was asked last.
-fn is_own_away(members: &[MemberSeen]) -> bool {
+/// Returns `true` if the local member did not respond to the last probe.
+fn is_local_member_down(members: &[MemberSeen]) -> bool {
     members.iter().any(|member| member.own && member.state.is_err())
 }
 
-/// The members that answered last, while the own one does not.
-fn other_members(shared: &Shared) -> Vec<Member> {
+/// Returns the reachable voting members if the local member is down, and no members otherwise.
+fn fallback_members(shared: &SharedState) -> Vec<Member> {
     let members = shared.members.borrow();
-    let others = members.iter().filter(|member| member.voter && member.state.is_ok());
-    if is_own_away(&members) { others.map(MemberSeen::member).collect() } else { Vec::new() }
+    let reachable = members.iter().filter(|member| member.voter && member.state.is_ok());
+    if is_local_member_down(&members) {
+        reachable.map(MemberSeen::member).collect()
+    } else {
+        Vec::new()
+    }
 }
 
-/// Waits until the own member is away and answers again. Meanwhile, another one may be read.
-async fn own_member_is_back(shared: &Shared) {
+/// Waits until the local member has gone down and come back. During the outage, the archiver may
+/// read from another member.
+async fn wait_for_local_member_recovery(shared: &SharedState) {
     let mut members = shared.members.subscribe();
-    let seen = async {
-        members.wait_for(|members| is_own_away(members)).await?;
-        members.wait_for(|members| !is_own_away(members)).await.map(drop)
+    let recovery = async {
+        members.wait_for(|members| is_local_member_down(members)).await?;
+        members.wait_for(|members| !is_local_member_down(members)).await.map(drop)
     };
-    if seen.await.is_err() {
+    if recovery.await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// Takes a snapshot that the archive goes on from.
-async fn take_base(shared: &Arc<Shared>) -> Result<SnapshotId, String> {
+/// Takes the snapshot from which a new timeline starts.
+async fn take_base_snapshot(shared: &Arc<SharedState>) -> Result<SnapshotId, String> {
     tracing::info!("taking a base snapshot for the change archive");
     let progress: Arc<dyn Progress> = Arc::new(Hidden);
-    match capturing::on_demand(shared, &progress).await {
+    match capturing::take_on_demand_snapshot(shared, &progress).await {
         Ok(saved) => {
             let first = saved.first().map(|saved| saved.manifest.id);
             first.ok_or_else(|| "no snapshot was taken".to_owned())
         }
         Err(error) => {
-            shared.capture_failed(None, &error, true);
+            shared.report_capture_failure(None, &error, true);
             Err(error.to_string())
         }
     }

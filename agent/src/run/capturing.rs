@@ -1,5 +1,4 @@
-//! Takes the snapshot of one tick: contends for the claim, captures under it, and reports what
-//! follows.
+//! Takes scheduled and on-demand snapshots, and reports their results as events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,147 +15,170 @@ use etcdr_schemas::{Diagnose as _, HasNotices as _, Hidden, NoticeLevel, Progres
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::tasks::{self, Next, Ticks};
-use super::{Shared, Shutdown, monitor, pauses, trust};
+use super::tasks::{self, NextTick, TickTracker};
+use super::{SharedState, ShutdownPhase, monitor, pauses, trust};
 use crate::claims::{self, ClaimResult, HeldClaim};
 use crate::event::{Captured, ClaimOutcome, Event, FailureCause};
 use crate::schedule::Schedule;
 use crate::{Error, interlock};
 
-/// From when a tick is overdue.
-const OVERDUE: TimeDelta = TimeDelta::minutes(1);
+/// The delay after which a scheduled run counts as overdue.
+const OVERDUE_AFTER: TimeDelta = TimeDelta::minutes(1);
 
-/// Sees to it that a tick has its snapshot, by whichever agent. `false`: try again.
-async fn take_tick(
-    shared: &Arc<Shared>,
+/// Ensures that this agent or another one takes the snapshot for the run at `tick`. Returns `false`
+/// if the run must be retried.
+async fn run_tick(
+    shared: &Arc<SharedState>,
     schedule: &Schedule,
     tick: DateTime<Utc>,
     mut stop: watch::Receiver<bool>,
 ) -> bool {
     let settings = shared.settings();
-    if shared.first_store.is_down(&settings) {
-        for further in settings.config.copies().filter(|one| one.copy) {
-            match fail_over(shared, &further.name, schedule, tick).await {
+    if shared.primary_state.is_down(&settings) {
+        for secondary in settings.config.copies().filter(|replica| replica.copy) {
+            match save_to_secondary(shared, &secondary.name, schedule, tick).await {
                 Ok(()) => return true,
                 Err(Error::Stopping) => return false,
                 Err(error) => shared.emit(&Event::CaptureFailed {
                     schedule: Some(schedule.name().to_owned()),
-                    error: format!("cannot save to secondary repository {}: {error}", further.name),
+                    error: format!(
+                        "cannot save to secondary repository {}: {error}",
+                        secondary.name
+                    ),
                     cause: FailureCause::Other,
                     again: true,
                 }),
             }
         }
     }
+
     let outcome = tokio::select! {
         outcome = attempt(shared, schedule, tick, &mut stop) => outcome,
-        () = shared.first_store.given_up(&settings) => return false,
+        () = shared.primary_state.wait_until_down(&settings) => return false,
     };
     match outcome {
-        Ok(done) => done,
+        Ok(is_done) => is_done,
         Err(error) => {
-            let (schedule, holder) = (schedule.name().to_owned(), None);
-            shared.store_failed(&error, error.is_refused_write());
+            let schedule = schedule.name().to_owned();
+            let holder = None;
+            shared.report_store_failure(&error, error.is_refused_write());
             shared.emit(&Event::Claim { schedule, tick, outcome: ClaimOutcome::Failed, holder });
             false
         }
     }
 }
 
+/// Competes for the run's lock in the primary repository, and takes the snapshot if this agent
+/// acquires the lock. Returns `true` if the run needs no further attempt.
 async fn attempt(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedState>,
     schedule: &Schedule,
     tick: DateTime<Utc>,
     stop: &mut watch::Receiver<bool>,
 ) -> Result<bool, Error> {
     let settings = shared.settings();
-    let terms = monitor::terms(shared, &settings).await;
+    let terms = monitor::claim_terms(shared, &settings).await;
     let repository = settings.open().await?;
-    if pauses::holds(shared, &repository, schedule.name()).await {
+    if pauses::is_paused_cluster_wide(shared, &repository, schedule.name()).await {
         return Ok(false);
     }
+
     let lineage = shared.lineage();
     let slot = Slot { lineage, schedule: schedule.name().to_owned(), tick };
-    let beside = |record: &ClaimRecord| {
-        shared.silence.heard();
+    let on_other_holder = |record: &ClaimRecord| {
+        shared.peer_silence.record_activity();
         if record.agent == shared.identity.agent && record.stage.is_open() {
             shared.emit(&Event::NameTwice { name: record.agent.clone() });
         }
     };
-    let contest =
-        claims::contend(&repository, slot.clone(), &shared.identity, terms, &*shared.clock, beside);
+    let acquisition = claims::acquire(
+        &repository,
+        slot.clone(),
+        &shared.identity,
+        terms,
+        &*shared.clock,
+        on_other_holder,
+    );
     let result = tokio::select! {
-        result = contest => result?,
-        () = tasks::superseded(shared, schedule, tick) => return Ok(true),
+        result = acquisition => result?,
+        () = tasks::wait_until_superseded(shared, schedule, tick) => return Ok(true),
         _ = stop.changed() => return Ok(false),
     };
-    let claim_event = |outcome, holder| {
+
+    let emit_claim = |outcome, holder| {
         let schedule = schedule.name().to_owned();
         shared.emit(&Event::Claim { schedule, tick, outcome, holder });
     };
     match result {
         ClaimResult::Done(record) => {
-            let other = record.instance != shared.identity.instance;
-            if other {
-                shared.silence.heard();
+            let is_other_agent = record.instance != shared.identity.instance;
+            if is_other_agent {
+                shared.peer_silence.record_activity();
             }
-            let outcome = if other { ClaimOutcome::Lost } else { ClaimOutcome::Done };
-            claim_event(outcome, other.then_some(record.agent));
-            shared.stored.notify_one();
+
+            let outcome = if is_other_agent { ClaimOutcome::Lost } else { ClaimOutcome::Done };
+            emit_claim(outcome, is_other_agent.then_some(record.agent));
+            shared.repository_changed.notify_one();
             Ok(true)
         }
         ClaimResult::Held(held, outcome) => {
-            // It may have been paused while others were waited for.
-            if pauses::holds(shared, &repository, schedule.name()).await {
-                held.give_up(&"the schedule is paused for all agents").await?;
+            // The schedule may have been paused while this agent waited for the lock.
+            if pauses::is_paused_cluster_wide(shared, &repository, schedule.name()).await {
+                held.release(&"the schedule is paused for all agents").await?;
                 return Ok(false);
             }
-            claim_event(outcome, None);
+
+            emit_claim(outcome, None);
             emit_clock_skew(shared, &repository, &slot).await;
-            let target = Destination { repository: &repository, further: None };
-            let result = hold(shared, target, &held, schedule.name(), tick).await;
+            let destination = Destination { repository: &repository, secondary: None };
+            let result = save_under_lock(shared, destination, &held, schedule.name(), tick).await;
             match result {
-                Err(Error::ClaimLost { .. }) => claim_event(ClaimOutcome::LostLater, None),
-                // The next turn contends for the tick of that cluster.
-                Err(Error::OtherCluster { cluster_id }) => shared.saw_cluster(cluster_id),
+                Err(Error::ClaimLost { .. }) => emit_claim(ClaimOutcome::LostLater, None),
+                // The next attempt competes for the lock of that cluster.
+                Err(Error::OtherCluster { cluster_id }) => shared.set_cluster_id(cluster_id),
                 _ => {}
             }
-            shared.stored.notify_one();
+
+            shared.repository_changed.notify_one();
             Ok(result.is_ok())
         }
     }
 }
 
-/// Sees to it that a tick has its snapshot in a further repository.
-async fn fail_over(
-    shared: &Arc<Shared>,
+/// Ensures that the run at `tick` has a snapshot in the secondary repository `name`.
+async fn save_to_secondary(
+    shared: &Arc<SharedState>,
     name: &str,
     schedule: &Schedule,
     tick: DateTime<Utc>,
 ) -> Result<(), Error> {
-    // Its store's waits are none of the first store.
-    let there = Settings { watch: StoreWatch::default(), ..shared.settings().at(name)? };
-    let (terms, repository) = (monitor::terms(shared, &there).await, there.open().await?);
+    // Delays of the secondary repository must not be reported as delays of the primary.
+    let settings = Settings { watch: StoreWatch::default(), ..shared.settings().at(name)? };
+    let terms = monitor::claim_terms(shared, &settings).await;
+    let repository = settings.open().await?;
+
     let slot = Slot {
-        lineage: monitor::lineage(shared).await,
+        lineage: monitor::resolve_lineage(shared).await,
         schedule: schedule.name().to_owned(),
         tick,
     };
-    let contest =
-        claims::contend(&repository, slot, &shared.identity, terms, &*shared.clock, |_| {});
+    let acquisition =
+        claims::acquire(&repository, slot, &shared.identity, terms, &*shared.clock, |_| {});
     let result = tokio::select! {
-        result = contest => result?,
-        () = tasks::superseded(shared, schedule, tick) => return Ok(()),
-        () = shared.ends(Shutdown::Soon) => return Err(Error::Stopping),
+        result = acquisition => result?,
+        () = tasks::wait_until_superseded(shared, schedule, tick) => return Ok(()),
+        () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(Error::Stopping),
     };
+
     let ids = match result {
         ClaimResult::Done(ClaimRecord { stage: ClaimStage::Done { ids }, .. }) => ids,
         ClaimResult::Done(_) => Vec::new(),
         ClaimResult::Held(held, _) => {
-            let target = Destination { repository: &repository, further: Some(name) };
-            hold(shared, target, &held, schedule.name(), tick).await?
+            let destination = Destination { repository: &repository, secondary: Some(name) };
+            save_under_lock(shared, destination, &held, schedule.name(), tick).await?
         }
     };
+
     shared.report_newest_in(name, &repository).await;
     for id in ids {
         shared.emit(&Event::FailedOver { repository: name.to_owned(), id });
@@ -164,26 +186,28 @@ async fn fail_over(
     Ok(())
 }
 
-/// Where a snapshot is saved.
+/// The repository to which a snapshot is saved.
 #[derive(Clone, Copy)]
 struct Destination<'a> {
     repository: &'a Repository,
-    /// Its name, where it is not the first one.
-    further: Option<&'a str>,
+    /// The name of the secondary repository, or `None` for the primary repository.
+    secondary: Option<&'a str>,
 }
 
-/// The store's clock against ours, seen at a claim that was just written.
-async fn emit_clock_skew(shared: &Shared, repository: &Repository, slot: &Slot) {
+/// Reports the difference between the local clock and the storage backend's clock, measured on the
+/// lock record that was just written.
+async fn emit_clock_skew(shared: &SharedState, repository: &Repository, slot: &Slot) {
     if let Ok(Some(claim)) = repository.newest_claim(slot).await {
         let seconds = (claim.record.written_at - claim.stored_at).num_seconds();
         shared.emit(&Event::ClockSkew { seconds });
     }
 }
 
-/// Works on a tick that is held, until it is done, lost, or given up for others.
-async fn hold(
-    shared: &Shared,
-    target: Destination<'_>,
+/// Takes the snapshot for a scheduled run while renewing its lock. Then marks the run as complete,
+/// or releases the lock if the snapshot failed.
+async fn save_under_lock(
+    shared: &SharedState,
+    destination: Destination<'_>,
     held: &HeldClaim<'_>,
     schedule: &str,
     tick: DateTime<Utc>,
@@ -195,11 +219,16 @@ async fn hold(
     };
     let work = async {
         let progress: Arc<dyn Progress> = Arc::new(Hidden);
-        let over =
-            wait_for_rounds(shared, target.repository, Some(schedule), &progress, Shutdown::Soon);
-        over.await.map_err(|error| dropped(shared, schedule, error))?;
-        let _one_at_a_time = shared.busy.lock().await;
-        if let Some(id) = taken_since(shared, held.slot(), tick) {
+        let wait = wait_for_defragmentation(
+            shared,
+            destination.repository,
+            Some(schedule),
+            &progress,
+            ShutdownPhase::Draining,
+        );
+        wait.await.map_err(|error| report_aborted(shared, schedule, error))?;
+        let _capture_guard = shared.capture_mutex.lock().await;
+        if let Some(id) = find_covering_snapshot(shared, held.slot(), tick) {
             tracing::info!(
                 schedule,
                 tick = tick.to_rfc3339(),
@@ -208,26 +237,30 @@ async fn hold(
             );
             return Ok(vec![id]);
         }
-        persist(shared, target, trigger, held).await
+        save_with_retries(shared, destination, trigger, held).await
     };
+
     let result = tokio::select! {
         result = work => result,
-        // Without the claim the work ends at once: another agent takes this tick.
-        () = held.keep() => Err(dropped(shared, schedule, held.lost())),
-        () = shared.ends(Shutdown::Now) => Err(dropped(shared, schedule, Error::Stopping)),
+        // If the lock is lost, stop immediately, because another agent will perform this run.
+        () = held.renew_until_lost() => Err(report_aborted(shared, schedule, held.lost_error())),
+        () = shared.wait_for_shutdown(ShutdownPhase::Aborting) => {
+            Err(report_aborted(shared, schedule, Error::Stopping))
+        }
     };
+
     match result {
         Ok(ids) => {
-            // The manifest exists, and the claim names it: another agent sees that the tick is done
-            // also when this fails.
-            if let Err(error) = held.done(ids.clone()).await {
+            // Even if this write fails, other agents can see that the run is complete, because the
+            // lock record contains the snapshot ID and the manifest exists.
+            if let Err(error) = held.mark_done(ids.clone()).await {
                 tracing::warn!(%error, "cannot mark the lock as completed");
             }
             Ok(ids)
         }
         Err(error) => {
-            if !is_over(&error)
-                && let Err(error) = held.give_up(&error).await
+            if !is_lock_lost_or_commit_uncertain(&error)
+                && let Err(error) = held.release(&error).await
             {
                 tracing::warn!(%error, "cannot release the lock");
             }
@@ -236,42 +269,56 @@ async fn hold(
     }
 }
 
-/// The snapshot that an overdue tick need not take again. After a restore, or when the agent was
-/// away, every schedule has such a tick, and one snapshot serves all of them.
-fn taken_since(shared: &Shared, slot: &Slot, tick: DateTime<Utc>) -> Option<SnapshotId> {
-    let (id, cluster_id) = (*shared.saved.borrow())?;
-    let same = cluster_id.is_some() && cluster_id == slot.lineage.cluster_id;
-    (same && (shared.clock)() - tick > OVERDUE && id.time() >= tick).then_some(id)
+/// Returns a snapshot that makes the overdue run at `tick` unnecessary. After a restore or agent
+/// downtime, every schedule has an overdue run, and one snapshot covers all of them.
+fn find_covering_snapshot(
+    shared: &SharedState,
+    slot: &Slot,
+    tick: DateTime<Utc>,
+) -> Option<SnapshotId> {
+    let (id, cluster_id) = (*shared.last_saved.borrow())?;
+    let is_same_cluster = cluster_id.is_some() && cluster_id == slot.lineage.cluster_id;
+    let covers_run =
+        is_same_cluster && (shared.clock)() - tick > OVERDUE_AFTER && id.time() >= tick;
+    covers_run.then_some(id)
 }
 
-/// Waits until no agent defragments; the claim of this capture is in the store already. When the
-/// store cannot answer that, the snapshot is still taken. The only error is
-/// [`Error::Stopping`], when the agent's end is as far as `until`.
-async fn wait_for_rounds(
-    shared: &Shared,
+/// Waits until no agent is defragmenting. The caller must already hold the snapshot lock.
+///
+/// A storage failure ends the wait without an error, so that the snapshot is still taken. The only
+/// error is [`Error::Stopping`], which is returned when the shutdown reaches `abort_phase`.
+async fn wait_for_defragmentation(
+    shared: &SharedState,
     repository: &Repository,
     schedule: Option<&str>,
     progress: &Arc<dyn Progress>,
-    until: Shutdown,
+    abort_phase: ShutdownPhase,
 ) -> Result<(), Error> {
     let settings = shared.settings();
-    let (lineage, grace) = (shared.lineage(), settings.config.agent.takeover.0);
-    let mut waits = false;
-    let hears = |record: &ClaimRecord| {
-        waits = true;
-        let (schedule, holder) = (schedule.map(str::to_owned), record.agent.clone());
+    let lineage = shared.lineage();
+    let takeover = settings.config.agent.takeover.0;
+
+    let mut has_waited = false;
+    let on_wait = |record: &ClaimRecord| {
+        has_waited = true;
+        let schedule = schedule.map(str::to_owned);
+        let holder = record.agent.clone();
         shared.emit(&Event::CaptureWaits { schedule, holder });
-        progress.begin(interlock::WAITING, None);
+        progress.begin(interlock::WAITING_STAGE, None);
     };
-    let over = interlock::rounds_over(repository, &lineage, &shared.rounds, grace, hears);
-    let over = tokio::select! {
-        over = over => over,
-        () = shared.ends(until) => Err(Error::Stopping),
+
+    let liveness = &shared.defragmentation_liveness;
+    let wait =
+        interlock::wait_for_defragmentation(repository, &lineage, liveness, takeover, on_wait);
+    let result = tokio::select! {
+        result = wait => result,
+        () = shared.wait_for_shutdown(abort_phase) => Err(Error::Stopping),
     };
-    if waits {
+    if has_waited {
         progress.end();
     }
-    match over {
+
+    match result {
         Err(Error::Stopping) => Err(Error::Stopping),
         Err(error) => {
             tracing::warn!(
@@ -284,15 +331,16 @@ async fn wait_for_rounds(
     }
 }
 
-/// Reports work that is dropped and cannot report that itself.
-fn dropped(shared: &Shared, schedule: &str, error: Error) -> Error {
-    shared.capture_failed(Some(schedule), &error, false);
+/// Reports `error` for a snapshot that was aborted before it could report a failure itself. Returns
+/// the same error.
+fn report_aborted(shared: &SharedState, schedule: &str, error: Error) -> Error {
+    shared.report_capture_failure(Some(schedule), &error, false);
     error
 }
 
-/// Whether the tick is not this agent's any more, or its snapshot may be there: nothing more is
-/// tried, and its claim is left as it is.
-const fn is_over(error: &Error) -> bool {
+/// Returns `true` if the lock was lost or the snapshot may have been committed. In both cases, the
+/// agent must neither retry nor modify the lock.
+const fn is_lock_lost_or_commit_uncertain(error: &Error) -> bool {
     matches!(
         error,
         Error::ClaimLost { .. }
@@ -303,106 +351,120 @@ const fn is_over(error: &Error) -> bool {
     )
 }
 
-/// Tries until it works, a bounded number of times.
-async fn persist(
-    shared: &Shared,
-    target: Destination<'_>,
+/// Saves a snapshot, retrying transient failures a limited number of times.
+async fn save_with_retries(
+    shared: &SharedState,
+    destination: Destination<'_>,
     trigger: Trigger,
     held: &HeldClaim<'_>,
 ) -> Result<Vec<SnapshotId>, Error> {
-    // Longer each time: a store or an etcd that is overloaded gets time to recover.
+    // The delay grows with each retry, so that an overloaded etcd or storage backend can recover.
     let mut tries = Tries::of(&shared.settings().config.capture);
     loop {
-        // Other agents contend for the tick of a cluster that is known: who claimed it before must
-        // do so, too, and that is no failure.
+        // Agents that have the cluster ID use that cluster's lock. If this lock was acquired
+        // without an ID and the ID is now available, switch to that lock. This is not a failure.
         if held.slot().lineage.cluster_id.is_none()
-            && let Some(cluster_id) = monitor::lineage(shared).await.cluster_id
+            && let Some(cluster_id) = monitor::resolve_lineage(shared).await.cluster_id
         {
             return Err(Error::OtherCluster { cluster_id });
         }
+
         let progress: Arc<dyn Progress> = Arc::new(Hidden);
-        let result = once(shared, target, trigger.clone(), &progress, held).await;
+        let result = save_snapshot(shared, destination, trigger.clone(), &progress, held).await;
         let error = match result {
             Ok(saved) => return Ok(saved.iter().map(|saved| saved.manifest.id).collect()),
             Err(error @ Error::OtherCluster { .. }) => return Err(error),
-            // The next repository is tried, and the caller reports it.
-            Err(error) if target.further.is_some() => return Err(error),
+            // The caller reports the error and tries the next repository.
+            Err(error) if destination.secondary.is_some() => return Err(error),
             Err(error) => error,
         };
-        let ends = is_over(&error) || error.is_permanent();
-        let pause = if ends { None } else { tries.again((shared.random)()) };
-        shared.capture_failed(trigger.schedule.as_deref(), &error, pause.is_some());
-        let Some(pause) = pause else { return Err(error) };
+
+        let is_final = is_lock_lost_or_commit_uncertain(&error) || error.is_permanent();
+        let retry_delay = if is_final { None } else { tries.again((shared.random)()) };
+        shared.report_capture_failure(trigger.schedule.as_deref(), &error, retry_delay.is_some());
+        let Some(retry_delay) = retry_delay else { return Err(error) };
         tokio::select! {
-            () = sleep(pause) => {}
-            () = shared.ends(Shutdown::Soon) => return Err(error),
+            () = sleep(retry_delay) => {}
+            () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(error),
         }
     }
 }
 
-/// A capture that is under way, until this is dropped: copies wait for it.
-struct UnderWay<'a>(&'a watch::Sender<usize>);
+/// Counts a snapshot as in progress until the guard is dropped. Replication waits for such
+/// snapshots.
+struct ActiveCaptureGuard<'a>(&'a watch::Sender<usize>);
 
-impl<'a> UnderWay<'a> {
+impl<'a> ActiveCaptureGuard<'a> {
     fn new(captures: &'a watch::Sender<usize>) -> Self {
         captures.send_modify(|count| *count = count.saturating_add(1));
         Self(captures)
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for ActiveCaptureGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count = count.saturating_sub(1));
     }
 }
 
-/// One capture, with its events from the beginning to the verification afterwards.
-async fn once(
-    shared: &Shared,
-    target: Destination<'_>,
+/// Makes one attempt to save a snapshot, verifies the result, and emits the related events.
+async fn save_snapshot(
+    shared: &SharedState,
+    destination: Destination<'_>,
     trigger: Trigger,
     progress: &Arc<dyn Progress>,
     gate: &impl Gate<Error: Into<Error>>,
 ) -> Result<Vec<Saved>, Error> {
-    let (settings, _under_way) = (shared.settings(), UnderWay::new(&shared.captures));
-    let whose = trigger.schedule.clone();
-    shared.emit(&Event::CaptureBegan { schedule: whose.clone() });
-    let Destination { repository, further } = target;
-    let (recipients, warnings) = if further.is_some() {
-        (shared.first_store.recipients(&settings)?, Vec::new())
+    let settings = shared.settings();
+    let _active_capture = ActiveCaptureGuard::new(&shared.active_captures);
+    let schedule = trigger.schedule.clone();
+    shared.emit(&Event::CaptureBegan { schedule: schedule.clone() });
+
+    let Destination { repository, secondary } = destination;
+    let (recipients, warnings) = if secondary.is_some() {
+        (shared.primary_state.recipients(&settings)?, Vec::new())
     } else {
         let chosen = trust::recipients(shared, &settings, repository).await?;
         let warnings = chosen.notices_at(NoticeLevel::Warning);
         (chosen.recipients, warnings)
     };
-    let (nonce, version) = ((shared.random)(), &shared.tool_version);
+
+    let nonce = (shared.random)();
+    let version = &shared.tool_version;
     let request = SaveRequest {
-        endpoints: monitor::endpoints(shared, &settings)?,
+        endpoints: monitor::capture_endpoints(shared, &settings)?,
         trigger: Some(trigger),
         ..SaveRequest::new(&settings, recipients, nonce, version, (shared.clock)())?
     };
-    let saved = capture::save(repository, request, &*shared.clock, progress, gate);
-    let mut saved = saved.await.map_err(Into::into)?;
-    for one in &saved {
-        emit_saved(shared, &whose, one, further.is_some());
+    let save = capture::save(repository, request, &*shared.clock, progress, gate);
+    let mut saved = save.await.map_err(Into::into)?;
+
+    for snapshot in &saved {
+        emit_saved(shared, &schedule, snapshot, secondary.is_some());
     }
-    // Each of several members has its own where they disagree: no schedule is done with one.
-    let good = saved.first().filter(|one| saved.len() == 1 && one.manifest.suspect.is_empty());
-    shared.saved.send_replace(good.map(|one| (one.manifest.id, one.manifest.cluster_id)));
-    follow_up(shared, repository, &saved).await;
-    // The page has a condition of its own for it; who asked for the snapshot hears of it, too.
+
+    // If the members disagree, there are several snapshots, and none of them can cover another
+    // schedule's run.
+    let healthy =
+        saved.first().filter(|snapshot| saved.len() == 1 && snapshot.manifest.suspect.is_empty());
+    let ids = healthy.map(|snapshot| (snapshot.manifest.id, snapshot.manifest.cluster_id));
+    shared.last_saved.send_replace(ids);
+    verify_and_send_heartbeat(shared, repository, &saved).await;
+
+    // The status page reports these warnings separately. Attach them here for the requester.
     if let Some(first) = saved.first_mut() {
         first.add_notices(warnings);
     }
     Ok(saved)
 }
 
-fn emit_saved(shared: &Shared, schedule: &Option<String>, saved: &Saved, failed_over: bool) {
+fn emit_saved(shared: &SharedState, schedule: &Option<String>, saved: &Saved, failed_over: bool) {
     if let Some(hash_kv) = saved.manifest.compared() {
         let members: Vec<_> = hash_kv.dissented.iter().map(|dissent| dissent.member_id).collect();
         let revision = hash_kv.revision;
         shared.emit(&Event::Dissent { members, revision });
     }
+
     let captured = Captured {
         schedule: schedule.clone(),
         manifest: saved.manifest.clone(),
@@ -417,52 +479,57 @@ fn emit_saved(shared: &Shared, schedule: &Option<String>, saved: &Saved, failed_
     shared.emit(&Event::Captured(Box::new(captured)));
 }
 
-/// Verification beyond the read-back, and the dead man's switch, which hears of good snapshots
-/// only.
-async fn follow_up(shared: &Shared, repository: &Repository, saved: &[Saved]) {
+/// Verifies new snapshots at the configured level. Sends the heartbeat (a dead man's switch) only
+/// if all of them are healthy.
+async fn verify_and_send_heartbeat(shared: &SharedState, repository: &Repository, saved: &[Saved]) {
     let settings = shared.settings();
     let level = settings.config.watch.verify;
-    let mut sound = saved.iter().all(|saved| saved.manifest.suspect.is_empty());
-    for one in saved {
-        let id = one.manifest.id;
-        // A save reads the stored object back: level `object` is proven.
+    let mut is_healthy = saved.iter().all(|saved| saved.manifest.suspect.is_empty());
+
+    for snapshot in saved {
+        let id = snapshot.manifest.id;
+        // The save has read the object back, which verifies the snapshot at level `object`.
         let verdict = match level {
             Level::Manifest | Level::Object => Verdict::Good,
-            _ => deep(shared, repository, id, level).await.0,
+            _ => verify_snapshot(shared, repository, id, level).await.0,
         };
-        // What could not be looked at deeper is still proven at that level.
-        sound &= !matches!(verdict, Verdict::Damaged(_));
+        // If the deeper check could not run, the snapshot is still verified at level `object`.
+        is_healthy &= !matches!(verdict, Verdict::Damaged(_));
         shared.emit(&Event::Verified { id, level: level.max(Level::Object), verdict });
     }
-    if sound {
-        heartbeat(shared).await;
+
+    if is_healthy {
+        send_heartbeat(shared).await;
     }
 }
 
-/// Verifies a stored snapshot; the error says why the check could not be made.
-pub(super) async fn deep(
-    shared: &Shared,
+/// Verifies a stored snapshot. If the check could not be performed, also returns the reason.
+pub(super) async fn verify_snapshot(
+    shared: &SharedState,
     repository: &Repository,
     id: SnapshotId,
     level: Level,
 ) -> (Verdict, Option<Error>) {
-    let (settings, now) = (shared.settings(), (shared.clock)());
-    let looked = async {
+    let settings = shared.settings();
+    let now = (shared.clock)();
+    let verification = async {
         let identities = settings.identities()?;
-        let (progress, cluster): (Arc<dyn Progress>, _) =
-            (Arc::new(Hidden), &settings.config.cluster);
+        let progress: Arc<dyn Progress> = Arc::new(Hidden);
+        let cluster = &settings.config.cluster;
         let report =
             verify::snapshot(repository, cluster, &id, level, &identities, &progress, now).await?;
         verify::remember(&settings, &id, &report);
         Ok::<_, Error>(report.findings)
     };
-    match looked.await {
+
+    match verification.await {
         Ok(findings) => (verify::verdict::<Error>(&findings, Ok(())), None),
         Err(error) => (verify::verdict(&[], Err(&error)), Some(error)),
     }
 }
 
-async fn heartbeat(shared: &Shared) {
+/// Calls the heartbeat URL, if one is configured, and reports the result.
+async fn send_heartbeat(shared: &SharedState) {
     let url = match shared.settings().heartbeat() {
         Ok(Some(url)) => url,
         Ok(None) => return,
@@ -470,51 +537,58 @@ async fn heartbeat(shared: &Shared) {
             return shared.emit(&Event::Heartbeat { failure: Some(error.to_string()) });
         }
     };
-    let began = Instant::now();
+
+    let start = Instant::now();
     let failure = webhook::call(&url).await.err().map(|error| error.to_string());
-    tracing::debug!(took = ?began.elapsed(), "heartbeat sent");
+    tracing::debug!(took = ?start.elapsed(), "heartbeat sent");
     shared.emit(&Event::Heartbeat { failure });
 }
 
-// One schedule: waits for its ticks and takes each once.
+// The loop of a snapshot schedule.
 
-/// Longest sleep: the clock of the machine may jump, a configuration may change.
+/// The maximum time to sleep at once, because the system clock may jump or the configuration may
+/// change.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// Pauses after a tick that could not be taken.
-const PAUSES: Backoff = Backoff { first: Duration::from_secs(1), most: Duration::from_secs(60) };
+/// The backoff between attempts at a failed run.
+const RETRY_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(1), most: Duration::from_secs(60) };
 
-/// Follows one schedule as long as the configuration has it.
-pub(super) async fn follow_schedule(
-    shared: Arc<Shared>,
+/// Performs each run of the schedule `name` once. Returns when the agent stops or the schedule is
+/// removed from the configuration.
+pub(super) async fn run_schedule(
+    shared: Arc<SharedState>,
     name: String,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut ticks = Ticks::default();
-    let mut failed = 0;
+    let mut ticks = TickTracker::default();
+    let mut failures = 0;
     while !*stop.borrow() {
         let settings = shared.settings();
         let Some(config) = settings.schedule(&name) else { return };
         let Ok(schedule) = Schedule::parse(config, &settings.config.cluster) else { return };
+
         let now = (shared.clock)();
-        let next = if shared.is_paused(&name) || shared.pause_for_all(&name).is_some() {
-            Next::Never
+        let next = if shared.is_paused_locally(&name) || shared.cluster_pause(&name).is_some() {
+            NextTick::Never
         } else {
             ticks.next(&schedule, config.on_start, now)
         };
+
         let wait = match next {
-            Next::Now(tick) => {
-                let done = take_tick(&shared, &schedule, tick, stop.clone()).await;
-                if done {
-                    ticks.handled(tick);
-                    failed = 0;
+            NextTick::Now(tick) => {
+                let is_done = run_tick(&shared, &schedule, tick, stop.clone()).await;
+                if is_done {
+                    ticks.mark_handled(tick);
+                    failures = 0;
                     continue;
                 }
-                failed += 1;
-                PAUSES.pause(failed, (shared.random)())
+                failures += 1;
+                RETRY_BACKOFF.pause(failures, (shared.random)())
             }
-            Next::At(time) => (time - now).to_std().unwrap_or_default().min(MAX_SLEEP),
-            Next::Never => MAX_SLEEP,
+            NextTick::At(time) => (time - now).to_std().unwrap_or_default().min(MAX_SLEEP),
+            NextTick::Never => MAX_SLEEP,
         };
+
         tokio::select! {
             () = sleep(wait.max(Duration::from_millis(1))) => {}
             _ = stop.changed() => {}
@@ -522,76 +596,86 @@ pub(super) async fn follow_schedule(
     }
 }
 
-// Snapshots that no tick asks for: on demand, and the last one before the agent stops.
+// Unscheduled snapshots: on demand, and at shutdown.
 
-/// A snapshot that somebody asks for.
-pub(super) async fn on_demand(
-    shared: &Shared,
+/// Takes a snapshot immediately, outside any schedule.
+pub(super) async fn take_on_demand_snapshot(
+    shared: &SharedState,
     progress: &Arc<dyn Progress>,
 ) -> Result<Vec<Saved>, Error> {
     let trigger = Trigger { agent: shared.identity.agent.clone(), schedule: None, tick: None };
     let repository = shared.settings().open().await?;
-    take_unscheduled(shared, &repository, trigger, progress, Shutdown::Soon).await
+    take_unscheduled_snapshot(shared, &repository, trigger, progress, ShutdownPhase::Draining).await
 }
 
-/// The last snapshot before the agent stops, for schedules that ask for it.
-pub(super) async fn last_snapshot(shared: &Shared) {
+/// Takes a final snapshot before the agent stops, if any schedule sets `on_shutdown`.
+pub(super) async fn take_shutdown_snapshot(shared: &SharedState) {
     let settings = shared.settings();
-    let asked = settings.config.schedules.iter().find(|schedule| schedule.on_shutdown);
-    let Some(schedule) = asked else { return };
+    let Some(schedule) = settings.config.schedules.iter().find(|schedule| schedule.on_shutdown)
+    else {
+        return;
+    };
+
     let trigger = Trigger {
         agent: shared.identity.agent.clone(),
         schedule: Some(schedule.name.clone()),
         tick: None,
     };
-    let taken = async {
+
+    let snapshot = async {
         let repository = settings.open().await?;
         let progress: Arc<dyn Progress> = Arc::new(Hidden);
-        take_unscheduled(shared, &repository, trigger, &progress, Shutdown::Now).await
+        take_unscheduled_snapshot(shared, &repository, trigger, &progress, ShutdownPhase::Aborting)
+            .await
     };
-    if let Err(error) = taken.await {
-        shared.capture_failed(Some(&schedule.name), &error, false);
+    if let Err(error) = snapshot.await {
+        shared.report_capture_failure(Some(&schedule.name), &error, false);
     }
 }
 
-/// Takes it under a claim of its own, which other agents' rounds of defragmentation see. The wait
-/// for rounds ends when the agent's end is as far as `until`.
-async fn take_unscheduled(
-    shared: &Shared,
+/// Takes a snapshot under a new lock, which keeps other agents from defragmenting. Stops waiting
+/// for a running defragmentation when the shutdown reaches `abort_phase`.
+async fn take_unscheduled_snapshot(
+    shared: &SharedState,
     repository: &Repository,
     trigger: Trigger,
     progress: &Arc<dyn Progress>,
-    until: Shutdown,
+    abort_phase: ShutdownPhase,
 ) -> Result<Vec<Saved>, Error> {
     let settings = shared.settings();
     let slot = Slot {
-        lineage: monitor::lineage(shared).await,
-        schedule: interlock::ON_DEMAND.to_owned(),
+        lineage: monitor::resolve_lineage(shared).await,
+        schedule: interlock::ON_DEMAND_SCHEDULE.to_owned(),
         tick: (shared.clock)(),
     };
-    let terms = monitor::at_once(shared, &settings);
-    let held = claims::hold(repository, slot, &shared.identity, terms, &*shared.clock).await?;
+    let terms = monitor::uncontended_terms(shared, &settings);
+    let held =
+        claims::acquire_unscheduled(repository, slot, &shared.identity, terms, &*shared.clock)
+            .await?;
+
     let work = async {
         let schedule = trigger.schedule.as_deref();
-        wait_for_rounds(shared, repository, schedule, progress, until).await?;
-        let _one_at_a_time = shared.busy.lock().await;
-        once(shared, Destination { repository, further: None }, trigger, progress, &Always).await
+        wait_for_defragmentation(shared, repository, schedule, progress, abort_phase).await?;
+        let _capture_guard = shared.capture_mutex.lock().await;
+        let destination = Destination { repository, secondary: None };
+        save_snapshot(shared, destination, trigger, progress, &Always).await
     };
     tokio::pin!(work);
     let result = tokio::select! {
         result = &mut work => result,
-        () = held.keep() => {
-            // Nobody takes this claim over, and the snapshot is worth more than a round that may
-            // begin beside it now.
+        () = held.renew_until_lost() => {
+            // No other agent takes over this lock. Finishing the snapshot is worth the risk that a
+            // defragmentation round starts in the meantime.
             tracing::warn!("cannot renew the snapshot lock; continuing with the snapshot");
             work.await
         }
     };
-    let closed = match &result {
-        Ok(saved) => held.done(saved.iter().map(|saved| saved.manifest.id).collect()).await,
-        Err(error) => held.give_up(error).await,
+
+    let unlock_result = match &result {
+        Ok(saved) => held.mark_done(saved.iter().map(|saved| saved.manifest.id).collect()).await,
+        Err(error) => held.release(error).await,
     };
-    if let Err(error) = closed {
+    if let Err(error) = unlock_result {
         tracing::warn!(%error, "cannot release the snapshot lock");
     }
     result

@@ -1,6 +1,8 @@
-//! Keeps the copies in one further repository up to date: after each save, and whenever something
-//! is missing there. One agent of the cluster copies at a time; all of them look how far the copies
-//! are. Nothing here is waited for by a save, and a copy gives way to it.
+//! Replicates snapshots and the change archive to a secondary repository.
+//!
+//! Snapshots are copied after each save, and whenever the replica is missing any. Only one agent of
+//! the cluster copies at a time, but every agent monitors the replication lag. A save never waits
+//! for replication, whereas replication pauses during a save.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,65 +25,74 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{Shared, Shutdown, monitor};
+use super::{SharedState, ShutdownPhase, monitor};
 use crate::Error;
 use crate::claims::{self, HeldClaim};
 use crate::event::{ChangesSeen, CopiesSeen, CopyFailure, Event};
-use crate::interlock::{self, Liveness};
+use crate::interlock::{self, LivenessTracker};
 
-/// Longest time between two looks at the copies.
-const LOOK_EVERY: Duration = Duration::from_secs(300);
-/// Time between them while something is missing.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
-/// Time after which no further snapshot is begun before the next look, so that it shows how far the
-/// copies are.
-const RUN_TIME: Duration = Duration::from_secs(60);
-/// Time after which a snapshot that was found damaged is tried again: it is read for that.
-const DAMAGED_AGAIN: Duration = Duration::from_secs(6 * 3600);
+/// The maximum interval between checks of a replica.
+const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// The interval between checks while snapshots are missing from the replica or replication is
+/// failing.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// The time after which a batch starts no further snapshot, so that the replication status is
+/// refreshed regularly.
+const MAX_BATCH_DURATION: Duration = Duration::from_secs(60);
+/// The delay before a corrupt snapshot is retried. It is long because each attempt reads the
+/// snapshot data.
+const CORRUPT_RETRY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
-/// What is remembered from one look to the next.
+/// The state of snapshot replication that is kept between passes.
 #[derive(Default)]
-struct CopyState {
+struct ReplicationState {
     survey: Option<Survey>,
-    liveness: Liveness,
-    /// Snapshots that could not be copied for what they are, and when.
-    damaged: BTreeMap<SnapshotId, Instant>,
-    /// Snapshots that only the further repository has, and that need not come back.
-    only_there: BTreeSet<SnapshotId>,
-    seen: CopiesSeen,
+    liveness: LivenessTracker,
+    /// Snapshots that were corrupt or rejected, with the time of the failed attempt.
+    uncopyable: BTreeMap<SnapshotId, Instant>,
+    /// Snapshots that exist only in the replica and need not be copied back to the primary.
+    replica_only: BTreeSet<SnapshotId>,
+    status: CopiesSeen,
 }
 
-/// Follows one further repository as long as the configuration has it.
-pub(super) async fn follow(shared: Arc<Shared>, name: String, mut stop: watch::Receiver<bool>) {
-    let (mut known, mut saved) = (CopyState::default(), shared.saved.subscribe());
+/// Replicates snapshots to the repository `name` for as long as it is configured.
+pub(super) async fn replicate_snapshots(
+    shared: Arc<SharedState>,
+    name: String,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut state = ReplicationState::default();
+    let mut last_saved = shared.last_saved.subscribe();
     while !*stop.borrow() {
         let settings = shared.settings();
-        let found = settings.config.copies().find(|one| one.name == name);
-        let Some(config) = found.cloned() else {
+        let replica = settings.config.copies().find(|replica| replica.name == name);
+        let Some(config) = replica.cloned() else {
             return shared.emit(&Event::CopiesForgotten { repository: name });
         };
-        saved.mark_unchanged();
-        let pass = pass(&shared, &settings, &config, &mut known);
-        let again = tokio::select! {
-            copied = pass => copied,
-            () = shared.ends(Shutdown::Soon) => return,
+
+        last_saved.mark_unchanged();
+        let pass = run_pass(&shared, &settings, &config, &mut state);
+        let has_copied = tokio::select! {
+            has_copied = pass => has_copied,
+            () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return,
         };
-        if again {
+        if has_copied {
             continue;
         }
-        let most = match known.seen.missing {
-            0 if known.seen.failure.is_none() => LOOK_EVERY,
-            _ => LOOK_AGAIN,
+
+        let interval = match state.status.missing {
+            0 if state.status.failure.is_none() => CHECK_INTERVAL,
+            _ => RETRY_INTERVAL,
         };
         tokio::select! {
-            () = sleep(most.min(config.within.0 / 3).max(Duration::from_secs(1))) => {}
-            _ = saved.changed() => {}
+            () = sleep(interval.min(config.within.0 / 3).max(Duration::from_secs(1))) => {}
+            _ = last_saved.changed() => {}
             _ = stop.changed() => {}
         }
     }
 }
 
-impl Shared {
+impl SharedState {
     /// Finds the newest restorable snapshot of a secondary repository, for the status report.
     pub(super) async fn report_newest_in(&self, name: &str, repository: &Repository) {
         let Lineage { name: cluster, cluster_id } = self.lineage();
@@ -94,98 +105,115 @@ impl Shared {
     }
 }
 
-/// Looks once, says how far the copies are, and copies what is missing where this agent may.
-/// Returns whether something was copied.
-async fn pass(
-    shared: &Arc<Shared>,
+/// Checks the replica once, reports its lag, and copies missing snapshots unless another agent is
+/// doing so. Returns `true` if a snapshot was copied.
+async fn run_pass(
+    shared: &Arc<SharedState>,
     settings: &Settings,
     config: &CopyConfig,
-    known: &mut CopyState,
+    state: &mut ReplicationState,
 ) -> bool {
-    known.seen.repository.clone_from(&config.name);
-    known.seen.url.clone_from(&config.url);
-    known.seen.within = config.within.0;
-    let outcome = bring_up_to_date(shared, settings, config, known).await;
+    state.status.repository.clone_from(&config.name);
+    state.status.url.clone_from(&config.url);
+    state.status.within = config.within.0;
+
+    let outcome = sync_replica(shared, settings, config, state).await;
     outcome.unwrap_or_else(|error| {
         let (next, next_parts) = error.diagnosis().advice().into_fields();
-        known.seen.failure = Some(CopyFailure { error: error.to_string(), next, next_parts });
-        shared.emit(&Event::Copies(known.seen.clone()));
+        state.status.failure = Some(CopyFailure { error: error.to_string(), next, next_parts });
+        shared.emit(&Event::Copies(state.status.clone()));
         false
     })
 }
 
-async fn bring_up_to_date(
-    shared: &Arc<Shared>,
+/// Copies missing snapshots to the replica. If none were copied, copies any failover snapshots back
+/// to the primary repository. Returns `true` if a snapshot was copied to the replica.
+async fn sync_replica(
+    shared: &Arc<SharedState>,
     settings: &Settings,
     config: &CopyConfig,
-    known: &mut CopyState,
+    state: &mut ReplicationState,
 ) -> Result<bool, Error> {
     let cluster = &settings.config.cluster;
-    // Its store's waits are none of the store that snapshots are saved to.
-    let quiet = Settings { watch: StoreWatch::default(), ..settings.clone() };
+    // Delays of the replica must not be reported as delays of the primary repository.
+    let replica_settings = Settings { watch: StoreWatch::default(), ..settings.clone() };
     let from = match settings.open().await {
         Ok(from) => from,
         Err(error) => {
             // Without the primary repository, the copies are all that can be restored.
-            if let Ok(secondary) = quiet.at(&config.name)?.open().await {
+            if let Ok(secondary) = replica_settings.at(&config.name)?.open().await {
                 shared.report_newest_in(&config.name, &secondary).await;
             }
             return Err(error.into());
         }
     };
+
     let now = (shared.clock)();
-    let looked = async {
-        let to = alias::open_target(&quiet, &config.name, shared.by(), now).await?;
-        let survey = Survey::take(&from, &to, cluster, known.survey.take()).await?;
+    let surveyed = async {
+        let to =
+            alias::open_target(&replica_settings, &config.name, shared.probe_author(), now).await?;
+        let survey = Survey::take(&from, &to, cluster, state.survey.take()).await?;
         Ok::<_, Error>((to, survey))
     };
-    let (to, survey) = match looked.await {
-        Ok(looked) => looked,
+    let (to, survey) = match surveyed.await {
+        Ok(surveyed) => surveyed,
         Err(error) => {
             let repository = config.name.clone();
             shared.emit(&Event::NewestInSecondary { repository, snapshot: None });
-            // What is saved meanwhile waits, and nobody can say for which of the copies.
+            // The replica is unavailable, so estimate the lag from the snapshots that are newer
+            // than its last known copy.
             let listing = from.list(cluster).await?;
-            let since = since(config, now);
-            let newer = listing.stored_at.iter().filter(|(id, at)| {
-                **at >= since && known.seen.newest.is_none_or(|newest| **id > newest)
+            let since = replication_cutoff(config, now);
+            let newer = listing.stored_at.iter().filter(|(id, stored_at)| {
+                **stored_at >= since && state.status.newest.is_none_or(|newest| **id > newest)
             });
-            known.seen.waiting_since = newer.map(|(_, at)| *at).min();
+            state.status.waiting_since = newer.map(|(_, stored_at)| *stored_at).min();
             return Err(error);
         }
     };
-    let ids = known.note(&survey, config, now);
+
+    let ids = state.update_status(&survey, config, now);
     shared.report_newest_in(&config.name, &to).await;
-    shared.emit(&Event::Copies(known.seen.clone()));
+    shared.emit(&Event::Copies(state.status.clone()));
+
     let result = if ids.is_empty() || !config.copy {
         Ok(false)
     } else {
-        copy(shared, settings, config, (&from, &to), &survey, ids, known).await
+        copy_snapshots(shared, settings, config, (&from, &to), &survey, ids, state).await
     };
-    let back = match &result {
-        Ok(false) if config.copy => copy_back(shared, config, (&to, &from), &survey, known).await,
+    let copy_back_result = match &result {
+        Ok(false) if config.copy => {
+            copy_back_to_primary(shared, config, (&to, &from), &survey, state).await
+        }
         _ => Ok(()),
     };
-    known.survey = Some(survey);
-    back.and(result)
+    state.survey = Some(survey);
+    copy_back_result.and(result)
 }
 
-/// Copies into the first repository what agents have saved into this one while that was down.
-async fn copy_back(
-    shared: &Arc<Shared>,
+/// Copies snapshots that were saved to the replica during a failover back to the primary
+/// repository.
+async fn copy_back_to_primary(
+    shared: &Arc<SharedState>,
     config: &CopyConfig,
-    (further, first): (&Repository, &Repository),
+    (replica, primary): (&Repository, &Repository),
     survey: &Survey,
-    known: &mut CopyState,
+    state: &mut ReplicationState,
 ) -> Result<(), Error> {
-    let (settings, now) = (shared.settings(), (shared.clock)());
-    let (mut only_there, since) = (survey.ids_there(), since(config, now));
-    only_there.retain(|id| id.time() >= since && !survey.inventory().entries.contains_key(id));
-    let (cluster, mut ids) = (&settings.config.cluster, Vec::new());
-    for id in only_there.difference(&known.only_there) {
-        match further.manifest(cluster, id).await.map(|loaded| loaded.manifest) {
-            Ok(one)
-                if one.trigger.is_some() && one.repository_id.as_deref() == Some(further.id()) =>
+    let settings = shared.settings();
+    let now = (shared.clock)();
+    let mut replica_only = survey.ids_there();
+    let since = replication_cutoff(config, now);
+    replica_only.retain(|id| id.time() >= since && !survey.inventory().entries.contains_key(id));
+
+    // Select the snapshots that an agent saved directly to the replica.
+    let cluster = &settings.config.cluster;
+    let mut ids = Vec::new();
+    for id in replica_only.difference(&state.replica_only) {
+        match replica.manifest(cluster, id).await.map(|loaded| loaded.manifest) {
+            Ok(manifest)
+                if manifest.trigger.is_some()
+                    && manifest.repository_id.as_deref() == Some(replica.id()) =>
             {
                 ids.push(*id);
             }
@@ -193,110 +221,134 @@ async fn copy_back(
             _ => {}
         }
     }
+
     if !ids.is_empty() {
-        let deleted = first.ledger(cluster).await?.deleted_ids();
-        ids.retain(|id| !deleted.contains(id) && !known.damaged.contains_key(id));
+        let deleted = primary.ledger(cluster).await?.deleted_ids();
+        ids.retain(|id| !deleted.contains(id) && !state.uncopyable.contains_key(id));
     }
-    only_there.retain(|id| !ids.contains(id));
-    known.only_there = only_there;
+    replica_only.retain(|id| !ids.contains(id));
+    state.replica_only = replica_only;
     if ids.is_empty() {
         return Ok(());
     }
-    let first = first.clone().with_signer(settings.signing_key()?);
-    let survey = Survey::take(further, &first, cluster, None).await?;
-    copy(shared, &settings, &settings.config.worked_on(), (further, &first), &survey, ids, known)
-        .await?;
-    shared.stored.notify_one();
+
+    let primary = primary.clone().with_signer(settings.signing_key()?);
+    let survey = Survey::take(replica, &primary, cluster, None).await?;
+    copy_snapshots(
+        shared,
+        &settings,
+        &settings.config.worked_on(),
+        (replica, &primary),
+        &survey,
+        ids,
+        state,
+    )
+    .await?;
+    shared.repository_changed.notify_one();
     Ok(())
 }
 
-fn since(config: &CopyConfig, now: DateTime<Utc>) -> DateTime<Utc> {
+/// Returns the time before which missing snapshots are not replicated.
+fn replication_cutoff(config: &CopyConfig, now: DateTime<Utc>) -> DateTime<Utc> {
     let span = TimeDelta::from_std(config.since.0).unwrap_or(TimeDelta::MAX);
     now.checked_sub_signed(span).unwrap_or(DateTime::<Utc>::MIN_UTC)
 }
 
-impl CopyState {
-    /// Notes how far the copies are. Returns what is missing and worth a try, the newest first.
-    fn note(
+impl ReplicationState {
+    /// Updates the replication status from `survey`. Returns the missing snapshots that should be
+    /// copied, newest first.
+    fn update_status(
         &mut self,
         survey: &Survey,
         config: &CopyConfig,
         now: DateTime<Utc>,
     ) -> Vec<SnapshotId> {
-        self.damaged.retain(|_, at| at.elapsed() < DAMAGED_AGAIN);
-        let rows = survey.rows(&Wanted::Since(since(config, now)), now);
+        self.uncopyable.retain(|_, failed_at| failed_at.elapsed() < CORRUPT_RETRY_INTERVAL);
+
+        let rows = survey.rows(&Wanted::Since(replication_cutoff(config, now)), now);
         let missing = rows.iter().filter(|row| row.outcome == CopyOutcome::Missing);
         let missing: Vec<_> = missing.map(|row| row.id).collect();
+
         let newest = survey.ids_there().last().copied();
         let stored_at = &survey.inventory().objects.stored_at;
         let newer = missing.iter().filter(|id| newest.is_none_or(|newest| **id > newest));
-        self.seen.newest = newest;
-        self.seen.waiting_since = newer.filter_map(|id| stored_at.get(id).copied()).min();
-        self.seen.missing = missing.len() as u64;
-        self.seen.failure = None;
-        missing.into_iter().filter(|id| !self.damaged.contains_key(id)).collect()
+        self.status.newest = newest;
+        self.status.waiting_since = newer.filter_map(|id| stored_at.get(id).copied()).min();
+        self.status.missing = missing.len() as u64;
+        self.status.failure = None;
+
+        missing.into_iter().filter(|id| !self.uncopyable.contains_key(id)).collect()
     }
 }
 
-/// Copies these snapshots, unless another agent does.
-async fn copy(
-    shared: &Arc<Shared>,
+/// Copies the snapshots `ids`, unless another agent is already copying. Returns `true` if any
+/// snapshot was copied.
+async fn copy_snapshots(
+    shared: &Arc<SharedState>,
     settings: &Settings,
     config: &CopyConfig,
     (from, to): (&Repository, &Repository),
     survey: &Survey,
     ids: Vec<SnapshotId>,
-    known: &mut CopyState,
+    state: &mut ReplicationState,
 ) -> Result<bool, Error> {
-    let Some(held) = claim(shared, settings, (from, to), &mut known.liveness).await? else {
+    let Some(held) = try_acquire_lock(shared, settings, (from, to), &mut state.liveness).await?
+    else {
         return Ok(false);
     };
+
     let request =
         CopyRequest { from, to, cluster: &settings.config.cluster, wanted: Wanted::Named(ids) };
-    let (began, saved) = (Instant::now(), shared.saved.subscribe());
-    let captures = shared.captures.subscribe();
+    let start = Instant::now();
+    let last_saved = shared.last_saved.subscribe();
+    let captures = shared.active_captures.subscribe();
     let attendants = Attendants {
         clock: &*shared.clock,
         progress: &Hidden,
-        turn: &move || gives_way(captures.clone()),
-        // What was saved meanwhile is the newest, and comes next.
-        goes_on: &|| !saved.has_changed().unwrap_or(false) && began.elapsed() < RUN_TIME,
+        turn: &move || wait_until_no_capture(captures.clone()),
+        // End the batch when a new snapshot is saved, so that the newest snapshot is copied next.
+        goes_on: &|| {
+            !last_saved.has_changed().unwrap_or(false) && start.elapsed() < MAX_BATCH_DURATION
+        },
     };
     let Copied { report, failure } = tokio::select! {
         copied = request.run(survey, &attendants) => copied,
-        () = held.keep_unbroken() => return Err(held.lost()),
+        () = held.renew_until_lost_or_expired() => return Err(held.lost_error()),
     };
-    tell(shared, config, &report, &mut known.damaged);
-    let closed = match &failure {
-        None => held.done(Vec::new()).await,
-        Some(error) => held.give_up(error).await,
+
+    report_copies(shared, config, &report, &mut state.uncopyable);
+    let unlock_result = match &failure {
+        None => held.mark_done(Vec::new()).await,
+        Some(error) => held.release(error).await,
     };
-    if let Err(error) = closed {
+    if let Err(error) = unlock_result {
         tracing::debug!(%error, "cannot release the replication lock");
     }
     failure.map_or(Ok(report.totals.copied > 0), |error: CopyError| Err(error.into()))
 }
 
-/// Returns when this agent takes no snapshot.
-fn gives_way(mut captures: watch::Receiver<usize>) -> BoxFuture<'static, ()> {
+/// Waits until this agent is not taking a snapshot.
+fn wait_until_no_capture(mut captures: watch::Receiver<usize>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         // The sender lives as long as the agent.
         let _ = captures.wait_for(|captures| *captures == 0).await;
     })
 }
 
-/// Says what was copied, and what is damaged where it is.
-fn tell(
-    shared: &Shared,
+/// Reports the copied snapshots, and adds corrupt or rejected snapshots to `uncopyable`.
+fn report_copies(
+    shared: &SharedState,
     config: &CopyConfig,
     report: &CopyReport,
-    damaged: &mut BTreeMap<SnapshotId, Instant>,
+    uncopyable: &mut BTreeMap<SnapshotId, Instant>,
 ) {
-    let (snapshots, bytes) = (report.totals.copied, report.totals.copied_bytes);
+    let snapshots = report.totals.copied;
+    let bytes = report.totals.copied_bytes;
     let repository = config.name.clone();
     if snapshots > 0 {
         shared.emit(&Event::SnapshotsCopied { repository, snapshots, bytes });
     }
+
     for row in &report.snapshots {
         let reason = || row.reason.clone().unwrap_or_default();
         match row.outcome {
@@ -309,137 +361,168 @@ fn tell(
             }
             _ => continue,
         }
-        damaged.insert(row.id, Instant::now());
+        uncopyable.insert(row.id, Instant::now());
     }
+
     for warning in &report.warnings {
         tracing::warn!(repository = config.name, warning, "replication finished with a warning");
     }
 }
 
-/// Newest claims of copies that are read: agents refuse each other, so that one is under way.
-const TICKS: usize = 8;
+/// The number of recent replication locks to check. Agents exclude each other, so normally only one
+/// lock is open.
+const MAX_CLAIMS_TO_CHECK: usize = 8;
 
-/// Claims the copying into a repository; `None` while another agent is at it, or may be. Two that
-/// begin at once see each other's claims, and the earlier one goes on; where both go on all the
-/// same, they write the same bytes.
-async fn claim<'a>(
-    shared: &'a Shared,
+/// Acquires the lock for copying to the repository `to`. Returns `None` if another agent may be
+/// copying.
+///
+/// If two agents start at the same time, they see each other's locks and the earlier one continues.
+/// Even if both continue, they write identical bytes.
+async fn try_acquire_lock<'a>(
+    shared: &'a SharedState,
     settings: &Settings,
     (from, to): (&'a Repository, &Repository),
-    liveness: &mut Liveness,
+    liveness: &mut LivenessTracker,
 ) -> Result<Option<HeldClaim<'a>>, Error> {
     let lineage = Lineage { name: settings.config.cluster.clone(), cluster_id: None };
-    let schedule = format!("{}{:.8}", interlock::COPIES, to.id());
-    let grace = settings.config.agent.takeover.0;
-    let open = from.open_claims(&lineage, &schedule, TICKS).await?;
-    if liveness.first_standing(&open, Instant::now(), grace).is_some() {
+    let schedule = format!("{}{:.8}", interlock::COPY_SCHEDULE_PREFIX, to.id());
+    let takeover = settings.config.agent.takeover.0;
+
+    let open_claims = from.open_claims(&lineage, &schedule, MAX_CLAIMS_TO_CHECK).await?;
+    if liveness.first_possibly_alive(&open_claims, Instant::now(), takeover).is_some() {
         return Ok(None);
     }
+
     let slot =
         Slot { lineage: lineage.clone(), schedule: schedule.clone(), tick: (shared.clock)() };
-    let terms = monitor::at_once(shared, settings);
-    let held = claims::hold(from, slot, &shared.identity, terms, &*shared.clock).await?;
-    let mut open = from.open_claims(&lineage, &schedule, TICKS).await?;
-    open.retain(|(slot, _)| slot.tick < held.slot().tick);
-    if liveness.first_standing(&open, Instant::now(), grace).is_some() {
-        held.give_up(&"another agent is replicating").await?;
+    let terms = monitor::uncontended_terms(shared, settings);
+    let held =
+        claims::acquire_unscheduled(from, slot, &shared.identity, terms, &*shared.clock).await?;
+
+    let mut open_claims = from.open_claims(&lineage, &schedule, MAX_CLAIMS_TO_CHECK).await?;
+    open_claims.retain(|(slot, _)| slot.tick < held.slot().tick);
+    if liveness.first_possibly_alive(&open_claims, Instant::now(), takeover).is_some() {
+        held.release(&"another agent is replicating").await?;
         return Ok(None);
     }
     Ok(Some(held))
 }
 
-// Copies the changes between the snapshots into one further repository as they are archived. The
-// agent that archives them does it, beside the copies of snapshots: those may take long.
+// Continuous replication of the change archive. The agent that writes the archive also copies it,
+// in a task separate from snapshot replication, which can take a long time.
 
-/// How often everything is compared: short segments are packed meanwhile.
-const COMPARE_EVERY: Duration = Duration::from_secs(300);
-/// Pauses after a failure, and where the next segment is not found by its name.
-const PAUSES: Backoff = Backoff { first: Duration::from_secs(5), most: Duration::from_secs(120) };
+/// The interval between full comparisons of the two change archives. They are needed because short
+/// segments are merged over time.
+const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// The backoff after a failure, or after the next segment was not found under its expected name.
+const RETRY_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(5), most: Duration::from_secs(120) };
 
-/// Both repositories, and how far the copies are.
-struct Copier {
+/// The source and destination of change replication, and the position that has been reached.
+struct ChangeCopier {
     from: Repository,
     to: Repository,
     until: CopiedUntil,
-    compared: Instant,
+    full_sync_at: Instant,
 }
 
-/// Copies as long as the configuration has the repository.
-pub(in crate::run) async fn follow_changes(
-    shared: Arc<Shared>,
+/// Replicates the change archive to the repository `name` for as long as it is configured.
+pub(in crate::run) async fn replicate_changes(
+    shared: Arc<SharedState>,
     name: String,
     mut stop: watch::Receiver<bool>,
 ) {
-    let (mut archived, mut changed) = (shared.archived.subscribe(), shared.settings.subscribe());
-    let (mut copier, mut failures) = (None, 0);
+    let mut archive_progress = shared.archive_progress.subscribe();
+    let mut settings_updates = shared.settings.subscribe();
+    let mut copier = None;
+    let mut failures = 0;
+
     while !*stop.borrow() {
-        let settings = Arc::clone(&changed.borrow_and_update());
-        let config = settings.config.copies().find(|one| one.name == name);
+        let settings = Arc::clone(&settings_updates.borrow_and_update());
+        let config = settings.config.copies().find(|replica| replica.name == name);
         if !(settings.config.stream.enabled && config.is_some_and(|config| config.copy)) {
             return;
         }
-        let newest = archived.borrow_and_update().filter(|archived| archived.writes);
-        let (repository, copies) = (name.clone(), newest.is_some());
-        let mut seen = ChangesSeen { repository, copies, until: None, error: None };
+
+        let newest = archive_progress.borrow_and_update().filter(|archived| archived.writes);
+        let mut status = ChangesSeen {
+            repository: name.clone(),
+            copies: newest.is_some(),
+            until: None,
+            error: None,
+        };
         if let Some(newest) = newest {
             let copied = tokio::select! {
                 copied = copy_changes(&shared, &settings, &name, newest, &mut copier) => copied,
-                () = shared.ends(Shutdown::Soon) => return,
+                () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return,
             };
             failures = if matches!(copied, Ok(true)) { 0 } else { failures + 1 };
             match copied {
-                Ok(all) => seen.until = newest.until.filter(|_| all),
-                Err(error) => (seen.error, copier) = (Some(error.to_string()), None),
+                Ok(is_complete) => status.until = newest.until.filter(|_| is_complete),
+                Err(error) => {
+                    status.error = Some(error.to_string());
+                    copier = None;
+                }
             }
         }
-        shared.emit(&Event::ChangesCopied(seen));
-        let pause = if failures > 0 { PAUSES.pause(failures, u32::MAX) } else { COMPARE_EVERY };
+        shared.emit(&Event::ChangesCopied(status));
+
+        let delay =
+            if failures > 0 { RETRY_BACKOFF.pause(failures, u32::MAX) } else { FULL_SYNC_INTERVAL };
         tokio::select! {
-            () = sleep(pause) => {}
-            _ = archived.changed(), if failures == 0 => {}
-            _ = changed.changed() => copier = None,
+            () = sleep(delay) => {}
+            _ = archive_progress.changed(), if failures == 0 => {}
+            _ = settings_updates.changed() => copier = None,
             _ = stop.changed() => {}
         }
     }
 }
 
-/// Copies what is archived and not there. `false` when there is more that was not found.
+/// Copies the archived changes that the replica lacks. Returns `false` if some changes up to
+/// `newest` were not found.
 async fn copy_changes(
-    shared: &Shared,
+    shared: &SharedState,
     settings: &Settings,
     name: &str,
     newest: Archived,
-    copier: &mut Option<Copier>,
+    copier: &mut Option<ChangeCopier>,
 ) -> Result<bool, Error> {
     let cluster = &settings.config.cluster;
-    let goes_on = |copier: &Copier| {
-        copier.compared.elapsed() < COMPARE_EVERY && copier.until.history == newest.history
+    let is_reusable = |copier: &ChangeCopier| {
+        copier.full_sync_at.elapsed() < FULL_SYNC_INTERVAL && copier.until.history == newest.history
     };
-    if !copier.as_ref().is_some_and(goes_on) {
+    if !copier.as_ref().is_some_and(is_reusable) {
         *copier = None;
-        // Its store's waits are none of the store that snapshots are saved to.
-        let quiet = Settings { watch: StoreWatch::default(), ..settings.clone() };
-        let to = alias::open_target(&quiet, name, shared.by(), (shared.clock)()).await?;
-        let (from, compared) = (settings.open().await?, Instant::now());
+        // Delays of the replica must not be reported as delays of the primary repository.
+        let replica_settings = Settings { watch: StoreWatch::default(), ..settings.clone() };
+        let to =
+            alias::open_target(&replica_settings, name, shared.probe_author(), (shared.clock)())
+                .await?;
+        let from = settings.open().await?;
+        let full_sync_at = Instant::now();
+
         let changes = CopyChanges { from: &from, to: &to, cluster };
         let (copied, until) = changes.all(&|| true).await?;
         for key in copied.damaged {
             tracing::warn!(key, "skipped replication of a corrupt change archive segment");
         }
         if copied.apart.contains(&newest.history) {
-            let (location, history) = (to.location().to_string(), newest.history);
+            let location = to.location().to_string();
+            let history = newest.history;
             return Err(copy::Error::OtherHistory { location, history }.into());
         }
-        *copier = until.map(|until| Copier { from, to, until, compared });
+        *copier = until.map(|until| ChangeCopier { from, to, until, full_sync_at });
     }
-    let Some(Copier { from, to, until, .. }) = copier else { return Ok(false) };
+
+    let Some(ChangeCopier { from, to, until, .. }) = copier else { return Ok(false) };
     if until.last < newest.durable {
         CopyChanges { from, to, cluster }.next(until).await?;
     }
-    let all = until.last >= newest.durable && until.history == newest.history;
-    if !all {
-        // The short segments may be packed already.
+
+    let is_complete = until.last >= newest.durable && until.history == newest.history;
+    if !is_complete {
+        // The short segments may have been merged, so do a full comparison next time.
         *copier = None;
     }
-    Ok(all)
+    Ok(is_complete)
 }

@@ -1,5 +1,8 @@
-//! The drill of a tick: a process of its own, so that its needs and its faults are not the agent's.
-//! It gives way to captures and defragmentations a few times, and begins anew when they are over.
+//! Runs scheduled drills.
+//!
+//! Each drill runs in a child process, so that its resource use and crashes do not affect the
+//! agent. A drill yields to snapshots and defragmentation a limited number of times, and restarts
+//! when they have finished.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,174 +17,196 @@ use etcdr_schemas::report::ErrorReport;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{Shared, Shutdown, monitor, tasks};
+use super::{SharedState, ShutdownPhase, monitor, tasks};
 use crate::Error;
-use crate::claims::{self, ClaimResult, poll};
+use crate::claims::{self, ClaimResult, poll_interval};
 use crate::event::Event;
-use crate::interlock::{self, Liveness};
+use crate::interlock::{self, LivenessTracker};
 use crate::schedule::Schedule;
 
-/// Time that a drill gets to tear its sandbox down.
-pub(crate) const TEAR_DOWN: Duration = Duration::from_secs(15);
-/// After so many drills that were ended for something else, the next one is left alone: it would
-/// never be over where snapshots come more often than a drill takes.
-const GIVES_WAY: usize = 3;
+/// The time that a stopped drill is given to remove its sandbox.
+pub(crate) const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The maximum number of times that a drill is interrupted for another task. Without a limit, a
+/// drill that takes longer than the snapshot interval would never finish.
+const MAX_INTERRUPTIONS: usize = 3;
 
-/// How a drill is started: `etcdr drill`, with the file of the agent.
+/// The command that runs a drill: `etcdr drill` with the agent's configuration file.
 #[derive(Clone, Default)]
 pub struct DrillProgram {
-    /// The program.
+    /// The path of the binary.
     pub program: PathBuf,
-    /// Its arguments; the name of the agent is added. Include `--output json`, so that the agent
-    /// can read the error of a failed drill.
+    /// The arguments, to which the agent appends its name. Include `--output json`, so that the
+    /// agent can read the error of a failed drill.
     pub args: Vec<String>,
-    /// Its environment, and what makes it end with us.
+    /// The environment of the process, and the launcher that makes it exit together with the agent.
     pub surroundings: Surroundings,
 }
 
 impl DrillProgram {
+    /// Starts the drill process on behalf of the agent named `agent`.
     pub(crate) fn start(&self, settings: &Settings, agent: &str) -> Result<OwnProgram, Error> {
         let args = [self.args.as_slice(), &["--by".to_owned(), agent.to_owned()]].concat();
         let nice = settings.config.drills.nice;
-        let place = Surroundings { nice, ..self.surroundings.clone() };
-        Ok(OwnProgram::start(&self.program, &args, &place)?)
+        let surroundings = Surroundings { nice, ..self.surroundings.clone() };
+        Ok(OwnProgram::start(&self.program, &args, &surroundings)?)
     }
 }
 
-/// Sees to it that a tick has its drill, by whichever agent, until the next one is due.
-pub(super) async fn tick(
-    shared: &Arc<Shared>,
+/// Ensures that this agent or another one runs the drill scheduled at `tick`. Gives up when the
+/// next drill is due.
+pub(super) async fn run_tick(
+    shared: &Arc<SharedState>,
     schedule: &Schedule,
     tick: DateTime<Utc>,
 ) -> Result<bool, Error> {
     let settings = shared.settings();
-    let terms = monitor::terms(shared, &settings).await;
+    let terms = monitor::claim_terms(shared, &settings).await;
     let repository = settings.open().await?;
+
     let lineage = shared.lineage();
-    let slot = Slot { lineage, schedule: interlock::DRILLS.to_owned(), tick };
-    let (identity, clock) = (&shared.identity, &*shared.clock);
-    let contest = claims::contend(&repository, slot.clone(), identity, terms, clock, |_| {});
-    let contested = tokio::select! {
-        contested = contest => contested?,
-        () = tasks::superseded(shared, schedule, tick) => return Ok(true),
-        () = shared.ends(Shutdown::Soon) => return Err(Error::Stopping),
+    let slot = Slot { lineage, schedule: interlock::DRILL_SCHEDULE.to_owned(), tick };
+    let identity = &shared.identity;
+    let clock = &*shared.clock;
+    let acquisition = claims::acquire(&repository, slot.clone(), identity, terms, clock, |_| {});
+    let claim_result = tokio::select! {
+        claim_result = acquisition => claim_result?,
+        () = tasks::wait_until_superseded(shared, schedule, tick) => return Ok(true),
+        () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(Error::Stopping),
     };
-    let ClaimResult::Held(held, _) = contested else { return Ok(true) };
-    let drilled = tokio::select! {
-        drilled = drill(shared, &settings, &repository, &slot) => drilled,
-        () = tasks::superseded(shared, schedule, tick) => Err(Error::NoTimeToDrill),
-        () = held.keep() => return Err(held.lost()),
+    let ClaimResult::Held(held, _) = claim_result else { return Ok(true) };
+
+    let drill_result = tokio::select! {
+        drill_result = run_drill(shared, &settings, &repository, &slot) => drill_result,
+        () = tasks::wait_until_superseded(shared, schedule, tick) => Err(Error::NoTimeToDrill),
+        () = held.renew_until_lost() => return Err(held.lost_error()),
     };
-    if let Err(error @ Error::Stopping) = drilled {
-        held.give_up(&error).await?;
+
+    if let Err(error @ Error::Stopping) = drill_result {
+        held.release(&error).await?;
         return Err(error);
     }
-    if let Err(error) = drilled {
+    if let Err(error) = drill_result {
         shared.emit(&Event::DrillFailed { error: error.to_string() });
     }
-    // Its report is there, for this agent too.
-    shared.stored.notify_one();
-    held.done(Vec::new()).await?;
+
+    // Make the repository monitor read the new drill report.
+    shared.repository_changed.notify_one();
+    held.mark_done(Vec::new()).await?;
     Ok(true)
 }
 
-async fn drill(
-    shared: &Shared,
+/// Runs a drill to completion, restarting it after each interruption by a higher-priority task.
+async fn run_drill(
+    shared: &SharedState,
     settings: &Settings,
     repository: &Repository,
     slot: &Slot,
 ) -> Result<(), Error> {
-    let mut others = Others {
+    let mut blockers = BlockerWatcher {
         repository,
         slot,
-        grace: settings.config.agent.takeover.0,
-        liveness: Liveness::default(),
-        captures: shared.captures.subscribe(),
+        takeover: settings.config.agent.takeover.0,
+        liveness: LivenessTracker::default(),
+        captures: shared.active_captures.subscribe(),
     };
-    let mut given_way = 0;
+
+    let mut interruptions = 0;
     loop {
         tokio::select! {
-            quiet = others.until_quiet(shared) => quiet?,
-            () = shared.ends(Shutdown::Soon) => return Err(Error::Stopping),
+            result = blockers.wait_until_clear(shared) => result?,
+            () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(Error::Stopping),
         }
+
         shared.emit(&Event::DrillBegan);
         let mut program = shared.drill.start(settings, &shared.identity.agent)?;
-        let first = tokio::select! {
-            ended = program.ended() => return judge(ended?.code(), &program.last_lines()),
-            first = others.until_disturbed(), if given_way < GIVES_WAY => Some(first),
-            () = shared.ends(Shutdown::Soon) => None,
+        let blocker = tokio::select! {
+            status = program.ended() => {
+                return check_drill_exit(status?.code(), &program.last_lines());
+            }
+            blocker = blockers.wait_for_blocker(), if interruptions < MAX_INTERRUPTIONS => {
+                Some(blocker)
+            }
+            () = shared.wait_for_shutdown(ShutdownPhase::Draining) => None,
         };
-        if let Err(error) = program.stop(TEAR_DOWN).await {
+
+        if let Err(error) = program.stop(TEARDOWN_TIMEOUT).await {
             tracing::warn!(%error, "cannot stop the drill");
         }
-        let Some(to) = first else { return Err(Error::Stopping) };
+
+        let Some(to) = blocker else { return Err(Error::Stopping) };
         shared.emit(&Event::DrillGivesWay { to });
-        given_way += 1;
+        interruptions += 1;
     }
 }
 
-/// What comes before a drill: captures and defragmentations of all agents.
-struct Others<'a> {
+/// Watches for tasks that take priority over a drill, such as any agent's snapshots and
+/// defragmentation.
+struct BlockerWatcher<'a> {
     repository: &'a Repository,
     slot: &'a Slot,
-    grace: Duration,
-    liveness: Liveness,
-    /// How many captures of this agent are under way.
+    takeover: Duration,
+    liveness: LivenessTracker,
+    /// The number of snapshots that this agent is currently taking.
     captures: watch::Receiver<usize>,
 }
 
-impl Others<'_> {
-    /// What comes first now.
-    async fn first(&mut self) -> Result<Option<String>, Error> {
-        let Self { repository, slot, grace, liveness, .. } = self;
-        interlock::before_drill(repository, slot, liveness, *grace).await
+impl BlockerWatcher<'_> {
+    /// Describes a task that currently blocks the drill, if there is one.
+    async fn find_blocker(&mut self) -> Result<Option<String>, Error> {
+        let Self { repository, slot, takeover, liveness, .. } = self;
+        interlock::find_drill_blocker(repository, slot, liveness, *takeover).await
     }
 
-    /// Returns when nothing comes first any more.
-    async fn until_quiet(&mut self, shared: &Shared) -> Result<(), Error> {
-        let mut announced = false;
-        while let Some(to) = self.first().await? {
-            if !std::mem::replace(&mut announced, true) {
+    /// Waits until no task blocks the drill.
+    async fn wait_until_clear(&mut self, shared: &SharedState) -> Result<(), Error> {
+        let mut is_reported = false;
+        while let Some(to) = self.find_blocker().await? {
+            if !std::mem::replace(&mut is_reported, true) {
                 shared.emit(&Event::DrillGivesWay { to });
             }
-            sleep(poll(self.grace)).await;
+            sleep(poll_interval(self.takeover)).await;
         }
         Ok(())
     }
 
-    /// Returns when something comes first: at once for a capture of this agent, after one look at
-    /// the claims for others.
-    async fn until_disturbed(&mut self) -> String {
+    /// Waits until a task blocks the drill, and returns its description. This agent's snapshots are
+    /// detected immediately, and other agents' tasks at the next poll of their locks.
+    async fn wait_for_blocker(&mut self) -> String {
         let mut captures = self.captures.clone();
-        let own = async move {
+        let local_snapshot = async move {
             // The sender lives as long as the agent.
             let _ = captures.wait_for(|captures| *captures > 0).await;
             "a snapshot by this agent".to_owned()
         };
-        let by_claims = async {
+        let locked_task = async {
             loop {
-                sleep(poll(self.grace)).await;
-                match self.first().await {
-                    Ok(Some(first)) => return first,
+                sleep(poll_interval(self.takeover)).await;
+                match self.find_blocker().await {
+                    Ok(Some(blocker)) => return blocker,
                     Ok(None) => {}
-                    // Nobody can claim anything there either.
+                    // While the repository is unavailable, no other agent can acquire a lock
+                    // either.
                     Err(error) => tracing::debug!(%error, "cannot read the locks of other agents"),
                 }
             }
         };
+
         tokio::select! {
-            first = own => first,
-            first = by_claims => first,
+            blocker = local_snapshot => blocker,
+            blocker = locked_task => blocker,
         }
     }
 }
 
-/// A drill that came to a verdict has a report that says it. One that was not carried out may have
-/// none.
-pub(crate) fn judge(code: Option<i32>, stderr: &str) -> Result<(), Error> {
+/// Checks that a drill process reached a verdict, whether good or bad.
+///
+/// A drill with a verdict has stored that verdict in its report. Any other drill may have left no
+/// report, so its error is read from `stderr`.
+pub(crate) fn check_drill_exit(code: Option<i32>, stderr: &str) -> Result<(), Error> {
     if matches!(code, Some(0 | 3 | 20)) {
         return Ok(());
     }
+
     let report =
         stderr.lines().rev().find_map(|line| serde_json::from_str::<ErrorReport>(line).ok());
     let reason = report.map(|report| escape(&report.error).into_owned());
@@ -199,13 +224,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_is_no_failure_of_the_drill() {
+    fn only_exit_codes_without_a_verdict_are_errors() {
         for code in [0, 3, 20] {
-            assert!(judge(Some(code), "error: x").is_ok(), "{code}");
+            assert!(check_drill_exit(Some(code), "error: x").is_ok(), "{code}");
         }
         for code in [Some(1), Some(10), Some(12), Some(64), Some(130), None] {
             let report = r#"{"error":"no etcd","safe":"","next":"","exit_code":1}"#;
-            let error = judge(code, &format!("error: a log line\n{report}")).unwrap_err();
+            let error =
+                check_drill_exit(code, &format!("error: a log line\n{report}")).unwrap_err();
             assert!(error.to_string().contains("no etcd"), "{error}");
         }
     }

@@ -1,5 +1,5 @@
-//! The duties of the agents besides snapshots, each done by one of them: prune, defragment,
-//! compact, drill.
+//! Runs the scheduled maintenance tasks: pruning, defragmentation, compaction and drills. One agent
+//! of the cluster performs each run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,32 +14,32 @@ use etcdr_schemas::config::{Config, CopyConfig, OnStart, PruneConfig};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::tasks::{Next, Ticks};
-use super::{Shared, drilling, monitor, round};
+use super::tasks::{NextTick, TickTracker};
+use super::{SharedState, drilling, monitor, round};
 use crate::claims::{self, ClaimResult};
 use crate::event::{Event, PruneSeen};
 use crate::schedule::Schedule;
 use crate::{Error, maintenance};
 
-/// Longest sleep.
+/// The maximum time to sleep at once, because the system clock or the configuration may change.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// Pause after a duty that could not be contended for.
-const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// The delay before a blocked or failed maintenance run is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// A duty of the agents.
+/// A scheduled task other than taking a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Duty {
-    /// Carries the retention out.
+pub(super) enum MaintenanceTask {
+    /// Applies the retention policy.
     Prune,
-    /// Gives free pages of the members' files back.
+    /// Returns the free pages of the members' database files to the file system.
     Defragment,
-    /// Forgets old revisions.
+    /// Discards old revisions from etcd.
     Compact,
-    /// Restores a snapshot into a sandbox, and proves it.
+    /// Restores a snapshot in a sandbox and verifies the result.
     Drill,
 }
 
-impl Duty {
+impl MaintenanceTask {
     pub(super) const ALL: [Self; 4] = [Self::Prune, Self::Defragment, Self::Compact, Self::Drill];
 
     pub(super) const fn name(self) -> &'static str {
@@ -51,12 +51,13 @@ impl Duty {
         }
     }
 
-    /// Whether it ends in its own way when the agent stops.
-    const fn ends_by_itself(self) -> bool {
+    /// Returns `true` if the task cleans up by itself when the agent stops, and so must not be
+    /// dropped.
+    const fn handles_shutdown(self) -> bool {
         matches!(self, Self::Defragment | Self::Drill)
     }
 
-    /// When: expression and zone; `None` when it is not asked for.
+    /// Returns the task's cron expression and time zone, or `None` if the task is not scheduled.
     pub(super) fn cron(self, config: &Config) -> Option<(&str, &str)> {
         let maintenance = &config.maintenance;
         match self {
@@ -80,43 +81,49 @@ impl Duty {
     }
 }
 
-/// Follows one duty as long as the configuration asks for it. Ticks that were missed are not caught
-/// up: these duties have time.
-pub(super) async fn follow(shared: Arc<Shared>, duty: Duty, mut stop: watch::Receiver<bool>) {
-    let mut ticks = Ticks::default();
+/// Runs `task` on its schedule for as long as it is configured. Runs that were missed before the
+/// start are skipped, because maintenance is not urgent.
+pub(super) async fn run_on_schedule(
+    shared: Arc<SharedState>,
+    task: MaintenanceTask,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut ticks = TickTracker::default();
     while !*stop.borrow() {
         let settings = shared.settings();
-        let Some((cron, zone)) = duty.cron(&settings.config) else { return };
+        let Some((cron, time_zone)) = task.cron(&settings.config) else { return };
         let cluster = &settings.config.cluster;
-        let Ok(schedule) = Schedule::plain(duty.name(), cron, zone, cluster) else { return };
+        let Ok(schedule) = Schedule::plain(task.name(), cron, time_zone, cluster) else { return };
+
         let now = (shared.clock)();
         let wait = match ticks.next(&schedule, OnStart::Wait, now) {
-            Next::Now(tick) => {
-                let done = tokio::select! {
-                    done = contend(&shared, duty, &schedule, tick) => done,
-                    _ = stop.changed(), if !duty.ends_by_itself() => return,
+            NextTick::Now(tick) => {
+                let result = tokio::select! {
+                    result = run_tick(&shared, task, &schedule, tick) => result,
+                    _ = stop.changed(), if !task.handles_shutdown() => return,
                 };
-                match done {
+                match result {
                     Ok(true) => {
-                        ticks.handled(tick);
+                        ticks.mark_handled(tick);
                         continue;
                     }
-                    // Reported already; within the tick it is tried again.
-                    Ok(false) => RETRY_PAUSE.min(settings.config.agent.takeover.0),
+                    // The reason has already been reported. Retry the same run.
+                    Ok(false) => RETRY_DELAY.min(settings.config.agent.takeover.0),
                     Err(Error::Stopping) => return,
                     Err(error) => {
                         tracing::warn!(
-                            duty = duty.name(),
+                            duty = task.name(),
                             %error,
                             "cannot acquire the lock for the maintenance task"
                         );
-                        RETRY_PAUSE
+                        RETRY_DELAY
                     }
                 }
             }
-            Next::At(time) => (time - now).to_std().unwrap_or_default().min(MAX_SLEEP),
-            Next::Never => MAX_SLEEP,
+            NextTick::At(time) => (time - now).to_std().unwrap_or_default().min(MAX_SLEEP),
+            NextTick::Never => MAX_SLEEP,
         };
+
         tokio::select! {
             () = sleep(wait.max(Duration::from_millis(1))) => {}
             _ = stop.changed() => {}
@@ -124,65 +131,76 @@ pub(super) async fn follow(shared: Arc<Shared>, duty: Duty, mut stop: watch::Rec
     }
 }
 
-/// One agent of the cluster does it. `false`: it is to be tried again.
-async fn contend(
-    shared: &Arc<Shared>,
-    duty: Duty,
+/// Ensures that one agent of the cluster performs the run at `tick`. Returns `false` if the run
+/// must be retried.
+async fn run_tick(
+    shared: &Arc<SharedState>,
+    task: MaintenanceTask,
     schedule: &Schedule,
     tick: DateTime<Utc>,
 ) -> Result<bool, Error> {
-    match duty {
-        Duty::Prune => by_one(shared, duty, tick, prune(shared)).await,
-        Duty::Compact => by_one(shared, duty, tick, compact(shared)).await,
-        // A round gives its claim up itself when the agent stops.
-        Duty::Defragment => round::tick(shared, schedule, tick).await,
-        Duty::Drill => drilling::tick(shared, schedule, tick).await,
+    match task {
+        MaintenanceTask::Prune => run_exclusively(shared, task, tick, prune_all(shared)).await,
+        MaintenanceTask::Compact => run_exclusively(shared, task, tick, compact(shared)).await,
+        // A defragmentation round releases its own lock when the agent stops.
+        MaintenanceTask::Defragment => round::run_tick(shared, schedule, tick).await,
+        MaintenanceTask::Drill => drilling::run_tick(shared, schedule, tick).await,
     }
 }
 
-/// Whoever has the tick's claim does the work; the work reports its result itself.
-async fn by_one(
-    shared: &Arc<Shared>,
-    duty: Duty,
+/// Competes for the run's lock, and runs `work` if this agent acquires it. `work` must report its
+/// own result.
+async fn run_exclusively(
+    shared: &Arc<SharedState>,
+    task: MaintenanceTask,
     tick: DateTime<Utc>,
     work: impl Future<Output = ()>,
 ) -> Result<bool, Error> {
     let settings = shared.settings();
-    let terms = monitor::terms(shared, &settings).await;
+    let terms = monitor::claim_terms(shared, &settings).await;
     let repository = settings.open().await?;
-    let slot = claims::duty(shared.lineage(), duty.name(), tick);
-    let contest =
-        claims::contend(&repository, slot, &shared.identity, terms, &*shared.clock, |_| {});
-    let ClaimResult::Held(held, _) = contest.await? else { return Ok(true) };
+
+    let slot = claims::maintenance_slot(shared.lineage(), task.name(), tick);
+    let acquisition =
+        claims::acquire(&repository, slot, &shared.identity, terms, &*shared.clock, |_| {});
+    let ClaimResult::Held(held, _) = acquisition.await? else { return Ok(true) };
+
     tokio::select! {
-        () = work => held.done(Vec::new()).await?,
-        () = held.keep() => return Err(held.lost()),
+        () = work => held.mark_done(Vec::new()).await?,
+        () = held.renew_until_lost() => return Err(held.lost_error()),
     }
     Ok(true)
 }
 
-/// Carries out the retention of each repository that has one.
-async fn prune(shared: &Shared) {
+/// Applies the retention policy of the primary repository, and of each replica that has one.
+async fn prune_all(shared: &SharedState) {
     prune_primary(shared).await;
+
     let settings = shared.settings();
-    let by = prune::Mode::Execute { by: Some(&shared.identity.agent) };
+    let mode = prune::Mode::Execute { by: Some(&shared.identity.agent) };
     for CopyConfig { name, retention, .. } in settings.config.copies() {
-        let pruned = async {
-            let there = settings.at(name).map_err(|error| error.to_string())?;
-            let repository = alias::open_distinct(&there, shared.by(), (shared.clock)()).await;
+        let pruning = async {
+            let replica_settings = settings.at(name).map_err(|error| error.to_string())?;
+            let repository =
+                alias::open_distinct(&replica_settings, shared.probe_author(), (shared.clock)())
+                    .await;
             let repository = repository.map_err(|error| error.to_string())?;
+
             let Config { cluster, prune: PruneConfig { grace, .. }, stream, .. } = &settings.config;
             let rules = Rules { retention, grace: *grace, changes: stream.keep };
-            let (memory, now) = (Memory::of(&there), (shared.clock)());
-            match prune::run(&repository, cluster, rules, &memory, now, by).await {
+            let memory = Memory::of(&replica_settings);
+            let now = (shared.clock)();
+            match prune::run(&repository, cluster, rules, &memory, now, mode).await {
                 Err(prune::Error::NoRule) => Ok(None),
                 other => other.map(Some).map_err(|error| error.to_string()),
             }
         };
-        match pruned.await {
+
+        match pruning.await {
             Ok(None) => {}
             Ok(Some(report)) => {
-                let (kept, deleted) = (report.totals.kept, report.totals.deleted);
+                let kept = report.totals.kept;
+                let deleted = report.totals.deleted;
                 tracing::info!(repository = name, kept, deleted, "applied the retention policy");
             }
             Err(error) => shared.emit(&Event::PruneFailed { error: format!("{name}: {error}") }),
@@ -190,42 +208,45 @@ async fn prune(shared: &Shared) {
     }
 }
 
-async fn prune_primary(shared: &Shared) {
+async fn prune_primary(shared: &SharedState) {
     let settings = shared.settings();
     let Config { cluster, retention, prune: PruneConfig { grace, .. }, stream, .. } =
         &settings.config;
-    let pruned = async {
-        let opened =
+
+    let pruning = async {
+        let open =
             async { Ok::<_, SettingsError>((settings.open().await?, settings.signing_key()?)) };
-        let (repository, signer) = opened.await.map_err(|error| error.to_string())?;
+        let (repository, signer) = open.await.map_err(|error| error.to_string())?;
         let repository = repository.with_signer(signer);
+
         let now = (shared.clock)();
-        let how = prune::Mode::Execute { by: Some(&shared.identity.agent) };
+        let mode = prune::Mode::Execute { by: Some(&shared.identity.agent) };
         let memory = Memory::of(&settings);
         let rules = Rules { retention, grace: *grace, changes: stream.keep };
-        let run = prune::run(&repository, cluster, rules, &memory, now, how);
+        let run = prune::run(&repository, cluster, rules, &memory, now, mode);
         run.await.map_err(|error| error.to_string())
     };
-    match pruned.await {
+
+    match pruning.await {
         Ok(report) => {
             for warning in &report.warnings {
                 tracing::warn!(warning, "pruning finished with a warning");
             }
             shared.emit(&Event::Pruned(PruneSeen::from(&report)));
-            shared.stored.notify_one();
+            shared.repository_changed.notify_one();
         }
         Err(error) => shared.emit(&Event::PruneFailed { error }),
     }
 }
 
-async fn compact(shared: &Shared) {
+async fn compact(shared: &SharedState) {
     let settings = shared.settings();
     let Some(config) = &settings.config.maintenance.compact else { return };
-    let asked = async {
+    let compaction = async {
         let client = Client::connect(&settings.own_member()?).await?;
         Ok::<_, Error>(maintenance::compact(&client, config).await)
     };
-    match asked.await {
+    match compaction.await {
         Ok(Some(event)) => shared.emit(&event),
         Ok(None) => {}
         Err(error) => shared.emit(&Event::Compacted { result: Err(error.to_string()) }),

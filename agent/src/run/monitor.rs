@@ -1,4 +1,4 @@
-//! The monitor: asks members and alarms regularly.
+//! Monitors the etcd members, their alarms, the schedules and the TLS certificates.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,103 +16,121 @@ use etcdr_schemas::{MemberId, Quorum};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Shared;
+use super::SharedState;
 use crate::Error;
-use crate::claims::{self, Terms};
+use crate::claims::{self, ClaimTerms};
 use crate::event::{Event, MemberSeen, ScheduleSeen};
 use crate::maintenance::plan::Forecast;
 use crate::maintenance::{self, Members, Probe};
 use crate::schedule::Schedule;
 
-/// How often the next ticks are computed, and emitted when they changed.
-const TICKS_EVERY: Duration = Duration::from_secs(1);
-/// Longest wait for the metrics of the member.
+/// The interval at which the next run times are recomputed.
+const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for reading the local member's metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Client URLs of one member that a capture may try.
-const MAX_URLS: usize = 4;
-/// Longest wait for all members, who are asked at once.
+/// The maximum number of client URLs per member that a snapshot tries.
+const MAX_URLS_PER_MEMBER: usize = 4;
+/// The timeout for probing all members, which are queried concurrently.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Monitors the members as long as the agent runs.
-pub(super) async fn follow_members(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
+/// Probes the members and forecasts the quota periodically, until the agent stops.
+pub(super) async fn watch_members(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
     let mut forecast = Forecast::default();
     while !*stop.borrow() {
-        let seen = probe(&shared).await;
-        quota(&shared, &seen, &mut forecast).await;
-        let every = shared.settings().config.maintenance.every.0;
+        let members = probe_members(&shared).await;
+        report_quota(&shared, &members, &mut forecast).await;
+
+        let interval = shared.settings().config.maintenance.every.0;
         tokio::select! {
-            () = sleep(every) => {}
+            () = sleep(interval) => {}
             _ = stop.changed() => {}
         }
     }
 }
 
-/// Emits when the schedules fire next, whenever that has changed.
-pub(super) async fn follow_ticks(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
-    let mut schedules = Vec::new();
+/// Emits the state and next run time of each schedule whenever they change.
+pub(super) async fn watch_schedules(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
+    let mut previous = Vec::new();
     while !*stop.borrow() {
-        let seen = next_ticks(&shared);
-        if seen != schedules {
-            shared.emit(&Event::Schedules(seen.clone()));
-            schedules = seen;
+        let current = schedule_states(&shared);
+        if current != previous {
+            shared.emit(&Event::Schedules(current.clone()));
+            previous = current;
         }
         tokio::select! {
-            () = sleep(TICKS_EVERY) => {}
+            () = sleep(SCHEDULE_CHECK_INTERVAL) => {}
             _ = stop.changed() => {}
         }
     }
 }
 
-/// Asks all members for their status and alarms, and emits what they say.
-async fn probe(shared: &Shared) -> Vec<MemberSeen> {
-    let before = shared.members.borrow().clone();
-    let number = shared.reported.lock().map_or(0, |mut reported| reported.ask());
-    let asked = async {
+/// Queries the status and alarms of all members, emits the results, and returns the members.
+async fn probe_members(shared: &SharedState) -> Vec<MemberSeen> {
+    let previous = shared.members.borrow().clone();
+    let probe_number =
+        shared.reported_health.lock().map_or(0, |mut reported| reported.start_probe());
+
+    let probe = async {
         let members = Members::through(shared.settings().own_member()?);
-        Ok::<_, Error>(members.probe(&before).await?)
+        Ok::<_, Error>(members.probe(&previous).await?)
     };
-    let reason = match tokio::time::timeout(MEMBERS_TIMEOUT, asked).await {
+    let reason = match tokio::time::timeout(MEMBERS_TIMEOUT, probe).await {
         Ok(Ok(Probe { members, alarms })) => {
-            let members = seen(shared, number, members);
+            let members = publish_members(shared, probe_number, members);
             shared.emit(&Event::Alarms(alarms));
             return members;
         }
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("timed out after {} s", MEMBERS_TIMEOUT.as_secs()),
     };
-    // The others are known from before.
+
+    // The local member did not respond. Probe the others at their previously known addresses.
     let members = match shared.settings().own_member() {
-        Ok(own) if !before.is_empty() => Members::through(own).probe_others(before, &reason).await,
-        _ => vec![unknown(reason)],
+        Ok(local) if !previous.is_empty() => {
+            Members::through(local).probe_others(previous, &reason).await
+        }
+        _ => vec![unknown_local_member(reason)],
     };
-    seen(shared, number, members)
+    publish_members(shared, probe_number, members)
 }
 
-/// Keeps and emits how the members are, and what has changed: by the latest question only.
-fn seen(shared: &Shared, asked: u64, members: Vec<MemberSeen>) -> Vec<MemberSeen> {
-    if !shared.reported.lock().is_ok_and(|mut reported| reported.hear(asked)) {
-        return members.into_iter().filter(|member| member.id != UNKNOWN).collect();
+/// Stores and emits the members' status and any changes, unless a newer probe has already finished.
+/// Returns the members whose IDs are known.
+fn publish_members(
+    shared: &SharedState,
+    probe_number: u64,
+    members: Vec<MemberSeen>,
+) -> Vec<MemberSeen> {
+    if !shared.reported_health.lock().is_ok_and(|mut reported| reported.accept_probe(probe_number))
+    {
+        return members.into_iter().filter(|member| member.id != UNKNOWN_MEMBER_ID).collect();
     }
-    shared.saw(&members);
+
+    shared.update_cluster_id(&members);
     let quorum = maintenance::quorum_of(&members);
     shared.emit(&Event::Members(members.clone()));
     shared.emit(&Event::Quorum(quorum));
-    let changes = shared.reported.lock().map(|mut reported| reported.changes(&members, quorum));
-    changes.unwrap_or_default().iter().for_each(|event| shared.emit(event));
-    // Nobody can be asked by a member that was never seen.
-    let known = members.into_iter().filter(|member| member.id != UNKNOWN);
-    let known: Vec<_> = known.collect();
-    shared.members.send_replace(known.clone());
-    known
+
+    let changes =
+        shared.reported_health.lock().map(|mut reported| reported.changes(&members, quorum));
+    for event in &changes.unwrap_or_default() {
+        shared.emit(event);
+    }
+
+    // The placeholder has no address, so it cannot be used to reach other members.
+    let known_members: Vec<_> =
+        members.into_iter().filter(|member| member.id != UNKNOWN_MEMBER_ID).collect();
+    shared.members.send_replace(known_members.clone());
+    known_members
 }
 
-/// The id of a member that was never seen.
-const UNKNOWN: MemberId = MemberId(0);
+/// The placeholder ID of a member that has never responded.
+const UNKNOWN_MEMBER_ID: MemberId = MemberId(0);
 
-/// The member beside us, which is silent, while nobody else is known.
-fn unknown(reason: String) -> MemberSeen {
+/// Returns a placeholder for the local member, for use while no member has ever responded.
+fn unknown_local_member(reason: String) -> MemberSeen {
     MemberSeen {
-        id: UNKNOWN,
+        id: UNKNOWN_MEMBER_ID,
         name: "unknown".to_owned(),
         own: true,
         voter: true,
@@ -121,244 +139,275 @@ fn unknown(reason: String) -> MemberSeen {
     }
 }
 
-/// Asks the members and decides how this agent contends for a tick.
-pub(super) async fn terms(shared: &Shared, settings: &Settings) -> Terms {
-    let seen = probe(shared).await;
-    let own = seen.iter().find(|member| member.own).map(|member| member.id);
-    // From what the members say now: with an old view, agents would disagree about who comes first.
-    let rank = claims::rank(&seen, own, settings.config.capture.max_lag);
-    Terms {
+/// Probes the members, and returns the parameters with which this agent competes for a lock.
+pub(super) async fn claim_terms(shared: &SharedState, settings: &Settings) -> ClaimTerms {
+    let members = probe_members(shared).await;
+    let local_member = members.iter().find(|member| member.own).map(|member| member.id);
+    // Rank by the current status. With stale data, the agents could disagree about the order.
+    let rank = claims::agent_rank(&members, local_member, settings.config.capture.max_lag);
+    ClaimTerms {
         rank,
-        silent_since: shared.silence.since(rank),
-        member: own,
-        grace: settings.config.agent.takeover.0,
+        silent_since: shared.peer_silence.since(rank),
+        member: local_member,
+        takeover: settings.config.agent.takeover.0,
     }
 }
 
-/// The etcd cluster whose ticks and duties are this agent's. It is asked for where nobody has said
-/// so yet; while no member answers, it is not known.
-pub(super) async fn lineage(shared: &Shared) -> Lineage {
+/// Returns the cluster name and the etcd cluster ID, and probes the members first if the ID is
+/// unknown. The ID remains `None` if no member responds.
+pub(super) async fn resolve_lineage(shared: &SharedState) -> Lineage {
     if shared.lineage().cluster_id.is_none() {
-        probe(shared).await;
+        probe_members(shared).await;
     }
     shared.lineage()
 }
 
-/// How this agent holds what nobody else contends for.
-pub(super) fn at_once(shared: &Shared, settings: &Settings) -> Terms {
+/// Returns the parameters for a lock that no other agent competes for.
+pub(super) fn uncontended_terms(shared: &SharedState, settings: &Settings) -> ClaimTerms {
     let members = shared.members.borrow();
-    Terms {
+    ClaimTerms {
         rank: 0,
         silent_since: Instant::now(),
         member: members.iter().find(|member| member.own).map(|member| member.id),
-        grace: settings.config.agent.takeover.0,
+        takeover: settings.config.agent.takeover.0,
     }
 }
 
-/// Whom a capture may ask: the member beside this agent; while it is silent, the others.
-pub(super) fn endpoints(
-    shared: &Shared,
+/// Returns the endpoints that a snapshot may use: the local member, preceded by the reachable
+/// members if the local member is down.
+pub(super) fn capture_endpoints(
+    shared: &SharedState,
     settings: &Settings,
 ) -> Result<Vec<ConnectOptions>, Error> {
-    let own = settings.own_member()?;
+    let local = settings.own_member()?;
     let members = shared.members.borrow();
-    // The own member first: its data need not cross the network, and its agent is the one that was
-    // ranked by it. While it is silent, any snapshot is better than none.
-    let silent = members.iter().any(|member| member.own && member.state.is_err());
-    if !silent {
-        return Ok(vec![own]);
+
+    // Prefer the local member: its data does not cross the network, and this agent's rank is based
+    // on it. If it is down, a snapshot of any member is better than none.
+    let is_local_down = members.iter().any(|member| member.own && member.state.is_err());
+    if !is_local_down {
+        return Ok(vec![local]);
     }
-    let answering = members.iter().filter(|member| member.state.is_ok());
-    let urls = answering.flat_map(|member| member.client_urls.iter().take(MAX_URLS));
-    Ok(urls.map(|url| own.at(url)).chain([own.clone()]).collect())
+
+    let reachable = members.iter().filter(|member| member.state.is_ok());
+    let urls = reachable.flat_map(|member| member.client_urls.iter().take(MAX_URLS_PER_MEMBER));
+    Ok(urls.map(|url| local.at(url)).chain([local.clone()]).collect())
 }
 
-/// How the size of the largest member's file grows, against the quota.
-async fn quota(shared: &Shared, seen: &[MemberSeen], forecast: &mut Forecast) {
-    let sizes = seen.iter().filter_map(|member| Some(member.state.as_ref().ok()?.db_size));
+/// Records the size of the largest member database, and emits a forecast of when it will reach the
+/// quota.
+async fn report_quota(shared: &SharedState, members: &[MemberSeen], forecast: &mut Forecast) {
+    let sizes = members.iter().filter_map(|member| Some(member.state.as_ref().ok()?.db_size));
     let Some(size) = sizes.max() else { return };
     forecast.observe((shared.clock)(), size);
+
     let settings = shared.settings();
     let configured = settings.config.maintenance.quota.map(|quota| quota.0);
     let quota = match (configured, settings.own_member()) {
-        (None, Ok(own)) => {
+        (None, Ok(local)) => {
             let url = settings.config.etcd.metrics_url.as_deref();
-            let asked = Metrics::read(&own, url);
-            let asked = tokio::time::timeout(METRICS_TIMEOUT, asked).await;
-            asked.ok().and_then(Result::ok).and_then(|metrics| metrics.quota)
+            let request = Metrics::read(&local, url);
+            let response = tokio::time::timeout(METRICS_TIMEOUT, request).await;
+            response.ok().and_then(Result::ok).and_then(|metrics| metrics.quota)
         }
         (configured, _) => configured,
     };
+
     if let Some(event) = maintenance::quota(forecast, quota) {
         shared.emit(&event);
     }
 }
 
-/// The schedules and when they fire next.
-pub(super) fn next_ticks(shared: &Shared) -> Vec<ScheduleSeen> {
-    let (settings, now) = (shared.settings(), (shared.clock)());
+/// Returns the pause state and next run time of each schedule.
+pub(super) fn schedule_states(shared: &SharedState) -> Vec<ScheduleSeen> {
+    let settings = shared.settings();
+    let now = (shared.clock)();
     let schedules = settings.config.schedules.iter().map(|config| {
-        let paused_for_all = shared.pause_for_all(&config.name);
-        let paused = shared.is_paused(&config.name) || paused_for_all.is_some();
+        let paused_for_all = shared.cluster_pause(&config.name);
+        let paused = shared.is_paused_locally(&config.name) || paused_for_all.is_some();
         let schedule = Schedule::parse(config, &settings.config.cluster).ok();
         let next = schedule
             .filter(|_| !paused)
             .and_then(|schedule| schedule.next_after(now).map(|tick| schedule.fires_at(tick)));
-        let (name, cron) = (config.name.clone(), config.cron.clone());
+        let name = config.name.clone();
+        let cron = config.cron.clone();
         ScheduleSeen { name, cron, next, paused, paused_for_all }
     });
     schedules.collect()
 }
 
-// What of the cluster has been said already: a member that falls silent, or a quorum that is lost,
-// is one event when it begins and one when it ends, however often the members are asked.
+// Deduplication of health events. A member outage or a quorum loss produces one event when it
+// starts and one when it ends, regardless of how often the members are probed.
 
-/// What is wrong now, as far as it was said.
+/// The ongoing member outages and quorum loss for which events have been emitted.
 #[derive(Debug, Default)]
-pub(super) struct Reported {
-    silent: BTreeSet<MemberId>,
-    lost: bool,
-    /// How often the members were asked.
-    asked: u64,
-    /// The latest of these questions whose answers were heard.
-    heard: u64,
+pub(super) struct ReportedHealth {
+    unreachable_members: BTreeSet<MemberId>,
+    is_quorum_lost: bool,
+    /// The number of probes that have been started.
+    probes_started: u64,
+    /// The sequence number of the newest probe whose result was accepted.
+    newest_accepted_probe: u64,
 }
 
-impl Reported {
-    /// Numbers a question to the members.
-    pub(super) const fn ask(&mut self) -> u64 {
-        self.asked += 1;
-        self.asked
+impl ReportedHealth {
+    /// Returns the sequence number for a new probe.
+    pub(super) const fn start_probe(&mut self) -> u64 {
+        self.probes_started += 1;
+        self.probes_started
     }
 
-    /// Whether the answers to this question tell anything new. Several are under way at once, and
-    /// one that began earlier may end later: what it tells is over.
-    pub(super) const fn hear(&mut self, asked: u64) -> bool {
-        let news = asked > self.heard;
-        if news {
-            self.heard = asked;
+    /// Accepts a probe's result and returns `true`, unless a newer probe was already accepted.
+    /// Probes run concurrently, so an older probe can finish last with outdated data.
+    pub(super) const fn accept_probe(&mut self, probe_number: u64) -> bool {
+        let is_newest = probe_number > self.newest_accepted_probe;
+        if is_newest {
+            self.newest_accepted_probe = probe_number;
         }
-        news
+        is_newest
     }
 
-    /// The events for what has changed.
+    /// Records the current health, and returns an event for each change since the previous call.
     pub(super) fn changes(&mut self, members: &[MemberSeen], quorum: Option<Quorum>) -> Vec<Event> {
         let mut events = Vec::new();
-        self.silent.retain(|id| members.iter().any(|member| member.id == *id));
+        self.unreachable_members.retain(|id| members.iter().any(|member| member.id == *id));
+
         for member in members {
             match &member.state {
                 Ok(_) => {
-                    if self.silent.remove(&member.id) {
+                    if self.unreachable_members.remove(&member.id) {
                         events.push(Event::MemberBack { member: member.clone() });
                     }
                 }
                 Err(reason) => {
-                    if self.silent.insert(member.id) {
-                        let (member, reason) = (member.clone(), reason.clone());
+                    if self.unreachable_members.insert(member.id) {
+                        let member = member.clone();
+                        let reason = reason.clone();
                         events.push(Event::MemberSilent { member, reason });
                     }
                 }
             }
         }
-        if let Some(quorum) = quorum.filter(|quorum| quorum.held == self.lost) {
-            self.lost = !quorum.held;
+
+        if let Some(quorum) = quorum.filter(|quorum| quorum.held == self.is_quorum_lost) {
+            self.is_quorum_lost = !quorum.held;
             events.push(Event::QuorumChanged(quorum));
         }
         events
     }
 }
 
-// Measures how long the agents that come before this one have been silent.
-
-/// Who comes before this agent, and since when none of them has been heard of.
+/// Tracks how long the agents that have priority over this agent have been inactive.
 #[derive(Debug, Default)]
-pub(super) struct PeerSilence(Mutex<Heard>);
+pub(super) struct PeerSilence(Mutex<SilenceState>);
 
 #[derive(Debug, Default)]
-struct Heard {
+struct SilenceState {
+    /// This agent's rank at the last query.
     rank: usize,
+    /// The start of the current period of inactivity, or `None` if it has not been measured yet.
     since: Option<Instant>,
 }
 
 impl PeerSilence {
-    /// Since when no other agent has been heard of: since now, if nobody has waited for them yet,
-    /// or if more of them come first than the last time. This agent may have won the ticks until
-    /// then, and those have not had their chance.
+    /// Returns the time since which no other agent has been active.
+    ///
+    /// The period starts now if none is being measured, or if more agents have priority than at the
+    /// last call. Until then this agent may have won every run, so those agents had no chance to
+    /// act.
     pub(super) fn since(&self, rank: usize) -> Instant {
-        let Ok(mut heard) = self.0.lock() else { return Instant::now() };
-        if rank > heard.rank {
-            heard.since = None;
+        let Ok(mut state) = self.0.lock() else { return Instant::now() };
+        if rank > state.rank {
+            state.since = None;
         }
-        heard.rank = rank;
-        *heard.since.get_or_insert_with(Instant::now)
+        state.rank = rank;
+        *state.since.get_or_insert_with(Instant::now)
     }
 
-    /// One of them lives.
-    pub(super) fn heard(&self) {
-        if let Ok(mut heard) = self.0.lock() {
-            heard.since = None;
+    /// Records that another agent is active, which ends the period of inactivity.
+    pub(super) fn record_activity(&self) {
+        if let Ok(mut state) = self.0.lock() {
+            state.since = None;
         }
     }
 }
 
-// When the certificates expire that this machine shows to others: those of the agent, and of the
-// member that a node runs.
+// Expiry of the certificates that this host presents: the agent's client certificate, and the
+// certificates of a supervised member.
 
-/// How often the files are read: rotated ones are followed.
-const EVERY: Duration = Duration::from_secs(10);
+/// The interval at which the certificate files are read, so that a rotation is noticed.
+const CERTIFICATE_READ_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often they are judged again: they expire without any change.
-const JUDGE_EVERY: Duration = Duration::from_secs(3600);
+/// The interval at which unchanged certificates are reported again, because their expiry draws
+/// closer.
+const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Emits them when they have changed, and every hour.
-pub(super) async fn follow_certificates(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
-    let (mut before, mut emitted) = ((Vec::new(), Vec::new()), Instant::now());
+/// Emits the certificates' status hourly and whenever it changes, and logs each certificate that
+/// expires.
+pub(super) async fn watch_certificates(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
+    let mut previous_certificates = Vec::new();
+    let mut previous_expired: Vec<CertificateStatus> = Vec::new();
+    let mut emitted_at = Instant::now();
+
     while !*stop.borrow() {
-        let (seen, now) = (read_certificates(&shared.settings().config), (shared.clock)());
-        let over = seen.iter().filter(|one| one.expires_at <= now).cloned().collect::<Vec<_>>();
-        for CertificateStatus { name, file, expires_at } in &over {
-            if before.1.iter().all(|one: &CertificateStatus| one.file != *file) {
-                let (next, at) =
-                    ("Replace the certificate file. No restart is needed.", expires_at);
+        let certificates = read_certificates(&shared.settings().config);
+        let now = (shared.clock)();
+
+        let expired: Vec<_> = certificates
+            .iter()
+            .filter(|certificate| certificate.expires_at <= now)
+            .cloned()
+            .collect();
+        for CertificateStatus { name, file, expires_at: at } in &expired {
+            if previous_expired.iter().all(|previous| previous.file != *file) {
+                let next = "Replace the certificate file. No restart is needed.";
                 tracing::error!(name, file, %at, next, "a certificate has expired");
             }
         }
-        let found = (seen, over);
-        if found != before || (emitted.elapsed() > JUDGE_EVERY && !found.0.is_empty()) {
-            emitted = Instant::now();
-            shared.emit(&Event::Certificates(found.0.clone()));
-            before = found;
+
+        let has_changed = certificates != previous_certificates || expired != previous_expired;
+        let is_report_due =
+            emitted_at.elapsed() > CERTIFICATE_REPORT_INTERVAL && !certificates.is_empty();
+        if has_changed || is_report_due {
+            emitted_at = Instant::now();
+            shared.emit(&Event::Certificates(certificates.clone()));
+            previous_certificates = certificates;
+            previous_expired = expired;
         }
+
         tokio::select! {
-            () = sleep(EVERY) => {}
+            () = sleep(CERTIFICATE_READ_INTERVAL) => {}
             _ = stop.changed() => {}
         }
     }
 }
 
-/// The certificates that are configured. What cannot be read is said by whoever needs it.
+/// Reads the expiry times of the configured certificates. Skips unreadable files, because the code
+/// that uses them reports the error.
 fn read_certificates(config: &Config) -> Vec<CertificateStatus> {
     let [server, peer] = member_certificates(&config.node);
     let files = [("client", config.etcd.cert.clone()), ("server", server), ("peer", peer)];
-    let seen = files.into_iter().filter_map(|(name, file)| {
+    let certificates = files.into_iter().filter_map(|(name, file)| {
         let file = file?;
-        let expires = certificate_expires(Path::new(&file)).ok()?;
-        let expires_at = DateTime::from_timestamp(expires, 0)?;
+        let expiry_seconds = certificate_expires(Path::new(&file)).ok()?;
+        let expires_at = DateTime::from_timestamp(expiry_seconds, 0)?;
         Some(CertificateStatus { name: name.to_owned(), file, expires_at })
     });
-    seen.collect()
+    certificates.collect()
 }
 
-/// The certificates that etcd shows to clients and to other members.
+/// Returns the paths of etcd's server and peer certificates, in that order.
 fn member_certificates(node: &NodeConfig) -> [Option<String>; 2] {
     if node.config_file.is_none() {
         let flag = |name: &str| node.flags.get(name).map(ToString::to_string);
         return [flag("cert-file"), flag("peer-cert-file")];
     }
-    // With a file of its own etcd ignores flags. This is the one that the node started it with.
+
+    // etcd ignores its flags if it has a configuration file. Read the file that the supervisor
+    // started it with.
     let file = NodeFolder::new(&node.state_dir).etcd_settings().ok().flatten().unwrap_or_default();
-    let named = |part: &str| file[part]["cert-file"].as_str().map(str::to_owned);
-    [named("client-transport-security"), named("peer-transport-security")]
+    let cert_file = |section: &str| file[section]["cert-file"].as_str().map(str::to_owned);
+    [cert_file("client-transport-security"), cert_file("peer-transport-security")]
 }
 
 #[cfg(test)]
@@ -367,8 +416,8 @@ mod tests {
 
     use super::*;
 
-    fn member(id: u64, answers: bool) -> MemberSeen {
-        let state = if answers {
+    fn member(id: u64, is_reachable: bool) -> MemberSeen {
+        let state = if is_reachable {
             Ok(crate::event::MemberState::default())
         } else {
             Err("refused".to_owned())
@@ -384,10 +433,10 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_said_once() {
-        let mut reported = Reported::default();
+    fn each_health_change_is_reported_once() {
+        let mut reported = ReportedHealth::default();
         let quorum = |held| Some(Quorum { held, answering: 1, voters: 3 });
-        let mut said = |members: &[MemberSeen], quorum| -> Vec<&'static str> {
+        let mut event_names = |members: &[MemberSeen], quorum| -> Vec<&'static str> {
             let events = reported.changes(members, quorum);
             let name = |event: &Event| match event {
                 Event::MemberSilent { .. } => "silent",
@@ -398,39 +447,46 @@ mod tests {
             };
             events.iter().map(name).collect()
         };
-        let (well, ill) = ([member(1, true), member(2, true)], [member(1, true), member(2, false)]);
-        assert_eq!(said(&well, quorum(true)), [""; 0], "nothing was wrong");
-        assert_eq!(said(&ill, quorum(false)), ["silent", "no quorum"]);
-        assert_eq!(said(&ill, quorum(false)), [""; 0]);
-        assert_eq!(said(&ill, None), [""; 0], "not to know is no change");
-        assert_eq!(said(&well, quorum(true)), ["back", "quorum"]);
-        assert_eq!(said(&[member(1, false)], None), ["silent"]);
-        assert_eq!(said(&[member(3, true)], None), [""; 0], "one that was removed does not return");
+        let healthy = [member(1, true), member(2, true)];
+        let degraded = [member(1, true), member(2, false)];
+
+        assert_eq!(event_names(&healthy, quorum(true)), [""; 0], "nothing was wrong");
+        assert_eq!(event_names(&degraded, quorum(false)), ["silent", "no quorum"]);
+        assert_eq!(event_names(&degraded, quorum(false)), [""; 0]);
+        assert_eq!(event_names(&degraded, None), [""; 0], "not to know is no change");
+        assert_eq!(event_names(&healthy, quorum(true)), ["back", "quorum"]);
+        assert_eq!(event_names(&[member(1, false)], None), ["silent"]);
+        assert_eq!(
+            event_names(&[member(3, true)], None),
+            [""; 0],
+            "one that was removed does not return"
+        );
     }
 
     #[test]
-    fn answers_to_an_earlier_question_are_no_news() {
-        let mut reported = Reported::default();
-        let (slow, quick) = (reported.ask(), reported.ask());
-        assert!(reported.hear(quick));
-        assert!(!reported.hear(slow));
-        let next = reported.ask();
-        assert!(reported.hear(next));
+    fn result_of_an_older_probe_is_ignored() {
+        let mut reported = ReportedHealth::default();
+        let slow = reported.start_probe();
+        let quick = reported.start_probe();
+        assert!(reported.accept_probe(quick));
+        assert!(!reported.accept_probe(slow));
+        let next = reported.start_probe();
+        assert!(reported.accept_probe(next));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_comes_later_than_before_waits_anew_and_otherwise_once() {
+    async fn silence_restarts_when_priority_drops_or_a_peer_is_active() {
         let silence = PeerSilence::default();
-        let after = async |seconds, rank| {
+        let silent_seconds_after = async |seconds, rank| {
             tokio::time::advance(Duration::from_secs(seconds)).await;
             silence.since(rank).elapsed().as_secs()
         };
-        assert_eq!(after(0, 0).await, 0);
-        assert_eq!(after(60, 0).await, 60, "it wins for long");
-        assert_eq!(after(1, 2).await, 0, "then its member leads");
-        assert_eq!(after(60, 2).await, 60, "the others are waited for once");
-        assert_eq!(after(1, 1).await, 61, "it has moved up");
-        silence.heard();
+        assert_eq!(silent_seconds_after(0, 0).await, 0);
+        assert_eq!(silent_seconds_after(60, 0).await, 60, "it wins for long");
+        assert_eq!(silent_seconds_after(1, 2).await, 0, "then its member leads");
+        assert_eq!(silent_seconds_after(60, 2).await, 60, "the others are waited for once");
+        assert_eq!(silent_seconds_after(1, 1).await, 61, "it has moved up");
+        silence.record_activity();
         assert_eq!(silence.since(1).elapsed().as_secs(), 0);
     }
 }

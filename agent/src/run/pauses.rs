@@ -1,7 +1,7 @@
-//! What is paused for all agents: read from the repository, remembered for a while, and reported.
+//! Reads, caches and updates the cluster-wide pauses that are stored in the repository.
 //!
-//! What cannot be read pauses nothing: a store that fails must not stop backups for longer than it
-//! fails. What was read long ago pauses nothing either.
+//! If the pauses cannot be read, or the cached copy is too old, no schedule is paused. A storage
+//! outage must not stop backups for longer than the outage itself.
 
 use std::time::Duration;
 
@@ -10,289 +10,334 @@ use etcdr_repository::{Error as RepositoryError, Lineage, Repository};
 use etcdr_schemas::pause::{PauseRecord, SharedPause, holding};
 use tokio::time::Instant;
 
-use super::{Shared, monitor};
+use super::{SharedState, monitor};
 use crate::Error;
-use crate::claims::Identity;
+use crate::claims::AgentIdentity;
 use crate::event::Event;
 
-/// Time for which a pause counts after it was read. The monitor of the store reads more often.
-const MAX_AGE: Duration = Duration::from_secs(180);
-/// Longest wait of a tick for what is paused: well below the time after which others take its claim
-/// over.
-const MAX_WAIT: Duration = Duration::from_secs(10);
-/// How often a pause that lasts is reported again.
-const AGAIN: Duration = Duration::from_secs(3600);
+/// The time for which a cached pause stays in effect. The repository monitor refreshes the cache
+/// more often than this.
+const MAX_CACHE_AGE: Duration = Duration::from_secs(180);
+/// The timeout for reading the pauses before a scheduled run. It is well below the time after which
+/// other agents take over the run's lock.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which an ongoing pause is reported again.
+const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What was read last.
+/// The cluster-wide pauses that were last read from the repository.
 #[derive(Debug, Default)]
-pub(super) struct LastRead {
+pub(super) struct PauseCache {
     pauses: Vec<SharedPause>,
-    at: Option<Instant>,
-    reported: Option<Instant>,
+    read_at: Option<Instant>,
+    reported_at: Option<Instant>,
 }
 
-impl LastRead {
-    /// The pauses that hold, as far as is known.
+impl PauseCache {
+    /// Returns the cached pauses, or an empty slice if the cache has expired.
     pub(super) fn pauses(&self, now: Instant) -> &[SharedPause] {
-        let fresh = self.at.is_some_and(|at| now.saturating_duration_since(at) < MAX_AGE);
-        if fresh { &self.pauses } else { &[] }
+        let is_fresh =
+            self.read_at.is_some_and(|time| now.saturating_duration_since(time) < MAX_CACHE_AGE);
+        if is_fresh { &self.pauses } else { &[] }
     }
 
-    /// Remembers what was read. Says whether that is news: a change, and a pause that has
-    /// lasted for one more [`AGAIN`].
-    fn note(&mut self, pauses: Vec<SharedPause>, now: Instant) -> bool {
-        let changed = pauses != self.pauses;
-        let due = self.reported.is_none_or(|at| now.saturating_duration_since(at) >= AGAIN);
-        (self.pauses, self.at) = (pauses, Some(now));
-        let report = changed || (due && !self.pauses.is_empty());
-        if report {
-            self.reported = Some(now);
+    /// Stores `pauses`. Returns `true` if they should be reported, because they have changed or
+    /// have lasted for another [`REPORT_INTERVAL`].
+    fn update(&mut self, pauses: Vec<SharedPause>, now: Instant) -> bool {
+        let has_changed = pauses != self.pauses;
+        let is_due = self
+            .reported_at
+            .is_none_or(|time| now.saturating_duration_since(time) >= REPORT_INTERVAL);
+        self.pauses = pauses;
+        self.read_at = Some(now);
+
+        let should_report = has_changed || (is_due && !self.pauses.is_empty());
+        if should_report {
+            self.reported_at = Some(now);
         }
-        report
+        should_report
     }
 }
 
-/// Whether a schedule is paused for all agents, by what the repository says now. A tick does not
-/// wait long for the answer.
-pub(super) async fn holds(shared: &Shared, repository: &Repository, schedule: &str) -> bool {
+/// Reads the pauses from the repository, and returns `true` if `schedule` is paused cluster-wide.
+/// Waits for at most [`READ_TIMEOUT`].
+pub(super) async fn is_paused_cluster_wide(
+    shared: &SharedState,
+    repository: &Repository,
+    schedule: &str,
+) -> bool {
     let lineage = shared.lineage();
-    let read = tokio::time::timeout(MAX_WAIT, read_pauses(repository, &lineage)).await;
-    if note(shared, read.unwrap_or(Err(Error::PauseUnsure { limit: MAX_WAIT }))) {
-        // The monitor looks more often from now on.
-        shared.stored.notify_one();
+    let result = tokio::time::timeout(READ_TIMEOUT, read_pauses(repository, &lineage)).await;
+    if update_cache(shared, result.unwrap_or(Err(Error::PauseUnsure { limit: READ_TIMEOUT }))) {
+        // Wake the repository monitor, which polls more often during a pause.
+        shared.repository_changed.notify_one();
     }
-    shared.pause_for_all(schedule).is_some()
+    shared.cluster_pause(schedule).is_some()
 }
 
-/// Reads it again. While no member has said which cluster this is, nobody knows what to read.
-pub(super) async fn refresh(shared: &Shared) {
+/// Refreshes the cached pauses. Does nothing until the etcd cluster ID is known, because pauses are
+/// stored per cluster ID.
+pub(super) async fn refresh(shared: &SharedState) {
     let lineage = shared.lineage();
     if lineage.cluster_id.is_none() {
         return;
     }
+
     let read = async {
         let repository = shared.settings().open().await?;
         read_pauses(&repository, &lineage).await
     };
-    note(shared, read.await);
+    update_cache(shared, read.await);
 }
 
-/// Whether it is worth to look again soon.
-pub(super) fn is_urgent(shared: &Shared) -> bool {
-    let paused = shared.paused_for_all.lock();
-    let paused = paused.is_ok_and(|read| !read.pauses(Instant::now()).is_empty());
-    paused || shared.lineage().cluster_id.is_none()
+/// Returns `true` if the pauses should be polled often: during a pause, or while the cluster ID is
+/// unknown.
+pub(super) fn needs_frequent_refresh(shared: &SharedState) -> bool {
+    let cache = shared.cluster_pauses.lock();
+    let has_pause = cache.is_ok_and(|cache| !cache.pauses(Instant::now()).is_empty());
+    has_pause || shared.lineage().cluster_id.is_none()
 }
 
-/// Pauses or resumes for all agents; names of the schedules that changed.
-pub(super) async fn change(
-    shared: &Shared,
+/// Pauses or resumes `schedule` on all agents, or every schedule if it is `None`. Returns the names
+/// of the schedules whose state changed.
+pub(super) async fn set_paused_cluster_wide(
+    shared: &SharedState,
     schedule: Option<&str>,
     pause: bool,
 ) -> Result<Vec<String>, Error> {
-    let (settings, lineage) = (shared.settings(), monitor::lineage(shared).await);
+    let settings = shared.settings();
+    let lineage = monitor::resolve_lineage(shared).await;
     if lineage.cluster_id.is_none() {
         return Err(Error::ClusterUnknown);
     }
-    let known = settings.config.schedules.iter().map(|schedule| schedule.name.clone());
-    let known: Vec<_> = known.collect();
-    let request = Request { schedule, pause, known: &known };
+
+    let configured: Vec<_> =
+        settings.config.schedules.iter().map(|schedule| schedule.name.clone()).collect();
+    let request = PauseRequest { schedule, pause, configured: &configured };
     let repository = settings.open().await?;
     let now = (shared.clock)();
-    let changed = write_change(&repository, &lineage, &shared.identity, request, now).await?;
-    note(shared, read_pauses(&repository, &lineage).await);
-    shared.stored.notify_one();
+    let changed = write_pause_change(&repository, &lineage, &shared.identity, request, now).await?;
+
+    update_cache(shared, read_pauses(&repository, &lineage).await);
+    shared.repository_changed.notify_one();
     Ok(changed)
 }
 
-/// Remembers what was read, or that it could not be read, and reports it. Says whether it is news.
-fn note(shared: &Shared, read: Result<Vec<SharedPause>, Error>) -> bool {
-    let Ok(mut last) = shared.paused_for_all.lock() else { return false };
-    let pauses = match read {
+/// Caches and reports the result of reading the pauses. An error clears the cache. Returns `true`
+/// if the state changed or a reminder was due.
+fn update_cache(shared: &SharedState, result: Result<Vec<SharedPause>, Error>) -> bool {
+    let Ok(mut cache) = shared.cluster_pauses.lock() else { return false };
+    let pauses = match result {
         Ok(pauses) => pauses,
         Err(error) => {
-            let known = last.note(Vec::new(), Instant::now());
-            drop(last);
-            // That the store fails is reported by whoever needs it; here only what follows from it.
-            if known || (error.store_fault().is_none() && !error.is_repository_missing()) {
+            let was_paused = cache.update(Vec::new(), Instant::now());
+            drop(cache);
+            // Storage failures are reported elsewhere, so log them only if they end a pause.
+            if was_paused || (error.store_fault().is_none() && !error.is_repository_missing()) {
                 tracing::warn!(
                     %error,
                     "cannot read the cluster-wide pause; schedules keep running"
                 );
             }
-            return known;
+            return was_paused;
         }
     };
-    let news = last.note(pauses.clone(), Instant::now());
-    drop(last);
-    if news {
+
+    let should_report = cache.update(pauses.clone(), Instant::now());
+    drop(cache);
+    if should_report {
         shared.emit(&Event::PausedForAll(pauses));
     }
-    news
+    should_report
 }
 
-// Pauses that hold for all agents of a cluster: what a request makes of them, and how it gets into
-// the repository.
+// Updates of the cluster-wide pauses.
 //
-// The repository keeps numbered changes, each with the whole state (`etcdr_schemas::pause`). An
-// agent reads the newest one, decides, and writes the next number only where there is none. It
-// then reads again: what is answered is what the repository holds.
+// The repository stores numbered records, each with the complete state (`etcdr_schemas::pause`). An
+// agent reads the newest record, applies the request, and creates the next record with a
+// conditional write. It then reads again, so that its response reflects the stored state.
 
-/// Times that a change is tried while others change the pause too.
-const MAX_TRIES: u32 = 8;
-/// Characters of a name that another agent wrote.
-const MAX_NAME: usize = 200;
+/// The maximum number of attempts at an update while other agents are also changing the pauses.
+const MAX_WRITE_ATTEMPTS: u32 = 8;
+/// The maximum length of an agent name that is read from a pause record.
+const MAX_AGENT_NAME_CHARS: usize = 200;
 
-/// What is asked for.
+/// A request to pause or resume schedules cluster-wide.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Request<'a> {
-    /// The schedule; `None` for every one.
+pub(crate) struct PauseRequest<'a> {
+    /// The name of the schedule, or `None` for all schedules.
     pub(crate) schedule: Option<&'a str>,
-    /// `true` pauses, `false` resumes.
+    /// `true` to pause, or `false` to resume.
     pub(crate) pause: bool,
-    /// The schedules of this agent.
-    pub(crate) known: &'a [String],
+    /// The names of the schedules in this agent's configuration.
+    pub(crate) configured: &'a [String],
 }
 
-/// What is paused for all agents now.
+/// Reads the current cluster-wide pauses from the repository.
 pub(crate) async fn read_pauses(
     repository: &Repository,
     lineage: &Lineage,
 ) -> Result<Vec<SharedPause>, Error> {
     let Some(number) = repository.newest_pause(lineage).await? else { return Ok(Vec::new()) };
-    Ok(bounded(repository.read_pause(lineage, number).await?.pauses))
+    Ok(truncate_agent_names(repository.read_pause(lineage, number).await?.pauses))
 }
 
-/// Changes it. Returns the names of the schedules that changed; none when all was so already.
-pub(crate) async fn write_change(
+/// Applies `request` to the pauses in the repository. Returns the names of the schedules whose
+/// state changed, which is empty if the request had no effect.
+pub(crate) async fn write_pause_change(
     repository: &Repository,
     lineage: &Lineage,
-    identity: &Identity,
-    request: Request<'_>,
+    identity: &AgentIdentity,
+    request: PauseRequest<'_>,
     now: DateTime<Utc>,
 ) -> Result<Vec<String>, Error> {
-    let (mut written, mut tried) = (Vec::new(), None);
-    for _ in 0..MAX_TRIES {
+    let mut applied_changes = Vec::new();
+    let mut last_attempt = None;
+    for _ in 0..MAX_WRITE_ATTEMPTS {
         let newest = repository.newest_pause(lineage).await?;
         let record = match newest {
             None => None,
             Some(number) => match repository.read_pause(lineage, number).await {
                 Ok(record) => Some(record),
-                // What nobody can read pauses nobody, and is no obstacle.
+                // A corrupt record pauses nothing, and must not block the update.
                 Err(RepositoryError::Damaged { .. }) => None,
                 Err(error) => return Err(error.into()),
             },
         };
-        // It was written, and the answer was lost.
-        if let Some((_, changed)) = tried.take_if(|(own, _)| record.as_ref() == Some(&*own)) {
-            written = changed;
+
+        // The previous write may have succeeded even if its response was lost.
+        if let Some((_, changed)) =
+            last_attempt.take_if(|(attempted, _)| record.as_ref() == Some(&*attempted))
+        {
+            applied_changes = changed;
         }
-        let before = record.map(|record| record.pauses).unwrap_or_default();
-        let (pauses, changed) = decide(&before, request, &identity.agent, now);
+
+        let current = record.map(|record| record.pauses).unwrap_or_default();
+        let (pauses, changed) = apply_request(&current, request, &identity.agent, now);
         if changed.is_empty() {
-            return Ok(written);
+            return Ok(applied_changes);
         }
+
         let number = newest.map_or(Some(0), |number| number.checked_add(1));
         let number = number.ok_or(Error::PauseContended)?;
-        let (instance, agent) = (identity.instance.clone(), identity.agent.clone());
+        let instance = identity.instance.clone();
+        let agent = identity.agent.clone();
         let record = PauseRecord { instance, agent, written_at: now, pauses };
         if repository.write_pause(lineage, number, &record).await? {
-            written.clone_from(&changed);
+            applied_changes.clone_from(&changed);
         }
-        tried = Some((record, changed));
+        last_attempt = Some((record, changed));
     }
     Err(Error::PauseContended)
 }
 
-/// What is paused after a request, and the names of the schedules that it changes.
-fn decide(
-    before: &[SharedPause],
-    request: Request<'_>,
-    by: &str,
+/// Returns the pauses that result from `request`, and the names of the schedules whose state
+/// changes.
+fn apply_request(
+    current: &[SharedPause],
+    request: PauseRequest<'_>,
+    agent: &str,
     now: DateTime<Utc>,
 ) -> (Vec<SharedPause>, Vec<String>) {
-    let Request { schedule, pause, known } = request;
-    let unchanged = || (before.to_vec(), Vec::new());
-    let everything = before.iter().find(|one| one.schedule.is_none());
-    let own = |schedule| SharedPause { schedule, by: by.to_owned(), since: now };
+    let PauseRequest { schedule, pause, configured } = request;
+    let unchanged = || (current.to_vec(), Vec::new());
+    let global_pause = current.iter().find(|pause| pause.schedule.is_none());
+    let new_pause = |schedule| SharedPause { schedule, by: agent.to_owned(), since: now };
+
     match (pause, schedule) {
-        (true, None) if everything.is_some() => unchanged(),
-        (true, None) => (vec![own(None)], or_every(known.to_vec())),
+        (true, None) if global_pause.is_some() => unchanged(),
+        (true, None) => (vec![new_pause(None)], names_or_placeholder(configured.to_vec())),
         (true, Some(name)) => {
-            if holding(before, name).is_some() || !known.iter().any(|one| one == name) {
+            if holding(current, name).is_some()
+                || !configured.iter().any(|candidate| candidate == name)
+            {
                 return unchanged();
             }
-            let pauses = before.iter().cloned().chain([own(Some(name.to_owned()))]);
+            let pauses = current.iter().cloned().chain([new_pause(Some(name.to_owned()))]);
             (pauses.collect(), vec![name.to_owned()])
         }
-        (false, None) if before.is_empty() => unchanged(),
+        (false, None) if current.is_empty() => unchanged(),
         (false, None) => {
-            let mut names: Vec<_> =
-                known.iter().filter(|one| holding(before, one).is_some()).cloned().collect();
-            let others = before.iter().filter_map(|one| one.schedule.clone());
-            names.extend(others.filter(|one| !known.contains(one)));
-            (Vec::new(), or_every(names))
+            let mut names: Vec<_> = configured
+                .iter()
+                .filter(|candidate| holding(current, candidate).is_some())
+                .cloned()
+                .collect();
+            let paused_names = current.iter().filter_map(|pause| pause.schedule.clone());
+            names.extend(paused_names.filter(|name| !configured.contains(name)));
+            (Vec::new(), names_or_placeholder(names))
         }
-        (false, Some(name)) => resume_one(before, name, known).unwrap_or_else(unchanged),
+        (false, Some(name)) => resume_schedule(current, name, configured).unwrap_or_else(unchanged),
     }
 }
 
-/// A pause of everything becomes one of each other schedule that the agent knows.
-fn resume_one(
-    before: &[SharedPause],
+/// Resumes the schedule `name`, or returns `None` if that changes nothing. A pause of all schedules
+/// is replaced by a pause of each other configured schedule.
+fn resume_schedule(
+    current: &[SharedPause],
     name: &str,
-    known: &[String],
+    configured: &[String],
 ) -> Option<(Vec<SharedPause>, Vec<String>)> {
-    let is_own = |one: &SharedPause| one.schedule.as_deref() == Some(name);
-    let everything = before.iter().find(|one| one.schedule.is_none());
-    let known_here = known.iter().any(|one| one == name);
-    let mut pauses: Vec<_> =
-        before.iter().filter(|one| one.schedule.is_some() && !is_own(one)).cloned().collect();
-    match everything {
-        Some(_) if !known_here => return None,
-        Some(all) => {
-            for other in known.iter().filter(|one| *one != name) {
+    let is_for_schedule = |pause: &SharedPause| pause.schedule.as_deref() == Some(name);
+    let global_pause = current.iter().find(|pause| pause.schedule.is_none());
+    let is_configured = configured.iter().any(|candidate| candidate == name);
+
+    let mut pauses: Vec<_> = current
+        .iter()
+        .filter(|pause| pause.schedule.is_some() && !is_for_schedule(pause))
+        .cloned()
+        .collect();
+    match global_pause {
+        Some(_) if !is_configured => return None,
+        Some(global_pause) => {
+            for other in configured.iter().filter(|candidate| *candidate != name) {
                 if holding(&pauses, other).is_none() {
-                    pauses.push(SharedPause { schedule: Some(other.clone()), ..all.clone() });
+                    pauses.push(SharedPause {
+                        schedule: Some(other.clone()),
+                        ..global_pause.clone()
+                    });
                 }
             }
         }
-        None if !before.iter().any(is_own) => return None,
+        None if !current.iter().any(is_for_schedule) => return None,
         None => {}
     }
     Some((pauses, vec![name.to_owned()]))
 }
 
-/// An agent without schedules may be asked too.
-fn or_every(names: Vec<String>) -> Vec<String> {
+/// Returns `names`, or a placeholder if it is empty. An agent without schedules can also receive a
+/// pause request.
+fn names_or_placeholder(names: Vec<String>) -> Vec<String> {
     if names.is_empty() { vec!["every schedule".to_owned()] } else { names }
 }
 
-/// Names of others are shown to people: each has a limit.
-fn bounded(pauses: Vec<SharedPause>) -> Vec<SharedPause> {
-    let cut = |text: String| text.chars().take(MAX_NAME).collect::<String>();
-    let bound = |one: SharedPause| SharedPause { by: cut(one.by), ..one };
-    pauses.into_iter().map(bound).collect()
+/// Limits the length of each agent name, because the names come from the repository and are shown
+/// to users.
+fn truncate_agent_names(pauses: Vec<SharedPause>) -> Vec<SharedPause> {
+    let truncate = |text: String| text.chars().take(MAX_AGENT_NAME_CHARS).collect::<String>();
+    let truncate_name = |pause: SharedPause| SharedPause { by: truncate(pause.by), ..pause };
+    pauses.into_iter().map(truncate_name).collect()
 }
 
 #[cfg(test)]
-mod last_read_tests {
+mod cache_tests {
     use super::*;
 
     #[test]
-    fn a_pause_is_reported_again_while_it_lasts_and_forgotten_when_nobody_reads_it() {
-        let (mut last, start) = (LastRead::default(), Instant::now());
-        let at = |seconds| start + Duration::from_secs(seconds);
+    fn ongoing_pause_is_reported_hourly_and_expires_without_a_refresh() {
+        let mut cache = PauseCache::default();
+        let start = Instant::now();
+        let after = |seconds| start + Duration::from_secs(seconds);
         let since = DateTime::UNIX_EPOCH;
         let pause = || vec![SharedPause { schedule: None, by: "a".into(), since }];
-        assert!(!last.note(Vec::new(), at(0)), "nothing to say");
-        assert!(last.note(pause(), at(10)));
-        assert!(!last.note(pause(), at(20)), "as before");
-        assert_eq!(last.pauses(at(199)).len(), 1);
-        assert!(last.pauses(at(200)).is_empty(), "read too long ago");
-        assert!(last.note(pause(), at(3610)), "it lasts");
-        assert!(last.note(Vec::new(), at(3620)), "it is over");
-        assert!(!last.note(Vec::new(), at(9999)));
+
+        assert!(!cache.update(Vec::new(), after(0)), "nothing to say");
+        assert!(cache.update(pause(), after(10)));
+        assert!(!cache.update(pause(), after(20)), "as before");
+        assert_eq!(cache.pauses(after(199)).len(), 1);
+        assert!(cache.pauses(after(200)).is_empty(), "read too long ago");
+        assert!(cache.update(pause(), after(3610)), "it lasts");
+        assert!(cache.update(Vec::new(), after(3620)), "it is over");
+        assert!(!cache.update(Vec::new(), after(9999)));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Carries out what the agent is asked for through its admin interface.
+//! Executes the requests that the agent receives through its admin API.
 
 use std::sync::Arc;
 
@@ -7,82 +7,90 @@ use etcdr_schemas::Notice;
 use etcdr_schemas::report::Verdict;
 use tokio::task::JoinSet;
 
-use super::{Shared, Shutdown, capturing, monitor, pauses, round};
+use super::{SharedState, ShutdownPhase, capturing, monitor, pauses, round};
 use crate::command::Command;
 use crate::event::Event;
 
-/// Carries a request out in a task of its own. A caller that has gone away does not stop it.
-pub(super) fn spawn(requests: &mut JoinSet<()>, shared: &Arc<Shared>, command: Command) {
+/// Executes `command` in a new task. The task continues even if the caller disconnects.
+pub(super) fn spawn(requests: &mut JoinSet<()>, shared: &Arc<SharedState>, command: Command) {
     let shared = Arc::clone(shared);
     requests.spawn(async move {
         tokio::select! {
-            () = serve(&shared, command) => {}
-            () = shared.ends(Shutdown::Now) => {}
+            () = execute(&shared, command) => {}
+            () = shared.wait_for_shutdown(ShutdownPhase::Aborting) => {}
         }
     });
 }
 
-async fn serve(shared: &Arc<Shared>, command: Command) {
-    // An answer that nobody waits for any more is dropped.
+async fn execute(shared: &Arc<SharedState>, command: Command) {
+    // If the caller is no longer waiting, the reply is discarded.
     match command {
         Command::Save { progress, reply, notices } => {
-            let result = capturing::on_demand(shared, &progress).await;
+            let result = capturing::take_on_demand_snapshot(shared, &progress).await;
             if let Err(error) = &result {
-                shared.capture_failed(None, error, false);
+                shared.report_capture_failure(None, error, false);
             }
-            shared.stored.notify_one();
+            shared.repository_changed.notify_one();
+
             let result = result.map(|saved| {
-                let typed: Vec<_> =
+                let notice_list: Vec<_> =
                     saved.iter().flat_map(Saved::all_notices).filter(Notice::is_warning).collect();
-                let warnings = typed.iter().map(|notice| notice.text.clone()).collect();
-                drop(notices.send(typed));
+                let warnings = notice_list.iter().map(|notice| notice.text.clone()).collect();
+                drop(notices.send(notice_list));
                 (saved.into_iter().map(|saved| saved.manifest).collect(), warnings)
             });
             drop(reply.send(result));
         }
         Command::Verify { id, level, reply } => {
-            let verified = async {
+            let verification = async {
                 let repository = shared.settings().open().await?;
-                let (verdict, error) = capturing::deep(shared, &repository, id, level).await;
+                let (verdict, error) =
+                    capturing::verify_snapshot(shared, &repository, id, level).await;
                 shared.emit(&Event::Verified { id, level, verdict: verdict.clone() });
                 match (verdict, error) {
                     (Verdict::Good, _) => Ok(Vec::new()),
                     (_, Some(error)) => Err(error),
-                    (Verdict::Damaged(found) | Verdict::Unchecked(found), None) => Ok(vec![found]),
+                    (Verdict::Damaged(description) | Verdict::Unchecked(description), None) => {
+                        Ok(vec![description])
+                    }
                 }
             };
-            drop(reply.send(verified.await));
+            drop(reply.send(verification.await));
         }
         Command::Pause { schedule, pause, all, reply } => {
             let schedule = schedule.as_deref();
             let changed = if all {
-                pauses::change(shared, schedule, pause).await
+                pauses::set_paused_cluster_wide(shared, schedule, pause).await
             } else {
-                Ok(set_paused(shared, schedule, pause))
+                Ok(set_paused_locally(shared, schedule, pause))
             };
-            shared.emit(&Event::Schedules(monitor::next_ticks(shared)));
+
+            shared.emit(&Event::Schedules(monitor::schedule_states(shared)));
             drop(reply.send(changed));
         }
         Command::Defragment { force, reply } => {
-            drop(reply.send(round::asked(shared, force).await));
+            drop(reply.send(round::run_on_demand(shared, force).await));
         }
-        // Read by the loop itself.
+        // The main loop handles reloads itself.
         Command::Reload => {}
     }
 }
 
-/// Names of the schedules that changed.
-fn set_paused(shared: &Shared, name: Option<&str>, pause: bool) -> Vec<String> {
+/// Pauses or resumes the schedule `name` on this agent, or all schedules if `name` is `None`.
+/// Returns the names of the schedules whose state changed.
+fn set_paused_locally(shared: &SharedState, name: Option<&str>, pause: bool) -> Vec<String> {
     let settings = shared.settings();
-    let Ok(mut paused) = shared.paused.lock() else { return Vec::new() };
-    let names = settings.config.schedules.iter().map(|schedule| schedule.name.clone());
-    let meant = names.filter(|one| name.is_none_or(|name| name == one));
-    let changed = meant.filter(|one| paused.contains(one) != pause).collect::<Vec<_>>();
-    for one in &changed {
+    let Ok(mut paused) = shared.local_pauses.lock() else { return Vec::new() };
+
+    let schedules = settings.config.schedules.iter().map(|schedule| schedule.name.clone());
+    let selected = schedules.filter(|schedule| name.is_none_or(|name| name == schedule));
+    let changed: Vec<_> = selected.filter(|schedule| paused.contains(schedule) != pause).collect();
+
+    for schedule in &changed {
         if pause {
-            paused.insert(one.clone());
+            paused.insert(schedule.clone());
         } else {
-            paused.remove(one);
+            paused.remove(schedule);
         }
     }
     changed

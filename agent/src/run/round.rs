@@ -1,7 +1,7 @@
-//! A round of defragmentation by this agent: claims it, carries it out, and closes the claim.
+//! Runs a defragmentation round, which defragments the members one at a time under a lock.
 //!
-//! The claim keeps it apart from other rounds and from the captures of all agents
-//! ([`crate::interlock`]).
+//! The lock keeps the round from overlapping with other rounds and with any agent's snapshots. See
+//! [`crate::interlock`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,151 +10,181 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Repository, Slot, WriteCondition};
 use etcdr_schemas::claim::ClaimStage;
 
-use super::{Shared, Shutdown, monitor, tasks};
+use super::{SharedState, ShutdownPhase, monitor, tasks};
 use crate::Error;
 use crate::claims::{self, ClaimResult, HeldClaim};
 use crate::event::Event;
-use crate::interlock::{self, Liveness};
+use crate::interlock::{self, LivenessTracker};
 use crate::maintenance::{self, Members, Refusal, Round, Situation};
 use crate::schedule::Schedule;
 use etcdr_operations::settings::Settings;
 
-/// Sees to it that a tick has its round, by whichever agent. `false`: something that passes is in
-/// its way.
-pub(super) async fn tick(
-    shared: &Arc<Shared>,
+/// Ensures that this agent or another one runs the round scheduled at `tick`. Returns `false` if a
+/// temporary condition blocks the round.
+pub(super) async fn run_tick(
+    shared: &Arc<SharedState>,
     schedule: &Schedule,
     tick: DateTime<Utc>,
 ) -> Result<bool, Error> {
     let settings = shared.settings();
     let repository = settings.open().await?;
-    // Two rounds at once may take the quorum away; a claim here would only pretend to prevent it.
-    let others = shared.members.borrow().len() > 1;
-    if others && repository.write_condition() == WriteCondition::NotKept {
-        refuse(shared, Refusal::NoClaims);
+
+    // Concurrent rounds can break quorum, and a lock cannot prevent them without conditional
+    // writes.
+    let has_other_members = shared.members.borrow().len() > 1;
+    if has_other_members && repository.write_condition() == WriteCondition::NotKept {
+        report_refusal(shared, Refusal::NoClaims);
         return Ok(true);
     }
-    let slot = slot_of(shared, tick).await;
+
+    let slot = defragmentation_slot(shared, tick).await;
     let newest = repository.newest_claim(&slot).await?;
     if newest.is_some_and(|claim| matches!(claim.record.stage, ClaimStage::Done { .. })) {
         return Ok(true);
     }
-    let (grace, mut liveness) = (settings.config.agent.takeover.0, Liveness::default());
-    let contest = async {
-        if let Some(refusal) = interlock::obstacle(&repository, &slot, &mut liveness, grace).await?
+
+    let takeover = settings.config.agent.takeover.0;
+    let mut liveness = LivenessTracker::default();
+    let acquisition = async {
+        if let Some(refusal) =
+            interlock::find_defragmentation_blocker(&repository, &slot, &mut liveness, takeover)
+                .await?
         {
             return Ok(Err(refusal));
         }
-        let terms = monitor::terms(shared, &settings).await;
-        let (slot, identity) = (slot.clone(), &shared.identity);
-        claims::contend(&repository, slot, identity, terms, &*shared.clock, |_| {}).await.map(Ok)
+        let terms = monitor::claim_terms(shared, &settings).await;
+        let slot = slot.clone();
+        let identity = &shared.identity;
+        claims::acquire(&repository, slot, identity, terms, &*shared.clock, |_| {}).await.map(Ok)
     };
-    let contested: Result<_, Error> = tokio::select! {
-        result = contest => result,
-        () = tasks::superseded(shared, schedule, tick) => return Ok(true),
-        () = shared.ends(Shutdown::Soon) => return Err(Error::Stopping),
+    let claim_result: Result<_, Error> = tokio::select! {
+        result = acquisition => result,
+        () = tasks::wait_until_superseded(shared, schedule, tick) => return Ok(true),
+        () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(Error::Stopping),
     };
-    let refusal = match contested? {
+
+    let refusal = match claim_result? {
         Ok(ClaimResult::Done(_)) => return Ok(true),
         Ok(ClaimResult::Held(held, _)) => {
-            let round = carry_out(shared, &settings, &repository, &held, &mut liveness, false);
+            let round =
+                run_locked_round(shared, &settings, &repository, &held, &mut liveness, false);
             round.await?.refusal
         }
-        Err(refusal) => refuse(shared, refusal).refusal,
+        Err(refusal) => report_refusal(shared, refusal).refusal,
     };
     Ok(!refusal.is_some_and(|refusal| refusal.passes()))
 }
 
-/// A round that was asked for.
-pub(super) async fn asked(shared: &Shared, force: bool) -> Result<Round, Error> {
-    if shared.busy.try_lock().is_err() {
-        return Ok(refuse(shared, Refusal::Capturing));
+/// Runs a defragmentation round that was requested through the admin API.
+pub(super) async fn run_on_demand(shared: &SharedState, force: bool) -> Result<Round, Error> {
+    if shared.capture_mutex.try_lock().is_err() {
+        return Ok(report_refusal(shared, Refusal::Capturing));
     }
+
     let settings = shared.settings();
     let repository = settings.open().await?;
-    let slot = slot_of(shared, (shared.clock)()).await;
-    let (terms, mut liveness) = (monitor::at_once(shared, &settings), Liveness::default());
-    let claimed = async {
-        let obstacle = interlock::obstacle(&repository, &slot, &mut liveness, terms.grace);
-        if let Some(refusal) = obstacle.await? {
+    let slot = defragmentation_slot(shared, (shared.clock)()).await;
+    let terms = monitor::uncontended_terms(shared, &settings);
+    let mut liveness = LivenessTracker::default();
+
+    let acquisition = async {
+        let blocker = interlock::find_defragmentation_blocker(
+            &repository,
+            &slot,
+            &mut liveness,
+            terms.takeover,
+        );
+        if let Some(refusal) = blocker.await? {
             return Ok(Err(refusal));
         }
-        let (slot, identity) = (slot.clone(), &shared.identity);
-        claims::hold(&repository, slot, identity, terms, &*shared.clock).await.map(Ok)
+        let slot = slot.clone();
+        let identity = &shared.identity;
+        claims::acquire_unscheduled(&repository, slot, identity, terms, &*shared.clock)
+            .await
+            .map(Ok)
     };
-    let claimed: Result<_, Error> = tokio::select! {
-        claimed = claimed => claimed,
-        () = shared.ends(Shutdown::Soon) => return Err(Error::Stopping),
+    let claim_result: Result<_, Error> = tokio::select! {
+        result = acquisition => result,
+        () = shared.wait_for_shutdown(ShutdownPhase::Draining) => return Err(Error::Stopping),
     };
-    match claimed? {
-        Ok(held) => carry_out(shared, &settings, &repository, &held, &mut liveness, force).await,
-        Err(refusal) => Ok(refuse(shared, refusal)),
+
+    match claim_result? {
+        Ok(held) => {
+            run_locked_round(shared, &settings, &repository, &held, &mut liveness, force).await
+        }
+        Err(refusal) => Ok(report_refusal(shared, refusal)),
     }
 }
 
-async fn slot_of(shared: &Shared, tick: DateTime<Utc>) -> Slot {
-    let lineage = monitor::lineage(shared).await;
-    Slot { lineage, schedule: interlock::ROUNDS.to_owned(), tick }
+async fn defragmentation_slot(shared: &SharedState, tick: DateTime<Utc>) -> Slot {
+    let lineage = monitor::resolve_lineage(shared).await;
+    Slot { lineage, schedule: interlock::DEFRAGMENT_SCHEDULE.to_owned(), tick }
 }
 
-/// Nothing is done; the reason is emitted and returned.
-fn refuse(shared: &Shared, refusal: Refusal) -> Round {
+/// Reports that the round was skipped, and returns a result that contains the reason.
+fn report_refusal(shared: &SharedState, refusal: Refusal) -> Round {
     let reason = refusal.to_string();
     shared.emit(&Event::DefragmentSkipped { reason: reason.clone() });
     Round { sentences: vec![reason], refusal: Some(refusal), failed: false }
 }
 
-/// Works on a round that is claimed, and closes the claim.
-async fn carry_out(
-    shared: &Shared,
+/// Runs a round for which this agent holds the lock, and then completes or releases the lock.
+async fn run_locked_round(
+    shared: &SharedState,
     settings: &Settings,
     repository: &Repository,
     held: &HeldClaim<'_>,
-    liveness: &mut Liveness,
+    liveness: &mut LivenessTracker,
     force: bool,
 ) -> Result<Round, Error> {
-    // Checked after the claim was written, as captures do: of two that begin at once, at least one
-    // sees the other.
-    if let Some(refusal) = interlock::admit(repository, held, liveness).await? {
-        return Ok(refuse(shared, refusal));
+    // Like a snapshot, the round checks for conflicts after writing its lock. If both start at the
+    // same time, at least one sees the other.
+    if let Some(refusal) = interlock::admit_defragmentation(repository, held, liveness).await? {
+        return Ok(report_refusal(shared, refusal));
     }
-    let work = work(shared, settings, held, force);
+
+    let work = defragment_members(shared, settings, held, force);
     let result = tokio::select! {
         result = work => result,
-        () = shared.ends(Shutdown::Soon) => Err(Error::Stopping),
+        () = shared.wait_for_shutdown(ShutdownPhase::Draining) => Err(Error::Stopping),
     };
-    let closed = match &result {
-        Ok(Round { refusal: Some(refusal), .. }) if refusal.passes() => held.give_up(refusal).await,
-        Ok(_) => held.done(Vec::new()).await,
-        Err(error) => held.give_up(error).await,
+
+    let unlock_result = match &result {
+        Ok(Round { refusal: Some(refusal), .. }) if refusal.passes() => held.release(refusal).await,
+        Ok(_) => held.mark_done(Vec::new()).await,
+        Err(error) => held.release(error).await,
     };
-    if let Err(error) = closed {
+    if let Err(error) = unlock_result {
         tracing::warn!(%error, "cannot release the defragmentation lock");
     }
     result
 }
 
-/// The members, one after the other. When the claim is lost, the one that is under way is the last.
-async fn work(
-    shared: &Shared,
+/// Defragments the members one at a time. If the lock is lost, stops after the current member.
+async fn defragment_members(
+    shared: &SharedState,
     settings: &Settings,
     held: &HeldClaim<'_>,
     force: bool,
 ) -> Result<Round, Error> {
     let config = settings.config.maintenance.defragment.clone().unwrap_or_default();
-    let url = settings.config.etcd.metrics_url.clone();
-    let members = Members::through(settings.own_member()?).with_metrics(url);
-    // Captures of this agent wait for the claim too; this is for those that began before it.
-    let free = shared.busy.try_lock();
-    let (capturing, lost) = (free.is_err(), AtomicBool::new(false));
-    let situation = || Situation { is_mine: !lost.load(Ordering::Relaxed), capturing, force };
+    let metrics_url = settings.config.etcd.metrics_url.clone();
+    let members = Members::through(settings.own_member()?).with_metrics(metrics_url);
+
+    // This agent's new snapshots wait for the lock. The mutex detects those that started earlier.
+    let capture_guard = shared.capture_mutex.try_lock();
+    let capturing = capture_guard.is_err();
+    let is_lock_lost = AtomicBool::new(false);
+    let situation =
+        || Situation { is_mine: !is_lock_lost.load(Ordering::Relaxed), capturing, force };
     let mut emit = |event: Event| shared.emit(&event);
+
     let round = maintenance::defragment(&members, &config, &situation, &mut emit);
     tokio::pin!(round);
     Ok(tokio::select! {
         round = &mut round => round,
-        () = held.keep_unbroken() => {
-            lost.store(true, Ordering::Relaxed);
+        () = held.renew_until_lost_or_expired() => {
+            is_lock_lost.store(true, Ordering::Relaxed);
             round.await
         }
     })

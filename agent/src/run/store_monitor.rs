@@ -1,5 +1,4 @@
-//! The monitor of the store: lists the repository, and asks between listings whether the store
-//! answers.
+//! Monitors the primary repository by listing it periodically and probing it between listings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,238 +18,269 @@ use etcdr_schemas::{ClusterName, DrillId, SnapshotId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{Shared, pauses, trust};
+use super::{SharedState, pauses, trust};
 use crate::Error;
 use crate::event::{ArchiveSeen, CatalogSeen, Event, SnapshotSeen};
 
-/// How often the repository is listed when nothing has changed in it as far as this agent knows.
-const LIST_EVERY: Duration = Duration::from_secs(300);
-/// How often it is tried again when it could not be listed.
-const LIST_AGAIN: Duration = Duration::from_secs(15);
-/// How often the store is asked for one small object, so that one that hangs is noticed long before
-/// the next snapshot is due.
-const PROBE_EVERY: Duration = Duration::from_secs(60);
-/// How often it is asked while something is said whose end nobody tells this agent: a pause for all
-/// agents, a restore that is not proven. Or while it is not known yet which cluster's pause counts.
-const SOON: Duration = Duration::from_secs(10);
-/// Windows of manifests that are read for the timeline.
-const TIMELINE_WINDOWS: usize = 2;
-/// Most windows that are read to find a snapshot of this agent's cluster, where another one's are
-/// among them.
-const MAX_WINDOWS: usize = 8;
+/// The interval between repository listings when no change has been signaled.
+const LIST_INTERVAL: Duration = Duration::from_secs(300);
+/// The delay before a failed listing is retried.
+const LIST_RETRY_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval between probes of the storage backend. A probe requests one small object, so that
+/// an unresponsive backend is noticed long before the next snapshot is due.
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// The probe interval while the agent is waiting for a change that it can detect only by polling:
+/// the end of a cluster-wide pause, or a successful drill. Also used until the cluster ID is known.
+const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of pages of manifests that are read to show the recent snapshots.
+const MIN_MANIFEST_PAGES: usize = 2;
+/// The maximum number of pages of manifests that are read to find a snapshot of this etcd cluster
+/// among the snapshots of other clusters.
+const MAX_MANIFEST_PAGES: usize = 8;
 
-/// Monitors the store as long as the agent runs.
-pub(super) async fn follow(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
-    let (mut list_at, mut known) = (Instant::now(), CatalogCache::default());
-    let mut trial = Trial::default();
+/// Monitors the primary repository until the agent stops.
+pub(super) async fn watch_repository(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
+    let mut next_listing = Instant::now();
+    let mut cache = CatalogCache::default();
+    let mut write_check = ConditionalWriteCheck::default();
+
     while !*stop.borrow() {
         pauses::refresh(&shared).await;
-        let reached = if Instant::now() >= list_at {
-            let listed = list(&shared, &mut known).await;
-            list_at = Instant::now() + if listed { LIST_EVERY } else { LIST_AGAIN };
-            listed
+        let is_reachable = if Instant::now() >= next_listing {
+            let is_listed = list_and_report(&shared, &mut cache).await;
+            next_listing =
+                Instant::now() + if is_listed { LIST_INTERVAL } else { LIST_RETRY_INTERVAL };
+            is_listed
         } else {
-            let answered = answers(&shared, known.newest_image.as_ref()).await;
-            match answered {
-                Some(true) => known.look_for_drills(&shared).await,
-                _ => list_at = Instant::now(),
+            let is_image_intact = probe_repository(&shared, cache.newest_image.as_ref()).await;
+            match is_image_intact {
+                Some(true) => cache.poll_drill_reports(&shared).await,
+                _ => next_listing = Instant::now(),
             }
-            answered.is_some()
+            is_image_intact.is_some()
         };
-        if reached {
-            trial.repeat(&shared).await;
+
+        if is_reachable {
+            write_check.run_if_due(&shared).await;
         }
-        let soon = pauses::is_urgent(&shared) || known.awaits_proof(&shared);
-        let most = if soon { SOON } else { PROBE_EVERY };
-        let wait = list_at.saturating_duration_since(Instant::now()).min(most);
+
+        let needs_fast_probe =
+            pauses::needs_frequent_refresh(&shared) || cache.is_drill_overdue(&shared);
+        let max_wait = if needs_fast_probe { FAST_PROBE_INTERVAL } else { PROBE_INTERVAL };
+        let wait = next_listing.saturating_duration_since(Instant::now()).min(max_wait);
         tokio::select! {
             () = sleep(wait) => {}
-            // This agent has changed the repository: what it shows should not be minutes old.
-            () = shared.stored.notified() => list_at = Instant::now(),
+            // The repository has changed, so refresh the status without waiting for the next
+            // listing.
+            () = shared.repository_changed.notified() => next_listing = Instant::now(),
             _ = stop.changed() => {}
         }
     }
 }
 
-/// Whether the newest image is still there, as the one thing that a restore cannot do without;
-/// `None` when the store does not answer.
-async fn answers(shared: &Shared, newest: Option<&Image>) -> Option<bool> {
+/// Checks that the newest snapshot data, which a restore depends on, still exists with the expected
+/// size. Returns `None` if the request to the storage backend fails.
+async fn probe_repository(shared: &SharedState, newest_image: Option<&Image>) -> Option<bool> {
     let settings = shared.settings();
-    let asked = async {
+    let probe = async {
         let repository = settings.open().await?;
-        let Some(Image { key, stored_size, .. }) = newest else { return Ok(true) };
-        let there = repository.stored_image(&settings.config.cluster, key).await?;
-        Ok::<_, Error>(there.is_some_and(|image| image.size == *stored_size))
+        let Some(Image { key, stored_size, .. }) = newest_image else { return Ok(true) };
+        let stored = repository.stored_image(&settings.config.cluster, key).await?;
+        Ok::<_, Error>(stored.is_some_and(|image| image.size == *stored_size))
     };
-    match asked.await {
-        Ok(there) => {
+    match probe.await {
+        Ok(is_intact) => {
             shared.emit(&Event::StoreAnswered);
-            Some(there)
+            Some(is_intact)
         }
         Err(error) => {
-            shared.store_failed(&error, false);
+            shared.report_store_failure(&error, false);
             None
         }
     }
 }
 
-/// Deleted snapshots that the timeline remembers.
-const MAX_DELETED: usize = 200;
+/// The maximum number of deleted snapshots that are shown in the status.
+const MAX_DELETED_SNAPSHOTS: usize = 200;
 
-/// What is kept of the repository from one list to the next.
+/// Repository state that is cached between listings.
 #[derive(Default)]
 struct CatalogCache {
-    /// The newest report of an audit, and what the audits found.
-    report: Option<AuditReportName>,
+    /// The name of the newest audit report that has been read.
+    newest_audit: Option<AuditReportName>,
+    /// The audit result of each snapshot.
     proofs: BTreeMap<SnapshotId, Proof>,
-    /// The snapshots that were there, and those that were deleted on purpose.
+    /// The snapshots in the previous listing.
     ids: Option<BTreeSet<SnapshotId>>,
+    /// The snapshots that the deletion log records as deliberately deleted.
     deleted: Vec<DeletedSnapshot>,
-    /// The newest drill whose reports were read.
-    drill: Option<DrillId>,
-    /// When it ended, where it proved a restore.
-    proven_at: Option<DateTime<Utc>>,
-    /// Where the newest snapshot is that had its image in the last list.
+    /// The ID of the newest drill whose report has been read.
+    newest_drill: Option<DrillId>,
+    /// The time at which the newest drill finished, or `None` if it did not pass.
+    drill_passed_at: Option<DateTime<Utc>>,
+    /// The data object of the newest snapshot whose data was present in the last listing.
     newest_image: Option<Image>,
 }
 
 impl CatalogCache {
-    /// Reads the reports of audits where there are new ones, and the ledger where a snapshot is
-    /// gone. What cannot be read changes nothing: to know less is no reason to show less.
-    async fn read(&mut self, repository: &Repository, shared: &Shared, objects: &ClusterObjects) {
-        let (cluster, now) = (shared.lineage().name, (shared.clock)());
+    /// Updates the cache from a listing. Reads any new audit and drill reports, and reads the
+    /// deletion log if a snapshot has disappeared. If a read fails, the cached values are kept.
+    async fn refresh(
+        &mut self,
+        repository: &Repository,
+        shared: &SharedState,
+        objects: &ClusterObjects,
+    ) {
+        let cluster = shared.lineage().name;
+        let now = (shared.clock)();
+
         let report = objects.reports.last().copied();
-        if report != self.report {
+        if report != self.newest_audit {
             match audit::proofs(repository, &cluster, objects, now).await {
-                Ok(proofs) => (self.report, self.proofs) = (report, proofs),
+                Ok(proofs) => (self.newest_audit, self.proofs) = (report, proofs),
                 Err(error) => tracing::debug!(%error, "cannot read the audit reports"),
             }
         }
-        let drills = objects.drills.iter().rev().map(|(id, at)| (*id, *at)).collect();
-        self.read_drills(repository, shared, drills).await;
+
+        let drills = objects.drills.iter().rev().map(|(id, stored_at)| (*id, *stored_at)).collect();
+        self.read_drill_reports(repository, shared, drills).await;
+
         let ids: BTreeSet<_> = objects.ids.iter().copied().collect();
-        let same = self.ids.as_ref().is_some_and(|before| before.is_subset(&ids));
-        if same {
-            self.deleted.retain(|one| !ids.contains(&one.id));
+        let is_none_missing = self.ids.as_ref().is_some_and(|previous| previous.is_subset(&ids));
+        if is_none_missing {
+            self.deleted.retain(|snapshot| !ids.contains(&snapshot.id));
             self.ids = Some(ids);
             return;
         }
+
         match repository.ledger(&cluster).await {
-            Ok(ledger) => {
-                self.deleted = ledger.deleted(&|id| ids.contains(id));
-                self.deleted.truncate(MAX_DELETED);
+            Ok(deletion_log) => {
+                self.deleted = deletion_log.deleted(&|id| ids.contains(id));
+                self.deleted.truncate(MAX_DELETED_SNAPSHOTS);
                 self.ids = Some(ids);
             }
             Err(error) => tracing::debug!(%error, "cannot read the deletion log"),
         }
     }
-}
 
-impl CatalogCache {
-    /// Whether somebody drills here and the last drill has not proven a restore lately: then its
-    /// successor is waited for.
-    fn awaits_proof(&self, shared: &Shared) -> bool {
-        let (settings, now) = (shared.settings(), (shared.clock)());
+    /// Returns `true` if drills are in use and the newest drill failed or is too old.
+    fn is_drill_overdue(&self, shared: &SharedState) -> bool {
+        let settings = shared.settings();
+        let now = (shared.clock)();
         let drills = &settings.config.drills;
-        let expected =
-            self.drill.is_some() || drills.cron.is_some() || !drills.public_keys.is_empty();
-        let age = self.proven_at.map(|at| (now - at).to_std().unwrap_or_default());
-        expected && age.is_none_or(|age| age > drills.target_age.0)
+        let expects_drills =
+            self.newest_drill.is_some() || drills.cron.is_some() || !drills.public_keys.is_empty();
+        let age = self.drill_passed_at.map(|time| (now - time).to_std().unwrap_or_default());
+        expects_drills && age.is_none_or(|age| age > drills.target_age.0)
     }
 
-    /// Looks for new drills between two lists, where one is waited for.
-    async fn look_for_drills(&mut self, shared: &Shared) {
-        if !self.awaits_proof(shared) {
+    /// Checks for new drill reports between listings, if a drill is overdue.
+    async fn poll_drill_reports(&mut self, shared: &SharedState) {
+        if !self.is_drill_overdue(shared) {
             return;
         }
+
         let settings = shared.settings();
-        let listed = async {
+        let listing = async {
             let repository = settings.open().await?;
             let drills = repository.reports::<DrillId>(&settings.config.cluster).await?;
             Ok::<_, Error>((repository, drills))
         };
-        match listed.await {
-            Ok((repository, drills)) => self.read_drills(&repository, shared, drills).await,
+        match listing.await {
+            Ok((repository, drills)) => self.read_drill_reports(&repository, shared, drills).await,
             Err(error) => tracing::debug!(%error, "cannot list the drill reports"),
         }
     }
 
-    /// Reads the reports of drills where there are new ones, whoever has drilled. `listed` has the
-    /// newest first.
-    async fn read_drills(
+    /// Reads the drill reports if there is a new one, regardless of which host ran the drill.
+    /// `drills` must be sorted newest first.
+    async fn read_drill_reports(
         &mut self,
         repository: &Repository,
-        shared: &Shared,
-        listed: Vec<(DrillId, DateTime<Utc>)>,
+        shared: &SharedState,
+        drills: Vec<(DrillId, DateTime<Utc>)>,
     ) {
-        let newest = listed.first().map(|(id, _)| *id);
-        if newest == self.drill {
+        let newest = drills.first().map(|(id, _)| *id);
+        if newest == self.newest_drill {
             return;
         }
-        let (settings, now) = (shared.settings(), (shared.clock)());
+
+        let settings = shared.settings();
+        let now = (shared.clock)();
         let read = async {
-            let (cluster, keys) = (&settings.config.cluster, settings.drill_public_keys()?);
-            let most = drill_reports::MOST;
-            let found = drill_reports::read(repository, cluster, &listed, &keys, most, now);
-            Ok::<_, Error>(found.await?)
+            let cluster = &settings.config.cluster;
+            let keys = settings.drill_public_keys()?;
+            let limit = drill_reports::MOST;
+            let reports = drill_reports::read(repository, cluster, &drills, &keys, limit, now);
+            Ok::<_, Error>(reports.await?)
         };
         match read.await {
-            Ok(found) => {
-                self.drill = newest;
-                let last = found.history.drills.first();
-                self.proven_at = last.and_then(|one| one.proven.as_ref().map(|_| one.ended_at));
-                shared.emit(&Event::Drills(Arc::new(found)));
+            Ok(reports) => {
+                self.newest_drill = newest;
+                let latest = reports.history.drills.first();
+                self.drill_passed_at =
+                    latest.and_then(|drill| drill.proven.as_ref().map(|_| drill.ended_at));
+                shared.emit(&Event::Drills(Arc::new(reports)));
             }
             Err(error) => tracing::warn!(%error, "cannot read the drill reports"),
         }
     }
 }
 
-/// Lists the repository and emits what it holds. `false` when it could not be listed.
-async fn list(shared: &Shared, known: &mut CatalogCache) -> bool {
-    match catalog(shared, known).await {
+/// Lists the repository and emits its contents. Returns `false` if the listing failed.
+async fn list_and_report(shared: &SharedState, cache: &mut CatalogCache) -> bool {
+    match read_catalog(shared, cache).await {
         Ok(catalog) => {
             shared.emit(&Event::Catalog(catalog));
             true
         }
         Err(error) => {
-            shared.store_failed(&error, false);
+            shared.report_store_failure(&error, false);
             false
         }
     }
 }
 
-async fn catalog(shared: &Shared, known: &mut CatalogCache) -> Result<CatalogSeen, Error> {
-    let (settings, now) = (shared.settings(), (shared.clock)());
+/// Lists the repository, compares it with the local state, and summarizes the recent snapshots.
+async fn read_catalog(
+    shared: &SharedState,
+    cache: &mut CatalogCache,
+) -> Result<CatalogSeen, Error> {
+    let settings = shared.settings();
+    let now = (shared.clock)();
     let cluster = &settings.config.cluster;
     let repository = settings.open().await?;
     let objects = repository.list_objects(cluster).await?;
-    known.read(&repository, shared, &objects).await;
+    cache.refresh(&repository, shared, &objects).await;
+
     let listing = objects.listing();
     let mut recent = Recent::of(&repository, cluster, &listing, now);
-    let own = shared.lineage().cluster_id;
-    for window in 0..MAX_WINDOWS {
-        let found = own.is_none() || recent.candidates().iter().any(|one| one.cluster_id == own);
-        if (window >= TIMELINE_WINDOWS && found) || !recent.more().await? {
+    let cluster_id = shared.lineage().cluster_id;
+    for page in 0..MAX_MANIFEST_PAGES {
+        let has_own_snapshot = cluster_id.is_none()
+            || recent.candidates().iter().any(|candidate| candidate.cluster_id == cluster_id);
+        if (page >= MIN_MANIFEST_PAGES && has_own_snapshot) || !recent.more().await? {
             break;
         }
     }
+
     let clusters = recent.clusters();
-    let (mut newest, mut without_image) = (Vec::new(), Vec::new());
-    known.newest_image = None;
-    for one in recent.snapshots() {
-        let Some(loaded) = &one.loaded else { continue };
+    let mut newest = Vec::new();
+    let mut without_image = Vec::new();
+    cache.newest_image = None;
+    for snapshot in recent.snapshots() {
+        let Some(loaded) = &snapshot.loaded else { continue };
         let trigger = loaded.manifest.trigger.as_ref();
-        let proof = known.proofs.get(&one.candidate.id).copied();
-        let mut candidate = one.candidate;
+        let proof = cache.proofs.get(&snapshot.candidate.id).copied();
+        let mut candidate = snapshot.candidate;
         if !has_image(&repository, cluster, &objects, &loaded.manifest).await? {
             candidate.proof = Proof::Damaged;
-            // A prune may have taken both since they were listed.
-            let listed = repository.has_manifest(cluster, &candidate.id).await?;
-            without_image.extend(listed.then_some(candidate.id));
+            // A prune may have deleted both the manifest and the data since the listing.
+            let has_manifest = repository.has_manifest(cluster, &candidate.id).await?;
+            without_image.extend(has_manifest.then_some(candidate.id));
         } else {
             candidate.proof = proof.map_or(candidate.proof, |proof| proof.min(candidate.proof));
-            known.newest_image.get_or_insert_with(|| loaded.manifest.image.clone());
+            cache.newest_image.get_or_insert_with(|| loaded.manifest.image.clone());
         }
         newest.push(SnapshotSeen {
             candidate,
@@ -258,6 +288,7 @@ async fn catalog(shared: &Shared, known: &mut CatalogCache) -> Result<CatalogSee
             compared_at: loaded.manifest.last_full().map(|last| last.at),
         });
     }
+
     trust::compare(shared, &settings, &repository, (&listing, &recent), &without_image).await;
     if settings.config.stream.enabled {
         match archive::archived_times(&repository, cluster, &objects.ids).await {
@@ -265,85 +296,96 @@ async fn catalog(shared: &Shared, known: &mut CatalogCache) -> Result<CatalogSee
             Err(error) => tracing::debug!(%error, "cannot list the change archive"),
         }
     }
-    let (snapshots, images) = (objects.ids.len() as u64, objects.image_bytes());
-    let deleted = known.deleted.clone();
+
+    let snapshots = objects.ids.len() as u64;
+    let images = objects.image_bytes();
+    let deleted = cache.deleted.clone();
     Ok(CatalogSeen { snapshots, images, deleted, newest, clusters })
 }
 
-/// Whether a manifest's image is there in its full size. One that the listing lacks may have been
-/// written while it was made.
+/// Returns `true` if the snapshot data of `manifest` exists with the expected size. Data that is
+/// missing from the listing is looked up directly, because it may have been written during the
+/// listing.
 async fn has_image(
     repository: &Repository,
     cluster: &ClusterName,
     objects: &ClusterObjects,
     manifest: &Manifest,
 ) -> Result<bool, Error> {
-    let (key, size) = (manifest.image.key.as_str(), manifest.image.stored_size);
+    let key = manifest.image.key.as_str();
+    let size = manifest.image.stored_size;
     if objects.images.get(key).is_some_and(|image| image.size == size) {
         return Ok(true);
     }
     Ok(repository.stored_image(cluster, key).await?.is_some_and(|image| image.size == size))
 }
 
-// Whether the store keeps the condition of writes, tried when the agent starts and again and
-// again: a new version of a store, or a gateway before it, can change what `init` found out.
+// Tests for conditional write support, at startup and then periodically. An upgrade of the storage
+// backend, or a gateway in front of it, can invalidate the result that `init` recorded.
 
-/// Time between two trials: each leaves an object where nothing may be deleted.
-const EVERY: Duration = Duration::from_secs(6 * 3600);
-/// Time until a trial that could not be made is made.
-const AGAIN: Duration = Duration::from_secs(300);
+/// The interval between tests of conditional writes. It is long because each test leaves an object
+/// behind in a repository that forbids deletion.
+const WRITE_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// The delay before retrying a conditional write test that could not run.
+const WRITE_CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
-impl Shared {
-    /// Who tries a store.
-    pub(super) fn by(&self) -> By<'_> {
+impl SharedState {
+    /// Returns the identity that this agent records in the test objects that it writes.
+    pub(super) fn probe_author(&self) -> By<'_> {
         By { instance: &self.identity.instance, agent: &self.identity.agent }
     }
 }
 
-/// When it is tried next; at once, at first.
+/// Periodically tests whether the storage backend supports conditional writes.
 #[derive(Debug, Default)]
-pub(super) struct Trial {
+pub(super) struct ConditionalWriteCheck {
+    /// The time of the next test, or `None` if the first test has not run yet.
     next: Option<Instant>,
 }
 
-impl Trial {
-    /// Tries it when it is time.
-    pub(super) async fn repeat(&mut self, shared: &Shared) {
+impl ConditionalWriteCheck {
+    /// Runs the test if it is due, and reports the result.
+    pub(super) async fn run_if_due(&mut self, shared: &SharedState) {
         if self.next.is_some_and(|next| Instant::now() < next) {
             return;
         }
-        let pause = match try_write_condition(shared).await {
-            Ok((kept, expected)) => {
-                learn_write_condition(shared, !kept && expected);
-                shared.emit(&Event::WriteCondition { kept, expected });
-                EVERY
+
+        let delay = match test_conditional_writes(shared).await {
+            Ok((is_supported, is_expected)) => {
+                set_ignores_condition(shared, !is_supported && is_expected);
+                shared.emit(&Event::WriteCondition { kept: is_supported, expected: is_expected });
+                WRITE_CHECK_INTERVAL
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot test the storage backend for conditional writes");
-                AGAIN
+                WRITE_CHECK_RETRY_INTERVAL
             }
         };
-        self.next = Some(Instant::now() + pause);
+        self.next = Some(Instant::now() + delay);
     }
 }
 
-/// Whether it is kept, and whether the repository says so.
-async fn try_write_condition(shared: &Shared) -> Result<(bool, bool), Error> {
+/// Tests conditional writes. Returns whether they work, and whether the repository records them as
+/// supported.
+async fn test_conditional_writes(shared: &SharedState) -> Result<(bool, bool), Error> {
     let settings = Settings { ignores_condition: false, ..(*shared.settings()).clone() };
     let repository = settings.open().await?;
     if repository.write_condition() == WriteCondition::NotKept {
         return Ok((false, false));
     }
-    let (cluster, now) = (&settings.config.cluster, (shared.clock)());
-    let probed = write_condition::probe(&repository, cluster, shared.by(), now).await?;
+
+    let cluster = &settings.config.cluster;
+    let now = (shared.clock)();
+    let probed = write_condition::probe(&repository, cluster, shared.probe_author(), now).await?;
     if let Err(error) = probed.deleted {
         tracing::debug!(%error, "cannot delete the object used to test conditional writes");
     }
     Ok((probed.kept, true))
 }
 
-/// From now on, everything that opens the repository looks before it writes, or need not any more.
-fn learn_write_condition(shared: &Shared, ignores_condition: bool) {
+/// Records in the shared settings whether the storage backend ignores write conditions. If it does,
+/// all tasks check that an object is absent before they write it.
+fn set_ignores_condition(shared: &SharedState, ignores_condition: bool) {
     if shared.settings().ignores_condition != ignores_condition {
         shared.settings.send_modify(|settings| {
             *settings = Arc::new(Settings { ignores_condition, ..(**settings).clone() });
@@ -351,31 +393,34 @@ fn learn_write_condition(shared: &Shared, ignores_condition: bool) {
     }
 }
 
-// While the first store is down, snapshots are saved into a further repository, under the claims of
-// that one. `copying` brings them back.
+// Failover. While the primary repository is down, snapshots are saved to a secondary repository,
+// under that repository's locks. The `copying` module later copies them to the primary.
 
-/// The first store is waited for so many times `agent.takeover`: five minutes by default.
-const TAKEOVERS: u32 = 5;
+/// The number of takeover periods for which the primary repository must be down before snapshots go
+/// to a secondary repository. The default is five minutes in total.
+const TAKEOVER_PERIODS_BEFORE_FAILOVER: u32 = 5;
 
-/// What the events have said of the first repository.
+/// The availability and recipients of the primary repository, derived from the agent's events.
 #[derive(Debug, Default)]
-pub(super) struct FirstStore {
+pub(super) struct PrimaryState {
+    /// The start of the current outage, or `None` if the repository is available.
     down_since: watch::Sender<Option<Instant>>,
+    /// The most recently reported recipients, or `None` if they are unknown or untrusted.
     recipients: watch::Sender<Option<Vec<String>>>,
 }
 
 type Observer = Arc<dyn Fn(&Event) + Send + Sync>;
 
-impl FirstStore {
-    /// Hears all events before `observer` does.
-    pub(super) fn before(observer: Observer) -> (Arc<Self>, Observer) {
-        let own = Arc::<Self>::default();
-        let hears = Arc::clone(&own);
+impl PrimaryState {
+    /// Creates the state, and an observer that updates it before passing each event to `observer`.
+    pub(super) fn wrap_observer(observer: Observer) -> (Arc<Self>, Observer) {
+        let state = Arc::<Self>::default();
+        let observed_state = Arc::clone(&state);
         let observer = move |event: &Event| {
-            hears.apply(event);
+            observed_state.apply(event);
             observer(event);
         };
-        (own, Arc::new(observer))
+        (state, Arc::new(observer))
     }
 
     fn apply(&self, event: &Event) {
@@ -393,28 +438,31 @@ impl FirstStore {
         }
     }
 
-    /// Whether snapshots go to a further repository.
+    /// Returns `true` if a secondary repository is configured and the primary has been down long
+    /// enough to fail over.
     pub(super) fn is_down(&self, settings: &Settings) -> bool {
-        let patience = settings.config.agent.takeover.0.saturating_mul(TAKEOVERS);
-        settings.config.copies().any(|one| one.copy)
-            && self.down_since.borrow().is_some_and(|since| since.elapsed() >= patience)
+        let failover_delay =
+            settings.config.agent.takeover.0.saturating_mul(TAKEOVER_PERIODS_BEFORE_FAILOVER);
+        settings.config.copies().any(|replica| replica.copy)
+            && self.down_since.borrow().is_some_and(|since| since.elapsed() >= failover_delay)
     }
 
-    /// Returns when they do, and the first store has had one more chance.
-    pub(super) async fn given_up(&self, settings: &Settings) {
+    /// Waits until [`Self::is_down`] returns `true`, but for at least one takeover period, so that
+    /// the primary repository gets another chance.
+    pub(super) async fn wait_until_down(&self, settings: &Settings) {
         sleep(settings.config.agent.takeover.0).await;
         while !self.is_down(settings) {
             sleep(Duration::from_secs(1)).await;
         }
     }
 
-    /// Whom the first repository encrypts to. The list of a further one never counts: nobody had a
-    /// reason to keep it up to date.
+    /// Returns the recipients of the primary repository. A secondary repository's recipient list is
+    /// never used, because it may be outdated.
     pub(super) fn recipients(&self, settings: &Settings) -> Result<Option<Recipients>, Error> {
         match (known_recipients(settings), self.recipients.borrow().as_deref()) {
             (Err(_), Some([])) => Ok(None),
             (Err(_), Some(texts)) => Ok(Some(Recipients::parse(texts)?)),
-            (known, _) => Ok(known?),
+            (local, _) => Ok(local?),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The tasks that run as long as the agent, by name: one a schedule and one a duty. A task that
-//! panics is reported, and started again after a pause that grows.
+//! Manages the agent's named background tasks, and determines when scheduled runs are due. A task
+//! that panics is reported and then restarted with exponential backoff.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -10,150 +10,171 @@ use etcdr_schemas::config::OnStart;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-use super::Shared;
+use super::SharedState;
 use crate::schedule::Schedule;
 
-/// Pause before a task that panicked is started again; it doubles.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// Longest pause. A task that ran for longer before it panicked begins with the first pause again.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// The initial delay before a task that panicked is restarted. The delay doubles with each panic.
+const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
+/// The maximum restart delay. The backoff is reset if a task ran for at least this long before it
+/// panicked.
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 
-/// The tasks.
+/// A set of background tasks with unique names.
 #[derive(Default)]
-pub(super) struct Tasks {
+pub(super) struct TaskSet {
     set: JoinSet<()>,
-    running: BTreeMap<String, Running>,
-    resting: BTreeMap<String, Rest>,
+    running: BTreeMap<String, RunningTask>,
+    backoffs: BTreeMap<String, RestartBackoff>,
 }
 
-struct Running {
+struct RunningTask {
     handle: AbortHandle,
-    since: Instant,
+    started_at: Instant,
 }
 
-/// A task that panicked.
-struct Rest {
+/// The restart delay of a task that panicked.
+struct RestartBackoff {
     until: Instant,
-    pause: Duration,
+    delay: Duration,
 }
 
-impl Tasks {
-    /// Starts a task, unless one of that name runs or rests.
+impl TaskSet {
+    /// Starts a task, unless a task with this name is running or waiting to be restarted.
     pub(super) fn start(
         &mut self,
         name: &str,
         task: impl FnOnce() -> futures_util::future::BoxFuture<'static, ()>,
     ) {
-        let rests = self.resting.get(name).is_some_and(|rest| Instant::now() < rest.until);
-        if rests || self.running.contains_key(name) {
+        let is_backing_off =
+            self.backoffs.get(name).is_some_and(|backoff| Instant::now() < backoff.until);
+        if is_backing_off || self.running.contains_key(name) {
             return;
         }
-        let running = Running { handle: self.set.spawn(task()), since: Instant::now() };
+
+        let running = RunningTask { handle: self.set.spawn(task()), started_at: Instant::now() };
         self.running.insert(name.to_owned(), running);
     }
 
-    /// Forgets the tasks that have ended. `failed` hears of each that panicked: its name, and what
-    /// it said.
-    pub(super) fn reap(&mut self, mut failed: impl FnMut(&str, String)) {
-        while let Some(ended) = self.set.try_join_next_with_id() {
-            let id = match &ended {
+    /// Removes the tasks that have exited. Calls `on_panic` with the name and panic message of each
+    /// task that panicked.
+    pub(super) fn reap(&mut self, mut on_panic: impl FnMut(&str, String)) {
+        while let Some(result) = self.set.try_join_next_with_id() {
+            let id = match &result {
                 Ok((id, ())) => *id,
                 Err(error) => error.id(),
             };
-            let named = self.running.iter().find(|(_, running)| running.handle.id() == id);
-            let Some(name) = named.map(|(name, _)| name.clone()) else { continue };
+            let entry = self.running.iter().find(|(_, running)| running.handle.id() == id);
+            let Some(name) = entry.map(|(name, _)| name.clone()) else { continue };
             let Some(running) = self.running.remove(&name) else { continue };
-            match ended {
+
+            match result {
                 Err(error) if error.is_panic() => {
-                    self.rest(&name, running.since.elapsed());
-                    failed(&name, words(error.into_panic().as_ref()));
+                    self.delay_restart(&name, running.started_at.elapsed());
+                    on_panic(&name, panic_message(error.into_panic().as_ref()));
                 }
                 _ => {
-                    self.resting.remove(&name);
+                    self.backoffs.remove(&name);
                 }
             }
         }
     }
 
-    fn rest(&mut self, name: &str, ran_for: Duration) {
-        let before = self.resting.get(name).filter(|_| ran_for < LONGEST_PAUSE);
-        let pause = before.map_or(FIRST_PAUSE, |rest| (rest.pause * 2).min(LONGEST_PAUSE));
-        let until = Instant::now() + pause;
-        self.resting.insert(name.to_owned(), Rest { until, pause });
+    /// Delays the restart of the task `name`, which panicked after running for `ran_for`.
+    fn delay_restart(&mut self, name: &str, ran_for: Duration) {
+        let previous = self.backoffs.get(name).filter(|_| ran_for < MAX_RESTART_DELAY);
+        let delay = previous
+            .map_or(MIN_RESTART_DELAY, |backoff| (backoff.delay * 2).min(MAX_RESTART_DELAY));
+        let until = Instant::now() + delay;
+        self.backoffs.insert(name.to_owned(), RestartBackoff { until, delay });
     }
 
-    /// Waits until all have ended.
-    pub(super) async fn all_ended(&mut self) {
+    /// Waits until all tasks have exited.
+    pub(super) async fn join_all(&mut self) {
         while self.set.join_next().await.is_some() {}
     }
 
-    /// Ends all of them at their next await.
-    pub(super) fn abort(&mut self) {
+    /// Aborts all tasks at their next await point.
+    pub(super) fn abort_all(&mut self) {
         self.set.abort_all();
     }
 }
 
-/// What a panic says.
-pub(super) fn words(panic: &(dyn Any + Send)) -> String {
+/// Extracts the message from a panic payload, truncated to 300 characters.
+pub(super) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     text.unwrap_or("no panic message").chars().take(300).collect()
 }
 
-// Decides which tick of a schedule is due, by a clock that may jump.
+// Timing of scheduled runs.
 
-/// Ticks of one schedule, by the wall clock, which may jump either way.
+/// Tracks which runs of one schedule have been handled. Tolerates jumps of the wall clock in either
+/// direction.
 #[derive(Debug, Default)]
-pub(super) struct Ticks {
-    handled: Option<DateTime<Utc>>,
-    started: bool,
+pub(super) struct TickTracker {
+    /// The scheduled time of the newest run that needs no further work.
+    last_handled: Option<DateTime<Utc>>,
+    has_started: bool,
 }
 
-/// What is to be done now.
+/// The time at which a schedule next needs to run.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// This tick is due.
+pub(super) enum NextTick {
+    /// The run with this scheduled time is due now.
     Now(DateTime<Utc>),
-    /// Nothing before this time.
+    /// No run is due before this time.
     At(DateTime<Utc>),
-    /// Nothing at all.
+    /// No further run is scheduled.
     Never,
 }
 
-impl Ticks {
-    /// The latest tick that fired and was not handled; however many were missed, it is one.
-    pub(super) fn next(&mut self, schedule: &Schedule, start: OnStart, now: DateTime<Utc>) -> Next {
+impl TickTracker {
+    /// Returns the run that is due, or the time of the next run. Of any missed runs, only the
+    /// latest is returned.
+    pub(super) fn next(
+        &mut self,
+        schedule: &Schedule,
+        on_start: OnStart,
+        now: DateTime<Utc>,
+    ) -> NextTick {
         let latest = schedule.last_at_or_before(now);
-        if !self.started {
-            self.started = true;
-            if start == OnStart::Wait {
-                self.handled = latest;
+        if !self.has_started {
+            self.has_started = true;
+            if on_start == OnStart::Wait {
+                self.last_handled = latest;
             }
         }
-        // A clock that was set back: what it says was handled lies ahead, and claims know what is
-        // done.
-        if self.handled > latest {
-            self.handled = latest;
+
+        // The clock was set back, so the last handled run is in the future. The locks keep
+        // completed runs from being repeated.
+        if self.last_handled > latest {
+            self.last_handled = latest;
         }
+
         match latest {
-            Some(tick) if self.handled < Some(tick) && schedule.fires_at(tick) <= now => {
-                Next::Now(tick)
+            Some(tick) if self.last_handled < Some(tick) && schedule.fires_at(tick) <= now => {
+                NextTick::Now(tick)
             }
-            Some(tick) if self.handled < Some(tick) => Next::At(schedule.fires_at(tick)),
+            Some(tick) if self.last_handled < Some(tick) => NextTick::At(schedule.fires_at(tick)),
             _ => schedule
                 .next_after(now)
-                .map_or(Next::Never, |tick| Next::At(schedule.fires_at(tick))),
+                .map_or(NextTick::Never, |tick| NextTick::At(schedule.fires_at(tick))),
         }
     }
 
-    /// This tick, and all before it, need nothing more.
-    pub(super) fn handled(&mut self, tick: DateTime<Utc>) {
-        self.handled = self.handled.max(Some(tick));
+    /// Marks the run at `tick` and all earlier runs as handled.
+    pub(super) fn mark_handled(&mut self, tick: DateTime<Utc>) {
+        self.last_handled = self.last_handled.max(Some(tick));
     }
 }
 
-/// Returns when a later tick has fired: two of them are not caught up.
-pub(super) async fn superseded(shared: &Shared, schedule: &Schedule, tick: DateTime<Utc>) {
+/// Waits until a run later than `tick` is due. The run at `tick` can then be abandoned, because
+/// only the latest missed run is performed.
+pub(super) async fn wait_until_superseded(
+    shared: &SharedState,
+    schedule: &Schedule,
+    tick: DateTime<Utc>,
+) {
     loop {
         sleep(Duration::from_secs(1)).await;
         let now = (shared.clock)();
@@ -173,28 +194,32 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_panics_is_reported_and_started_again_ever_more_slowly() {
-        let mut tasks = Tasks::default();
-        let mut heard = Vec::new();
-        let began = Instant::now();
+    async fn panicked_task_is_reported_and_restarted_with_backoff() {
+        let mut tasks = TaskSet::default();
+        let mut panics = Vec::new();
+        let start = Instant::now();
+
         for _ in 0..64 {
             tasks.start("hourly", || async { panic!("request must be valid") }.boxed());
             tasks.start("_store", || std::future::pending().boxed());
             sleep(Duration::from_millis(500)).await;
-            tasks.reap(|name, words| {
-                heard.push((name.to_owned(), words, began.elapsed().as_secs()));
+            tasks.reap(|name, message| {
+                panics.push((name.to_owned(), message, start.elapsed().as_secs()));
             });
         }
-        let times: Vec<u64> = heard.iter().map(|(.., at)| *at).collect();
-        let pauses: Vec<u64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
+
+        let times: Vec<u64> = panics.iter().map(|(.., seconds)| *seconds).collect();
+        let delays: Vec<u64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert_eq!(times.len(), 5, "{times:?}");
-        assert!(pauses.is_sorted() && pauses[3] >= 8, "{times:?}");
-        assert!(heard.iter().all(|(name, words, _)| name == "hourly" && words.contains("valid")));
+        assert!(delays.is_sorted() && delays[3] >= 8, "{times:?}");
+        assert!(
+            panics.iter().all(|(name, message, _)| name == "hourly" && message.contains("valid"))
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_ended_by_itself_is_started_again_at_once() {
-        let mut tasks = Tasks::default();
+    async fn finished_task_is_restarted_immediately() {
+        let mut tasks = TaskSet::default();
         for _ in 0..3 {
             tasks.start("hourly", || async {}.boxed());
             assert_eq!(tasks.running.len(), 1);
@@ -203,30 +228,41 @@ mod tests {
         }
     }
 
-    fn at(text: &str) -> DateTime<Utc> {
+    fn time(text: &str) -> DateTime<Utc> {
         format!("2026-11-22T{text}Z").parse().unwrap()
     }
 
     #[test]
-    fn missed_ticks_are_caught_up_once_and_clock_jumps_repeat_nothing() {
+    fn only_the_latest_run_is_due_after_a_clock_jump() {
         let schedule =
             Schedule::parse(&ScheduleConfig::default(), &ClusterName::default()).unwrap();
-        let mut ticks = Ticks::default();
-        let next = |ticks: &mut Ticks, now| ticks.next(&schedule, OnStart::Overdue, at(now));
-        assert_eq!(next(&mut ticks, "07:30:00"), Next::Now(at("07:00:00")), "overdue at start");
-        assert_eq!(next(&mut ticks, "07:31:00"), Next::Now(at("07:00:00")), "until it is handled");
-        ticks.handled(at("07:00:00"));
-        assert_eq!(next(&mut ticks, "07:31:00"), Next::At(at("08:00:00")));
+        let mut ticks = TickTracker::default();
+        let next =
+            |ticks: &mut TickTracker, now| ticks.next(&schedule, OnStart::Overdue, time(now));
+
+        assert_eq!(
+            next(&mut ticks, "07:30:00"),
+            NextTick::Now(time("07:00:00")),
+            "overdue at start"
+        );
+        assert_eq!(
+            next(&mut ticks, "07:31:00"),
+            NextTick::Now(time("07:00:00")),
+            "until it is handled"
+        );
+        ticks.mark_handled(time("07:00:00"));
+        assert_eq!(next(&mut ticks, "07:31:00"), NextTick::At(time("08:00:00")));
         assert_eq!(
             next(&mut ticks, "11:10:00"),
-            Next::Now(at("11:00:00")),
+            NextTick::Now(time("11:00:00")),
             "three missed, one taken"
         );
-        ticks.handled(at("11:00:00"));
-        assert_eq!(next(&mut ticks, "09:59:00"), Next::At(at("10:00:00")), "set back");
-        assert_eq!(next(&mut ticks, "10:00:00"), Next::Now(at("10:00:00")));
-        let mut waiting = Ticks::default();
-        let first = waiting.next(&schedule, OnStart::Wait, at("07:30:00"));
-        assert_eq!(first, Next::At(at("08:00:00")));
+        ticks.mark_handled(time("11:00:00"));
+        assert_eq!(next(&mut ticks, "09:59:00"), NextTick::At(time("10:00:00")), "set back");
+        assert_eq!(next(&mut ticks, "10:00:00"), NextTick::Now(time("10:00:00")));
+
+        let mut wait_on_start = TickTracker::default();
+        let first = wait_on_start.next(&schedule, OnStart::Wait, time("07:30:00"));
+        assert_eq!(first, NextTick::At(time("08:00:00")));
     }
 }

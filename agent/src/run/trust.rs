@@ -1,6 +1,7 @@
-//! Compares the repository with what this machine knows of it: at each snapshot, and whenever the
-//! repository is listed, so that a change shows before the next snapshot, and is over when it was
-//! accepted.
+//! Compares the repository with this host's local state, to detect tampering and missing snapshots.
+//!
+//! The comparison runs for each snapshot and each repository listing. A change is therefore
+//! reported before the next snapshot, and the report is cleared once the change has been accepted.
 
 use std::collections::BTreeSet;
 
@@ -13,30 +14,30 @@ use etcdr_repository::{Error as RepositoryError, Listing, Recent, Repository};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeKind, NoticeLevel, SnapshotId};
 
-use super::Shared;
+use super::SharedState;
 use crate::Error;
 use crate::event::{Event, MemberSeen};
 
-/// Time after which this agent says again whom it encrypts to.
-const SAY_AGAIN: TimeDelta = TimeDelta::hours(1);
-/// Time after which an agent that has not said so is gone.
-const FORGET: TimeDelta = TimeDelta::hours(3);
+/// The interval at which this agent announces its recipients again.
+const ANNOUNCE_INTERVAL: TimeDelta = TimeDelta::hours(1);
+/// The time without an announcement after which an agent is considered gone.
+const ANNOUNCEMENT_TTL: TimeDelta = TimeDelta::hours(3);
 
-/// Whom the snapshot that is taken now is encrypted to.
+/// Determines and reports the recipients to which the next snapshot is encrypted.
 pub(super) async fn recipients(
-    shared: &Shared,
+    shared: &SharedState,
     settings: &Settings,
     repository: &Repository,
 ) -> Result<Chosen, Error> {
     let chosen = trust::recipients(settings, repository, (shared.clock)()).await;
-    report(shared, &chosen);
+    report_recipients(shared, &chosen);
     Ok(chosen?)
 }
 
-/// Compares, remembers what is new, and says what is not as it was. `without_image` are snapshots
-/// of which only the manifest is there.
+/// Compares the repository with the local state, reports any differences, and records new
+/// snapshots. `without_image` lists the snapshots that have a manifest but no intact data.
 pub(super) async fn compare(
-    shared: &Shared,
+    shared: &SharedState,
     settings: &Settings,
     repository: &Repository,
     (listing, recent): (&Listing, &Recent<'_>),
@@ -44,108 +45,147 @@ pub(super) async fn compare(
 ) {
     let now = (shared.clock)();
     let chosen = trust::recipients(settings, repository, now).await;
-    report(shared, &chosen);
+    report_recipients(shared, &chosen);
+
     if let Ok(Chosen { recipients, .. }) = chosen {
         let faults = key_pairs::faults(settings, recipients.as_ref()).await;
         shared.emit(&Event::KeyFaults(faults));
-        let recipients = recipients.map(|all| all.texts().to_vec()).unwrap_or_default();
-        match tell_others(shared, repository, recipients, now).await {
-            Ok(all) => {
-                shared.emit(&Event::WithoutAgent(without_agent(
+        let recipients =
+            recipients.map(|recipients| recipients.texts().to_vec()).unwrap_or_default();
+        match exchange_announcements(shared, repository, recipients, now).await {
+            Ok(announcements) => {
+                shared.emit(&Event::WithoutAgent(members_without_agent(
                     &shared.members.borrow(),
-                    &all,
+                    &announcements,
                     now,
                 )));
-                shared.emit(&Event::OtherRecipients(others(&all, now)));
+                let mismatched = agents_with_other_recipients(&announcements, now);
+                shared.emit(&Event::OtherRecipients(mismatched));
             }
             Err(error) => tracing::debug!(%error, "cannot read the recipients of other agents"),
         }
     }
+
     let memory = Memory::of(settings);
     match memory.missing(repository, &settings.config.cluster, listing, now).await {
         Ok(missing) => {
-            // What is only not listed yet is looked at again soon.
-            let missing = missing.iter().filter(|one| one.fault != Fault::Unlisted);
-            let imageless = without_image.iter().map(|id| {
+            // A snapshot that is only absent from the listing so far will be checked again soon.
+            let missing = missing.iter().filter(|snapshot| snapshot.fault != Fault::Unlisted);
+            let missing_data = without_image.iter().map(|id| {
                 NoticeKind::SnapshotDataMissing.with(format!(
                     "snapshot {id} cannot be restored: its data is missing or has the wrong \
                      size. If this is intentional, delete the snapshot by its ID"
                 ))
             });
-            let notices: Vec<_> = missing.map(Missing::notice).chain(imageless).collect();
+            let notices: Vec<_> = missing.map(Missing::notice).chain(missing_data).collect();
             let texts = notices.iter().map(|notice| notice.text.clone()).collect();
             shared.emit(&Event::SnapshotsMissing(texts));
             shared.emit(&Event::MissingSnapshotNotices(notices));
         }
         Err(error) => tracing::debug!(%error, "cannot check for missing snapshots"),
     }
-    memory.note(recent.snapshots().iter().filter_map(|one| one.loaded.as_ref()), now);
+
+    memory.note(recent.snapshots().iter().filter_map(|snapshot| snapshot.loaded.as_ref()), now);
 }
 
-/// Tells the other agents whom this one encrypts to, and gives what all say, the own word first.
-async fn tell_others(
-    shared: &Shared,
+/// Announces this agent's recipients in the repository. Returns the announcements of all agents,
+/// with this agent's first.
+async fn exchange_announcements(
+    shared: &SharedState,
     repository: &Repository,
     recipients: Vec<String>,
     now: DateTime<Utc>,
 ) -> Result<Vec<AgentRecipients>, RepositoryError> {
-    let (cluster, agent) = (shared.lineage().name, shared.identity.agent.clone());
+    let cluster = shared.lineage().name;
+    let agent = shared.identity.agent.clone();
     let member = shared.members.borrow().iter().find(|member| member.own).map(|member| member.id);
-    let mut all = repository.announced_recipients(&cluster).await?;
+    let mut announcements = repository.announced_recipients(&cluster).await?;
     let own = AgentRecipients { agent, recipients, written_at: now, member };
-    let is_said = |one: &AgentRecipients| {
-        let same = one.agent == own.agent && one.member == own.member && is_same_list(one, &own);
-        same && is_younger(one, SAY_AGAIN, now)
+
+    let is_up_to_date = |announcement: &AgentRecipients| {
+        let is_same = announcement.agent == own.agent
+            && announcement.member == own.member
+            && has_same_recipients(announcement, &own);
+        is_same && is_newer_than(announcement, ANNOUNCE_INTERVAL, now)
     };
-    if !all.iter().any(is_said) {
+    if !announcements.iter().any(is_up_to_date) {
         repository.announce_recipients(&cluster, &own).await?;
     }
-    all.retain(|one| one.agent != own.agent);
-    all.insert(0, own);
-    Ok(all)
+
+    announcements.retain(|announcement| announcement.agent != own.agent);
+    announcements.insert(0, own);
+    Ok(announcements)
 }
 
-fn is_same_list(one: &AgentRecipients, other: &AgentRecipients) -> bool {
-    let set = |one: &AgentRecipients| one.recipients.iter().cloned().collect::<BTreeSet<_>>();
-    set(one) == set(other)
+fn has_same_recipients(left: &AgentRecipients, right: &AgentRecipients) -> bool {
+    let recipient_set = |announcement: &AgentRecipients| {
+        announcement.recipients.iter().cloned().collect::<BTreeSet<_>>()
+    };
+    recipient_set(left) == recipient_set(right)
 }
 
-/// Whether an agent has said so lately. Its clock may be ahead.
-fn is_younger(one: &AgentRecipients, age: TimeDelta, now: DateTime<Utc>) -> bool {
-    (now - one.written_at).abs() < age
+/// Returns `true` if `announcement` was written within `age` of `now`, in either direction, because
+/// the writer's clock may be ahead.
+fn is_newer_than(announcement: &AgentRecipients, age: TimeDelta, now: DateTime<Utc>) -> bool {
+    (now - announcement.written_at).abs() < age
 }
 
-/// The agents that encrypt to others than the first one.
-fn others(all: &[AgentRecipients], now: DateTime<Utc>) -> Vec<AgentRecipients> {
-    let Some((own, others)) = all.split_first() else { return Vec::new() };
-    let differs = |one: &&AgentRecipients| !is_same_list(one, own) && is_younger(one, FORGET, now);
+/// Returns the active agents whose recipients differ from those in the first announcement.
+fn agents_with_other_recipients(
+    announcements: &[AgentRecipients],
+    now: DateTime<Utc>,
+) -> Vec<AgentRecipients> {
+    let Some((own, others)) = announcements.split_first() else { return Vec::new() };
+    let differs = |announcement: &&AgentRecipients| {
+        !has_same_recipients(announcement, own)
+            && is_newer_than(announcement, ANNOUNCEMENT_TTL, now)
+    };
     others.iter().filter(differs).cloned().collect()
 }
 
-/// The voting members that no agent stands beside, each with when one was last heard of. One agent
-/// alone is enough on purpose: only where there are more, each member is expected to have one.
-fn without_agent(
+/// Returns the name of each voting member that has no agent, with the time of its agent's last
+/// announcement.
+///
+/// A single agent for the whole cluster is a valid setup. Every member is expected to have an agent
+/// only if at least two members have had one.
+fn members_without_agent(
     members: &[MemberSeen],
-    all: &[AgentRecipients],
+    announcements: &[AgentRecipients],
     now: DateTime<Utc>,
 ) -> Vec<(String, Option<DateTime<Utc>>)> {
-    let beside: BTreeSet<_> = all.iter().filter_map(|one| one.member).collect();
-    // An earlier version does not say which member it is beside.
-    let is_unknown = |one: &AgentRecipients| one.member.is_none() && is_younger(one, FORGET, now);
-    if beside.len() < 2 || all.iter().any(is_unknown) {
+    let covered_members: BTreeSet<_> =
+        announcements.iter().filter_map(|announcement| announcement.member).collect();
+    // Agents of earlier versions do not announce their member.
+    let has_unknown_member = |announcement: &AgentRecipients| {
+        announcement.member.is_none() && is_newer_than(announcement, ANNOUNCEMENT_TTL, now)
+    };
+    if covered_members.len() < 2 || announcements.iter().any(has_unknown_member) {
         return Vec::new();
     }
-    let last = |id| all.iter().filter(|one| one.member == Some(id)).map(|one| one.written_at).max();
-    let of = |member: &MemberSeen| (member.name.clone(), last(member.id));
-    let voters = members.iter().filter(|member| member.voter && !member.name.is_empty()).map(of);
-    voters.filter(|(_, last)| last.is_none_or(|last| now - last >= FORGET)).collect()
+
+    let mut uncovered = Vec::new();
+    for member in members.iter().filter(|member| member.voter && !member.name.is_empty()) {
+        let last_announced = announcements
+            .iter()
+            .filter(|announcement| announcement.member == Some(member.id))
+            .map(|announcement| announcement.written_at)
+            .max();
+        if last_announced.is_none_or(|time| now - time >= ANNOUNCEMENT_TTL) {
+            uncovered.push((member.name.clone(), last_announced));
+        }
+    }
+    uncovered
 }
 
-/// A store that does not answer has events of its own.
-fn report(shared: &Shared, chosen: &Result<Chosen, SettingsError>) {
+/// Emits the chosen recipients, or the error if they are untrusted. Ignores other errors, because
+/// storage failures have their own events.
+fn report_recipients(shared: &SharedState, chosen: &Result<Chosen, SettingsError>) {
     let (used, changed, note) = match chosen {
         Ok(chosen @ Chosen { recipients, note, .. }) => {
-            let used = recipients.as_ref().map(|all| all.texts().to_vec()).unwrap_or_default();
+            let used = recipients
+                .as_ref()
+                .map(|recipients| recipients.texts().to_vec())
+                .unwrap_or_default();
             let warning = chosen.notices_at(NoticeLevel::Warning).first().map(Notice::message);
             (Some(used), warning, note.clone())
         }
@@ -154,6 +194,7 @@ fn report(shared: &Shared, chosen: &Result<Chosen, SettingsError>) {
         }
         Err(_) => return,
     };
+
     let (changed, changed_parts) = changed.map(Message::into_fields).unzip();
     let changed_parts = changed_parts.unwrap_or_default();
     shared.emit(&Event::Recipients { used, changed, changed_parts, note });
@@ -166,15 +207,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_without_an_agent_where_others_have_one() {
+    fn missing_agent_is_reported_only_if_several_members_have_agents() {
         let now = DateTime::UNIX_EPOCH + TimeDelta::days(9);
-        let ago = |hours| now - TimeDelta::hours(hours);
-        /// What an agent said: the member beside it, and how many hours ago.
-        type Said = (Option<u64>, i64);
-        /// A member without one, and how many hours ago one was heard of.
-        type Without = (&'static str, Option<i64>);
-        type Row = (&'static str, &'static [Said], &'static [Without]);
-        let rows: [Row; 7] = [
+        let hours_ago = |hours| now - TimeDelta::hours(hours);
+
+        /// The member ID in an announcement, and the announcement's age in hours.
+        type Announcement = (Option<u64>, i64);
+        /// The name of a member without an agent, and the hours since its agent's last
+        /// announcement.
+        type UncoveredMember = (&'static str, Option<i64>);
+        type Case = (&'static str, &'static [Announcement], &'static [UncoveredMember]);
+        let cases: [Case; 7] = [
             ("one beside each", &[(Some(1), 0), (Some(2), 1), (Some(3), 2)], &[]),
             ("one is gone", &[(Some(1), 0), (Some(2), 1), (Some(3), 4)], &[("c", Some(4))]),
             ("one never was", &[(Some(1), 0), (Some(2), 1)], &[("c", None)]),
@@ -183,6 +226,7 @@ mod tests {
             ("an earlier version", &[(Some(1), 0), (Some(2), 1), (None, 1)], &[]),
             ("it was one, and is gone", &[(Some(1), 0), (Some(2), 1), (None, 9)], &[("c", None)]),
         ];
+
         let member = |(id, name): (u64, &str)| MemberSeen {
             id: MemberId(id),
             name: name.to_owned(),
@@ -192,19 +236,24 @@ mod tests {
             state: Err(String::new()),
         };
         let members: Vec<_> = [(1, "a"), (2, "b"), (3, "c")].into_iter().map(member).collect();
-        for (name, said, expected) in rows {
-            let all: Vec<_> = said
+
+        for (name, announced, expected) in cases {
+            let announcements: Vec<_> = announced
                 .iter()
                 .map(|(member, hours)| AgentRecipients {
                     agent: String::new(),
                     recipients: Vec::new(),
-                    written_at: ago(*hours),
+                    written_at: hours_ago(*hours),
                     member: member.map(MemberId),
                 })
                 .collect();
             let expected =
-                expected.iter().map(|(name, hours)| ((*name).to_owned(), hours.map(ago)));
-            assert_eq!(without_agent(&members, &all, now), expected.collect::<Vec<_>>(), "{name}");
+                expected.iter().map(|(name, hours)| ((*name).to_owned(), hours.map(hours_ago)));
+            assert_eq!(
+                members_without_agent(&members, &announcements, now),
+                expected.collect::<Vec<_>>(),
+                "{name}"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Watches a member that runs.
+//! Monitors a running member, and handles its exit or a request to leave the cluster.
 
 use std::time::Duration;
 
@@ -10,287 +10,330 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, Message, NodePhase, RaftIndex, Subcommand, message};
 use tokio::time::{Instant, sleep};
 
-use super::{Loop, Next};
+use super::{NextAction, SupervisorLoop};
 use crate::Error;
 
-/// A member that ran for so long before it ended counts as one that had started well.
-const RAN_WELL: Duration = Duration::from_secs(600);
-/// How long a member that is to leave tries to.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The uptime after which an exit of etcd starts a new series of failures.
+const MIN_STABLE_UPTIME: Duration = Duration::from_secs(600);
+/// The time for which the removal of the member from its cluster is retried.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A member that cannot serve for so long has no quorum: its start and an election take less.
-const ELECTION: Duration = Duration::from_secs(10);
+/// The time that a member may be without a leader before this is reported as a loss of quorum.
+/// Startup and a leader election take less time.
+const MAX_ELECTION_TIME: Duration = Duration::from_secs(10);
 
-/// What became of a member that was watched.
-enum Watched {
-    Ended(String),
-    Ordered(Order),
-    /// Its cluster is another one now.
-    Superseded(Next),
+/// The event that ended the monitoring of a member.
+enum MonitorOutcome {
+    /// etcd exited. The string describes how.
+    Exited(String),
+    /// An operator submitted a request.
+    OrderReceived(Order),
+    /// The cluster was recovered without this member, which must rejoin it.
+    Superseded(NextAction),
 }
 
-impl Loop {
-    pub(super) async fn watch(&mut self, mut member: Box<LastingMember>) -> Next {
-        let (began, pid) = (Instant::now(), member.id());
-        let (why, next) = self.running(None);
-        self.say(NodePhase::Running, &why, next, Some(pid));
-        let mut served = Instant::now();
-        let watched = loop {
+impl SupervisorLoop {
+    /// Monitors a running member until it exits, an operator submits a request, or its cluster is
+    /// recovered without it.
+    pub(super) async fn monitor_member(&mut self, mut member: Box<LastingMember>) -> NextAction {
+        let started_at = Instant::now();
+        let pid = member.id();
+        let (reason, advice) = self.running_status(None);
+        self.report_status(NodePhase::Running, &reason, advice, Some(pid));
+
+        let mut last_served_at = Instant::now();
+        let outcome = loop {
             tokio::select! {
-                how = member.ended() => break Watched::Ended(how),
-                order = self.order() => break Watched::Ordered(order),
-                seen = self.look_after() => {
-                    let remark = match seen {
-                        Seen::Serving(remark) => {
-                            served = Instant::now();
-                            remark
+                exit_status = member.ended() => break MonitorOutcome::Exited(exit_status),
+                order = self.wait_for_order() => break MonitorOutcome::OrderReceived(order),
+                health = self.wait_and_probe() => {
+                    let warning = match health {
+                        MemberHealth::Serving(warning) => {
+                            last_served_at = Instant::now();
+                            warning
                         }
-                        Seen::Leaderless(_) if served.elapsed() < ELECTION => continue,
-                        Seen::Leaderless(remark) => Some(remark),
-                        Seen::Silent => continue,
-                        Seen::Superseded(next) => break Watched::Superseded(next),
+                        MemberHealth::Leaderless(_)
+                            if last_served_at.elapsed() < MAX_ELECTION_TIME => continue,
+                        MemberHealth::Leaderless(warning) => Some(warning),
+                        MemberHealth::Unknown => continue,
+                        MemberHealth::Superseded(next) => break MonitorOutcome::Superseded(next),
                     };
-                    let (why, next) = self.running(remark);
-                    if !self.has_said(NodePhase::Running, &why) {
-                        self.say(NodePhase::Running, &why, next, Some(pid));
+                    let (reason, advice) = self.running_status(warning);
+                    if !self.is_last_reported(NodePhase::Running, &reason) {
+                        self.report_status(NodePhase::Running, &reason, advice, Some(pid));
                     }
                 }
             }
         };
-        match watched {
-            Watched::Ended(how) => self.again(&how, began.elapsed()),
-            Watched::Superseded(next) => {
+
+        match outcome {
+            MonitorOutcome::Exited(exit_status) => {
+                self.handle_exit(&exit_status, started_at.elapsed())
+            }
+            MonitorOutcome::Superseded(next) => {
                 tracing::warn!(
                     "the cluster was recovered without this member; rejoining as a new member"
                 );
-                member.stop(self.with.settings.config.node.grace.0).await;
+                member.stop(self.supervisor.settings.config.node.grace.0).await;
                 next
             }
-            Watched::Ordered(Order::Leave) => self.leave(member).await,
-            Watched::Ordered(order) => {
+            MonitorOutcome::OrderReceived(Order::Leave) => self.leave_cluster(member).await,
+            MonitorOutcome::OrderReceived(order) => {
                 let order = format!("{order:?}");
                 tracing::warn!(order, "ignoring the request because etcd is running");
-                Next::Watch(member)
+                NextAction::Monitor(member)
             }
         }
     }
 
-    /// That etcd runs, and what a person must know all the same.
-    fn running(&self, remark: Option<Remark>) -> Remark {
-        let known =
-            || self.remark.as_ref().map(|one| (one.message.clone(), one.advice.clone().into()));
-        match remark.or_else(known) {
+    /// Returns the status text and advice for a running member. Includes `warning`, or else any
+    /// warning from the data check.
+    fn running_status(&self, warning: Option<MemberWarning>) -> MemberWarning {
+        let data_warning = || {
+            self.data_warning
+                .as_ref()
+                .map(|finding| (finding.message.clone(), finding.advice.clone().into()))
+        };
+        match warning.or_else(data_warning) {
             Some((message, advice)) => (format!("etcd is running, but {message}"), advice),
             None => ("etcd is running".to_owned(), Message::default()),
         }
     }
 
-    /// etcd has ended by itself: it is started again, for as long as it takes. A full disk or a
-    /// port that is taken passes, and nobody may be there then.
-    fn again(&mut self, how: &str, ran: Duration) -> Next {
-        if ran >= RAN_WELL {
-            self.failing = None;
+    /// Schedules a restart after etcd has exited unexpectedly. Restarts are unlimited, because a
+    /// full disk or a port conflict may clear up while no operator is present.
+    fn handle_exit(&mut self, exit_status: &str, uptime: Duration) -> NextAction {
+        if uptime >= MIN_STABLE_UPTIME {
+            self.failures = None;
         }
-        let mut why = format!("etcd exited unexpectedly ({how})");
-        let times = self.failing.map_or(1, |failing| failing.times.saturating_add(1));
-        let often = times > self.with.settings.config.node.restarts;
-        if often {
-            why = format!("{why}, {times} times in a row");
+
+        let mut why = format!("etcd exited unexpectedly ({exit_status})");
+        let count = self.failures.map_or(1, |failures| failures.count.saturating_add(1));
+        let is_crash_looping = count > self.supervisor.settings.config.node.restarts;
+        if is_crash_looping {
+            why = format!("{why}, {count} times in a row");
         }
-        if let Some(cause) = hindrance(&self.with.etcd) {
+        if let Some(cause) = hindrance(&self.supervisor.etcd) {
             why = format!("{why}: {cause}");
         }
-        if often {
+        if is_crash_looping {
             tracing::error!(why, "etcd keeps exiting and needs attention");
         }
-        self.later(why, "Check etcd's output in the supervisor's log.".into())
+
+        self.retry_with_backoff(why, "Check etcd's output in the supervisor's log.".into())
     }
 
-    /// The member leaves its cluster for good.
-    async fn leave(&mut self, mut member: Box<LastingMember>) -> Next {
-        let left = async {
-            let record = self.folder.record().map_err(|error| error.to_string())?;
+    /// Removes the member from its cluster permanently, stops it, and moves its data aside.
+    async fn leave_cluster(&mut self, mut member: Box<LastingMember>) -> NextAction {
+        let removal = async {
+            let record = self.state_dir.record().map_err(|error| error.to_string())?;
             let record = record.ok_or_else(|| "the member list is not known yet".to_owned())?;
-            let connect = self.with.settings.own_member().map_err(|error| error.to_string())?;
-            let until = Instant::now() + PATIENCE;
-            let left = loop {
-                match go(&connect, &record).await {
-                    // etcd changes no members before it has seen all of them for some seconds.
-                    Err(obstacle) if obstacle.passes() && Instant::now() < until => {
+            let connect =
+                self.supervisor.settings.own_member().map_err(|error| error.to_string())?;
+
+            let deadline = Instant::now() + LEAVE_TIMEOUT;
+            let result = loop {
+                match request_removal(&connect, &record).await {
+                    // etcd rejects membership changes until all members have been connected for a
+                    // few seconds.
+                    Err(obstacle) if obstacle.passes() && Instant::now() < deadline => {
                         tracing::info!(%obstacle, "cannot leave the cluster yet; retrying");
-                        sleep(LOOK_EVERY).await;
+                        sleep(PROBE_INTERVAL).await;
                     }
-                    left => break left,
+                    result => break result,
                 }
             };
-            left.map(|()| record).map_err(|obstacle| obstacle.to_string())
+            result.map(|()| record).map_err(|obstacle| obstacle.to_string())
         };
-        let record = match left.await {
+        let record = match removal.await {
             Ok(record) => record,
             Err(why) => {
                 tracing::error!(why, "cannot leave the cluster");
-                return Next::Watch(member);
+                return NextAction::Monitor(member);
             }
         };
-        member.stop(self.with.settings.config.node.grace.0).await;
-        let (dir, wal) = (self.with.etcd.data_dir(), self.with.etcd.wal_dir());
-        let (why, now) = ("the member left the cluster", (self.with.clock)());
-        if let Err(error) = aside::move_aside(dir, wal.as_deref(), why, Some(&record), now) {
+
+        member.stop(self.supervisor.settings.config.node.grace.0).await;
+
+        let data_dir = self.supervisor.etcd.data_dir();
+        let wal_dir = self.supervisor.etcd.wal_dir();
+        let reason = "the member left the cluster";
+        let now = (self.supervisor.clock)();
+        if let Err(error) =
+            aside::move_aside(data_dir, wal_dir.as_deref(), reason, Some(&record), now)
+        {
             tracing::warn!(%error, "cannot move the member's data aside");
         }
-        let next = message!["To rejoin the cluster, run ", Subcommand::NodeReplace, "."];
-        Next::Rest { why: why.to_owned(), next }
+
+        let advice = message!["To rejoin the cluster, run ", Subcommand::NodeReplace, "."];
+        NextAction::AwaitOperator { reason: reason.to_owned(), advice }
     }
 }
 
-/// The others let this member go, if they keep their quorum.
-async fn go(connect: &ConnectOptions, record: &MemberRecord) -> Result<(), Obstacle> {
-    let others = Others::ask(connect, &others(record), Some(record.member_id)).await?;
+/// Asks the other members to remove this member. Fails if they would lose quorum.
+async fn request_removal(connect: &ConnectOptions, record: &MemberRecord) -> Result<(), Obstacle> {
+    let others = Others::ask(connect, &other_client_urls(record), Some(record.member_id)).await?;
     others.leave(record.member_id).await
 }
 
-// Looks at the cluster of a member that runs: notes who belongs to it, lets this member vote when
-// it has caught up, and tells the others where it is.
+// Probing a running member. A probe records the cluster membership, promotes the member once it has
+// caught up as a learner, and registers its new peer URLs if it has moved.
 
-/// How often the member is asked who belongs to its cluster.
-const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// The same while it waits for its vote, or the others look for it at its old address: another
-/// member may move next.
-const LOOK_SOON: Duration = Duration::from_secs(1);
+/// The interval between probes of a running member.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// The probe interval while the member awaits promotion or its new address is not yet registered.
+/// It is short because another member may move next.
+const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a person must know of a member that runs, and what to do.
-pub(super) type Remark = (String, Message);
+/// A problem of a running member, and the advice for fixing it.
+pub(super) type MemberWarning = (String, Message);
 
-/// What a look at the cluster showed.
-pub(super) enum Seen {
-    /// The member serves.
-    Serving(Option<Remark>),
-    /// It cannot serve without a leader.
-    Leaderless(Remark),
-    /// Nobody answers now.
-    Silent,
-    /// Its cluster is another one now.
-    Superseded(Next),
+/// The result of probing a running member.
+pub(super) enum MemberHealth {
+    /// The member is serving or catching up as a learner, possibly with a warning.
+    Serving(Option<MemberWarning>),
+    /// The member cannot serve requests because it has no leader.
+    Leaderless(MemberWarning),
+    /// The probe gave no result to report, for example because the member did not respond.
+    Unknown,
+    /// The cluster was recovered without this member, which must rejoin it.
+    Superseded(NextAction),
 }
 
-impl Loop {
-    /// One look. What does not answer is asked again later.
-    pub(super) async fn look_after(&self) -> Seen {
-        let record = self.folder.record().ok().flatten();
-        let joins = record.as_ref().is_some_and(|record| record.raft_index == RaftIndex::default());
-        let pause = if joins || self.moved(record.as_ref()) { LOOK_SOON } else { LOOK_EVERY };
-        sleep(pause).await;
-        self.look(record.as_ref()).await.unwrap_or_else(|error| {
+impl SupervisorLoop {
+    /// Waits for one probe interval, and then probes the member. A failed probe is not an error,
+    /// because the next probe retries.
+    pub(super) async fn wait_and_probe(&self) -> MemberHealth {
+        let record = self.state_dir.record().ok().flatten();
+        let is_joining =
+            record.as_ref().is_some_and(|record| record.raft_index == RaftIndex::default());
+        let interval = if is_joining || self.has_moved(record.as_ref()) {
+            FAST_PROBE_INTERVAL
+        } else {
+            PROBE_INTERVAL
+        };
+        sleep(interval).await;
+
+        self.probe_member(record.as_ref()).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "member is not responding");
-            Seen::Silent
+            MemberHealth::Unknown
         })
     }
 
-    async fn look(&self, record: Option<&MemberRecord>) -> Result<Seen, Error> {
-        let connect = self.with.settings.own_member()?;
-        let asked = async {
+    /// Queries the member's status, and promotes it or updates its peer URLs if necessary.
+    async fn probe_member(&self, record: Option<&MemberRecord>) -> Result<MemberHealth, Error> {
+        let connect = self.supervisor.settings.own_member()?;
+        let request = async {
             let client = Client::connect(&connect).await?;
             let status = client.status().await?;
             Ok((client, status))
         };
-        let (client, status) = match asked.await {
-            Ok(answer) => answer,
+        let (client, status) = match request.await {
+            Ok(response) => response,
             Err(error) => match record {
-                // Where users have passwords, a learner answers nothing at all.
+                // With authentication enabled, a learner responds to no requests.
                 Some(joining) if joining.raft_index == RaftIndex::default() => {
-                    return Ok(self.promote(&connect, joining, joining.member_id).await);
+                    return Ok(self.promote_learner(&connect, joining, joining.member_id).await);
                 }
-                // Nor does a member that has found no leader since its start.
+                // A member that has had no leader since it started does not respond either.
                 Some(record) => {
-                    let what =
+                    let problem =
                         "it is not responding: it has no leader or is still loading its data";
-                    return Ok(self.leaderless(record, what).await);
+                    return Ok(self.diagnose_leaderless(record, problem).await);
                 }
                 None => return Err(error),
             },
         };
+
         match record {
             Some(record) if status.learner => {
-                return Ok(self.promote(&connect, record, status.member_id).await);
+                return Ok(self.promote_learner(&connect, record, status.member_id).await);
             }
             Some(record) if status.leader.is_none() => {
-                let what = "it has no leader because the cluster has no quorum";
-                return Ok(self.leaderless(record, what).await);
+                let problem = "it has no leader because the cluster has no quorum";
+                return Ok(self.diagnose_leaderless(record, problem).await);
             }
-            None if status.learner || status.leader.is_none() => return Ok(Seen::Silent),
+            None if status.learner || status.leader.is_none() => return Ok(MemberHealth::Unknown),
             _ => {}
         }
+
         let members = client.member_list(false).await?;
-        let remark = self.announce(&client, &status, &members, record).await;
-        self.note(&status, members, record);
-        Ok(Seen::Serving(remark))
+        let warning = self.sync_peer_urls(&client, &status, &members, record).await;
+        self.save_member_record(&status, members, record);
+        Ok(MemberHealth::Serving(warning))
     }
 
-    /// Has the others let this member vote, where it has caught up.
-    async fn promote(
+    /// Asks the other members to promote this learner, which succeeds once it has caught up.
+    async fn promote_learner(
         &self,
         connect: &ConnectOptions,
         record: &MemberRecord,
         member: MemberId,
-    ) -> Seen {
-        let promoted = async {
-            let asked = Others::ask(connect, &others(record), None).await?;
-            if asked.is_learner(member) { asked.promote(member).await.map(Some) } else { Ok(None) }
+    ) -> MemberHealth {
+        let promotion = async {
+            let peers = Others::ask(connect, &other_client_urls(record), None).await?;
+            if peers.is_learner(member) { peers.promote(member).await.map(Some) } else { Ok(None) }
         };
-        match promoted.await {
+        match promotion.await {
             Ok(Some(())) => {
                 tracing::info!(%member, "learner caught up and was promoted to a voting member");
             }
             Ok(None) => {}
             Err(obstacle) => {
                 tracing::debug!(%obstacle, "cannot promote the learner yet");
-                let next = "Wait for the learner to catch up and be promoted automatically. Until \
-                    then, the learner does not serve clients.";
-                return Seen::Serving(Some((
+                let advice = "Wait for the learner to catch up and be promoted automatically. \
+                    Until then, the learner does not serve clients.";
+                return MemberHealth::Serving(Some((
                     format!("it is still a learner: {obstacle}"),
-                    next.into(),
+                    advice.into(),
                 )));
             }
         }
-        Seen::Silent
+        MemberHealth::Unknown
     }
 
-    /// Whether the settings give the member another address than when the others learnt it.
-    fn moved(&self, record: Option<&MemberRecord>) -> bool {
-        let known = record.and_then(|record| record.advertised.as_ref());
-        let now = self.with.etcd.advertised();
-        known.is_some() && now.is_some() && known != now.as_ref()
+    /// Returns `true` if the configured peer URLs have changed since they were registered with the
+    /// cluster.
+    fn has_moved(&self, record: Option<&MemberRecord>) -> bool {
+        let recorded = record.and_then(|record| record.advertised.as_ref());
+        let configured = self.supervisor.etcd.advertised();
+        recorded.is_some() && configured.is_some() && recorded != configured.as_ref()
     }
 
-    /// Tells the others where this member is, when its machine has a new address. etcd itself does
-    /// not: it reads `initial-advertise-peer-urls` only when it has no data.
-    async fn announce(
+    /// Registers the member's new peer URLs with the cluster after its host's address has changed.
+    /// etcd does not do this, because it reads `initial-advertise-peer-urls` only when it has no
+    /// data.
+    async fn sync_peer_urls(
         &self,
         client: &Client,
         status: &Status,
         members: &[Member],
         record: Option<&MemberRecord>,
-    ) -> Option<Remark> {
-        let now = self.with.etcd.advertised()?;
-        let listed = listed(members, status.member_id)?;
-        if listed == now {
+    ) -> Option<MemberWarning> {
+        let configured = self.supervisor.etcd.advertised()?;
+        let registered = registered_peer_urls(members, status.member_id)?;
+        if registered == configured {
             return None;
         }
-        let (id, listed, urls) = (status.member_id, listed.join(","), now.join(","));
-        let by_hand = format!("etcdctl member update {id} --peer-urls={urls}");
-        if !self.moved(record) {
-            let message = format!("its registered peer URL is {listed} instead of {urls}");
-            let next = message![
+
+        let id = status.member_id;
+        let registered = registered.join(",");
+        let urls = configured.join(",");
+        let manual_command = format!("etcdctl member update {id} --peer-urls={urls}");
+        if !self.has_moved(record) {
+            let message = format!("its registered peer URL is {registered} instead of {urls}");
+            let advice = message![
                 "If the configured address is correct, run ",
-                Message::code(by_hand),
+                Message::code(manual_command),
                 ". Otherwise, fix initial-advertise-peer-urls."
             ];
-            return Some((message, next));
+            return Some((message, advice));
         }
-        match client.membership().move_to(id, now).await {
+
+        match client.membership().move_to(id, configured).await {
             Ok(()) => {
                 tracing::warn!(
-                    from = listed,
+                    from = registered,
                     to = urls,
                     "updated the member's peer URLs in the cluster"
                 );
@@ -302,7 +345,7 @@ impl Loop {
                     message,
                     message![
                         "Wait for the supervisor to retry, or run ",
-                        Message::code(by_hand),
+                        Message::code(manual_command),
                         "."
                     ],
                 ))
@@ -310,45 +353,61 @@ impl Loop {
         }
     }
 
-    /// What is said of a member that cannot serve, unless its cluster was recovered without it.
-    async fn leaderless(&self, record: &MemberRecord, what: &str) -> Seen {
-        if let Some(next) = self.superseded(record).await {
-            return Seen::Superseded(next);
+    /// Returns the health of a member that has no leader. First checks whether its cluster was
+    /// recovered without it.
+    async fn diagnose_leaderless(&self, record: &MemberRecord, problem: &str) -> MemberHealth {
+        if let Some(next) = self.rejoin_if_superseded(record).await {
+            return MemberHealth::Superseded(next);
         }
-        if !self.moved(Some(record)) {
-            let next = message![
+
+        if !self.has_moved(Some(record)) {
+            let advice = message![
                 "Start the other members, or fix the network between the members. If the other \
                  members are permanently lost, see ",
                 Subcommand::NodeRecover.args(["--help"]),
                 "."
             ];
-            return Seen::Leaderless((what.to_owned(), next));
+            return MemberHealth::Leaderless((problem.to_owned(), advice));
         }
-        let listed = listed(&record.members, record.member_id).unwrap_or_default().join(",");
-        let message = format!("{what}; the other members still use its old address, {listed}");
-        let next = "Assign the old address to this host again as a secondary address, and add it \
+
+        let registered =
+            registered_peer_urls(&record.members, record.member_id).unwrap_or_default().join(",");
+        let message =
+            format!("{problem}; the other members still use its old address, {registered}");
+        let advice = "Assign the old address to this host again as a secondary address, and add it \
             to listen-peer-urls. Once the cluster has a leader, the supervisor registers the new \
             address.";
-        Seen::Leaderless((message, next.into()))
+        MemberHealth::Leaderless((message, advice.into()))
     }
 
-    fn note(&self, status: &Status, members: Vec<Member>, before: Option<&MemberRecord>) {
-        let now = self.with.etcd.peer_urls();
-        let known = before.and_then(|before| before.advertised.clone());
-        // Until the others have the new address, the record says that it is new.
-        let told = listed(&members, status.member_id).is_some_and(|listed| listed == now);
-        let advertised = if told || !self.moved(before) { Some(now) } else { known };
-        let same = before.is_some_and(|before| {
-            (before.member_id, before.cluster_id) == (status.member_id, status.cluster_id)
-                && before.members == members
-                && before.raft_index != RaftIndex::default()
-                && before.advertised == advertised
+    /// Saves the current membership in the local state, if it has changed.
+    fn save_member_record(
+        &self,
+        status: &Status,
+        members: Vec<Member>,
+        previous: Option<&MemberRecord>,
+    ) {
+        let configured = self.supervisor.etcd.peer_urls();
+        let recorded = previous.and_then(|previous| previous.advertised.clone());
+        // Keep the old URLs until the cluster has the new ones, so that the move stays detectable.
+        let is_registered =
+            registered_peer_urls(&members, status.member_id).is_some_and(|urls| urls == configured);
+        let advertised =
+            if is_registered || !self.has_moved(previous) { Some(configured) } else { recorded };
+
+        let is_unchanged = previous.is_some_and(|previous| {
+            (previous.member_id, previous.cluster_id) == (status.member_id, status.cluster_id)
+                && previous.members == members
+                && previous.raft_index != RaftIndex::default()
+                && previous.advertised == advertised
         });
-        if same {
+        if is_unchanged {
             return;
         }
-        let noted = mark(self.with.etcd.data_dir(), &self.with.disk_id).and_then(|disk| {
-            self.folder.write_record(&MemberRecord {
+
+        let disk = mark(self.supervisor.etcd.data_dir(), &self.supervisor.disk_id);
+        let result = disk.and_then(|disk| {
+            self.state_dir.write_record(&MemberRecord {
                 member_id: status.member_id,
                 cluster_id: status.cluster_id,
                 members,
@@ -356,24 +415,24 @@ impl Loop {
                 advertised,
                 disk,
                 clean: false,
-                at: (self.with.clock)(),
+                at: (self.supervisor.clock)(),
             })
         });
-        if let Err(error) = noted {
+        if let Err(error) = result {
             tracing::warn!(%error, "cannot save the member's local state");
         }
     }
 }
 
-/// Where a list of members says that one is reached by its peers, sorted.
-fn listed(members: &[Member], member: MemberId) -> Option<Vec<String>> {
-    let mut urls = members.iter().find(|one| one.id == member)?.peer_urls.clone();
+/// Returns the sorted peer URLs of `member` in the member list.
+fn registered_peer_urls(members: &[Member], member: MemberId) -> Option<Vec<String>> {
+    let mut urls = members.iter().find(|candidate| candidate.id == member)?.peer_urls.clone();
     urls.sort();
     Some(urls)
 }
 
-/// Client URLs of the other members.
-pub(super) fn others(record: &MemberRecord) -> Vec<String> {
-    let others = record.members.iter().filter(|one| one.id != record.member_id);
-    others.flat_map(|one| one.client_urls.clone()).collect()
+/// Returns the client URLs of all other members in `record`.
+pub(super) fn other_client_urls(record: &MemberRecord) -> Vec<String> {
+    let others = record.members.iter().filter(|member| member.id != record.member_id);
+    others.flat_map(|member| member.client_urls.clone()).collect()
 }

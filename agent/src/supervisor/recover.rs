@@ -1,5 +1,8 @@
-//! Recovers a cluster without quorum, together with the other nodes: declares the loss, waits for
-//! the plan, restores it, and starts.
+//! Brings a member back after its data was lost.
+//!
+//! If the other members have quorum, the member rejoins as a new member. Otherwise, the supervisors
+//! can recover the cluster together: each one declares the loss, waits for a recovery plan,
+//! restores the planned snapshot and starts its member.
 
 use std::io;
 use std::sync::Arc;
@@ -21,92 +24,99 @@ use etcdr_schemas::{
 };
 use tokio::time::sleep;
 
-use super::keep::others;
-use super::{Loop, Next, create_data_dir};
+use super::keep::other_client_urls;
+use super::{NextAction, SupervisorLoop, create_data_dir};
 use crate::Error;
 
-/// Pause after archived changes could not be used: each try reads all of them.
-const BUILD_AGAIN: Duration = Duration::from_secs(60);
+/// The delay after a failure to replay the change archive. It is long because each attempt reads
+/// all archived changes.
+const REPLAY_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Most recoveries of one cluster that a node which was away follows.
-const MAX_PLANS: usize = 16;
+/// The maximum number of successive recoveries that a supervisor follows after being offline.
+const MAX_CHAINED_PLANS: usize = 16;
 
-/// What ends a step: an error in words, with what to do.
-type Stuck = (String, Message);
+/// The error message of a failed recovery step, and the advice for the operator.
+type RecoveryFailure = (String, Message);
 
-fn stuck(error: &(impl etcdr_schemas::Diagnose + ?Sized)) -> Stuck {
+fn to_failure(error: &(impl etcdr_schemas::Diagnose + ?Sized)) -> RecoveryFailure {
     (error.to_string(), error.diagnosis().advice())
 }
 
-impl Loop {
-    /// Whether this node takes part in recoveries.
-    pub(super) fn recovers(&self) -> bool {
-        self.with.settings.config.node.on_data_loss == OnDataLoss::Recover
+impl SupervisorLoop {
+    /// Returns `true` if `node.on_data_loss` lets this supervisor take part in a cluster recovery.
+    pub(super) fn is_recovery_enabled(&self) -> bool {
+        self.supervisor.settings.config.node.on_data_loss == OnDataLoss::Recover
     }
 
-    /// Whether an obstacle means that the others cannot let this member in, perhaps for ever, or
-    /// that they have begun anew already.
+    /// Returns `true` if `obstacle` calls for a cluster recovery: the other members cannot add this
+    /// member, or they already form a new cluster. A recovery also requires the member's local
+    /// state.
     pub(super) const fn can_recover(
         &self,
         obstacle: &Obstacle,
         record: Option<&MemberRecord>,
     ) -> bool {
-        let without = matches!(
+        let needs_recovery = matches!(
             obstacle,
             Obstacle::NoCluster(_)
                 | Obstacle::TooFew { .. }
                 | Obstacle::Alone
                 | Obstacle::OtherCluster(_)
         );
-        without && record.is_some()
+        needs_recovery && record.is_some()
     }
 
-    /// One look at how far the recovery is. `None`: it goes on later.
-    pub(super) async fn recover(
+    /// Checks once for a confirmed recovery plan, and executes it. Returns `None` if the caller
+    /// should check again later.
+    pub(super) async fn try_recover(
         &mut self,
-        why: &str,
+        reason: &str,
         obstacle: &Obstacle,
         record: Option<&MemberRecord>,
-    ) -> Option<Next> {
+    ) -> Option<NextAction> {
         let record = record?;
-        match self.look_for_plan(why, record).await {
-            Ok(Some(plan)) => Some(self.carry_plan_out(why, record, &plan).await),
+        match self.declare_loss_and_find_plan(reason, record).await {
+            Ok(Some(plan)) => Some(self.execute_plan(reason, record, &plan).await),
             Ok(None) if matches!(obstacle, Obstacle::OtherCluster(_)) => {
-                let next = advice(obstacle);
-                Some(Next::Rest { why: format!("{why}; {obstacle}"), next })
+                let advice = obstacle_advice(obstacle);
+                Some(NextAction::AwaitOperator { reason: format!("{reason}; {obstacle}"), advice })
             }
             Ok(None) => {
-                let next = message![
+                let advice = message![
                     "If no member's data can be recovered, run ",
                     Subcommand::NodeRecover,
                     " to see the recovery plan."
                 ];
-                let why = format!("{why}; {obstacle}; waiting for a confirmed recovery plan");
-                self.say(NodePhase::Recovering, &why, next, None);
+                let reason = format!("{reason}; {obstacle}; waiting for a confirmed recovery plan");
+                self.report_status(NodePhase::Recovering, &reason, advice, None);
                 None
             }
-            Err((error, next)) => {
-                self.say(NodePhase::Recovering, &format!("{why}; {error}"), next, None);
+            Err((error, advice)) => {
+                let reason = format!("{reason}; {error}");
+                self.report_status(NodePhase::Recovering, &reason, advice, None);
                 None
             }
         }
     }
 
-    async fn open(&self) -> Result<Repository, Stuck> {
-        let opened = self.with.settings.open().await;
-        opened.map_err(|error| stuck(&error))
+    async fn open_repository(&self) -> Result<Repository, RecoveryFailure> {
+        let opened = self.supervisor.settings.open().await;
+        opened.map_err(|error| to_failure(&error))
     }
 
-    /// Declares the loss, and gives the plan where there is one.
-    async fn look_for_plan(
+    /// Declares the loss of the member's data in the repository, and returns the confirmed recovery
+    /// plan if there is one. Proposes a plan first if `node.recover_unasked` is set.
+    async fn declare_loss_and_find_plan(
         &self,
-        why: &str,
+        reason: &str,
         record: &MemberRecord,
-    ) -> Result<Option<RecoveryPlan>, Stuck> {
-        let (settings, now) = (&self.with.settings, (self.with.clock)());
+    ) -> Result<Option<RecoveryPlan>, RecoveryFailure> {
+        let settings = &self.supervisor.settings;
+        let now = (self.supervisor.clock)();
         let cluster = &settings.config.cluster;
-        let repository = self.open().await?;
-        let key = settings.signing_key().map_err(|error| stuck(&error))?;
+        let repository = self.open_repository().await?;
+        let signing_key = settings.signing_key().map_err(|error| to_failure(&error))?;
+
         let loss = LossDeclaration {
             format: RECOVERY_FORMAT,
             cluster_id: record.cluster_id,
@@ -114,61 +124,67 @@ impl Loop {
             members: record.members.clone(),
             raft_index: record.raft_index,
             repository_id: None,
-            why: why.to_owned(),
+            why: reason.to_owned(),
             declared_at: now,
         };
-        let declared = repository.declare_loss(cluster, &loss, key.as_ref()).await;
-        declared.map_err(|error| stuck(&error))?;
-        let planned = confirmed(&repository, cluster, record.cluster_id).await;
-        let planned = planned.map_err(|error| stuck(&error))?;
-        if planned.is_some() || !settings.config.node.recover_unasked {
-            return Ok(planned);
+        let declared = repository.declare_loss(cluster, &loss, signing_key.as_ref()).await;
+        declared.map_err(|error| to_failure(&error))?;
+
+        let plan = confirmed(&repository, cluster, record.cluster_id).await;
+        let plan = plan.map_err(|error| to_failure(&error))?;
+        if plan.is_some() || !settings.config.node.recover_unasked {
+            return Ok(plan);
         }
-        let proposal = self.propose(&repository, record.cluster_id, now).await?;
-        let proposed = repository.propose_recovery(cluster, &proposal.plan, key.as_ref()).await;
-        proposed.map_err(|error| stuck(&error))?;
-        // That of another node may have won.
-        let planned = confirmed(&repository, cluster, record.cluster_id).await;
-        planned.map_err(|error| stuck(&error))
+
+        let proposal = self.create_proposal(&repository, record.cluster_id, now).await?;
+        let proposed =
+            repository.propose_recovery(cluster, &proposal.plan, signing_key.as_ref()).await;
+        proposed.map_err(|error| to_failure(&error))?;
+        // Read the plan back, because another supervisor's proposal may have been stored first.
+        let plan = confirmed(&repository, cluster, record.cluster_id).await;
+        plan.map_err(|error| to_failure(&error))
     }
 
-    /// Makes a plan that nobody has to confirm.
-    async fn propose(
+    /// Creates a recovery plan that needs no confirmation from an operator.
+    async fn create_proposal(
         &self,
         repository: &Repository,
-        lost: ClusterId,
+        lost_cluster: ClusterId,
         now: DateTime<Utc>,
-    ) -> Result<Proposal, Stuck> {
-        let settings = &self.with.settings;
-        let identities = settings.identities().map_err(|error| stuck(&error))?;
+    ) -> Result<Proposal, RecoveryFailure> {
+        let settings = &self.supervisor.settings;
+        let identities = settings.identities().map_err(|error| to_failure(&error))?;
         let folding = Folding {
             settings,
-            room: self.with.etcd.data_dir().to_owned(),
-            nonce: (self.with.random)(),
-            tool_version: self.with.tool_version.clone(),
-            clock: &*self.with.clock,
+            room: self.supervisor.etcd.data_dir().to_owned(),
+            nonce: (self.supervisor.random)(),
+            tool_version: self.supervisor.tool_version.clone(),
+            clock: &*self.supervisor.clock,
             progress: Arc::new(Hidden),
         };
+
         let proposing = Proposing {
             repository,
             cluster: &settings.config.cluster,
-            lost,
+            lost: lost_cluster,
             snapshot: None,
             folding,
             given_up: &[],
             identities: &identities,
             memory: &Memory::of(settings),
-            token: format!("etcdr-{}", self.with.disk_id),
+            token: format!("etcdr-{}", self.supervisor.disk_id),
             now,
         };
-        let proposal = proposing.propose().await.map_err(|error| stuck(&error))?;
+        let proposal = proposing.propose().await.map_err(|error| to_failure(&error))?;
+
         let Some(error) = &proposal.left_out else { return Ok(proposal) };
-        // What was archived would be lost: a person decides that, or it works later.
-        sleep(BUILD_AGAIN).await;
+        // The plan would lose archived changes. Leave that decision to an operator, or retry later.
+        sleep(REPLAY_RETRY_DELAY).await;
         let snapshot = proposal.plan.snapshot;
-        let why = format!("cannot restore the changes archived after snapshot {snapshot}: {error}");
+        let reason =
+            format!("cannot restore the changes archived after snapshot {snapshot}: {error}");
         Err((
-            why,
+            reason,
             message![
                 "To recover without those changes, run ",
                 Subcommand::NodeRecover.args(["--yes"]),
@@ -177,82 +193,97 @@ impl Loop {
         ))
     }
 
-    async fn carry_plan_out(
+    async fn execute_plan(
         &mut self,
-        why: &str,
+        reason: &str,
         record: &MemberRecord,
         plan: &RecoveryPlan,
-    ) -> Next {
-        self.say(NodePhase::Recovering, &format!("restoring snapshot {}", plan.snapshot), "", None);
-        match self.restore_plan(why, record, plan).await {
+    ) -> NextAction {
+        let status = format!("restoring snapshot {}", plan.snapshot);
+        self.report_status(NodePhase::Recovering, &status, "", None);
+        match self.restore_plan(reason, record, plan).await {
             Ok(next) => next,
-            // A store that is away, a disk that is full: this may pass.
-            Err((error, next)) => self.later(format!("{why}; {error}"), next),
+            // The cause may be temporary, such as a storage outage or a full disk.
+            Err((error, advice)) => self.retry_with_backoff(format!("{reason}; {error}"), advice),
         }
     }
 
+    /// Restores the planned snapshot. If this member is not in the plan or has already started from
+    /// it, joins the recovered cluster as a new member instead.
     async fn restore_plan(
         &self,
-        why: &str,
+        reason: &str,
         record: &MemberRecord,
         plan: &RecoveryPlan,
-    ) -> Result<Next, Stuck> {
-        let (etcd, cluster) = (&self.with.etcd, &self.with.settings.config.cluster);
-        let repository = self.open().await?;
-        let own = etcd.name();
-        let started = repository.has_started(cluster, plan, &own).await;
-        let started = started.map_err(|error| stuck(&error))?;
-        if started || !plan.members.iter().any(|member| member.name == own) {
-            // It may have voted: with nothing but the snapshot, it would have forgotten that.
-            let latest = self.latest(&repository, plan).await?;
-            return Ok(self.join_recovered(why, &latest));
+    ) -> Result<NextAction, RecoveryFailure> {
+        let etcd = &self.supervisor.etcd;
+        let cluster = &self.supervisor.settings.config.cluster;
+        let repository = self.open_repository().await?;
+        let member_name = etcd.name();
+
+        let started = repository.has_started(cluster, plan, &member_name).await;
+        let started = started.map_err(|error| to_failure(&error))?;
+        if started || !plan.members.iter().any(|member| member.name == member_name) {
+            // The member may have voted since then, and restoring the snapshot again would erase
+            // its vote.
+            let latest = self.find_latest_plan(&repository, plan).await?;
+            return Ok(self.join_recovered(reason, &latest));
         }
-        // Before anything is moved: what this node comes to must be what the plan says.
-        let prepared = self.examine_plan(&repository, plan).await?;
-        let io = |error: io::Error| {
+
+        // Validate the plan against this supervisor's own computation before moving any data.
+        let prepared = self.validate_plan(&repository, plan).await?;
+        let io_failure = |error: io::Error| {
             (
                 error.to_string(),
                 Message::from("Fix the reported error. The supervisor retries automatically."),
             )
         };
-        let (dir, wal) = (etcd.data_dir(), etcd.wal_dir());
-        create_data_dir(dir).map_err(io)?;
-        let now = (self.with.clock)();
-        aside::move_aside(dir, wal.as_deref(), why, Some(record), now).map_err(io)?;
-        let restored = prepared.carry_out(etcd, self.with.clock.clone()).await;
-        restored.map_err(|error| stuck(&error))?;
-        self.finish_recovery_of(record, plan, &repository).await
+        let data_dir = etcd.data_dir();
+        let wal_dir = etcd.wal_dir();
+        create_data_dir(data_dir).map_err(io_failure)?;
+        let now = (self.supervisor.clock)();
+        aside::move_aside(data_dir, wal_dir.as_deref(), reason, Some(record), now)
+            .map_err(io_failure)?;
+
+        let restored = prepared.carry_out(etcd, self.supervisor.clock.clone()).await;
+        restored.map_err(|error| to_failure(&error))?;
+        self.finish_recovery(record, plan, &repository).await
     }
 
-    async fn examine_plan(
+    /// Checks that `plan` matches what this supervisor computes from the repository, and prepares
+    /// the restore.
+    async fn validate_plan(
         &self,
         repository: &Repository,
         plan: &RecoveryPlan,
-    ) -> Result<Prepared, Stuck> {
-        let settings = &self.with.settings;
-        let identities = settings.identities().map_err(|error| stuck(&error))?;
-        let what = (&settings.config.cluster, plan);
-        let (memory, now) = (Memory::of(settings), (self.with.clock)());
+    ) -> Result<Prepared, RecoveryFailure> {
+        let settings = &self.supervisor.settings;
+        let identities = settings.identities().map_err(|error| to_failure(&error))?;
+        let etcd = &self.supervisor.etcd;
+        let cluster = &settings.config.cluster;
+        let memory = Memory::of(settings);
+        let now = (self.supervisor.clock)();
         let prepared =
-            Prepared::new(repository, what, &self.with.etcd, &identities, &memory, now).await;
-        prepared.map_err(|error| stuck(&error))
+            Prepared::new(repository, (cluster, plan), etcd, &identities, &memory, now).await;
+        prepared.map_err(|error| to_failure(&error))
     }
 
-    /// The last of the plans that follow one another: a recovered cluster may have been lost and
-    /// recovered again. Without a public key, each must say what this node comes to.
-    async fn latest(
+    /// Follows successive recovery plans from `plan` and returns the last one, because a recovered
+    /// cluster may have been lost and recovered again. Without a public key, each plan is
+    /// validated.
+    async fn find_latest_plan(
         &self,
         repository: &Repository,
         plan: &RecoveryPlan,
-    ) -> Result<RecoveryPlan, Stuck> {
-        let config = &self.with.settings.config;
+    ) -> Result<RecoveryPlan, RecoveryFailure> {
+        let config = &self.supervisor.settings.config;
         let mut latest = plan.clone();
-        for _ in 0..MAX_PLANS {
+        for _ in 0..MAX_CHAINED_PLANS {
             if config.repository.public_key.is_none() {
-                drop(self.examine_plan(repository, &latest).await?);
+                drop(self.validate_plan(repository, &latest).await?);
             }
             let next = confirmed(repository, &config.cluster, latest.cluster_id).await;
-            match next.map_err(|error| stuck(&error))? {
+            match next.map_err(|error| to_failure(&error))? {
                 Some(next) => latest = next,
                 None => break,
             }
@@ -260,84 +291,100 @@ impl Loop {
         Ok(latest)
     }
 
-    /// The data of the plan are there: notes that this member may start from now on, and starts it.
-    async fn finish_recovery_of(
+    /// Records that this member starts from the restored data, both in the repository and in the
+    /// local state. Returns the action that starts the member.
+    async fn finish_recovery(
         &self,
         record: &MemberRecord,
         plan: &RecoveryPlan,
         repository: &Repository,
-    ) -> Result<Next, Stuck> {
-        let (cluster, own) = (&self.with.settings.config.cluster, self.with.etcd.name());
-        let io = |error: io::Error| {
+    ) -> Result<NextAction, RecoveryFailure> {
+        let cluster = &self.supervisor.settings.config.cluster;
+        let member_name = self.supervisor.etcd.name();
+        let io_failure = |error: io::Error| {
             (
                 error.to_string(),
                 Message::from("Fix the reported error. The supervisor retries automatically."),
             )
         };
-        let noted = repository.note_started(cluster, plan, &own).await;
-        noted.map_err(|error| stuck(&error))?;
-        let member = plan.members.iter().find(|member| member.name == own);
+
+        let recorded = repository.note_started(cluster, plan, &member_name).await;
+        recorded.map_err(|error| to_failure(&error))?;
+
+        let member = plan.members.iter().find(|member| member.name == member_name);
         let member_id = member.map_or(record.member_id, |member| member.id);
-        let disk = mark(self.with.etcd.data_dir(), &self.with.disk_id).map_err(io)?;
-        let new = MemberRecord {
+        let disk =
+            mark(self.supervisor.etcd.data_dir(), &self.supervisor.disk_id).map_err(io_failure)?;
+        let new_record = MemberRecord {
             member_id,
             cluster_id: plan.cluster_id,
             members: plan.members.clone(),
             raft_index: RaftIndex::default(),
-            // Where the others look for it. Its machine may have another address by now.
+            // Record the URLs that the other members use. The host's address may have changed
+            // since.
             advertised: member.map(|member| member.peer_urls.clone()),
             disk,
             clean: true,
-            at: (self.with.clock)(),
+            at: (self.supervisor.clock)(),
         };
-        self.folder.write_record(&new).map_err(io)?;
-        Ok(Next::Start(Formation::Continued))
+        self.state_dir.write_record(&new_record).map_err(io_failure)?;
+        Ok(NextAction::Start(Formation::Continued))
     }
 
-    /// Data of another member are there. Those of a plan that this node was carrying out when it
-    /// ended are its own. `None`: they are not.
-    pub(super) async fn finish_recovery(
+    /// Completes an interrupted recovery, if the unrecognized data in the data directory was
+    /// restored from this member's recovery plan. Returns `None` otherwise.
+    pub(super) async fn resume_recovery(
         &mut self,
         member: MemberId,
         cluster: ClusterId,
-    ) -> Option<Next> {
-        let record = self.folder.record().ok().flatten().filter(|_| self.recovers())?;
-        let repository = self.open().await.ok()?;
-        let name = &self.with.settings.config.cluster;
+    ) -> Option<NextAction> {
+        let record =
+            self.state_dir.record().ok().flatten().filter(|_| self.is_recovery_enabled())?;
+        let repository = self.open_repository().await.ok()?;
+        let name = &self.supervisor.settings.config.cluster;
         let plan = repository.recovery_plan(name, record.cluster_id).await.ok().flatten()?;
-        let own = self.with.etcd.name();
-        let ours = plan.members.iter().any(|one| one.id == member && one.name == own);
-        if !ours || plan.cluster_id != cluster {
+
+        let member_name = self.supervisor.etcd.name();
+        let is_planned_member =
+            plan.members.iter().any(|planned| planned.id == member && planned.name == member_name);
+        if !is_planned_member || plan.cluster_id != cluster {
             return None;
         }
-        self.finish_recovery_of(&record, &plan, &repository).await.ok()
+        self.finish_recovery(&record, &plan, &repository).await.ok()
     }
 
-    /// The recovered cluster runs, and this member joins it as a new one.
-    fn join_recovered(&self, why: &str, plan: &RecoveryPlan) -> Next {
-        let own = self.with.etcd.name();
-        let others = plan.members.iter().filter(|member| member.name != own);
+    /// Returns the action that joins the recovered cluster as a new member.
+    fn join_recovered(&self, reason: &str, plan: &RecoveryPlan) -> NextAction {
+        let member_name = self.supervisor.etcd.name();
+        let others = plan.members.iter().filter(|member| member.name != member_name);
         let endpoints = others.flat_map(|member| member.client_urls.clone()).collect();
-        let recovered = Some(plan.cluster_id);
-        Next::Replace { why: why.to_owned(), endpoints, asked: true, recovered }
+        let recovered_cluster = Some(plan.cluster_id);
+        NextAction::Replace {
+            reason: reason.to_owned(),
+            endpoints,
+            is_requested: true,
+            recovered_cluster,
+        }
     }
 
-    /// Whether the cluster of a member without a leader was recovered without it. All must hold:
-    /// the plan is signed, and the new cluster answers.
-    pub(super) async fn superseded(&self, record: &MemberRecord) -> Option<Next> {
-        let settings = &self.with.settings;
-        if !self.recovers() || settings.config.repository.public_key.is_none() {
+    /// Returns the action that rejoins the cluster, if the cluster was recovered without this
+    /// member. This requires a signed recovery plan and a response from the new cluster.
+    pub(super) async fn rejoin_if_superseded(&self, record: &MemberRecord) -> Option<NextAction> {
+        let settings = &self.supervisor.settings;
+        if !self.is_recovery_enabled() || settings.config.repository.public_key.is_none() {
             return None;
         }
-        let asked = async {
+
+        let lookup = async {
             let repository = settings.open().await?;
             let name = &settings.config.cluster;
             let Some(plan) = repository.recovery_plan(name, record.cluster_id).await? else {
                 return Ok(None);
             };
-            Ok::<_, Error>(self.latest(&repository, &plan).await.ok())
+            Ok::<_, Error>(self.find_latest_plan(&repository, &plan).await.ok())
         };
-        let plan = asked.await.ok().flatten()?;
+        let plan = lookup.await.ok().flatten()?;
+
         let endpoints = plan.members.iter().flat_map(|member| member.client_urls.clone());
         let connect = settings.own_member().ok()?;
         let others = Others::ask(&connect, &endpoints.collect::<Vec<_>>(), None).await.ok()?;
@@ -348,134 +395,147 @@ impl Loop {
     }
 }
 
-// Makes the member a new one of its cluster, because its data are lost.
+// Replacing a member whose data is lost.
 
-/// Pause between two looks at the cluster.
-const AGAIN: Duration = Duration::from_secs(2);
+/// The interval between attempts to rejoin or recover the cluster.
+const REJOIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Loop {
-    pub(super) async fn replace(
+impl SupervisorLoop {
+    /// Rejoins the cluster as a new member, or takes part in a recovery if the cluster cannot add
+    /// the member.
+    pub(super) async fn replace_member(
         &mut self,
-        why: &str,
+        reason: &str,
         endpoints: &[String],
-        asked: bool,
-        recovered: Option<ClusterId>,
-    ) -> Next {
-        self.say(NodePhase::Joining, why, "", None);
-        self.remark = None;
-        let record = match self.folder.record() {
+        is_requested: bool,
+        recovered_cluster: Option<ClusterId>,
+    ) -> NextAction {
+        self.report_status(NodePhase::Joining, reason, "", None);
+        self.data_warning = None;
+
+        let record = match self.state_dir.record() {
             Ok(record) => record,
-            Err(error) if asked => {
+            Err(error) if is_requested => {
                 tracing::warn!(%error, "discarding the member's unreadable local state");
                 None
             }
             Err(error) => {
-                return self.trouble(
-                    &error.to_string(),
-                    "Check that node.state_dir is readable and writable.",
-                );
+                let advice = "Check that node.state_dir is readable and writable.";
+                return self.retry_soon(&error.to_string(), advice);
             }
         };
-        let known = record.iter().flat_map(others);
-        let endpoints: Vec<String> = endpoints.iter().cloned().chain(known).collect();
-        // In a recovered cluster it was never a member.
-        let before = record.as_ref().filter(|_| recovered.is_none());
-        let mut own = Returning {
-            name: self.with.etcd.name(),
-            peer_urls: self.with.etcd.peer_urls(),
-            lost: before.map(|record| record.member_id),
-            cluster_id: recovered.or_else(|| before.map(|record| record.cluster_id)),
+
+        let recorded_urls = record.iter().flat_map(other_client_urls);
+        let endpoints: Vec<String> = endpoints.iter().cloned().chain(recorded_urls).collect();
+        // This member never belonged to a recovered cluster, so its old IDs do not apply there.
+        let previous = record.as_ref().filter(|_| recovered_cluster.is_none());
+        let mut returning = Returning {
+            name: self.supervisor.etcd.name(),
+            peer_urls: self.supervisor.etcd.peer_urls(),
+            lost: previous.map(|record| record.member_id),
+            cluster_id: recovered_cluster.or_else(|| previous.map(|record| record.cluster_id)),
         };
+
         loop {
-            match self.step(&mut own, &endpoints, asked).await {
+            match self.run_rejoin_step(&mut returning, &endpoints, is_requested).await {
                 Ok(Step::Start { member, cluster, members, initial_cluster }) => {
                     let ids = (member, cluster);
-                    return match self.begin_anew(why, record.as_ref(), ids, members) {
-                        Ok(()) => Next::Start(Formation::Joining(initial_cluster)),
-                        Err(error) => self.trouble(
+                    return match self.prepare_new_member(reason, record.as_ref(), ids, members) {
+                        Ok(()) => NextAction::Start(Formation::Joining(initial_cluster)),
+                        Err(error) => self.retry_soon(
                             &error.to_string(),
                             "Fix the reported error. The supervisor retries automatically.",
                         ),
                     };
                 }
                 Ok(step) => tracing::info!(?step, "completed a step of rejoining the cluster"),
-                Err(obstacle) if self.recovers() && self.can_recover(&obstacle, before) => {
-                    if let Some(next) = self.recover(why, &obstacle, before).await {
+                Err(obstacle)
+                    if self.is_recovery_enabled() && self.can_recover(&obstacle, previous) =>
+                {
+                    if let Some(next) = self.try_recover(reason, &obstacle, previous).await {
                         return next;
                     }
-                    sleep(AGAIN).await;
+                    sleep(REJOIN_POLL_INTERVAL).await;
                 }
-                // It may have been lost and recovered once more.
+                // The recovered cluster may have been lost and recovered again.
                 Err(obstacle @ (Obstacle::NoCluster(_) | Obstacle::OtherCluster(_)))
-                    if recovered.is_some() =>
+                    if recovered_cluster.is_some() =>
                 {
-                    return self.later(format!("{why}; {obstacle}"), Message::default());
+                    let reason = format!("{reason}; {obstacle}");
+                    return self.retry_with_backoff(reason, Message::default());
                 }
                 Err(obstacle) if obstacle.passes() => {
-                    self.say(NodePhase::Joining, &format!("{why}; {obstacle}"), "", None);
-                    sleep(AGAIN).await;
+                    let reason = format!("{reason}; {obstacle}");
+                    self.report_status(NodePhase::Joining, &reason, "", None);
+                    sleep(REJOIN_POLL_INTERVAL).await;
                 }
                 Err(obstacle) => {
-                    let next = advice(&obstacle).to_owned();
-                    return Next::Rest { why: format!("{why}; {obstacle}"), next };
+                    let advice = obstacle_advice(&obstacle).to_owned();
+                    let reason = format!("{reason}; {obstacle}");
+                    return NextAction::AwaitOperator { reason, advice };
                 }
             }
         }
     }
 
-    /// Decides one step, and carries it out as far as the others can.
-    async fn step(
+    /// Determines the next step of rejoining the cluster, and has the other members perform their
+    /// part of it.
+    async fn run_rejoin_step(
         &mut self,
-        own: &mut Returning,
+        returning: &mut Returning,
         endpoints: &[String],
-        asked: bool,
+        is_requested: bool,
     ) -> Result<Step, Obstacle> {
-        let connect = self.with.settings.own_member();
+        let connect = self.supervisor.settings.own_member();
         let connect = connect.map_err(|error| Obstacle::NoCluster(error.to_string()))?;
         let others = Others::ask(&connect, endpoints, None).await?;
-        if asked && own.lost.is_none() {
-            own.lost = others.namesake(own);
+        if is_requested && returning.lost.is_none() {
+            returning.lost = others.namesake(returning);
         }
-        let step = others.next(own)?;
-        others.carry_out(&step, own).await?;
+
+        let step = others.next(returning)?;
+        others.carry_out(&step, returning).await?;
         Ok(step)
     }
 
-    /// Moves what is there aside, and remembers the new member before it starts: should its data be
-    /// lost at once, it is known who lost them.
-    fn begin_anew(
+    /// Moves the old data aside, and records the new member before it starts. If the new member's
+    /// data is lost immediately, the record still identifies the member.
+    fn prepare_new_member(
         &self,
-        why: &str,
-        before: Option<&MemberRecord>,
+        reason: &str,
+        previous: Option<&MemberRecord>,
         (member_id, cluster_id): (MemberId, ClusterId),
         members: Vec<Member>,
     ) -> io::Result<()> {
-        let (dir, wal) = (self.with.etcd.data_dir(), self.with.etcd.wal_dir());
-        let now = (self.with.clock)();
-        let moved = aside::move_aside(dir, wal.as_deref(), why, before, now)?;
+        let data_dir = self.supervisor.etcd.data_dir();
+        let wal_dir = self.supervisor.etcd.wal_dir();
+        let now = (self.supervisor.clock)();
+        let moved = aside::move_aside(data_dir, wal_dir.as_deref(), reason, previous, now)?;
         if !moved.is_empty() {
             tracing::warn!(
                 ?moved,
                 "moved the old data aside; delete it when you no longer need it"
             );
         }
-        create_data_dir(dir)?;
-        let disk = mark(dir, &self.with.disk_id)?;
-        let new = MemberRecord {
+
+        create_data_dir(data_dir)?;
+        let disk = mark(data_dir, &self.supervisor.disk_id)?;
+        let new_record = MemberRecord {
             member_id,
             cluster_id,
             members,
             raft_index: RaftIndex::default(),
-            advertised: Some(self.with.etcd.peer_urls()),
+            advertised: Some(self.supervisor.etcd.peer_urls()),
             disk,
             clean: true,
             at: now,
         };
-        self.folder.write_record(&new)
+        self.state_dir.write_record(&new_record)
     }
 }
 
-fn advice(obstacle: &Obstacle) -> Message {
+/// Returns the advice for an operator whose member cannot rejoin because of `obstacle`.
+fn obstacle_advice(obstacle: &Obstacle) -> Message {
     match obstacle {
         Obstacle::Alone => {
             message![

@@ -1,23 +1,24 @@
-//! Pauses on a store in memory.
+//! Tests of cluster-wide pauses, with an in-memory repository.
 
 use etcdr_schemas::pause::holding;
 
 use super::*;
 use crate::claims::tests::{agent, clock, lineage, repository};
 
-fn known() -> Vec<String> {
+fn schedule_names() -> Vec<String> {
     ["hourly", "nightly"].map(str::to_owned).to_vec()
 }
 
-fn request<'a>(words: &'a str, known: &'a [String]) -> Request<'a> {
-    let (verb, schedule) = words.split_once(' ').unwrap_or((words, ""));
+fn request<'a>(command: &'a str, configured: &'a [String]) -> PauseRequest<'a> {
+    let (verb, schedule) = command.split_once(' ').unwrap_or((command, ""));
     let schedule = Some(schedule).filter(|name| !name.is_empty());
-    Request { schedule, pause: verb == "pause", known }
+    PauseRequest { schedule, pause: verb == "pause", configured }
 }
 
 #[test]
-fn what_a_request_changes() {
-    // What is paused (`*`: everything), the request, what is paused then, what changed.
+fn requests_update_pauses_and_report_changed_schedules() {
+    // Columns: the initial pauses (`*` for all schedules), the request, the resulting pauses, and
+    // the changed schedules.
     let cases = [
         ("", "pause", "*", "hourly nightly"),
         ("*", "pause", "*", ""),
@@ -36,39 +37,46 @@ fn what_a_request_changes() {
         ("*", "resume hourly", "nightly", "hourly"),
         ("*", "resume nosuch", "*", ""),
     ];
-    let known = known();
-    for (before, words, after, changed) in cases {
-        let one = |name: &str| SharedPause {
+
+    let configured = schedule_names();
+    for (before, command, after, changed) in cases {
+        let new_pause = |name: &str| SharedPause {
             schedule: Some(name.to_owned()).filter(|name| name != "*"),
             by: "a".into(),
             since: clock(),
         };
-        let before: Vec<_> = before.split_whitespace().map(one).collect();
-        let (pauses, names) = decide(&before, request(words, &known), "b", clock());
-        let shown = pauses.iter().map(|one| one.schedule.as_deref().unwrap_or("*"));
-        assert_eq!(shown.collect::<Vec<_>>().join(" "), after, "{before:?} {words}");
-        assert_eq!(names.join(" "), changed, "{before:?} {words}");
+        let before: Vec<_> = before.split_whitespace().map(new_pause).collect();
+
+        let (pauses, names) = apply_request(&before, request(command, &configured), "b", clock());
+        let paused_names = pauses.iter().map(|pause| pause.schedule.as_deref().unwrap_or("*"));
+        assert_eq!(paused_names.collect::<Vec<_>>().join(" "), after, "{before:?} {command}");
+        assert_eq!(names.join(" "), changed, "{before:?} {command}");
     }
 }
 
 #[tokio::test]
-async fn two_who_pause_at_once_both_pause() {
-    let (store, of, known) = (repository().await, lineage(Some(7)), known());
+async fn concurrent_pause_requests_all_take_effect() {
+    let store = repository().await;
+    let cluster = lineage(Some(7));
+    let configured = schedule_names();
     let agents: Vec<_> = (0..4).map(agent).collect();
-    let words = ["pause hourly", "pause nightly", "pause hourly", "pause nightly"];
-    let asked = agents
-        .iter()
-        .zip(words)
-        .map(|(who, words)| write_change(&store, &of, who, request(words, &known), clock()));
-    let changed = futures_util::future::try_join_all(asked).await.unwrap();
+    let commands = ["pause hourly", "pause nightly", "pause hourly", "pause nightly"];
+
+    let writes = agents.iter().zip(commands).map(|(identity, command)| {
+        write_pause_change(&store, &cluster, identity, request(command, &configured), clock())
+    });
+    let changed = futures_util::future::try_join_all(writes).await.unwrap();
     let mut changed: Vec<_> = changed.into_iter().flatten().collect();
     changed.sort_unstable();
-    assert_eq!(changed, known, "each is changed by one of them");
-    let pauses = read_pauses(&store, &of).await.unwrap();
-    assert!(known.iter().all(|name| holding(&pauses, name).is_some()), "{pauses:?}");
-    // Another etcd cluster under the name is not paused.
+    assert_eq!(changed, configured, "each is changed by one of them");
+
+    let pauses = read_pauses(&store, &cluster).await.unwrap();
+    assert!(configured.iter().all(|name| holding(&pauses, name).is_some()), "{pauses:?}");
+    // Another etcd cluster with the same cluster name is not paused.
     assert_eq!(read_pauses(&store, &lineage(Some(8))).await.unwrap(), []);
-    let resumed = write_change(&store, &of, &agents[0], request("resume", &known), clock());
-    assert_eq!(resumed.await.unwrap(), known);
-    assert_eq!(read_pauses(&store, &of).await.unwrap(), []);
+
+    let resumed =
+        write_pause_change(&store, &cluster, &agents[0], request("resume", &configured), clock());
+    assert_eq!(resumed.await.unwrap(), configured);
+    assert_eq!(read_pauses(&store, &cluster).await.unwrap(), []);
 }
