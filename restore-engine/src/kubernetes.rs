@@ -1,15 +1,15 @@
-//! What Kubernetes keeps in etcd: which object a key names, and how a value is encoded.
+//! Parses the keys and values that Kubernetes stores in etcd.
 //!
-//! The API server stores an object under `<prefix>/<resource>/[<namespace>/]<name>`, with the group
-//! before the resource for custom and aggregated types, and a few old names (FORMATS.md
-//! 7). Values are the object in a protobuf envelope, as JSON or as CBOR, or encrypted with a prefix
-//! that names provider and key.
+//! The API server stores an object under `<prefix>/<resource>/[<namespace>/]<name>`. Custom and
+//! aggregated types have their API group before the resource, and a few resources use legacy names
+//! (FORMATS.md 7). A value is the object in a protobuf envelope, JSON or CBOR, or it is encrypted
+//! and has a prefix that names the provider and the encryption key.
 
 use std::fmt;
 
 use etcdr_schemas::report::EncryptionKey;
 
-use knowledge::modern_name;
+use knowledge::kubectl_name;
 
 mod checklist;
 mod compare;
@@ -26,39 +26,40 @@ pub(crate) use checklist::{ChecklistFacts, checklist};
 pub use compare::{PLAIN_KEYS, compare};
 pub use kinds::{DEFINITIONS, ObjectKind};
 pub use knowledge::{PREFIXES, is_internal};
-pub(crate) use knowledge::{is_registration, registrations};
+pub(crate) use knowledge::{is_registration, registration_prefixes};
 pub use manifest::to_manifest;
 pub use metadata::Metadata;
 pub use selector::{AmbiguousKind, ObjectName, Selector};
 pub use value::{Encoding, encoding, has_service};
 
-/// The object that a key names.
+/// The Kubernetes object that an etcd key identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObjectKey<'a> {
-    /// The API group, where the key contains it: custom and aggregated types.
+    /// The API group if the key includes it, which is the case for custom and aggregated types.
     pub group: Option<&'a str>,
-    /// The resource, plural, as `kubectl` names it.
+    /// The plural resource name, as used by `kubectl`.
     pub resource: &'a str,
-    /// The namespace; `None` for an object of the cluster.
+    /// The namespace, or `None` for a cluster-scoped object.
     pub namespace: Option<&'a str>,
     /// The object's name.
     pub name: &'a str,
 }
 
 impl<'a> ObjectKey<'a> {
-    /// Reads a key below one of [`PREFIXES`]; `None` when it names no object.
+    /// Parses a key that starts with one of [`PREFIXES`]. Returns `None` if the key does not
+    /// identify an object.
     #[must_use]
     pub fn parse(key: &'a [u8]) -> Option<Self> {
         PREFIXES.iter().find_map(|prefix| Self::below(prefix, key))
     }
 
-    /// Reads a key below `prefix`, which ends with `/`.
+    /// Parses a key that starts with `prefix`, which must end with `/`.
     #[must_use]
     pub fn below(prefix: &str, key: &'a [u8]) -> Option<Self> {
         let path = std::str::from_utf8(key.strip_prefix(prefix.as_bytes())?).ok()?;
         let (first, rest) = path.split_once('/')?;
         let (group, resource, rest) = match first {
-            // "services" alone is no resource: its two kinds lie below it.
+            // Services and Endpoints are both stored under "services", in separate subdirectories.
             "services" => match rest.split_once('/')? {
                 ("specs", rest) => (None, "services", rest),
                 ("endpoints", rest) => (None, "endpoints", rest),
@@ -68,29 +69,32 @@ impl<'a> ObjectKey<'a> {
                 let (resource, rest) = rest.split_once('/')?;
                 (Some(group), resource, rest)
             }
-            resource => (None, modern_name(resource), rest),
+            resource => (None, kubectl_name(resource), rest),
         };
+
         let (namespace, name) = match rest.split_once('/') {
             Some((namespace, name)) => (Some(namespace), name),
             None => (None, rest),
         };
-        let whole = !resource.is_empty() && !name.is_empty() && namespace != Some("");
-        whole.then_some(Self { group, resource, namespace, name })
+
+        let is_valid = !resource.is_empty() && !name.is_empty() && namespace != Some("");
+        is_valid.then_some(Self { group, resource, namespace, name })
     }
 
-    /// Whether it is a Namespace.
+    /// Returns `true` if the object is a Namespace.
     #[must_use]
     pub fn is_namespace(&self) -> bool {
         (self.group, self.resource) == (None, "namespaces")
     }
 
-    /// Whether it is a CustomResourceDefinition.
+    /// Returns `true` if the object is a CustomResourceDefinition.
     #[must_use]
     pub fn is_definition(&self) -> bool {
         (self.group, self.resource) == (Some("apiextensions.k8s.io"), "customresourcedefinitions")
     }
 
-    /// `pods`, or `certificates.cert-manager.io`.
+    /// Returns the resource name with its API group if the key has one, such as `pods` or
+    /// `certificates.cert-manager.io`.
     #[must_use]
     pub fn full_resource(&self) -> String {
         match self.group {
@@ -101,43 +105,46 @@ impl<'a> ObjectKey<'a> {
 }
 
 impl fmt::Display for ObjectKey<'_> {
-    /// As for kubectl: `secrets/db -n shop`.
+    /// Formats the object as kubectl arguments, such as `secrets/db -n shop`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.full_resource(), self.name)?;
         self.namespace.map_or(Ok(()), |namespace| write!(f, " -n {namespace}"))
     }
 }
 
-// The keys that encrypt values at rest, counted from the values that name them.
+// Counting the values that each encryption-at-rest key protects.
 
-/// Of so many values that a key sealed, one looks as if its key had a longer name, at most.
-const CHANCE: u64 = 100;
+/// A key name counts as spurious only if the shorter name that it extends has at least this many
+/// times as many values.
+const MIN_REAL_TO_SPURIOUS_RATIO: u64 = 100;
 
-/// Counts of names that are only sealed bytes behind a name go to that name.
+/// Merges the counts of spurious encryption key names into the real names that they extend.
 ///
-/// A name may contain a colon, and a colon ends it. Where the length of the sealed bytes does not
-/// say which colon is the end, about one value in 700 looks as if it had a longer name, each
-/// another one. A key that is in use has more values.
+/// A key name ends with a colon, but may also contain colons. If the ciphertext length does not
+/// show which colon ends the name, about one value in 700 appears to have a longer name, a
+/// different one each time. A key that is really in use has far more values.
 pub(crate) fn without_chance(keys: Vec<EncryptionKey>) -> Vec<EncryptionKey> {
-    let mut kept: Vec<EncryptionKey> = Vec::new();
+    let mut merged: Vec<EncryptionKey> = Vec::new();
     let mut keys = keys;
     keys.sort_by(|a, b| {
         (&a.provider, a.key.len(), &a.key).cmp(&(&b.provider, b.key.len(), &b.key))
     });
+
     for key in keys {
-        let real = kept.iter_mut().find(|real| {
-            let longer = key.key.strip_prefix(real.key.as_str());
+        let real = merged.iter_mut().find(|real| {
+            let suffix = key.key.strip_prefix(real.key.as_str());
             real.provider == key.provider
-                && longer.is_some_and(|rest| rest.starts_with(':'))
-                && key.values.saturating_mul(CHANCE) <= real.values
+                && suffix.is_some_and(|rest| rest.starts_with(':'))
+                && key.values.saturating_mul(MIN_REAL_TO_SPURIOUS_RATIO) <= real.values
         });
         match real {
             Some(real) => real.values = real.values.saturating_add(key.values),
-            None => kept.push(key),
+            None => merged.push(key),
         }
     }
-    kept.sort_by(|a, b| (&a.provider, &a.key).cmp(&(&b.provider, &b.key)));
-    kept
+
+    merged.sort_by(|a, b| (&a.provider, &a.key).cmp(&(&b.provider, &b.key)));
+    merged
 }
 
 #[cfg(test)]
@@ -147,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_name_their_objects() {
+    fn object_keys_are_parsed() {
         let cases: [(&str, &str, Option<&str>, &str); 16] = [
             ("/registry/pods/default/web-1", "pods", Some("default"), "web-1"),
             ("/registry/minions/node-a", "nodes", None, "node-a"),
@@ -184,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn other_keys_name_none() {
+    fn non_object_keys_are_rejected() {
         for key in [
             "compact_rev_key",
             "/registry",
@@ -208,7 +215,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_keys_are_no_trouble(tail: Vec<u8>) {
+        fn arbitrary_keys_do_not_panic(tail: Vec<u8>) {
             let key = [b"/registry/".as_slice(), &tail].concat();
             if let Some(object) = ObjectKey::parse(&key) {
                 prop_assert!(!object.name.is_empty() && !object.resource.is_empty());
@@ -217,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_chance_made_is_not_a_key() {
+    fn spurious_encryption_key_names_are_merged() {
         let key = |name: &str, values| EncryptionKey {
             provider: "aesgcm:v1".into(),
             key: name.into(),
@@ -225,13 +232,13 @@ mod tests {
         };
         let cases = [
             (vec![key("a", 1000), key("a:x", 1), key("a:y7", 1)], vec![key("a", 1002)]),
-            // A key with few values, a key with a colon, and a key whose name begins with another.
+            // A key with few values, a name with a colon, and a name that starts with another name.
             (vec![key("a", 3), key("a:b", 1)], vec![key("a", 3), key("a:b", 1)]),
             (vec![key("a:b", 700), key("a:b:q", 1)], vec![key("a:b", 701)]),
             (vec![key("a", 1000), key("ab", 1)], vec![key("a", 1000), key("ab", 1)]),
         ];
-        for (given, expected) in cases {
-            assert_eq!(without_chance(given), expected);
+        for (input, expected) in cases {
+            assert_eq!(without_chance(input), expected);
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Planning a restore: what will be done, decided before anything is touched.
+//! Plans a restore without side effects.
 //!
-//! A plan is pure. It knows no file system, no clock and no randomness; the same request gives the
-//! same plan, which is what `--dry-run` prints and what [`crate::restore`] carries out to the
-//! letter.
+//! Planning does not use the file system, the clock or randomness, so the same request always
+//! produces the same plan. `--dry-run` prints the plan, and [`crate::restore`] executes it exactly.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -26,74 +25,76 @@ mod selection;
 
 pub use selection::Selection;
 
-/// Bytes that a member needs beside its database: etcd allocates its next log segment of 64 MB at
-/// its first start, and a directory in which it cannot is no restored member. A volume of 100 MB
-/// has room for a small one.
+/// The disk space, in bytes, that a member needs in addition to its database. etcd preallocates a
+/// 64 MB WAL segment when it first starts, and cannot run without that space. A small member still
+/// fits on a 100 MB volume.
 pub const SLACK_PER_MEMBER: u64 = 72 << 20;
 
-/// The version that directories are written for unless another is asked for. Every later one boots
-/// them: it raises cluster and storage version by itself within seconds.
+/// The default etcd version for which data directories are written. Every later version can start
+/// on them, and automatically upgrades the cluster version and storage version within seconds.
 pub const DEFAULT_TARGET: TargetVersion = TargetVersion::V3_4;
 
-/// etcd's own default token. It gives two restores of one snapshot the same ids.
-const STOCK_TOKEN: &str = "etcd-cluster";
+/// etcd's default cluster token. With this token, two restores of a snapshot get the same IDs.
+const ETCD_DEFAULT_TOKEN: &str = "etcd-cluster";
 
-/// One member whose directories are to be written.
+/// A member to restore, and the directories to restore it to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// Its name in the initial cluster.
+    /// The member's name in the initial cluster.
     pub name: String,
-    /// Its data directory: absent or empty, or moved aside with `replace`.
+    /// The data directory. It must be absent or empty unless [`RestoreOptions::replace`] is set.
     pub data_dir: PathBuf,
-    /// Directory of its log, when that is not `member/wal` in the data directory.
+    /// The WAL directory, or `None` for `member/wal` in the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// What `--initial-advertise-peer-urls` said, to be held against the initial cluster.
+    /// The value of `--initial-advertise-peer-urls`, if set. The URLs must match the member's URLs
+    /// in the initial cluster.
     pub advertise: Option<Vec<PeerUrl>>,
 }
 
-/// What a restore is asked to do.
+/// The input to [`plan()`]: a source and the options for restoring it.
 #[derive(Debug, Clone)]
 pub struct RestoreRequest {
-    /// What is restored.
+    /// The snapshot or database to restore.
     pub source: Source,
-    /// How.
+    /// The restore options.
     pub options: RestoreOptions,
 }
 
-/// How to restore, whatever the source is.
+/// The options of a restore, which are independent of its source.
 #[derive(Debug, Clone)]
 pub struct RestoreOptions {
-    /// How the restore is typed, up to the flags of the target and with the snapshot's id: for the
-    /// commands that write other members.
+    /// The start of the restore command line, including the snapshot ID but not the target flags.
+    /// The commands that restore the other members are built from this prefix.
     pub command: String,
     /// All members of the new cluster.
     pub initial_cluster: InitialCluster,
-    /// The new cluster's token. Fresh and random unless the caller's user insists on one.
+    /// The new cluster's token, which should be random unless the user specified one.
     pub token: String,
-    /// The members that this run writes.
+    /// The members to restore in this run.
     pub targets: Vec<Target>,
-    /// The etcd minor that will start them; `None` for [`DEFAULT_TARGET`], which suits all.
+    /// The etcd minor version that will run the members. `None` selects [`DEFAULT_TARGET`], which
+    /// works with every supported version.
     pub target_version: Option<TargetVersion>,
-    /// How far to raise the revision.
+    /// The revision bump to apply.
     pub bump: Bump,
-    /// Whether everything before the bump is marked as compacted; required with a bump by a number,
-    /// and not allowed without a bump.
+    /// Whether to mark all revisions before the bump as compacted. This is required with a numeric
+    /// bump, and not allowed without a bump.
     pub mark_compacted: bool,
-    /// Whether what is in the way is moved aside.
+    /// Whether to move existing data in the target directories aside.
     pub replace: bool,
-    /// Whether etcd's digest of the snapshot is taken as it comes.
+    /// Whether to skip verifying the checksum that etcd appends to a snapshot.
     pub skip_hash_check: bool,
-    /// Whether alarms of the source stay raised.
+    /// Whether to keep the alarms that are active in the source.
     pub keep_alarms: bool,
-    /// What of the source is restored.
+    /// The part of the source to restore.
     pub selection: Selection,
-    /// The time, for the names of what is moved aside and of stages.
+    /// The current time, used to name staging directories and directories that are moved aside.
     pub now: DateTime<Utc>,
 }
 
 impl RestoreOptions {
-    /// The options of `etcdr restore` without further flags: all of the source, with a raised
-    /// revision, into directories that are free.
+    /// Creates the default options of `etcdr restore`: restore the entire source with a revision
+    /// bump, and do not replace existing data.
     #[must_use]
     pub fn new(
         command: String,
@@ -119,10 +120,10 @@ impl RestoreOptions {
     }
 }
 
-/// A restore that is decided.
+/// A validated restore plan, ready to be printed or executed.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// For people and for `--output json`.
+    /// The description of the plan, for text output and `--output json`.
     pub report: RestorePlan,
     pub(crate) source: Source,
     pub(crate) cluster: NewCluster,
@@ -135,39 +136,47 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Part of the names of stages and of what is moved aside.
+    /// Returns the timestamp used in the names of staging directories and moved-aside directories.
     #[must_use]
     pub fn stamp(&self) -> String {
         self.now.format("%Y%m%dT%H%M%SZ").to_string()
     }
 
-    /// What the source's rows are written anew for. `None` when its pages are taken as they are:
-    /// nothing is left out, or whoever wrote the source has done it.
-    pub(crate) fn rewriting(&self) -> Option<&PlannedRebuild> {
-        let written = match self.source.expected {
+    /// Returns the rebuild that the restore must perform, or `None` if the source's pages can be
+    /// used unchanged. That is the case if no rebuild was requested, or if the code that wrote the
+    /// source already applied the same selection.
+    pub(crate) fn pending_rebuild(&self) -> Option<&PlannedRebuild> {
+        let source_history = match self.source.expected {
             Some(Expected { checked: Checked::ByWriter(history), .. }) => history,
             _ => History::All,
         };
-        let done = Selection { history: written, ..Selection::default() }.resolve(self.now);
-        self.report.rebuild.as_ref().filter(|wanted| done.ok().flatten().as_ref() != Some(*wanted))
+        let source_selection = Selection { history: source_history, ..Selection::default() };
+        let applied = source_selection.resolve(self.now).ok().flatten();
+
+        self.report.rebuild.as_ref().filter(|requested| applied.as_ref() != Some(*requested))
     }
 }
 
-/// Decides a restore.
+/// Validates a restore request and builds its plan.
 ///
 /// # Errors
-/// [`Error::Request`] for a request that contradicts itself: a member that is not in the initial
-/// cluster or has other URLs there, directories inside one another, half a bump, a revision that
-/// would overflow, a selection that excludes itself. [`Error::Newer`] for a source of an etcd that
-/// is not known here.
+/// Returns [`Error::Request`] if the request is inconsistent:
+///
+/// - A member is missing from the initial cluster, or has different URLs there.
+/// - Target directories overlap.
+/// - Only one of a numeric bump and `mark_compacted` is set, or the revision would overflow.
+/// - The selection has conflicting options.
+///
+/// Returns [`Error::Newer`] if the source was written by an unsupported, newer etcd version.
 pub fn plan(request: RestoreRequest) -> Result<Plan> {
     let RestoreRequest { source, options } = request;
     let facts = &source.facts;
     let bump = options.bump.resolve(facts.revision, options.mark_compacted)?;
     let target_version = options.target_version.unwrap_or(DEFAULT_TARGET);
-    check_versions(facts)?;
+    check_storage_version(facts)?;
     let rebuild = options.selection.resolve(options.now)?;
-    let content = Content {
+
+    let content = ClusterContent {
         members: options.initial_cluster.to_string(),
         source: source.sha256,
         raised_by: bump.as_ref().map(|bump| bump.by),
@@ -175,12 +184,15 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         keep_alarms: options.keep_alarms,
         rebuild: rebuild.as_ref(),
     };
-    let content = content.digest();
-    let cluster = NewCluster::new(options.initial_cluster.clone(), &options.token, &content)?;
+    let content_sha256 = content.digest();
+    let initial_cluster = options.initial_cluster.clone();
+    let cluster = NewCluster::new(initial_cluster, &options.token, &content_sha256)?;
     check_targets(&cluster, &options.targets)?;
-    let profile = rebuild.as_ref().is_some_and(|rebuild| rebuild.kubernetes);
+
+    let is_kubernetes = rebuild.as_ref().is_some_and(|rebuild| rebuild.kubernetes);
     let keeps_leases = !options.selection.drop_leases;
-    let checklist = profile.then(|| kubernetes::checklist(None, bump.is_some(), keeps_leases));
+    let checklist =
+        is_kubernetes.then(|| kubernetes::checklist(None, bump.is_some(), keeps_leases));
     let mut report = RestorePlan {
         source: source.label.clone(),
         revision: facts.revision,
@@ -188,7 +200,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         target_version,
         cluster_token: cluster.token().to_owned(),
         cluster_id: cluster.id(),
-        content_sha256: Some(content),
+        content_sha256: Some(content_sha256),
         members: planned_members(&cluster, &options.targets),
         bump,
         steps: Vec::new(),
@@ -200,24 +212,19 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         checklist: checklist.unwrap_or_default(),
         comparison: None,
         member_commands: Vec::new(),
-        join_commands: commands::joins(&cluster, &source.members),
+        join_commands: commands::join_commands(&cluster, &source.members),
         salvage: None,
     };
-    report.steps = steps(&report, &source, &options);
+
+    report.steps = describe_steps(&report, &source, &options);
     report.add_notices([cluster.notices(), source.warnings(options.keep_alarms)].concat());
     report.add_notices(source.notes(options.skip_hash_check));
-    report.add_notices(notes(&report, &cluster, source.expected.is_none()));
+    report.add_notices(request_notes(&report, &cluster, source.expected.is_none()));
     if let Some(target) = options.targets.first() {
-        let asked = commands::Asked {
-            command: &options.command,
-            target,
-            target_version: options.target_version,
-            replace: options.replace,
-            skip_hash_check: options.skip_hash_check,
-            keep_alarms: options.keep_alarms,
-        };
-        report.member_commands = commands::for_other_members(&report, &cluster, &asked);
+        let shared_flags = commands::SharedFlags::new(&options, target);
+        report.member_commands = commands::for_other_members(&report, &cluster, &shared_flags);
     }
+
     Ok(Plan {
         report,
         source,
@@ -231,11 +238,14 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
     })
 }
 
+/// Checks that the targets are distinct members of `cluster`, with matching peer URLs and valid
+/// directories.
 fn check_targets(cluster: &NewCluster, targets: &[Target]) -> Result<()> {
     if targets.is_empty() {
         return Err(Error::request("the restore requires at least one member".to_owned()));
     }
-    let mut names = BTreeSet::new();
+
+    let mut seen_names = BTreeSet::new();
     for target in targets {
         let member = cluster.member(&target.name).ok_or_else(|| {
             let names: Vec<_> = cluster.initial().names().collect();
@@ -245,7 +255,7 @@ fn check_targets(cluster: &NewCluster, targets: &[Target]) -> Result<()> {
                 names.join(", ")
             ))
         })?;
-        if !names.insert(&target.name) {
+        if !seen_names.insert(&target.name) {
             return Err(Error::request(format!("member {} is specified twice", target.name)));
         }
         match &target.advertise {
@@ -260,16 +270,20 @@ fn check_targets(cluster: &NewCluster, targets: &[Target]) -> Result<()> {
             _ => {}
         }
     }
+
     check_directories(targets)
 }
 
-/// No directory of a restore may lie in another, except a WAL directory in its own data directory.
+/// Checks that no target directory is inside another one. The only exception is a WAL directory
+/// inside its own member's data directory.
 fn check_directories(targets: &[Target]) -> Result<()> {
+    // Each entry is the target's index, whether this is its WAL directory, and the path.
     let mut dirs: Vec<(usize, bool, &Path)> = Vec::new();
-    for (number, target) in targets.iter().enumerate() {
-        dirs.push((number, false, &target.data_dir));
-        dirs.extend(target.wal_dir.iter().map(|dir| (number, true, dir.as_path())));
+    for (index, target) in targets.iter().enumerate() {
+        dirs.push((index, false, &target.data_dir));
+        dirs.extend(target.wal_dir.iter().map(|dir| (index, true, dir.as_path())));
     }
+
     for (_, _, dir) in &dirs {
         if !matches!(dir.components().next_back(), Some(Component::Normal(_))) {
             return Err(Error::request(format!(
@@ -278,11 +292,12 @@ fn check_directories(targets: &[Target]) -> Result<()> {
             )));
         }
     }
-    for (a, a_is_wal, inner) in &dirs {
-        for (b, b_is_wal, outer) in &dirs {
-            let same = a == b && a_is_wal == b_is_wal;
-            let own_wal = a == b && *a_is_wal && inner != outer;
-            if !same && !own_wal && inner.starts_with(outer) {
+
+    for (inner_target, inner_is_wal, inner) in &dirs {
+        for (outer_target, outer_is_wal, outer) in &dirs {
+            let is_same_entry = inner_target == outer_target && inner_is_wal == outer_is_wal;
+            let is_own_wal = inner_target == outer_target && *inner_is_wal && inner != outer;
+            if !is_same_entry && !is_own_wal && inner.starts_with(outer) {
                 return Err(Error::request(format!(
                     "the target directories {} and {} overlap",
                     inner.display(),
@@ -294,33 +309,37 @@ fn check_directories(targets: &[Target]) -> Result<()> {
     Ok(())
 }
 
+/// Describes every member of the new cluster, sorted by name.
 fn planned_members(cluster: &NewCluster, targets: &[Target]) -> Vec<PlannedMember> {
-    let text = |path: &Path| path.display().to_string();
-    let member = |member: &crate::format::membership::Member| {
+    let path_text = |path: &Path| path.display().to_string();
+    let describe = |member: &crate::format::membership::Member| {
         let target = targets.iter().find(|target| target.name == member.name);
         PlannedMember {
             name: member.name.clone(),
             id: member.id,
             peer_urls: member.url_texts(),
-            data_dir: target.map(|target| text(&target.data_dir)),
-            wal_dir: target.and_then(|target| target.wal_dir.as_deref()).map(text),
+            data_dir: target.map(|target| path_text(&target.data_dir)),
+            wal_dir: target.and_then(|target| target.wal_dir.as_deref()).map(path_text),
         }
     };
-    let mut members: Vec<_> = cluster.members().iter().map(member).collect();
-    // Their ids are random; people look for names.
-    members.sort_by(|one, other| one.name.cmp(&other.name));
+
+    let mut members: Vec<_> = cluster.members().iter().map(describe).collect();
+    // Member IDs are random, so sort by name to make the list easy to read.
+    members.sort_by(|a, b| a.name.cmp(&b.name));
     members
 }
 
-fn steps(report: &RestorePlan, source: &Source, options: &RestoreOptions) -> Vec<String> {
-    let written: Vec<_> = report.members.iter().filter_map(|m| m.data_dir.as_deref()).collect();
+/// Returns a sentence for each step of the restore, in execution order.
+fn describe_steps(report: &RestorePlan, source: &Source, options: &RestoreOptions) -> Vec<String> {
+    let data_dirs: Vec<_> =
+        report.members.iter().filter_map(|member| member.data_dir.as_deref()).collect();
     let mut steps = vec![
-        format!("Create a staging directory for each target: {}.", written.join(", ")),
+        format!("Create a staging directory for each target: {}.", data_dirs.join(", ")),
         format!(
             "Write the database ({} bytes, revision {}) and verify {}.",
             source.facts.db_size,
             report.revision,
-            source.checked_by()
+            source.verification_method()
         ),
         format!(
             "Replace the membership with {} in new cluster {} (token {}), at raft term 1 and index \
@@ -334,13 +353,15 @@ fn steps(report: &RestorePlan, source: &Source, options: &RestoreOptions) -> Vec
         if options.keep_alarms { "Keep any active alarms." } else { "Clear any active alarms." }
             .to_owned(),
     ];
+
     if let Some(bump) = &report.bump {
         steps.push(format!(
             "Bump the revision by {} to {} ({}) and mark all earlier revisions as compacted.",
             bump.by, bump.to, bump.reason
         ));
     }
-    steps.extend(report.rebuild.iter().flat_map(selection::steps));
+    steps.extend(report.rebuild.iter().flat_map(selection::describe_steps));
+
     steps.push(
         "Recreate any missing leases that keys refer to, with a TTL of ten years.".to_owned(),
     );
@@ -355,8 +376,8 @@ fn steps(report: &RestorePlan, source: &Source, options: &RestoreOptions) -> Vec
     steps
 }
 
-/// Consequences of the request that the user may not expect.
-fn notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) -> Vec<Notice> {
+/// Returns notes on consequences of the request that the user may not expect.
+fn request_notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) -> Vec<Notice> {
     let mut notes = Vec::new();
     if report.bump.is_none() {
         notes.push(NoticeKind::RestoreRevisionNotBumped.with(
@@ -364,23 +385,29 @@ fn notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) -> Vec<Not
              updates. Restart all clients, including the Kubernetes control plane.",
         ));
     }
+
     notes.extend(report.rebuild.iter().flat_map(selection::notes));
-    if cluster.token() == STOCK_TOKEN {
+    if cluster.token() == ETCD_DEFAULT_TOKEN {
         notes.push(NoticeKind::RestoreDefaultToken.with(
             "The cluster token is etcd's default. If this snapshot was restored before with the \
              same flags, that cluster has the same IDs, and its members could join this cluster. \
              Use a unique --initial-cluster-token.",
         ));
     }
-    let mut elsewhere: Vec<_> =
-        report.members.iter().filter(|m| m.data_dir.is_none()).map(|m| m.name.as_str()).collect();
-    elsewhere.sort_unstable();
-    if !elsewhere.is_empty() {
+
+    let mut other_members: Vec<_> = report
+        .members
+        .iter()
+        .filter(|member| member.data_dir.is_none())
+        .map(|member| member.name.as_str())
+        .collect();
+    other_members.sort_unstable();
+    if !other_members.is_empty() {
         notes.push(NoticeKind::RestoreOtherMembers.with(format!(
             "This command does not restore {}. Run the command shown for each member on its own \
              host. A member restored with a different snapshot, token, revision or flags gets \
              different IDs and cannot join the cluster.{}",
-            elsewhere.join(", "),
+            other_members.join(", "),
             if from_file {
                 " Copy the snapshot file to the same path on each host first."
             } else {
@@ -391,10 +418,11 @@ fn notes(report: &RestorePlan, cluster: &NewCluster, from_file: bool) -> Vec<Not
     notes
 }
 
-// Sentences of a plan about its source.
+// The text that a plan shows about its source.
 
 impl Source {
-    const fn checked_by(&self) -> &'static str {
+    /// Returns a phrase that names what the restore verifies the source against.
+    const fn verification_method(&self) -> &'static str {
         match (self.expected, self.form) {
             (Some(Expected { checked: Checked::Here, .. }), _) => {
                 "the checksums from the snapshot manifest and from etcd"
@@ -410,7 +438,7 @@ impl Source {
         }
     }
 
-    /// Consequences of the form of the source.
+    /// Returns notes on an empty source and on checksums that cannot or will not be verified.
     fn notes(&self, skip_hash_check: bool) -> Vec<Notice> {
         let mut notes = Vec::from_iter(self.facts.empty_note());
         if self.form == Form::RawDatabase && self.expected.is_none() {
@@ -427,7 +455,7 @@ impl Source {
         notes
     }
 
-    /// What is wrong with the source.
+    /// Returns warnings about the alarms that are active in the source.
     fn warnings(&self, keep_alarms: bool) -> Vec<Notice> {
         let mut warnings = Vec::new();
         if self.alarms.iter().any(|alarm| alarm == "CORRUPT") {
@@ -454,99 +482,108 @@ impl Source {
     }
 }
 
-// What all members of a restored cluster must have in common.
+// The inputs that all members of a restored cluster must share.
 //
-// Members whose keys differ, and that take one another for peers, serve different data without an
-// error. So the ids of members and cluster are made of everything that decides what a member
-// begins with: runs that agree in all of it write one cluster, and any others never meet.
+// Members with different keys that accept each other as peers serve inconsistent data without any
+// error. The member and cluster IDs are therefore derived from every input that determines a
+// member's initial data. Restores with identical inputs form one cluster, and members restored from
+// different inputs cannot join each other.
 
-/// Raised when a later version writes other data from the same request.
-const RULES: u32 = 1;
+/// The version of the restore logic. Increment it whenever the same request starts to produce
+/// different data.
+const RESTORE_RULES_VERSION: u32 = 1;
 
-/// Everything that decides what the members begin with. Where they are written is no part of it.
+/// The inputs that determine the members' initial data. Target paths are deliberately excluded.
 #[derive(Serialize)]
-struct Content<'a> {
+struct ClusterContent<'a> {
     /// All members, sorted.
     members: String,
-    /// The file that is restored, without etcd's digest.
+    /// The SHA-256 of the source database, excluding the checksum that etcd appends.
     source: Sha256Digest,
-    /// By how much the revision is raised, with all before it marked as compacted.
+    /// The size of the revision bump, if any. All earlier revisions are marked as compacted.
     raised_by: Option<i64>,
     target_version: TargetVersion,
     keep_alarms: bool,
     rebuild: Option<&'a PlannedRebuild>,
 }
 
-impl Content<'_> {
-    /// Its digest: the same on every machine.
+impl ClusterContent<'_> {
+    /// Returns a SHA-256 of these inputs that is identical on every host.
     fn digest(&self) -> Sha256Digest {
-        // Numbers, booleans and strings always serialise; the order of fields is that above.
-        Sha256Digest::of(&serde_json::to_vec(&(RULES, self)).unwrap_or_default())
+        // Serializing numbers, booleans and strings cannot fail. Fields keep their declared order.
+        Sha256Digest::of(&serde_json::to_vec(&(RESTORE_RULES_VERSION, self)).unwrap_or_default())
     }
 }
 
-// Raising the revision of a restored store.
+// The revision bump.
 //
-// A restored cluster goes back in time; clients do not. Whoever saw a later revision of the lost
-// cluster must not meet the same number with other content, so the new cluster begins above all of
-// them, and everything before is marked as compacted: watches and informers then start anew.
+// A restore rolls the cluster back, but not its clients. A client that saw a later revision of the
+// old cluster must never see the same revision with different data. The new cluster therefore
+// starts above all old revisions and marks them as compacted, which makes watches and informers
+// start over.
 
-/// What is added to the highest known revision: the customary number for Kubernetes clusters, far
-/// above what a cluster writes between its last snapshot and its loss.
+/// The default number of revisions to add to the highest known revision. This is the customary
+/// value for Kubernetes, and far more than a cluster writes between its last snapshot and a
+/// failure.
 pub const DEFAULT_BUMP_MARGIN: i64 = 1_000_000_000;
 
-/// No store is raised above this: it must have revisions left to live on.
-const HIGHEST: i64 = i64::MAX / 2;
+/// The highest revision that a bump may reach, which leaves room for future writes.
+const MAX_BUMPED_REVISION: i64 = i64::MAX / 2;
 
-/// How far to raise the revision.
+/// The method for raising the revision during a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bump {
-    /// Above everything that is known of the cluster, by a margin.
+    /// Raises the revision to a margin above the cluster's highest known revision.
     Auto {
-        /// The highest revision of any snapshot of the cluster, and of what is replaced.
+        /// The highest revision in any snapshot of the cluster or in the data being replaced, if
+        /// known.
         highest_seen: Option<Revision>,
-        /// What is added to it.
+        /// The number of revisions to add to the highest known revision.
         margin: i64,
     },
-    /// By a number, as etcdutl does. 0 is [`crate::plan::Bump::None`].
+    /// Raises the revision by a fixed amount, like etcdutl. 0 is equivalent to
+    /// [`crate::plan::Bump::None`].
     By(i64),
-    /// Not at all.
+    /// Leaves the revision unchanged.
     None,
 }
 
 impl Bump {
-    /// By the usual margin above the source, or above what a repository adds to that.
+    /// An automatic bump with the default margin. It starts from the source's revision unless the
+    /// caller fills in a higher `highest_seen` from a repository.
     pub const AUTO: Self = Self::Auto { highest_seen: None, margin: DEFAULT_BUMP_MARGIN };
 
-    /// The bump of a source that is at `from`.
+    /// Computes the bump for a source at revision `from`. Returns `None` if there is no bump.
     ///
     /// # Errors
-    /// [`Error::Request`] when only one of bump and mark is asked for, for a negative number, and
-    /// when the revision would come near the end of its range.
-    fn resolve(self, from: Revision, mark: bool) -> Result<Option<PlannedBump>> {
+    /// Returns [`Error::Request`] if only one of a numeric bump and `mark_compacted` is set, if the
+    /// amount is negative, or if the result would exceed [`MAX_BUMPED_REVISION`].
+    fn resolve(self, from: Revision, mark_compacted: bool) -> Result<Option<PlannedBump>> {
         let (base, by, reason) = match self {
             Self::Auto { highest_seen, margin } => {
-                let seen = highest_seen.unwrap_or_default().max(from);
-                let whose = match highest_seen {
+                let highest = highest_seen.unwrap_or_default().max(from);
+                let origin = match highest_seen {
                     Some(_) => "the highest known revision of the cluster",
                     None => "the source's own revision, since no later one is known",
                 };
-                (seen, margin, format!("{margin} above {seen}, {whose}"))
+                (highest, margin, format!("{margin} above {highest}, {origin}"))
             }
-            Self::By(0) | Self::None if mark => {
+            Self::By(0) | Self::None if mark_compacted => {
                 return Err(Error::request(
                     "--mark-compacted requires a --bump-revision greater than 0".to_owned(),
                 ));
             }
             Self::By(0) | Self::None => return Ok(None),
-            Self::By(_) if !mark => {
+            Self::By(_) if !mark_compacted => {
                 return Err(Error::request(
                     "a numeric --bump-revision requires --mark-compacted".to_owned(),
                 ));
             }
             Self::By(by) => (from, by, "set by --bump-revision".to_owned()),
         };
-        let to = base.checked_add(by).filter(|to| by > 0 && to.0 <= HIGHEST && *to > from);
+
+        let to =
+            base.checked_add(by).filter(|to| by > 0 && to.0 <= MAX_BUMPED_REVISION && *to > from);
         let to = to.ok_or_else(|| {
             Error::request(format!(
                 "cannot bump revision {base} by {by}: the value is out of range"
@@ -556,46 +593,51 @@ impl Bump {
     }
 }
 
-// Versions in a source against the version that will start on it.
+// Compatibility between the source's version and the target version.
 //
-// etcd tracks what each minor adds to the database since 3.6, and a downgrade takes that away
-// again: 3.6 added the row `storageVersion`, and 3.7 nothing. What etcd itself refuses is a
-// downgrade whose log has entries of the newer minor; a restored member begins with a new log, so
-// that does not arise. Rows of keys, leases, users and roles are the same from 3.4 on
-// (FORMATS.md 8). A minor that is not known here may have added anything, and is
-// refused.
+// Since 3.6, etcd tracks what each minor version adds to the database, and a downgrade removes
+// those additions. 3.6 added the `storageVersion` record, and 3.7 added nothing. etcd itself only
+// rejects a downgrade if the WAL has entries from the newer version, which cannot happen here
+// because a restored member starts with a new WAL. The records for keys, leases, users and roles
+// have not changed since 3.4 (FORMATS.md 8). An unknown minor version could have added anything, so
+// it is rejected.
 
-/// The newest minor whose changes to the database are known.
-const NEWEST: TargetVersion = TargetVersion::V3_7;
+/// The newest etcd minor version whose database format is supported.
+const NEWEST_SUPPORTED_VERSION: TargetVersion = TargetVersion::V3_7;
 
-/// Refuses a source whose storage is newer than all that are known.
-fn check_versions(facts: &ImageFacts) -> Result<()> {
+/// Rejects a source whose storage version is newer than [`NEWEST_SUPPORTED_VERSION`].
+fn check_storage_version(facts: &ImageFacts) -> Result<()> {
     match &facts.storage_version {
-        Some(version) => known("storage version", version.as_bytes()),
+        Some(version) => require_supported_version("storage version", version.as_bytes()),
         None => Ok(()),
     }
 }
 
-/// Refuses a version that is newer than all that are known. Text that is no version says nothing.
-pub(crate) fn known(what: &'static str, text: &[u8]) -> Result<()> {
-    match parse(text) {
-        Some(version) if (version.major, version.minor) > (3, NEWEST.minor()) => {
-            Err(Error::Newer { what, version: version.to_string(), newest: NEWEST })
+/// Rejects a version newer than [`NEWEST_SUPPORTED_VERSION`]. Text that is not a valid version is
+/// accepted. `what` names the version marker in the error.
+pub(crate) fn require_supported_version(what: &'static str, text: &[u8]) -> Result<()> {
+    match parse_version(text) {
+        Some(version) if (version.major, version.minor) > (3, NEWEST_SUPPORTED_VERSION.minor()) => {
+            Err(Error::Newer {
+                what,
+                version: version.to_string(),
+                newest: NEWEST_SUPPORTED_VERSION,
+            })
         }
         _ => Ok(()),
     }
 }
 
-fn parse(text: &[u8]) -> Option<EtcdVersion> {
+fn parse_version(text: &[u8]) -> Option<EtcdVersion> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// What is done about versions, as a step of a plan.
+/// Returns the plan step that describes the changes to version markers.
 fn version_step(facts: &ImageFacts, target: TargetVersion) -> String {
-    let newer = facts.storage_version.as_deref().filter(|version| {
-        parse(version.as_bytes()).is_none_or(|version| version.minor > target.minor())
+    let newer_version = facts.storage_version.as_deref().filter(|version| {
+        parse_version(version.as_bytes()).is_none_or(|version| version.minor > target.minor())
     });
-    match newer {
+    match newer_version {
         Some(version) => format!(
             "Convert the database from storage version {version} for etcd {target}: remove any \
              pending downgrade and all metadata from versions later than {target}."
@@ -616,7 +658,7 @@ mod tests {
     use crate::format::facts::{ImageFacts, Membership};
     use crate::stream::Form;
 
-    fn source() -> Source {
+    fn test_source() -> Source {
         let facts = ImageFacts {
             page_size: 4096,
             db_size: 20480,
@@ -660,23 +702,24 @@ mod tests {
             selection: Selection::default(),
             now: Utc.with_ymd_and_hms(2026, 11, 22, 7, 0, 0).unwrap(),
         };
-        RestoreRequest { source: source(), options }
+        RestoreRequest { source: test_source(), options }
     }
 
-    fn refused(request: RestoreRequest) -> String {
+    fn plan_error(request: RestoreRequest) -> String {
         plan(request).unwrap_err().to_string()
     }
 
-    const THREE: &str = "a=http://a:1,b=http://b:1,c=http://c:1";
+    const THREE_MEMBERS: &str = "a=http://a:1,b=http://b:1,c=http://c:1";
 
     #[test]
-    fn a_plan_says_what_will_happen() {
-        let request = request(THREE, vec![target("b", "/x/b")]);
+    fn plan_describes_the_restore() {
+        let request = request(THREE_MEMBERS, vec![target("b", "/x/b")]);
         let plan = plan(request.clone()).unwrap();
         let bump = plan.report.bump.clone().unwrap();
         assert_eq!((bump.to, bump.by), (Revision(1_000_000_020), 1_000_000_007));
         assert_eq!(plan.report.bytes_per_member, 20480 + SLACK_PER_MEMBER);
         assert!(plan.report.notes.iter().any(|note| note.contains("does not restore a, c")));
+
         let others: Vec<_> =
             plan.report.member_commands.iter().map(|other| &other.member).collect();
         assert_eq!(others, ["a", "c"]);
@@ -686,124 +729,149 @@ mod tests {
                 && command.ends_with("fresh --bump-revision 1000000007 --mark-compacted"),
             "{command}"
         );
+
         assert!(plan.report.warnings.is_empty());
         assert_eq!(plan.report, super::plan(request).unwrap().report);
         assert_eq!(plan.stamp(), "20261122T070000Z");
     }
 
-    /// What decides the data of a member decides the ids, and where it is written does not.
+    /// Inputs that affect a member's data change the cluster ID, but target paths do not.
     #[test]
-    fn ids_are_those_of_the_same_data_only() {
+    fn cluster_id_depends_only_on_the_restored_data() {
         type Change = fn(&mut RestoreRequest);
         let base = || {
-            let mut base = request(THREE, vec![target("a", "/x/a")]);
+            let mut base = request(THREE_MEMBERS, vec![target("a", "/x/a")]);
             base.options.bump = Bump::By(7);
             base.options.mark_compacted = true;
             base
         };
-        let id = |change: Change| {
+        let cluster_id_after = |change: Change| {
             let mut request = base();
             change(&mut request);
             plan(request).unwrap().report.cluster_id
         };
-        let taken = || DateTime::from_timestamp(1, 0);
-        let same: [Change; 8] = [
+        let taken_at = || DateTime::from_timestamp(1, 0);
+
+        let neutral_changes: [Change; 8] = [
             |_| (),
-            |r| r.options.targets = vec![target("b", "/elsewhere")],
-            |r| r.options.targets = ["a", "b", "c"].map(|name| target(name, name)).to_vec(),
-            |r| r.options.initial_cluster = InitialCluster::parse(&reversed(THREE)).unwrap(),
-            |r| r.options.target_version = Some(DEFAULT_TARGET),
-            |r| r.source.label = "another path of the file".into(),
-            |r| r.options.skip_hash_check = true,
-            |r| {
-                r.options.replace = true;
-                r.options.now = DateTime::from_timestamp(9, 0).unwrap();
+            |request| request.options.targets = vec![target("b", "/elsewhere")],
+            |request| {
+                request.options.targets = ["a", "b", "c"].map(|name| target(name, name)).to_vec();
+            },
+            |request| {
+                request.options.initial_cluster =
+                    InitialCluster::parse(&reverse_members(THREE_MEMBERS)).unwrap();
+            },
+            |request| request.options.target_version = Some(DEFAULT_TARGET),
+            |request| request.source.label = "another path of the file".into(),
+            |request| request.options.skip_hash_check = true,
+            |request| {
+                request.options.replace = true;
+                request.options.now = DateTime::from_timestamp(9, 0).unwrap();
             },
         ];
-        let one = id(same[0]);
-        for (number, change) in same.into_iter().enumerate() {
-            assert_eq!(id(change), one, "same {number}");
+        let base_id = cluster_id_after(neutral_changes[0]);
+        for (number, change) in neutral_changes.into_iter().enumerate() {
+            assert_eq!(cluster_id_after(change), base_id, "same {number}");
         }
-        let expired = |r: &mut RestoreRequest, at| {
-            r.options.selection.drop_expired = true;
-            (r.options.selection.taken_at, r.options.selection.expired_at) = (taken(), Some(at));
+
+        let drop_expired_at = |request: &mut RestoreRequest, time| {
+            request.options.selection.drop_expired = true;
+            (request.options.selection.taken_at, request.options.selection.expired_at) =
+                (taken_at(), Some(time));
         };
-        let others: [&dyn Fn(&mut RestoreRequest); 17] = [
-            &|r| r.options.token = "other".into(),
-            &|r| r.source.sha256 = Sha256Digest::of(b"another database"),
-            &|r| r.options.bump = Bump::By(8),
-            &|r| (r.options.bump, r.options.mark_compacted) = (Bump::None, false),
-            &|r| r.options.target_version = Some(TargetVersion::V3_6),
-            &|r| r.options.keep_alarms = true,
-            &|r| r.options.initial_cluster = InitialCluster::parse("a=http://a:1").unwrap(),
-            &|r| {
-                let swapped = "b=http://a:1,a=http://b:1,c=http://c:1";
-                r.options.initial_cluster = InitialCluster::parse(swapped).unwrap();
+        let data_changes: [&dyn Fn(&mut RestoreRequest); 17] = [
+            &|request| request.options.token = "other".into(),
+            &|request| request.source.sha256 = Sha256Digest::of(b"another database"),
+            &|request| request.options.bump = Bump::By(8),
+            &|request| (request.options.bump, request.options.mark_compacted) = (Bump::None, false),
+            &|request| request.options.target_version = Some(TargetVersion::V3_6),
+            &|request| request.options.keep_alarms = true,
+            &|request| {
+                request.options.initial_cluster = InitialCluster::parse("a=http://a:1").unwrap();
             },
-            &|r| r.options.selection.rebuild = true,
-            &|r| r.options.selection.only_prefixes = vec!["a".into()],
-            &|r| r.options.selection.exclude_prefixes = vec!["a".into()],
-            &|r| r.options.selection.history = History::Current,
-            &|r| r.options.selection.drop_leases = true,
-            &|r| r.options.selection.drop_auth = true,
-            &|r| r.options.selection.kubernetes = true,
-            &|r| expired(r, DateTime::from_timestamp(5, 0).unwrap()),
-            &|r| expired(r, DateTime::from_timestamp(6, 0).unwrap()),
+            &|request| {
+                let swapped = "b=http://a:1,a=http://b:1,c=http://c:1";
+                request.options.initial_cluster = InitialCluster::parse(swapped).unwrap();
+            },
+            &|request| request.options.selection.rebuild = true,
+            &|request| request.options.selection.only_prefixes = vec!["a".into()],
+            &|request| request.options.selection.exclude_prefixes = vec!["a".into()],
+            &|request| request.options.selection.history = History::Current,
+            &|request| request.options.selection.drop_leases = true,
+            &|request| request.options.selection.drop_auth = true,
+            &|request| request.options.selection.kubernetes = true,
+            &|request| drop_expired_at(request, DateTime::from_timestamp(5, 0).unwrap()),
+            &|request| drop_expired_at(request, DateTime::from_timestamp(6, 0).unwrap()),
         ];
-        let mut seen = BTreeSet::from([one]);
-        for (number, change) in others.into_iter().enumerate() {
+        let mut seen_ids = BTreeSet::from([base_id]);
+        for (number, change) in data_changes.into_iter().enumerate() {
             let mut request = base();
             change(&mut request);
             let id = plan(request).unwrap().report.cluster_id;
-            assert!(seen.insert(id), "other {number} has the id of another one");
+            assert!(seen_ids.insert(id), "other {number} has the id of another one");
         }
     }
 
-    fn reversed(initial: &str) -> String {
+    fn reverse_members(initial: &str) -> String {
         initial.split(',').rev().collect::<Vec<_>>().join(",")
     }
 
     #[test]
-    fn requests_that_contradict_themselves_are_refused() {
+    fn inconsistent_requests_are_rejected() {
         let urls = |text: &str| Some(crate::format::membership::parse_urls(text).unwrap());
-        assert!(refused(request(THREE, vec![])).contains("requires at least one member"));
-        assert!(refused(request(THREE, vec![target("d", "/x")])).contains("which lists a, b, c"));
+        assert!(
+            plan_error(request(THREE_MEMBERS, vec![])).contains("requires at least one member")
+        );
+        assert!(
+            plan_error(request(THREE_MEMBERS, vec![target("d", "/x")]))
+                .contains("which lists a, b, c")
+        );
         let twice = vec![target("a", "/x/a"), target("a", "/x/b")];
-        assert!(refused(request(THREE, twice)).contains("twice"));
-        let other = Target { advertise: urls("http://z:1"), ..target("a", "/x") };
-        assert!(refused(request(THREE, vec![other])).contains("--initial-advertise-peer-urls"));
-        let same = Target { advertise: urls("http://a:1"), ..target("a", "/x") };
-        assert!(plan(request(THREE, vec![same])).is_ok());
+        assert!(plan_error(request(THREE_MEMBERS, twice)).contains("twice"));
+        let wrong_urls = Target { advertise: urls("http://z:1"), ..target("a", "/x") };
+        assert!(
+            plan_error(request(THREE_MEMBERS, vec![wrong_urls]))
+                .contains("--initial-advertise-peer-urls")
+        );
+        let matching_urls = Target { advertise: urls("http://a:1"), ..target("a", "/x") };
+        assert!(plan(request(THREE_MEMBERS, vec![matching_urls])).is_ok());
     }
 
     #[test]
-    fn directories_may_not_lie_in_one_another() {
+    fn overlapping_directories_are_rejected() {
         let cases = [("/x", "/x"), ("/x", "/x/b"), ("/x/b/c", "/x"), ("/", "/y"), ("/x/..", "/y")];
         for (a, b) in cases {
-            let error = refused(request(THREE, vec![target("a", a), target("b", b)]));
+            let error = plan_error(request(THREE_MEMBERS, vec![target("a", a), target("b", b)]));
             assert!(
                 error.contains("invalid target") || error.contains("overlap"),
                 "{a} {b}: {error}"
             );
         }
-        let wal = |dir: &str, wal: &str| {
-            plan(request(THREE, vec![Target { wal_dir: Some(wal.into()), ..target("a", dir) }]))
+
+        let plan_with_wal = |dir: &str, wal: &str| {
+            plan(request(
+                THREE_MEMBERS,
+                vec![Target { wal_dir: Some(wal.into()), ..target("a", dir) }],
+            ))
         };
-        assert!(wal("/x", "/x/wal").is_ok());
-        assert!(wal("/x", "/w").is_ok());
-        assert!(wal("/x", "/x").is_err());
-        assert!(wal("/x/y", "/x").is_err());
+        assert!(plan_with_wal("/x", "/x/wal").is_ok());
+        assert!(plan_with_wal("/x", "/w").is_ok());
+        assert!(plan_with_wal("/x", "/x").is_err());
+        assert!(plan_with_wal("/x/y", "/x").is_err());
     }
 
     #[test]
-    fn what_looks_wrong_is_a_warning_and_what_was_asked_for_a_note() {
+    fn alarms_produce_warnings_and_requested_options_produce_notes() {
         let mut request = request("a=http://a:1", vec![target("a", "/x")]);
         request.options.bump = Bump::None;
-        request.options.token = STOCK_TOKEN.into();
+        request.options.token = ETCD_DEFAULT_TOKEN.into();
         request.source.form = Form::RawDatabase;
         request.source.alarms = vec!["CORRUPT".into(), "NOSPACE".into()];
+
         let report = plan(request).unwrap().report;
-        let (warnings, notes) = (report.warnings.join("\n"), report.notes.join("\n"));
+        let warnings = report.warnings.join("\n");
+        let notes = report.notes.join("\n");
         for part in ["CORRUPT", "NOSPACE"] {
             assert!(warnings.contains(part) && !notes.contains(part), "{part}: {warnings}");
         }
@@ -813,7 +881,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bump_ends_above_everything_seen() {
+    fn bump_exceeds_the_highest_known_revision() {
         let auto = |seen: Option<i64>| {
             let bump = Bump::Auto { highest_seen: seen.map(Revision), margin: 100 };
             bump.resolve(Revision(50), false).unwrap().unwrap()
@@ -826,7 +894,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_bump_is_refused_and_none_is_none() {
+    fn numeric_bump_and_mark_compacted_require_each_other() {
         for bump in [Bump::By(0), Bump::None] {
             assert_eq!(bump.resolve(Revision(5), false).unwrap(), None);
             assert!(bump.resolve(Revision(5), true).is_err());
@@ -835,7 +903,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_overflows() {
+    fn out_of_range_bumps_are_rejected() {
         let high = Revision(i64::MAX - 1);
         let cases = [
             (Bump::By(i64::MAX), Revision(1)),
@@ -851,13 +919,15 @@ mod tests {
     }
 
     #[test]
-    fn versions_that_nobody_knows_yet_are_refused() {
+    fn unsupported_newer_versions_are_rejected() {
         for text in ["3.8.0", "3.8.0-alpha.0", "4.0.0", "3.10.1", "5.1.0"] {
-            let error = known("storage version", text.as_bytes()).unwrap_err().to_string();
+            let error = require_supported_version("storage version", text.as_bytes())
+                .unwrap_err()
+                .to_string();
             assert!(error.contains("up to 3.7"), "{error}");
         }
         for text in ["3.4.0", "3.6.0", "3.7.9", "2.3.8", "", "\u{0}", "later"] {
-            known("storage version", text.as_bytes()).unwrap();
+            require_supported_version("storage version", text.as_bytes()).unwrap();
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A database as it was at one revision: the rows of a snapshot, and those that followed it.
+//! Rebuilds a database at a given revision from a snapshot and the changes that followed it.
 //!
-//! Rows are ordered by revision, so that those of the archive go behind those of the snapshot. The
-//! new file is written in one pass, in memory of a fixed size.
+//! Records are ordered by revision, so the archived records are appended to those of the snapshot.
+//! The new file is written in one pass, using a fixed amount of memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
@@ -24,67 +24,70 @@ mod leases;
 use leases::LeaseUsage;
 pub use leases::{ENDED_LEASE_TTL, GuessReason, GuessedTtl};
 
-/// The rows of a small bucket.
+/// The records of a small bucket, as a map from key to value.
 pub type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Rows in order of revision, which follow those of a snapshot.
+/// A source of the records that follow a snapshot, in revision order.
 pub trait RowSource {
-    /// Gives every row up to a revision to `visit`, and may give some after it. It is called
-    /// several times.
+    /// Passes every record up to revision `up_to` to `visit`. Later records may be passed too. A
+    /// replay calls this method several times.
     ///
     /// # Errors
-    /// When they cannot be read, and what `visit` returns.
+    /// Fails if the records cannot be read or if `visit` fails.
     fn rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<()>;
 
-    /// Leases that were told of beside the rows: id to time to live in seconds. They are known once
-    /// the rows were given.
+    /// Returns the recorded TTL in seconds for each lease ID. The map is complete only after
+    /// [`RowSource::rows`] has been called.
     fn leases(&self) -> &BTreeMap<i64, i64>;
 
-    /// Returns whether the lease had expired or been revoked when its TTL was requested. Like
-    /// [`RowSource::leases`], it is known once the rows were given.
+    /// Returns `true` if the lease had already expired or been revoked when its TTL was requested.
+    /// The result is valid only after [`RowSource::rows`] has been called.
     fn has_lease_ended(&self, _id: i64) -> bool {
         false
     }
 
-    /// Returns the rows that replace one of etcd's small buckets, if the source knows them exactly.
+    /// Returns the records that replace the small bucket `name`, if the source has its exact
+    /// contents.
     fn bucket(&self, _name: &[u8]) -> Option<&BucketRows> {
         None
     }
 }
 
-/// The moment that is written.
+/// The point in time that a replay rebuilds.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
-    /// Its revision. Rows after it are left out.
+    /// The target revision. Later records are omitted.
     pub at: Revision,
-    /// A compact revision above the snapshot's: that of the cluster then, or `at`, where no history
-    /// is wanted. What that compaction took away is left out, too.
+    /// A compact revision above the snapshot's, if any. This is the cluster's compact revision at
+    /// that time, or `at` to drop the revision history. Records that this compaction removed are
+    /// omitted.
     pub compacted: Option<Revision>,
-    /// Revision of the snapshot. Where it is above `at`, leases that the snapshot has no more had
-    /// ended by then.
+    /// The revision of the snapshot. If it is above `at`, leases that are missing from the snapshot
+    /// had ended by the time it was taken.
     pub snapshot: Revision,
-    /// A revision up to `at`, and the compact revision (-1: never), at which members said their
-    /// HashKV. It is computed of the same rows, before any is left out.
+    /// The revision (at most `at`) and compact revision (-1 if never compacted) at which members
+    /// reported their HashKV, if it should be computed. The hash covers the records before any are
+    /// omitted.
     pub hashed: Option<(Revision, i64)>,
 }
 
-/// A database that was written.
+/// The result of a replay.
 #[derive(Debug)]
 pub struct Replayed<W> {
-    /// Where it went.
+    /// The output that the database was written to.
     pub out: W,
-    /// HashKV, where [`Moment::hashed`] asks for it.
+    /// The HashKV, if [`Moment::hashed`] requested it.
     pub hash: Option<u32>,
-    /// Leases that have keys at the moment, and whose TTL was not recorded.
+    /// The guessed TTLs of leases that have keys at the target revision but no recorded TTL.
     pub guessed_ttls: Vec<GuessedTtl>,
 }
 
-/// Writes `base` as the cluster was at a moment, with the rows and leases of `source` behind its
-/// own.
+/// Writes the database as of `moment` to `out`, by adding the records and leases of `source` to
+/// `base`.
 ///
 /// # Errors
-/// When the base is damaged, the rows do not follow it, they do not reach the moment, or `out`
-/// fails.
+/// Fails if `base` is corrupt, if the records of `source` do not continue from `base` up to the
+/// target revision, or if `out` cannot be written.
 pub fn replay<R: ReadAt, W: Write + Seek>(
     base: &Db<R>,
     source: &mut dyn RowSource,
@@ -93,13 +96,14 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     progress: &dyn Progress,
 ) -> Result<Replayed<W>> {
     let mut out = Writer::create(out, base.page_size())?;
-    let existing = base.buckets()?;
+    let base_buckets = base.buckets()?;
     let mut hash = None;
     let mut usage = LeaseUsage::default();
     let mut guessed_ttls = Vec::new();
     let replaced = buckets::ALL.into_iter().filter(|name| source.bucket(name).is_some());
     let names: BTreeSet<_> =
-        existing.iter().map(|old| old.name.as_slice()).chain(replaced).collect();
+        base_buckets.iter().map(|bucket| bucket.name.as_slice()).chain(replaced).collect();
+
     progress.begin("replay", Some(base.size()));
     for name in names {
         out.bucket(name)?;
@@ -107,13 +111,13 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
             rows.iter().try_for_each(|(key, value)| out.row(key, value))?;
             continue;
         }
-        let Some(bucket) = existing.iter().find(|old| old.name == name) else { continue };
+        let Some(bucket) = base_buckets.iter().find(|bucket| bucket.name == name) else { continue };
         match name {
             buckets::KEY => {
-                let mut passing = Passing::new(base, bucket, source, moment)?;
-                write_rows(base, bucket, source, &mut passing, &mut out, progress)?;
-                hash = passing.hash.map(|hash| hash.value());
-                usage = passing.leases;
+                let mut filter = KeyRecordFilter::new(base, bucket, source, moment)?;
+                write_key_bucket(base, bucket, source, &mut filter, &mut out, progress)?;
+                hash = filter.hash.map(|hash| hash.value());
+                usage = filter.leases;
             }
             buckets::LEASE => {
                 let plan = usage.plan(base, bucket, source, moment)?;
@@ -121,134 +125,160 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
                 let mut added: Vec<_> =
                     plan.ttls.into_iter().map(|(id, ttl)| lease_row(id, ttl)).collect();
                 added.sort();
-                // That of the snapshot counts.
-                merge(base, bucket, &added, false, &mut out)?;
+                // If the snapshot already has a lease, keep its record.
+                merge_bucket(base, bucket, &added, false, &mut out)?;
             }
             buckets::META => {
-                let mark = |key: &[u8], at| (key.to_vec(), RowKey::put(at, 0).encode().to_vec());
-                let marks = [meta::FINISHED_COMPACT, meta::SCHEDULED_COMPACT];
-                let marks = moment.compacted.map(|at| marks.map(|key| mark(key, at)));
-                merge(base, bucket, marks.as_ref().map_or(&[], |marks| marks), true, &mut out)?;
+                let marker_record = |key: &[u8], revision| {
+                    (key.to_vec(), RowKey::put(revision, 0).encode().to_vec())
+                };
+                let markers = [meta::FINISHED_COMPACT, meta::SCHEDULED_COMPACT];
+                let markers = moment
+                    .compacted
+                    .map(|revision| markers.map(|key| marker_record(key, revision)));
+                let markers = markers.as_ref().map_or(&[][..], |markers| markers);
+                merge_bucket(base, bucket, markers, true, &mut out)?;
             }
-            _ => merge(base, bucket, &[], false, &mut out)?,
+            _ => merge_bucket(base, bucket, &[], false, &mut out)?,
         }
     }
+
     progress.end();
     Ok(Replayed { out: out.finish()?, hash, guessed_ttls })
 }
 
-/// What is done with rows of bucket `key` as they pass.
-struct Passing {
+/// A filter that drops compacted records of the `key` bucket, while computing the HashKV and
+/// tracking lease usage.
+struct KeyRecordFilter {
+    /// The target revision.
     at: Revision,
-    /// Up to where rows are left out, and which ones are not.
+    /// The compact revision, and the records up to that revision that survive the compaction.
     compacted: Option<(Revision, Newest)>,
     hash: Option<PassingHash>,
-    /// After this revision, the snapshot may lack leases that rows name.
-    leases_after: Revision,
-    /// Those that they name.
+    /// The revision after which records may refer to leases that the snapshot lacks.
+    track_leases_after: Revision,
+    /// The leases that records after `track_leases_after` refer to.
     leases: LeaseUsage,
-    /// Rows that have passed.
-    number: u32,
+    /// The position of the next record in the `key` bucket.
+    next_index: u32,
 }
 
-impl Passing {
-    /// Reads the rows once, where it must be known before which of them count.
+impl KeyRecordFilter {
+    /// Creates a filter. If `moment` needs a compaction or a hash, this first scans the records to
+    /// find the newest record of each key.
     fn new<R: ReadAt>(
         base: &Db<R>,
         bucket: &Bucket,
         source: &mut dyn RowSource,
         Moment { at, compacted, hashed, snapshot }: Moment,
     ) -> Result<Self> {
-        let of_hash = hashed.and_then(|(at, compact)| PassingHash::marks(at, compact));
-        let of_compaction = compacted.map(|at| Marks { at: at.0, marked: at.0 });
-        let marks: Vec<_> = of_hash.into_iter().chain(of_compaction).collect();
-        let mut more = |up_to, visit: &mut TakeRow<'_>| source.rows(up_to, visit);
-        let mut newest = Newest::of_each(base, bucket, &marks, &mut more)?.into_iter();
-        let of_hash = of_hash.and_then(|_| newest.next());
-        let hash = hashed.map(|(at, compact)| PassingHash::new(at, compact, of_hash));
-        // Where no key is live, a compaction takes nothing away from the hash.
+        let hash_marks = hashed.and_then(|(at, compact)| PassingHash::marks(at, compact));
+        let compaction_marks = compacted.map(|at| Marks { at: at.0, marked: at.0 });
+        let marks: Vec<_> = hash_marks.into_iter().chain(compaction_marks).collect();
+        let mut read_source = |up_to, visit: &mut TakeRow<'_>| source.rows(up_to, visit);
+        let mut newest = Newest::of_each(base, bucket, &marks, &mut read_source)?.into_iter();
+
+        let newest_for_hash = hash_marks.and_then(|_| newest.next());
+        let hash = hashed.map(|(at, compact)| PassingHash::new(at, compact, newest_for_hash));
+        // If no key is live, a compaction removes nothing from the hash.
         let compacted = compacted.zip(newest.next()).filter(|(_, newest)| newest.any());
-        let leases_after = if at < snapshot { Revision(0) } else { snapshot };
-        Ok(Self { at, compacted, hash, leases_after, leases: LeaseUsage::default(), number: 0 })
+        let track_leases_after = if at < snapshot { Revision(0) } else { snapshot };
+        Ok(Self {
+            at,
+            compacted,
+            hash,
+            track_leases_after,
+            leases: LeaseUsage::default(),
+            next_index: 0,
+        })
     }
 
-    /// Takes the next row. Whether it is written.
-    fn row(&mut self, row: RowKey, message: &[u8]) -> bool {
-        let index = self.number;
-        self.number = index.saturating_add(1);
+    /// Processes the next record, and returns `true` if it should be written.
+    fn accept(&mut self, row: RowKey, message: &[u8]) -> bool {
+        let index = self.next_index;
+        self.next_index = index.saturating_add(1);
         if let Some(hash) = &mut self.hash {
             hash.row(index, row, message);
         }
-        if row.main > self.leases_after {
+        if row.main > self.track_leases_after {
             self.leases.record(row, message);
         }
-        let left =
+
+        let survives =
             |(up_to, newest): &(Revision, Newest)| row.main > *up_to || newest.is_newest(index);
-        self.compacted.as_ref().is_none_or(left)
+        self.compacted.as_ref().is_none_or(survives)
     }
 }
 
-const NO_ROW: &str = "the snapshot contains a record without a valid revision";
-const OTHER_HISTORY: &str =
+const INVALID_REVISION_MESSAGE: &str = "the snapshot contains a record without a valid revision";
+const DIVERGED_TIMELINE_MESSAGE: &str =
     "the snapshot and the archive contain different changes for the same revision";
 
-fn write_rows<R: ReadAt, W: Write + Seek>(
+/// Writes the `key` bucket up to the target revision: first the records of `base`, then the later
+/// ones from `source`.
+fn write_key_bucket<R: ReadAt, W: Write + Seek>(
     base: &Db<R>,
     bucket: &Bucket,
     source: &mut dyn RowSource,
-    passing: &mut Passing,
+    filter: &mut KeyRecordFilter,
     out: &mut Writer<W>,
     progress: &dyn Progress,
 ) -> Result<()> {
-    let at = passing.at;
-    let (mut last, mut message) = (RowKey::put(Revision(0), 0), Vec::new());
+    let target_revision = filter.at;
+    let mut last_base_row = RowKey::put(Revision(0), 0);
+    let mut last_base_message = Vec::new();
     base.scan(bucket, &mut |key, value| {
         progress.advance((key.len() + value.len()) as u64);
-        let row = RowKey::parse(key).ok_or(Error::Stream { problem: NO_ROW })?;
-        if row.main > at {
+        let row = RowKey::parse(key).ok_or(Error::Stream { problem: INVALID_REVISION_MESSAGE })?;
+        if row.main > target_revision {
             return Ok(ControlFlow::Break(()));
         }
-        last = row;
-        message.clear();
-        message.extend_from_slice(value);
-        if passing.row(row, value) {
+        last_base_row = row;
+        last_base_message.clear();
+        last_base_message.extend_from_slice(value);
+        if filter.accept(row, value) {
             out.row(key, value)?;
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    source.rows(at, &mut |row, added| {
-        if row == last && added != message.as_slice() {
-            return Err(Error::Stream { problem: OTHER_HISTORY });
+
+    source.rows(target_revision, &mut |row, added| {
+        if row == last_base_row && added != last_base_message.as_slice() {
+            return Err(Error::Stream { problem: DIVERGED_TIMELINE_MESSAGE });
         }
-        if row.main <= last.main || row.main > at || !passing.row(row, added) {
+        if row.main <= last_base_row.main
+            || row.main > target_revision
+            || !filter.accept(row, added)
+        {
             return Ok(());
         }
         row.with_bytes(|key| out.row(key, added))
     })
 }
 
-/// Writes a bucket with rows that are added in order. Of two with one key, `ours` says which one
-/// counts.
-fn merge<R: ReadAt, W: Write + Seek>(
+/// Copies a bucket, merging in the sorted records in `added`. If both have the same key, the added
+/// record wins only if `prefer_added` is set.
+fn merge_bucket<R: ReadAt, W: Write + Seek>(
     base: &Db<R>,
     bucket: &Bucket,
     added: &[(Vec<u8>, Vec<u8>)],
-    ours: bool,
+    prefer_added: bool,
     out: &mut Writer<W>,
 ) -> Result<()> {
     let mut added = added.iter().peekable();
     base.scan(bucket, &mut |key, value| {
-        while let Some((key, value)) = added.next_if(|(new, _)| new.as_slice() < key) {
+        while let Some((key, value)) = added.next_if(|(added_key, _)| added_key.as_slice() < key) {
             out.row(key, value)?;
         }
-        let same = added.next_if(|(new, _)| new.as_slice() == key).filter(|_| ours);
-        out.row(key, same.map_or(value, |(_, value)| value))?;
+        let replacement =
+            added.next_if(|(added_key, _)| added_key.as_slice() == key).filter(|_| prefer_added);
+        out.row(key, replacement.map_or(value, |(_, value)| value))?;
         Ok(ControlFlow::Continue(()))
     })?;
     added.try_for_each(|(key, value)| out.row(key, value))
 }
 
-/// A row of bucket `lease`; `ttl` is in seconds.
+/// Encodes the key and value of a record in the `lease` bucket. `ttl` is in seconds.
 #[must_use]
 pub fn lease_row(id: i64, ttl: i64) -> (Vec<u8>, Vec<u8>) {
     let lease = Lease { id: Some(id), ttl: Some(ttl), remaining_ttl: None };

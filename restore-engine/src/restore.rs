@@ -1,8 +1,9 @@
-//! Carrying out a plan: the runbook of a restore. Each step of it is a module.
+//! Executes a restore plan. Each step is implemented in a submodule.
 //!
-//! Everything is built in a stage beside the target, checked there, synced, and renamed into place
-//! last. An error, a panic or a kill before the last rename leaves the target as it was; what was
-//! there before is moved aside, never deleted. Equal plans and sources give equal bytes.
+//! The data is built in a staging directory next to the target, verified, synced, and finally
+//! renamed into place. An error, a panic or a kill before the last rename leaves the target
+//! unchanged. Existing data is moved aside and never deleted. The same plan and source always
+//! produce the same bytes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,9 +17,9 @@ use crate::disk::durable::Disk;
 use crate::error::{Error, Result};
 use crate::format::{snap, wal};
 use crate::plan::{Plan, Target};
-use receipt::Finished;
-use staging::{Installed, MemberStage, Staging};
-use targets::{SNAP, WAL, examine_targets};
+use receipt::RestoreOutcome;
+use staging::{InstallOutcome, MemberStage, Staging};
+use targets::{SNAP_DIR, WAL_DIR, examine_targets};
 
 mod build;
 mod normalise;
@@ -37,41 +38,49 @@ pub use old_member::{OldMember, Unapplied, old_member, unapplied_entries};
 pub use receipt::receipt_paths;
 pub use targets::{Remarks, free_space};
 
-/// Mode of all directories that are made for a member.
-const PRIVATE: u32 = 0o700;
+/// The permissions of every directory that is created for a member.
+const MEMBER_DIR_MODE: u32 = 0o700;
 
-/// Checks the targets as [`restore`] will, and changes nothing: free space, what is in the way, and
-/// what a person must know of it.
+/// Runs the target checks of [`restore`] without changing anything. Checks for free space and
+/// existing data, and returns warnings and notes about the targets.
 ///
 /// # Errors
-/// [`Error`] for a target that [`restore`] would refuse before it reads the source.
+/// Returns the [`Error`] with which [`restore`] would reject a target before reading the source.
 pub fn preflight(plan: &Plan) -> Result<Remarks> {
     targets::require_space(plan, None)?;
     examine_targets(plan).map(|(_, remarks)| remarks)
 }
 
-/// Whether the targets hold exactly what this plan writes, and no etcd has run on them since: an
-/// earlier run has carried it out. Ids of members are digests of all that decides their content.
+/// Returns `true` if an earlier run already executed this plan, and etcd has not run on the targets
+/// since.
+///
+/// Member IDs are derived from all inputs that determine the data, so matching IDs imply matching
+/// data.
 #[must_use]
 pub fn is_carried_out(plan: &Plan) -> bool {
-    let stage = |target: &Target| MemberStage {
-        snap: target.data_dir.join(SNAP),
-        wal: target.wal_dir.clone().unwrap_or_else(|| target.data_dir.join(WAL)),
+    let member_dirs = |target: &Target| MemberStage {
+        snap: target.data_dir.join(SNAP_DIR),
+        wal: target.wal_dir.clone().unwrap_or_else(|| target.data_dir.join(WAL_DIR)),
     };
-    let stages: Vec<_> = plan.targets.iter().map(stage).collect();
-    let wanted = plan.report.bump.as_ref().map_or(plan.report.revision, |bump| bump.to);
-    let whole = |target: &Target| {
-        old_member(&target.data_dir, None).is_some_and(|found| found.revision == wanted)
+    let stages: Vec<_> = plan.targets.iter().map(member_dirs).collect();
+
+    let expected_revision = plan.report.bump.as_ref().map_or(plan.report.revision, |bump| bump.to);
+    let has_expected_revision = |target: &Target| {
+        old_member(&target.data_dir, None)
+            .is_some_and(|member| member.revision == expected_revision)
     };
-    prove::members(plan, &stages).is_ok() && plan.targets.iter().all(whole)
+    prove::verify_raft_files(plan, &stages).is_ok()
+        && plan.targets.iter().all(has_expected_revision)
 }
 
-/// Carries out a plan. `bytes` are those of the whole source; an iterator over them will do.
-/// `clock` gives the time at its end.
+/// Executes a plan and returns its receipt.
+///
+/// `bytes` provides the entire source, for example as an iterator over chunks. `clock` provides the
+/// finish time for the receipt.
 ///
 /// # Errors
-/// [`Error`] for a target that is in the way or too small, a source that is damaged, cut or not the
-/// one that was planned with, and for a disk that fails. The target is untouched then.
+/// Returns an [`Error`] if a target is occupied or lacks space, if the source is corrupt, truncated
+/// or different from the planned source, or if disk I/O fails. The target is then left unchanged.
 pub fn restore<I: Iterator<Item = io::Result<Bytes>>>(
     plan: &Plan,
     bytes: impl Into<SourceBytes<I>>,
@@ -81,10 +90,10 @@ pub fn restore<I: Iterator<Item = io::Result<Bytes>>>(
     restore_on(&Disk::default(), plan, bytes, clock, progress)
 }
 
-/// [`restore`] on `disk`, whose watcher sees every change.
+/// Like [`restore`], but performs all writes through `disk`, whose watcher observes each change.
 ///
 /// # Errors
-/// As for [`restore`], and those of the watcher.
+/// Returns the same errors as [`restore`], and any error from the watcher.
 pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
     disk: &Disk,
     plan: &Plan,
@@ -93,53 +102,64 @@ pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
     progress: &dyn Progress,
 ) -> Result<RestoreReceipt> {
     let bytes = bytes.into();
-    let there = match &bytes {
+    let source_file = match &bytes {
         SourceBytes::File(path) => Some(path.as_path()),
         SourceBytes::Chunks(_) => None,
     };
-    targets::require_space(plan, there)?;
+    targets::require_space(plan, source_file)?;
     let staging = Staging::prepare(disk, plan)?;
-    let databases = make_directories(disk, &staging.members)?;
-    let (first, others) = databases.split_first().ok_or_else(no_member)?;
 
-    let mut built = match plan.rewriting() {
-        None => build::patched(disk, plan, first, bytes, progress)?,
+    let databases = create_member_dirs(disk, &staging.members)?;
+    let (first, others) = databases.split_first().ok_or_else(no_member_error)?;
+
+    let mut built = match plan.pending_rebuild() {
+        None => build::copy_and_patch(disk, plan, first, bytes, progress)?,
         Some(rebuild) => {
-            let scratch = staging.scratch().ok_or_else(no_member)?;
-            build::rewritten(disk, plan, rebuild, [&scratch, first], bytes, progress)?
+            let scratch_path = staging.scratch_path().ok_or_else(no_member_error)?;
+            build::rebuild_database(disk, plan, rebuild, [&scratch_path, first], bytes, progress)?
         }
     };
-    // Log and raft snapshot differ between members, the database does not: it is built and proven
-    // once.
-    copy(disk, first, others, progress)?;
-    write_raft_files(disk, plan, &staging.members)?;
-    prove::members(plan, &staging.members)?;
 
-    // The renames come last: until here an error, a kill or a power loss leaves the target as it
-    // was.
-    let Installed { moved_aside, notices, remarks } = staging.install(plan)?;
+    // Only the WAL and raft snapshot are written per member. The database is identical, so it is
+    // built and verified once.
+    copy_database(disk, first, others, progress)?;
+    write_raft_files(disk, plan, &staging.members)?;
+    prove::verify_raft_files(plan, &staging.members)?;
+
+    // Rename last, so that an error, a kill or a power loss before this point leaves the target
+    // unchanged.
+    let InstallOutcome { moved_aside, notices, remarks } = staging.install(plan)?;
     built.changes.extend(notices);
-    Ok(receipt::write(disk, plan, Finished { built, moved_aside, remarks, finished_at: clock() }))
+    Ok(receipt::write(
+        disk,
+        plan,
+        RestoreOutcome { built, moved_aside, remarks, finished_at: clock() },
+    ))
 }
 
-fn no_member() -> Error {
+fn no_member_error() -> Error {
     Error::request("the restore requires at least one member".to_owned())
 }
 
-/// Makes the directories of all members and returns the path of each database.
-fn make_directories(disk: &Disk, members: &[MemberStage]) -> Result<Vec<PathBuf>> {
-    let mut made = Vec::new();
+/// Creates the directories of all members, and returns the path of each member's database.
+fn create_member_dirs(disk: &Disk, members: &[MemberStage]) -> Result<Vec<PathBuf>> {
+    let mut created_dirs = Vec::new();
     let mut databases = Vec::new();
     for member in members {
-        disk.create_dirs(&member.snap, PRIVATE, &mut made)?;
-        disk.create_dirs(&member.wal, PRIVATE, &mut made)?;
+        disk.create_dirs(&member.snap, MEMBER_DIR_MODE, &mut created_dirs)?;
+        disk.create_dirs(&member.wal, MEMBER_DIR_MODE, &mut created_dirs)?;
         databases.push(member.snap.join("db"));
     }
     Ok(databases)
 }
 
-/// All members begin with the same database, byte for byte.
-fn copy(disk: &Disk, first: &Path, others: &[PathBuf], progress: &dyn Progress) -> Result<()> {
+/// Copies the first member's database to the other members, so that all start with the same bytes.
+fn copy_database(
+    disk: &Disk,
+    first: &Path,
+    others: &[PathBuf],
+    progress: &dyn Progress,
+) -> Result<()> {
     let size = first.metadata().map_err(|e| Error::io("access", first, e))?.len();
     for other in others {
         progress.begin("copy", Some(size));
@@ -153,14 +173,15 @@ fn copy(disk: &Disk, first: &Path, others: &[PathBuf], progress: &dyn Progress) 
     Ok(())
 }
 
+/// Writes each member's initial raft snapshot and WAL segment.
 fn write_raft_files(disk: &Disk, plan: &Plan, members: &[MemberStage]) -> Result<()> {
     let raft_snapshot = snap::initial_snapshot(&plan.cluster);
     let snap_name = snap::file_name(plan.cluster.members().len());
     for (stage, target) in members.iter().zip(&plan.targets) {
-        let member = plan.cluster.member(&target.name).ok_or_else(no_member)?;
-        let log = wal::initial_segment(&plan.cluster, member.id);
+        let member = plan.cluster.member(&target.name).ok_or_else(no_member_error)?;
+        let wal_segment = wal::initial_segment(&plan.cluster, member.id);
         disk.write_new(&stage.snap.join(&snap_name), &raft_snapshot)?;
-        disk.write_new(&stage.wal.join(wal::SEGMENT_NAME), &log)?;
+        disk.write_new(&stage.wal.join(wal::SEGMENT_NAME), &wal_segment)?;
     }
     Ok(())
 }

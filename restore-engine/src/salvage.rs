@@ -3,11 +3,11 @@
 //! ```text
 //! Base::open ─▶ check ─▶ agreement with the WAL ─▶ Replay::run ─▶ write ─▶ database file
 //! ```
-//! This module provides the steps. The caller decides which [`Base`] to trust. A replay has exactly
-//! the effects that etcd had, or it stops: FORMATS.md 9 lists the cases. When no base is intact,
-//! [`write_readable_records`] copies what is left of a database.
+//! This module provides the steps, and the caller decides which [`Base`] to trust. A replay either
+//! reproduces etcd's behavior exactly or stops; FORMATS.md 9 lists the cases. If no base is intact,
+//! [`write_readable_records`] copies the remaining records of a corrupt database.
 //!
-//! The source is only read. Memory is bounded: entries are replayed in batches, and each batch
+//! The source is never modified. Memory is bounded: entries are replayed in batches, and each batch
 //! loads only the keys that it uses.
 
 mod agreement;

@@ -1,5 +1,5 @@
-//! What a person must check after a Kubernetes control plane starts on a restored store: an ordered
-//! list, with what this store says about each step.
+//! Builds the ordered checklist for an operator to follow after restoring a Kubernetes control
+//! plane, including relevant counts from the restored data.
 
 use std::collections::BTreeMap;
 
@@ -10,60 +10,67 @@ use super::knowledge::{self, COMPACT_REV_KEY, Treatment};
 use super::value::has_service;
 use super::{Encoding, encoding, without_chance};
 
-/// Most keys of encryption at rest that are counted separately; clusters have a handful.
-const MAX_KEYS: usize = 1000;
+/// The maximum number of encryption-at-rest keys to count separately. Real clusters have only a
+/// few.
+const MAX_ENCRYPTION_KEYS: usize = 1000;
 
-/// Gathers the facts from the rows that are live.
+/// A collector for the object and encryption key counts that the checklist reports.
 #[derive(Debug, Default)]
 pub(crate) struct ChecklistFacts {
     objects: BTreeMap<&'static str, u64>,
-    keys: BTreeMap<(String, String), u64>,
+    encryption_keys: BTreeMap<(String, String), u64>,
 }
 
 impl ChecklistFacts {
-    /// Takes one live key and its value.
-    pub(crate) fn row(&mut self, key: &[u8], value: &[u8]) {
+    /// Counts one live key and its value.
+    pub(crate) fn add_key(&mut self, key: &[u8], value: &[u8]) {
         let name = match knowledge::treatment(key) {
             Some(Treatment::Count(name)) => Some(name),
             Some(Treatment::CountAggregated(name)) => has_service(value).then_some(name),
-            Some(Treatment::LeaveOut) | None => None,
+            Some(Treatment::Exclude) | None => None,
         };
         if let Some(name) = name {
             *self.objects.entry(name).or_default() += 1;
         }
-        // Other encodings would be parsed to their end, and their result is not used here.
+
+        // Skip unencrypted values, which `encoding` would needlessly parse in full.
         if !value.starts_with(b"k8s:enc:") {
             return;
         }
         if let Encoding::Encrypted { provider, key } = encoding(value) {
             let key = (provider.to_owned(), key.to_owned());
-            if self.keys.len() < MAX_KEYS || self.keys.contains_key(&key) {
-                *self.keys.entry(key).or_default() += 1;
+            if self.encryption_keys.len() < MAX_ENCRYPTION_KEYS
+                || self.encryption_keys.contains_key(&key)
+            {
+                *self.encryption_keys.entry(key).or_default() += 1;
             }
         }
     }
 
-    pub(crate) fn facts(self) -> KubernetesFacts {
-        let key = |((provider, key), values)| EncryptionKey { provider, key, values };
+    pub(crate) fn finish(self) -> KubernetesFacts {
+        let to_encryption_key = |((provider, key), values)| EncryptionKey { provider, key, values };
         KubernetesFacts {
             objects: self
                 .objects
                 .into_iter()
                 .map(|(name, count)| (name.to_owned(), count))
                 .collect(),
-            encryption_keys: without_chance(self.keys.into_iter().map(key).collect()),
+            encryption_keys: without_chance(
+                self.encryption_keys.into_iter().map(to_encryption_key).collect(),
+            ),
         }
     }
 }
 
-/// The list: general in a plan, with figures in a receipt.
+/// Returns the post-restore checklist. A plan has no `facts` yet, so only the checklist in a
+/// receipt includes counts.
 pub(crate) fn checklist(
     facts: Option<&KubernetesFacts>,
-    raised: bool,
+    is_bumped: bool,
     keeps_leases: bool,
 ) -> Vec<CheckStep> {
-    let count = Count(facts);
-    let mut steps = vec![at_rest(facts), control_plane(raised)];
+    let counts = ObjectCounts(facts);
+    let mut steps = vec![encryption_keys_step(facts), restart_step(is_bumped)];
     steps.extend([
         step(
             "Check that certificates and service account tokens are accepted",
@@ -76,7 +83,7 @@ pub(crate) fn checklist(
             &format!(
                 "A webhook whose pods are not running yet can block all writes, including the \
                  creation of its own pods.{}",
-                count.summary(&[("webhooks", "webhook configuration")])
+                counts.summary(&[("webhooks", "webhook configuration")])
             ),
             &["kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"],
         ),
@@ -84,7 +91,7 @@ pub(crate) fn checklist(
             "Check aggregated APIs",
             &format!(
                 "An unavailable aggregated API blocks namespace deletion.{}",
-                count.summary(&[("apiservices", "aggregated APIService")])
+                counts.summary(&[("apiservices", "aggregated APIService")])
             ),
             &["kubectl get apiservices | grep -v True"],
         ),
@@ -93,7 +100,7 @@ pub(crate) fn checklist(
             &format!(
                 "Nodes removed after the snapshot reappear, and their pods stay assigned to them. \
                  Nodes added after the snapshot must rejoin the cluster.{}",
-                count.summary(&[("nodes", "node"), ("node leases", "node lease")])
+                counts.summary(&[("nodes", "node"), ("node leases", "node lease")])
             ),
             &["kubectl get nodes -o wide", "kubectl delete node NAME"],
         ),
@@ -102,7 +109,7 @@ pub(crate) fn checklist(
             &format!(
                 "Pods deleted or rescheduled after the snapshot still appear to be running on \
                  their previous nodes.{}",
-                count.summary(&[("pods", "pod")])
+                counts.summary(&[("pods", "pod")])
             ),
             &[
                 "kubectl get pods -A -o wide --field-selector spec.nodeName=NAME",
@@ -110,20 +117,20 @@ pub(crate) fn checklist(
             ],
         ),
     ]);
-    steps.push(provider(&count));
-    steps.extend(housekeeping(&count));
-    steps.extend(compaction(facts));
-    steps.push(kept(&count, keeps_leases));
+    steps.push(infrastructure_step(&counts));
+    steps.extend(housekeeping_steps(&counts));
+    steps.extend(compaction_step(facts));
+    steps.push(events_step(&counts, keeps_leases));
     steps
 }
 
-fn provider(count: &Count<'_>) -> CheckStep {
+fn infrastructure_step(counts: &ObjectCounts<'_>) -> CheckStep {
     step(
         "Compare volumes and load balancers with your infrastructure provider",
         &format!(
             "Volumes and load balancers created after the snapshot are orphaned: Kubernetes \
              neither uses nor deletes them.{}",
-            count.summary(&[
+            counts.summary(&[
                 ("persistentvolumes", "PersistentVolume"),
                 ("volumeattachments", "VolumeAttachment")
             ])
@@ -136,14 +143,14 @@ fn provider(count: &Count<'_>) -> CheckStep {
     )
 }
 
-fn housekeeping(count: &Count<'_>) -> [CheckStep; 3] {
+fn housekeeping_steps(counts: &ObjectCounts<'_>) -> [CheckStep; 3] {
     [
         step(
             "Check for expired bootstrap tokens and certificate signing requests",
             &format!(
                 "These tokens and requests date from the time of the snapshot and may have \
                  expired.{}",
-                count.summary(&[
+                counts.summary(&[
                     ("bootstrap tokens", "bootstrap token"),
                     ("certificatesigningrequests", "certificate signing request")
                 ])
@@ -162,7 +169,7 @@ fn housekeeping(count: &Count<'_>) -> [CheckStep; 3] {
                 "Since Kubernetes 1.26, each API server has a Lease object. The lease of a server \
                  that no longer exists counts as active until it is garbage collected, an hour \
                  after its last renewal.{}",
-                count.summary(&[("API server leases", "API server lease")])
+                counts.summary(&[("API server leases", "API server lease")])
             ),
             &[
                 "kubectl get leases -n kube-system \
@@ -173,8 +180,9 @@ fn housekeeping(count: &Count<'_>) -> [CheckStep; 3] {
     ]
 }
 
-/// Only where API servers compact: a store without the key is compacted by somebody else.
-fn compaction(facts: Option<&KubernetesFacts>) -> Option<CheckStep> {
+/// Returns the step about `compact_rev_key`, unless the restored data lacks that key. In that case,
+/// the API servers are not the ones that compact etcd.
+fn compaction_step(facts: Option<&KubernetesFacts>) -> Option<CheckStep> {
     let has_key = |facts: &KubernetesFacts| facts.objects.contains_key(COMPACT_REV_KEY);
     facts.is_none_or(has_key).then(|| {
         step(
@@ -186,7 +194,7 @@ fn compaction(facts: Option<&KubernetesFacts>) -> Option<CheckStep> {
     })
 }
 
-fn kept(count: &Count<'_>, keeps_leases: bool) -> CheckStep {
+fn events_step(counts: &ObjectCounts<'_>, keeps_leases: bool) -> CheckStep {
     let events = if keeps_leases {
         "events expire an hour after etcd starts"
     } else {
@@ -198,24 +206,24 @@ fn kept(count: &Count<'_>, keeps_leases: bool) -> CheckStep {
             "Kubelets renew node leases within seconds, and {events}. To exclude events or node \
              leases, restore with --exclude-prefix /registry/events/ or --exclude-prefix \
              /registry/leases/kube-node-lease/.{}",
-            count.summary(&[("events", "event")])
+            counts.summary(&[("events", "event")])
         ),
         if keeps_leases { &[] } else { &["kubectl delete events --all --all-namespaces"] },
     )
 }
 
-fn at_rest(facts: Option<&KubernetesFacts>) -> CheckStep {
+fn encryption_keys_step(facts: Option<&KubernetesFacts>) -> CheckStep {
     let keys = facts.map(|facts| facts.encryption_keys.as_slice());
-    let why = match keys {
+    let explanation = match keys {
         None => "Values that are encrypted at rest cannot be read without their keys. The restore \
             receipt lists the keys that are needed."
             .to_owned(),
         Some([]) => "No values are encrypted at rest.".to_owned(),
         Some(keys) => {
-            let key = |key: &EncryptionKey| {
+            let describe = |key: &EncryptionKey| {
                 format!("{} {} ({})", key.provider, key.key, counted(key.values, "value"))
             };
-            let keys: Vec<_> = keys.iter().map(key).collect();
+            let keys: Vec<_> = keys.iter().map(describe).collect();
             format!(
                 "The API servers cannot read the encrypted data without these keys, which are not \
                  stored in etcd: {}.",
@@ -225,13 +233,13 @@ fn at_rest(facts: Option<&KubernetesFacts>) -> CheckStep {
     };
     step(
         "Put the encryption-at-rest keys in place before starting the API servers",
-        &why,
+        &explanation,
         &["grep encryption-provider-config /etc/kubernetes/manifests/kube-apiserver.yaml"],
     )
 }
 
-fn control_plane(raised: bool) -> CheckStep {
-    let why = if raised {
+fn restart_step(is_bumped: bool) -> CheckStep {
+    let explanation = if is_bumped {
         "The caches of these components are newer than the restored data. The revision bump \
          invalidates their watches and forces a relist, but a restart guarantees a clean state."
     } else {
@@ -241,9 +249,9 @@ fn control_plane(raised: bool) -> CheckStep {
     };
     step(
         "Restart API servers, controller managers, schedulers, kubelets and operators",
-        why,
+        explanation,
         &[
-            // The kubelet starts static pods again.
+            // The kubelet restarts static pods automatically.
             "crictl ps -q --name 'kube-apiserver|kube-controller-manager|kube-scheduler' \
              | xargs -r crictl stop",
             "systemctl restart kubelet",
@@ -252,19 +260,20 @@ fn control_plane(raised: bool) -> CheckStep {
     )
 }
 
-fn step(title: &str, why: &str, commands: &[&str]) -> CheckStep {
+fn step(title: &str, explanation: &str, commands: &[&str]) -> CheckStep {
     CheckStep {
         title: title.to_owned(),
-        why: why.to_owned(),
+        why: explanation.to_owned(),
         commands: commands.iter().map(|&command| command.to_owned()).collect(),
     }
 }
 
-/// Says how many there are, once that is known.
-struct Count<'a>(Option<&'a KubernetesFacts>);
+/// The object counts of the restored data, or `None` if they are not known yet.
+struct ObjectCounts<'a>(Option<&'a KubernetesFacts>);
 
-impl Count<'_> {
-    /// Returns a sentence to append to a step. Each kind is its name in the facts and its noun.
+impl ObjectCounts<'_> {
+    /// Returns a sentence with the counts of `kinds`, to append to a step. Each kind is a pair of
+    /// its name in the facts and the noun to display.
     fn summary(&self, kinds: &[(&str, &str)]) -> String {
         let Some(facts) = self.0 else { return String::new() };
         let describe = |(name, noun): &(&str, &str)| {
@@ -280,8 +289,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_come_from_live_rows() {
-        let mut live = ChecklistFacts::default();
+    fn checklist_counts_live_keys() {
+        let mut collector = ChecklistFacts::default();
         for (key, value) in [
             ("/registry/minions/n1", "k8s\0"),
             ("/registry/minions/n2", "k8s\0"),
@@ -309,9 +318,10 @@ mod tests {
             ),
             ("compact_rev_key", "12"),
         ] {
-            live.row(key.as_bytes(), value.as_bytes());
+            collector.add_key(key.as_bytes(), value.as_bytes());
         }
-        let facts = live.facts();
+
+        let facts = collector.finish();
         let objects: Vec<_> =
             facts.objects.iter().map(|(name, count)| (name.as_str(), *count)).collect();
         let expected = [
@@ -326,10 +336,11 @@ mod tests {
         let keys: Vec<_> =
             facts.encryption_keys.iter().map(|key| (key.key.as_str(), key.values)).collect();
         assert_eq!(keys, [("key1", 2), ("key2", 1)]);
+
         let list = checklist(Some(&facts), true, true);
         assert!(list[0].why.contains("cannot read") && list[0].why.contains("key1 (2 values)"));
         assert!(list.iter().any(|step| step.why.ends_with("2 nodes and 1 node lease.")));
-        // In a plan the same steps stand in the same order.
+        // A plan has the same steps in the same order.
         let titles =
             |list: &[CheckStep]| list.iter().map(|step| step.title.clone()).collect::<Vec<_>>();
         assert_eq!(titles(&list), titles(&checklist(None, false, true)));
@@ -337,25 +348,25 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_there_for_what_the_store_has() {
-        let list = |facts: Option<&KubernetesFacts>, keeps_leases| {
+    fn steps_depend_on_the_restored_data() {
+        let checklist_text = |facts: Option<&KubernetesFacts>, keeps_leases| {
             let steps = checklist(facts, true, keeps_leases);
             steps.iter().map(|step| format!("{} {}\n", step.title, step.why)).collect::<String>()
         };
-        let none = KubernetesFacts::default();
-        assert!(!list(Some(&none), true).contains("compaction"));
-        assert!(list(None, true).contains("compact_rev_key"));
-        assert!(list(Some(&none), true).contains("events expire"));
-        assert!(list(Some(&none), false).contains("until you delete them"));
-        assert!(list(Some(&none), true).contains("0 API server leases."));
+        let empty_facts = KubernetesFacts::default();
+        assert!(!checklist_text(Some(&empty_facts), true).contains("compaction"));
+        assert!(checklist_text(None, true).contains("compact_rev_key"));
+        assert!(checklist_text(Some(&empty_facts), true).contains("events expire"));
+        assert!(checklist_text(Some(&empty_facts), false).contains("until you delete them"));
+        assert!(checklist_text(Some(&empty_facts), true).contains("0 API server leases."));
     }
 
     #[test]
-    fn hostile_names_do_not_pile_up() {
-        let mut live = ChecklistFacts::default();
-        for number in 0..3 * MAX_KEYS {
-            live.row(b"x", format!("k8s:enc:kms:v2:key-{number}:x").as_bytes());
+    fn number_of_encryption_keys_is_bounded() {
+        let mut collector = ChecklistFacts::default();
+        for number in 0..3 * MAX_ENCRYPTION_KEYS {
+            collector.add_key(b"x", format!("k8s:enc:kms:v2:key-{number}:x").as_bytes());
         }
-        assert_eq!(live.facts().encryption_keys.len(), MAX_KEYS);
+        assert_eq!(collector.finish().encryption_keys.len(), MAX_ENCRYPTION_KEYS);
     }
 }

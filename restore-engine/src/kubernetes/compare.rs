@@ -1,7 +1,7 @@
-//! Counts what differs between two states of a cluster, by kind and namespace.
+//! Counts the differences between two states of a cluster, by kind and namespace.
 //!
-//! Of a key, a table holds its hash and the checksum of its value in each state. When the table is
-//! full, half of the keys wait for another pass: more keys take longer, and no more memory.
+//! A table maps the hash of each key to the checksum of its value in both states. When the table is
+//! full, half of the keys are deferred to another pass, so more keys cost time but not memory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -16,130 +16,147 @@ use crate::format::mvcc::{KeyValue, RowKey};
 use crate::scan::Rows;
 use crate::{Error, Result};
 
-/// Keys of one pass: a table of 21 MiB.
-const MOST_KEYS: usize = 900_000;
-/// Pairs of kind and namespace. Objects of further ones count as plain keys.
-const MOST_GROUPS: u16 = 30_000;
+/// The maximum number of keys in one pass, which bounds the table to 21 MiB.
+const MAX_KEYS_PER_PASS: usize = 900_000;
+/// The maximum number of kind and namespace pairs. Objects in any further pairs count as plain
+/// keys.
+const MAX_GROUPS: u16 = 30_000;
 
-/// What stands in the place of a kind for keys that name no object.
+/// The kind that is reported for keys that are not Kubernetes objects.
 pub const PLAIN_KEYS: &str = "keys";
 
-/// What happens to the keys of `newest` when `restored` takes its place. Keys that `keeps` refuses
-/// are left out of `restored`. Each is opened when it is read, so that only one holds memory.
+/// Counts the keys that would disappear, reappear or change if `restored` replaced `newest`.
+///
+/// Keys for which `keeps` returns `false` are treated as absent from `restored`. Each database is
+/// opened only while it is read, so only one uses memory at a time.
 ///
 /// # Errors
-/// When one of the two is damaged or cannot be read.
+/// Fails if either database is corrupt or cannot be read.
 pub fn compare<R: ReadAt>(
     restored: &dyn Fn() -> Result<Rows<R>>,
     newest: &dyn Fn() -> Result<Rows<R>>,
     keeps: &(dyn Fn(&[u8]) -> bool + Sync),
 ) -> Result<Vec<KindChanges>> {
-    compare_within(restored, newest, keeps, MOST_KEYS)
+    compare_with_capacity(restored, newest, keeps, MAX_KEYS_PER_PASS)
 }
 
-fn compare_within<R: ReadAt>(
+fn compare_with_capacity<R: ReadAt>(
     restored: &dyn Fn() -> Result<Rows<R>>,
     newest: &dyn Fn() -> Result<Rows<R>>,
     keeps: &(dyn Fn(&[u8]) -> bool + Sync),
     capacity: usize,
 ) -> Result<Vec<KindChanges>> {
-    let (groups, mut counts) = (Groups::default(), BTreeMap::<u16, KindChanges>::new());
-    let mut next = Some(0);
-    while let Some(first) = next {
-        let mut table = Table { keys: HashMap::new(), first, last: u64::MAX, capacity };
+    let groups = GroupRegistry::default();
+    let mut counts = BTreeMap::<u16, KindChanges>::new();
+    let mut next_hash = Some(0);
+    while let Some(first) = next_hash {
+        let mut table = ChecksumTable { keys: HashMap::new(), first, last: u64::MAX, capacity };
         for (is_newest, rows) in [(false, restored), (true, newest)] {
-            let choose = |at: RowKey, row: &KeyValue<'_>| {
-                let sum = if at.tombstone { ABSENT } else { crc32c::crc32c(row.value).max(1) };
-                let counts = is_newest || keeps(row.key);
-                counts.then(|| ((hash(row.key), groups.of(row.key), sum), 0))
+            let summarize = |row_key: RowKey, row: &KeyValue<'_>| {
+                let sum = if row_key.tombstone {
+                    ABSENT_CHECKSUM
+                } else {
+                    crc32c::crc32c(row.value).max(1)
+                };
+                let is_included = is_newest || keeps(row.key);
+                is_included.then(|| ((hash(row.key), groups.group_id(row.key), sum), 0))
             };
-            if !rows()?.select(&choose, &mut |row| table.put(is_newest, row))?.is_empty() {
+            if !rows()?.select(&summarize, &mut |row| table.put(is_newest, row))?.is_empty() {
                 return Err(Error::Damaged { findings: Vec::new() });
             }
         }
-        for key in table.keys.values().filter(|key| key.restored != key.newest) {
-            let count = counts.entry(key.group).or_default();
-            match (key.restored, key.newest) {
-                (ABSENT, _) => count.vanish += 1,
-                (_, ABSENT) => count.come_back += 1,
+
+        for checksums in
+            table.keys.values().filter(|checksums| checksums.restored != checksums.newest)
+        {
+            let count = counts.entry(checksums.group).or_default();
+            match (checksums.restored, checksums.newest) {
+                (ABSENT_CHECKSUM, _) => count.vanish += 1,
+                (_, ABSENT_CHECKSUM) => count.come_back += 1,
                 _ => count.change += 1,
             }
         }
-        next = table.last.checked_add(1);
+        next_hash = table.last.checked_add(1);
     }
-    Ok(groups.with_names(counts))
+    Ok(groups.into_named_counts(counts))
 }
 
-/// The checksum of a key that is not there.
-const ABSENT: u32 = 0;
+/// The checksum that marks a missing or deleted key.
+const ABSENT_CHECKSUM: u32 = 0;
 
-struct Sums {
+/// The checksums of one key's value in both states, and the ID of its group.
+struct ValueChecksums {
     group: u16,
     restored: u32,
     newest: u32,
 }
 
-/// The keys whose hashes are from `first` to `last`.
-struct Table {
-    /// By bytes, which need no padding.
-    keys: HashMap<[u8; 8], Sums>,
+/// The checksums of the keys whose hashes are in `first..=last`.
+struct ChecksumTable {
+    /// The checksums by key hash. The hash is stored as bytes to avoid alignment padding.
+    keys: HashMap<[u8; 8], ValueChecksums>,
     first: u64,
     last: u64,
     capacity: usize,
 }
 
-impl Table {
+impl ChecksumTable {
     fn put(&mut self, is_newest: bool, (hash, group, sum): (u64, u16, u32)) {
         if !(self.first..=self.last).contains(&hash) {
             return;
         }
-        let absent = Sums { group, restored: ABSENT, newest: ABSENT };
+        let absent = ValueChecksums { group, restored: ABSENT_CHECKSUM, newest: ABSENT_CHECKSUM };
         let sums = self.keys.entry(hash.to_le_bytes()).or_insert(absent);
         *(if is_newest { &mut sums.newest } else { &mut sums.restored }) = sum;
+
         while self.keys.len() > self.capacity {
             self.last = self.first.midpoint(self.last);
-            // Into a new table: the places of removed keys would make this one grow.
-            let all = std::mem::take(&mut self.keys).into_iter();
-            self.keys = all.filter(|(hash, _)| u64::from_le_bytes(*hash) <= self.last).collect();
+            // Collect into a new map, because the slots of removed keys would make the old one
+            // grow.
+            let entries = std::mem::take(&mut self.keys).into_iter();
+            self.keys =
+                entries.filter(|(hash, _)| u64::from_le_bytes(*hash) <= self.last).collect();
         }
     }
 }
 
-/// Numbers for pairs of kind and namespace, by the hash of what their keys begin with. Plain keys
-/// have 0.
+/// Assigns an ID to each pair of kind and namespace, looked up by the hash of the key prefix. Plain
+/// keys have ID 0.
 #[derive(Default)]
-struct Groups(Mutex<HashMap<u64, Group>>);
+struct GroupRegistry(Mutex<HashMap<u64, KindGroup>>);
 
-struct Group {
-    number: u16,
+struct KindGroup {
+    id: u16,
     kind: String,
     namespace: Option<String>,
 }
 
-impl Groups {
-    fn of(&self, key: &[u8]) -> u16 {
+impl GroupRegistry {
+    fn group_id(&self, key: &[u8]) -> u16 {
         let Some(object) = ObjectKey::parse(key) else { return 0 };
-        let folder = hash(key.strip_suffix(object.name.as_bytes()).unwrap_or(key));
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(group) = known.get(&folder) {
-            return group.number;
+        let prefix_hash = hash(key.strip_suffix(object.name.as_bytes()).unwrap_or(key));
+        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(group) = groups.get(&prefix_hash) {
+            return group.id;
         }
-        let Ok(number @ ..=MOST_GROUPS) = u16::try_from(known.len() + 1) else { return 0 };
+
+        let Ok(id @ ..=MAX_GROUPS) = u16::try_from(groups.len() + 1) else { return 0 };
         let kind = shortened(&object.full_resource()).into_owned();
         let namespace = object.namespace.map(|name| shortened(name).into_owned());
-        known.insert(folder, Group { number, kind, namespace });
-        number
+        groups.insert(prefix_hash, KindGroup { id, kind, namespace });
+        id
     }
 
-    fn with_names(self, mut counts: BTreeMap<u16, KindChanges>) -> Vec<KindChanges> {
-        let plain = Group { number: 0, kind: PLAIN_KEYS.to_owned(), namespace: None };
+    fn into_named_counts(self, mut counts: BTreeMap<u16, KindChanges>) -> Vec<KindChanges> {
+        let plain = KindGroup { id: 0, kind: PLAIN_KEYS.to_owned(), namespace: None };
         let groups = self.0.into_inner().unwrap_or_else(PoisonError::into_inner).into_values();
-        let with_names = groups.chain([plain]).filter_map(|Group { number, kind, namespace }| {
-            Some(KindChanges { kind, namespace, ..counts.remove(&number)? })
+        let named = groups.chain([plain]).filter_map(|KindGroup { id, kind, namespace }| {
+            Some(KindChanges { kind, namespace, ..counts.remove(&id)? })
         });
-        let mut all: Vec<_> = with_names.collect();
-        all.sort_by(|a, b| (&a.namespace, &a.kind).cmp(&(&b.namespace, &b.kind)));
-        all
+
+        let mut changes: Vec<_> = named.collect();
+        changes.sort_by(|a, b| (&a.namespace, &a.kind).cmp(&(&b.namespace, &b.kind)));
+        changes
     }
 }
 
@@ -157,15 +174,15 @@ mod tests {
     use crate::scan::key_space;
 
     #[test]
-    fn a_small_table_counts_the_same_in_more_passes() {
+    fn counts_do_not_depend_on_table_capacity() {
         let file = || LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap();
         let rows = || Rows::open(file(), None, 2);
         let live = key_space(&Db::open(file()).unwrap(), None).unwrap().live_keys;
         assert!(live > 2);
-        for capacity in [1, 2, MOST_KEYS] {
-            let run = |keeps| compare_within(&rows, &rows, &|_| keeps, capacity);
+        for capacity in [1, 2, MAX_KEYS_PER_PASS] {
+            let run = |keeps| compare_with_capacity(&rows, &rows, &|_| keeps, capacity);
             assert_eq!(run(true).unwrap(), []);
-            assert_eq!(run(false).unwrap().iter().map(|one| one.vanish).sum::<u64>(), live);
+            assert_eq!(run(false).unwrap().iter().map(|changes| changes.vanish).sum::<u64>(), live);
         }
     }
 }

@@ -1,32 +1,32 @@
-//! The few fields of an object that decide how controllers react when it is written.
+//! Decodes the fields of an object that determine how controllers react when it is written.
 //!
-//! Field numbers are those of the `generated.proto` files in k8s.io/api, k8s.io/apimachinery and
+//! The field numbers come from the `generated.proto` files in k8s.io/api, k8s.io/apimachinery and
 //! k8s.io/kube-aggregator.
 
 use super::ObjectKey;
-use super::message::{Document, Field, Node};
+use super::message::{Document, FieldId, FieldValue};
 
-const METADATA: Field = ("metadata", 1);
-const SPEC: Field = ("spec", 2);
-const STATUS: Field = ("status", 3);
-const LABELS: Field = ("labels", 11);
-const ANNOTATIONS: Field = ("annotations", 12);
+const METADATA: FieldId = ("metadata", 1);
+const SPEC: FieldId = ("spec", 2);
+const STATUS: FieldId = ("status", 3);
+const LABELS: FieldId = ("labels", 11);
+const ANNOTATIONS: FieldId = ("annotations", 12);
 const MAX_OWNERS: usize = 64;
 
 /// The decoded fields of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObjectFacts {
-    /// The API version in which it is stored, such as `apps/v1`.
+    /// The API version in which the object is stored, such as `apps/v1`.
     pub api_version: String,
-    /// Its kind, such as `Deployment`.
+    /// The object's kind, such as `Deployment`.
     pub kind: String,
-    /// Its UID.
+    /// The object's UID.
     pub uid: String,
-    /// Whether it has a `deletionTimestamp`.
+    /// Whether the object has a `deletionTimestamp`.
     pub is_terminating: bool,
-    /// Its owner references.
+    /// The object's owner references.
     pub owners: Vec<Owner>,
-    /// The fields that are specific to its kind.
+    /// The fields that are specific to the object's kind.
     pub details: Details,
 }
 
@@ -50,9 +50,9 @@ pub struct Owner {
 /// A reference to a namespaced object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reference {
-    /// The namespace.
+    /// The namespace of the referenced object.
     pub namespace: String,
-    /// The name.
+    /// The name of the referenced object.
     pub name: String,
     /// The UID; empty if the reference has none.
     pub uid: String,
@@ -62,64 +62,65 @@ pub struct Reference {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Details {
-    /// No further field is read.
+    /// A kind for which no additional fields are decoded.
     #[default]
     None,
     /// A PersistentVolume.
     Volume(Volume),
     /// A PersistentVolumeClaim.
     Claim {
-        /// The name of its volume; empty if it is unbound.
+        /// The name of the bound PersistentVolume, or empty if the claim is unbound.
         volume: String,
-        /// `Pending`, `Bound` or `Lost`.
+        /// The claim's phase: `Pending`, `Bound` or `Lost`.
         phase: String,
     },
     /// A Service.
     Service(Service),
-    /// A token Secret, with its ServiceAccount.
+    /// A service account token Secret, with a reference to its ServiceAccount.
     Token(Reference),
     /// A Job.
     Job {
-        /// Whether it has the condition `Complete` or `Failed`.
+        /// Whether the Job has the condition `Complete` or `Failed`.
         is_finished: bool,
     },
     /// A CronJob.
     CronJob {
-        /// `spec.suspend`.
+        /// The value of `spec.suspend`.
         is_suspended: bool,
     },
     /// A pod.
     Pod {
-        /// Whether its phase is `Succeeded` or `Failed`.
+        /// Whether the pod's phase is `Succeeded` or `Failed`.
         is_finished: bool,
     },
     /// A StatefulSet, with the names of its volume claim templates.
     StatefulSet(Vec<String>),
     /// A CustomResourceDefinition.
     Definition(Definition),
-    /// An EndpointSlice, with the label that names its manager.
+    /// An EndpointSlice, with the value of its `managed-by` label.
     EndpointSlice(String),
     /// An IPAddress, with the object that it is allocated to.
     IpAddress(Reference),
     /// A ServiceCIDR or an allocation bitmap, with its ranges.
     Ranges(Vec<String>),
-    /// A webhook configuration or an APIService, with the Services without which requests fail.
+    /// A webhook configuration or an APIService, with the Services that must be available for
+    /// requests to succeed.
     Backends(Vec<Reference>),
 }
 
 /// The fields of a PersistentVolume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Volume {
-    /// `spec.claimRef`.
+    /// The claim that the volume is bound to (`spec.claimRef`), if any.
     pub claim: Option<Reference>,
-    /// `Retain`, `Delete` or `Recycle`.
+    /// The reclaim policy: `Retain`, `Delete` or `Recycle`.
     pub reclaim_policy: String,
-    /// `status.phase`.
+    /// The value of `status.phase`.
     pub phase: String,
 }
 
 impl Volume {
-    /// Returns whether Kubernetes erases the data once the claim is gone.
+    /// Returns `true` if Kubernetes erases the volume's data once its claim is deleted.
     #[must_use]
     pub fn is_erased_on_release(&self) -> bool {
         matches!(&*self.reclaim_policy, "Delete" | "Recycle")
@@ -129,24 +130,24 @@ impl Volume {
 /// The fields of a Service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Service {
-    /// Its ClusterIPs; none if it is headless.
+    /// The Service's ClusterIPs. The list is empty for a headless Service.
     pub cluster_ips: Vec<std::net::IpAddr>,
-    /// Its node ports, including `healthCheckNodePort`.
+    /// The Service's node ports, including `healthCheckNodePort`.
     pub node_ports: Vec<u64>,
-    /// Whether the endpoints controller writes its Endpoints.
+    /// Whether the endpoints controller manages the Service's Endpoints.
     pub has_managed_endpoints: bool,
 }
 
 /// The fields of a CustomResourceDefinition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Definition {
-    /// `spec.names.kind`.
+    /// The kind of the custom resource (`spec.names.kind`).
     pub kind: String,
-    /// `Namespaced` or `Cluster`.
+    /// The scope of the custom resource: `Namespaced` or `Cluster`.
     pub scope: String,
-    /// The names in `spec.versions`.
+    /// The version names in `spec.versions`.
     pub versions: Vec<String>,
-    /// `status.storedVersions`.
+    /// The versions in which objects may be stored (`status.storedVersions`).
     pub stored_versions: Vec<String>,
 }
 
@@ -163,13 +164,17 @@ impl ObjectFacts {
             kind,
             uid: metadata.get(("uid", 5)).text(),
             is_terminating: metadata.get(("deletionTimestamp", 9)).is_present(),
-            owners: metadata.list(("ownerReferences", 13)).take(MAX_OWNERS).map(owner).collect(),
-            details: details(key, document.root()),
+            owners: metadata
+                .list(("ownerReferences", 13))
+                .take(MAX_OWNERS)
+                .map(decode_owner)
+                .collect(),
+            details: decode_details(key, document.root()),
         })
     }
 }
 
-fn owner(reference: Node<'_>) -> Owner {
+fn decode_owner(reference: FieldValue<'_>) -> Owner {
     let api_version = reference.get(("apiVersion", 5)).text();
     let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
     Owner {
@@ -182,7 +187,7 @@ fn owner(reference: Node<'_>) -> Owner {
     }
 }
 
-fn details(key: &ObjectKey<'_>, object: Node<'_>) -> Details {
+fn decode_details(key: &ObjectKey<'_>, object: FieldValue<'_>) -> Details {
     let metadata = object.get(METADATA);
     let spec = object.get(SPEC);
     let status = object.get(STATUS);
@@ -190,14 +195,14 @@ fn details(key: &ObjectKey<'_>, object: Node<'_>) -> Details {
 
     match (key.group, key.resource) {
         (None, "persistentvolumes") => Details::Volume(Volume {
-            claim: reference(spec.get(("claimRef", 4)), [2, 3, 4]),
+            claim: decode_reference(spec.get(("claimRef", 4)), [2, 3, 4]),
             reclaim_policy: spec.get(("persistentVolumeReclaimPolicy", 5)).text(),
             phase: phase(),
         }),
         (None, "persistentvolumeclaims") => {
             Details::Claim { volume: spec.get(("volumeName", 3)).text(), phase: phase() }
         }
-        (None, "services") => Details::Service(service(spec)),
+        (None, "services") => Details::Service(decode_service(spec)),
         (None, "secrets")
             if object.get(("type", 3)).bytes() == b"kubernetes.io/service-account-token" =>
         {
@@ -208,42 +213,46 @@ fn details(key: &ObjectKey<'_>, object: Node<'_>) -> Details {
             })
         }
         (None, "jobs") => {
-            Details::Job { is_finished: status.list(("conditions", 1)).any(is_final) }
+            Details::Job { is_finished: status.list(("conditions", 1)).any(is_terminal_condition) }
         }
         (None, "cronjobs") => Details::CronJob { is_suspended: spec.get(("suspend", 4)).is_true() },
         (None, "pods") => Details::Pod { is_finished: matches!(&*phase(), "Succeeded" | "Failed") },
         (None, "statefulsets") => {
-            let name = |template: Node<'_>| template.get(METADATA).get(("name", 1)).text();
+            let name = |template: FieldValue<'_>| template.get(METADATA).get(("name", 1)).text();
             Details::StatefulSet(spec.list(("volumeClaimTemplates", 4)).map(name).collect())
         }
         (None, "endpointslices") => Details::EndpointSlice(
             metadata.lookup(LABELS, "endpointslice.kubernetes.io/managed-by"),
         ),
-        (None, "ipaddresses") => {
-            Details::IpAddress(reference(spec.get(("parentRef", 1)), [3, 4, 0]).unwrap_or_default())
-        }
+        (None, "ipaddresses") => Details::IpAddress(
+            decode_reference(spec.get(("parentRef", 1)), [3, 4, 0]).unwrap_or_default(),
+        ),
         (None, "servicecidrs") => {
-            Details::Ranges(spec.list(("cidrs", 1)).map(Node::text).collect())
+            Details::Ranges(spec.list(("cidrs", 1)).map(FieldValue::text).collect())
         }
         (None, "ranges") => Details::Ranges(vec![object.get(("range", 2)).text()]),
         (None, "validatingwebhookconfigurations" | "mutatingwebhookconfigurations") => {
             Details::Backends(object.list(("webhooks", 2)).filter_map(webhook_backend).collect())
         }
         (Some("apiregistration.k8s.io"), "apiservices") => {
-            Details::Backends(Vec::from_iter(reference(spec.get(("service", 1)), [1, 2, 0])))
+            Details::Backends(Vec::from_iter(decode_reference(spec.get(("service", 1)), [1, 2, 0])))
         }
         _ if key.is_definition() => Details::Definition(Definition {
             kind: spec.get(("names", 3)).get(("kind", 4)).text(),
             scope: spec.get(("scope", 4)).text(),
-            versions: spec.list(("versions", 7)).map(|it| it.get(("name", 1)).text()).collect(),
-            stored_versions: status.list(("storedVersions", 3)).map(Node::text).collect(),
+            versions: spec
+                .list(("versions", 7))
+                .map(|version| version.get(("name", 1)).text())
+                .collect(),
+            stored_versions: status.list(("storedVersions", 3)).map(FieldValue::text).collect(),
         }),
         _ => Details::None,
     }
 }
 
-/// Reads a reference whose fields have these numbers. No field has the number 0.
-fn reference(node: Node<'_>, [namespace, name, uid]: [u64; 3]) -> Option<Reference> {
+/// Decodes an object reference, given the protobuf numbers of its fields. Pass 0 for a field that
+/// the reference does not have.
+fn decode_reference(node: FieldValue<'_>, [namespace, name, uid]: [u64; 3]) -> Option<Reference> {
     node.is_present().then(|| Reference {
         namespace: node.get(("namespace", namespace)).text(),
         name: node.get(("name", name)).text(),
@@ -251,14 +260,14 @@ fn reference(node: Node<'_>, [namespace, name, uid]: [u64; 3]) -> Option<Referen
     })
 }
 
-fn service(spec: Node<'_>) -> Service {
+fn decode_service(spec: FieldValue<'_>) -> Service {
     let addresses = spec.list(("clusterIPs", 18)).chain([spec.get(("clusterIP", 3))]);
     let mut cluster_ips: Vec<_> = addresses.filter_map(|ip| ip.text().parse().ok()).collect();
     cluster_ips.sort_unstable();
     cluster_ips.dedup();
 
     let ports = spec.list(("ports", 1)).map(|port| port.get(("nodePort", 5)));
-    let ports = ports.chain([spec.get(("healthCheckNodePort", 12))]).map(Node::number);
+    let ports = ports.chain([spec.get(("healthCheckNodePort", 12))]).map(FieldValue::number);
     let mut node_ports: Vec<_> = ports.filter(|port| *port != 0).collect();
     node_ports.sort_unstable();
     node_ports.dedup();
@@ -268,14 +277,16 @@ fn service(spec: Node<'_>) -> Service {
     Service { cluster_ips, node_ports, has_managed_endpoints: has_selector && !is_alias }
 }
 
-fn is_final(condition: Node<'_>) -> bool {
+fn is_terminal_condition(condition: FieldValue<'_>) -> bool {
     matches!(condition.get(("type", 1)).bytes(), b"Complete" | b"Failed")
         && condition.get(("status", 2)).bytes() == b"True"
 }
 
-fn webhook_backend(webhook: Node<'_>) -> Option<Reference> {
+/// Returns the Service that a webhook calls, unless the webhook's failures are ignored.
+fn webhook_backend(webhook: FieldValue<'_>) -> Option<Reference> {
     let service = webhook.get(("clientConfig", 2)).get(("service", 1));
-    reference(service, [1, 2, 0]).filter(|_| webhook.get(("failurePolicy", 4)).bytes() != b"Ignore")
+    decode_reference(service, [1, 2, 0])
+        .filter(|_| webhook.get(("failurePolicy", 4)).bytes() != b"Ignore")
 }
 
 #[cfg(test)]

@@ -1,16 +1,17 @@
-//! The names that kubectl has for kinds: those that are built in, and those of definitions.
+//! Resolves the names that kubectl accepts for built-in and custom resource types.
 
 use serde::Deserialize;
 
 use super::ObjectKey;
 use super::knowledge::stored_name;
-use super::metadata::{MAX_OBJECT, first_ones};
+use super::metadata::{MAX_OBJECT_BYTES, first_ones};
 
-/// Where definitions are, below the prefix of an API server.
+/// The key prefix of CustomResourceDefinitions, relative to the API server's prefix.
 pub const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions/";
 
-/// The stored kinds of `kubectl api-resources`, by group: `plural` or `plural:short`.
-const BUILT_IN: [(&str, &str); 18] = [
+/// The stored resource types from `kubectl api-resources`, by API group. Each is written as
+/// `plural` or `plural:short`.
+const BUILT_IN_RESOURCES: [(&str, &str); 18] = [
     (
         "",
         "configmaps:cm endpoints:ep events:ev limitranges:limits namespaces:ns nodes:no \
@@ -50,23 +51,23 @@ const BUILT_IN: [(&str, &str); 18] = [
     ),
 ];
 
-/// A kind of objects, with all its names.
+/// A Kubernetes resource type, with all the names that kubectl accepts for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectKind {
-    /// Its API group; empty for the core group.
+    /// The API group, which is empty for the core group.
     pub group: String,
-    /// `deployments`.
+    /// The plural resource name, such as `deployments`.
     pub plural: String,
-    /// Its singular and short names.
+    /// The singular and short names.
     aliases: Vec<String>,
-    /// Keys of most built-in kinds have no group.
+    /// Whether the type is built in. The keys of most built-in types omit the API group.
     is_built_in: bool,
 }
 
 impl ObjectKind {
-    /// The kinds that every API server has.
+    /// Returns the resource types that are built into every API server.
     pub fn built_in() -> impl Iterator<Item = Self> {
-        BUILT_IN.into_iter().flat_map(|(group, kinds)| {
+        BUILT_IN_RESOURCES.into_iter().flat_map(|(group, kinds)| {
             kinds.split(' ').map(move |names| {
                 let mut names = names.split(':').map(str::to_owned);
                 let plural = names.next().unwrap_or_default();
@@ -76,18 +77,22 @@ impl ObjectKind {
         })
     }
 
-    /// The group of a built-in kind, which its keys do not have.
+    /// Returns the API group of a built-in resource type, which its keys omit.
     #[must_use]
     pub fn group_of(plural: &str) -> Option<&'static str> {
-        let has = |kinds: &str| kinds.split([' ', ':']).any(|name| name == plural);
-        BUILT_IN.into_iter().find(|(_, kinds)| has(kinds)).map(|(group, _)| group)
+        let lists_plural = |kinds: &str| kinds.split([' ', ':']).any(|name| name == plural);
+        BUILT_IN_RESOURCES
+            .into_iter()
+            .find(|(_, kinds)| lists_plural(kinds))
+            .map(|(group, _)| group)
     }
 
-    /// The kind that a CustomResourceDefinition defines. API servers store these as JSON.
+    /// Parses the resource type from a CustomResourceDefinition, which API servers store as JSON.
+    /// Returns `None` if the value is invalid or too large.
     #[must_use]
     pub fn defined_by(value: &[u8]) -> Option<Self> {
-        /// Longest name in DNS.
-        const MAX_NAME: usize = 253;
+        /// The maximum length of a DNS name.
+        const MAX_NAME_BYTES: usize = 253;
         #[derive(Deserialize)]
         struct Definition {
             spec: Spec,
@@ -105,23 +110,25 @@ impl ObjectKind {
             #[serde(default, rename = "shortNames", deserialize_with = "first_ones")]
             short: Vec<String>,
         }
-        let value = Some(value).filter(|value| value.len() <= MAX_OBJECT)?;
+
+        let value = Some(value).filter(|value| value.len() <= MAX_OBJECT_BYTES)?;
         let Spec { group, names } = serde_json::from_slice::<Definition>(value).ok()?.spec;
         let aliases = names.short.into_iter().chain(names.singular).chain(names.kind);
         let aliases: Vec<_> = aliases.map(|name| name.to_lowercase()).collect();
         let bytes: usize = aliases.iter().chain([&group, &names.plural]).map(String::len).sum();
         let kind = Self { group, plural: names.plural, aliases, is_built_in: false };
-        (bytes <= 4 * MAX_NAME).then_some(kind)
+        (bytes <= 4 * MAX_NAME_BYTES).then_some(kind)
     }
 
-    /// Returns whether a `kind` of an API group, as in an owner reference, is this one.
+    /// Returns `true` if `group` and `kind`, as given in an owner reference, refer to this type.
     #[must_use]
     pub fn is_kind(&self, group: &str, kind: &str) -> bool {
         let is_same = |name: &String| name.eq_ignore_ascii_case(kind);
         self.group == group && (is_same(&self.plural) || self.aliases.iter().any(is_same))
     }
 
-    /// Returns the part of its keys between the API server's prefix and the namespace or name.
+    /// Returns the part of this type's keys between the API server's prefix and the namespace or
+    /// name.
     #[must_use]
     pub fn key_directory(&self) -> String {
         let has_group = !self.is_built_in
@@ -134,27 +141,29 @@ impl ObjectKind {
         }
     }
 
-    /// Whether this is one of its names: `deploy`, `deployment.apps`, `deployments.v1.apps`.
-    pub(super) fn is_called(&self, text: &str) -> bool {
+    /// Returns `true` if `text` names this type, as in `deploy`, `deployment.apps` or
+    /// `deployments.v1.apps`.
+    pub(super) fn has_name(&self, text: &str) -> bool {
         let (name, group) = text.split_once('.').unwrap_or((text, &self.group));
-        let behind_version = group.split_once('.').filter(|(version, _)| {
+        let versioned_group = group.split_once('.').filter(|(version, _)| {
             version.strip_prefix('v').is_some_and(|rest| rest.starts_with(char::is_numeric))
         });
-        (group == self.group || behind_version.is_some_and(|(_, group)| group == self.group))
+        (group == self.group || versioned_group.is_some_and(|(_, group)| group == self.group))
             && (name == self.plural || self.aliases.iter().any(|alias| alias == name))
     }
 
-    /// Whether an object is of this kind.
-    pub(super) fn has(&self, object: &ObjectKey<'_>) -> bool {
+    /// Returns `true` if `object` is of this type.
+    pub(super) fn matches_object(&self, object: &ObjectKey<'_>) -> bool {
         object.resource == self.plural
             && object.group.map_or(self.is_built_in, |group| group == self.group)
     }
 }
 
-/// The singular by the rules of English.
+/// Converts a plural resource name to its singular, using English suffix rules.
 pub(super) fn singular(plural: &str) -> String {
     let endings = [("ies", "y"), ("sses", "ss"), ("xes", "x"), ("s", "")];
-    let found =
-        endings.iter().find_map(|(end, new)| Some([plural.strip_suffix(end)?, new].concat()));
-    found.unwrap_or_else(|| plural.to_owned())
+    let singular_name = endings.iter().find_map(|(suffix, replacement)| {
+        Some([plural.strip_suffix(suffix)?, replacement].concat())
+    });
+    singular_name.unwrap_or_else(|| plural.to_owned())
 }

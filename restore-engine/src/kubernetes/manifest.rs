@@ -1,19 +1,19 @@
 //! Converts a stored object into a manifest that `kubectl apply` and `kubectl diff` accept.
 //!
-//! Field numbers are those of k8s.io/api, core/v1.
+//! The field numbers come from k8s.io/api, core/v1.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value as Json, json};
 
 use super::ObjectKey;
-use super::message::{Document, Field, Node};
+use super::message::{Document, FieldId, FieldValue};
 
-/// The metadata that a manifest keeps. The API server assigns the rest, and an owner reference
-/// would get the object deleted if the owner is gone.
+/// The metadata fields that a manifest keeps. The API server assigns the others, and an owner
+/// reference would cause the object to be deleted if its owner no longer exists.
 const PORTABLE_METADATA: [&str; 4] = ["name", "namespace", "labels", "annotations"];
-/// kubectl writes this annotation itself.
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// An annotation that is removed from manifests, because kubectl writes it itself.
+const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Returns the manifest of a ConfigMap, a Secret or any object that is stored as JSON. Returns
 /// `None` for any other plaintext value.
@@ -30,7 +30,7 @@ pub fn to_manifest(key: &ObjectKey<'_>, value: &[u8]) -> Option<Json> {
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
     metadata.retain(|name, _| PORTABLE_METADATA.contains(&name.as_str()));
     if let Some(Json::Object(annotations)) = metadata.get_mut("annotations") {
-        annotations.remove(LAST_APPLIED);
+        annotations.remove(LAST_APPLIED_ANNOTATION);
     }
     remove_empty_maps(metadata);
     Some(object)
@@ -42,19 +42,19 @@ fn from_protobuf(key: &ObjectKey<'_>, document: &Document<'_>) -> Option<Json> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let base64 = |bytes: &[u8]| STANDARD.encode(bytes);
 
-    let (mut object, immutable) = match (&*api_version, &*kind) {
+    let (mut object, immutable_field_number) = match (&*api_version, &*kind) {
         ("v1", "ConfigMap") => {
-            let binary = map(root, ("binaryData", 3), base64);
-            (json!({"data": map(root, ("data", 2), text), "binaryData": binary}), 4)
+            let binary = map_to_json(root, ("binaryData", 3), base64);
+            (json!({"data": map_to_json(root, ("data", 2), text), "binaryData": binary}), 4)
         }
         ("v1", "Secret") => {
             let secret_type = root.get(("type", 3)).text();
-            (json!({"data": map(root, ("data", 2), base64), "type": secret_type}), 5)
+            (json!({"data": map_to_json(root, ("data", 2), base64), "type": secret_type}), 5)
         }
         _ => return None,
     };
     remove_empty_maps(object.as_object_mut()?);
-    if root.get(("immutable", immutable)).is_true() {
+    if root.get(("immutable", immutable_field_number)).is_true() {
         object["immutable"] = true.into();
     }
 
@@ -64,13 +64,13 @@ fn from_protobuf(key: &ObjectKey<'_>, document: &Document<'_>) -> Option<Json> {
     object["metadata"] = json!({
         "name": key.name,
         "namespace": key.namespace,
-        "labels": map(metadata, ("labels", 11), text),
-        "annotations": map(metadata, ("annotations", 12), text),
+        "labels": map_to_json(metadata, ("labels", 11), text),
+        "annotations": map_to_json(metadata, ("annotations", 12), text),
     });
     Some(object)
 }
 
-fn map(message: Node<'_>, field: Field, render: impl Fn(&[u8]) -> String) -> Json {
+fn map_to_json(message: FieldValue<'_>, field: FieldId, render: impl Fn(&[u8]) -> String) -> Json {
     message.entries(field).map(|(key, value)| (key, render(value.bytes()))).collect()
 }
 

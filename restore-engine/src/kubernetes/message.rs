@@ -1,66 +1,72 @@
-//! Reads fields of a stored object in the same way from JSON and from protobuf.
+//! Reads the fields of a stored object through one interface for both JSON and protobuf.
 
 use serde_json::Value as Json;
 
-use super::metadata::MAX_OBJECT;
-use super::value::{Encoding, PROTOBUF, bytes_of, encoding};
+use super::metadata::MAX_OBJECT_BYTES;
+use super::value::{Encoding, PROTOBUF_PREFIX, bytes_field, encoding};
 use crate::format::fields::{Fields, Value};
 
 /// The JSON name and the protobuf number of a field.
-pub(super) type Field = (&'static str, u64);
+pub(super) type FieldId = (&'static str, u64);
 
-/// Names have at most 253 characters; longer text is cut.
+/// The length at which text fields are truncated. Kubernetes names have at most 253 characters.
 const MAX_TEXT_CHARS: usize = 512;
-/// More than the default range of node ports.
-const MAX_ITEMS: usize = 4096;
+/// The maximum number of items to read from a list. This exceeds the size of the default node port
+/// range.
+const MAX_LIST_ITEMS: usize = 4096;
 
-/// A stored object whose envelope was parsed.
+/// A stored Kubernetes object, with its JSON or protobuf envelope parsed.
 pub(super) enum Document<'a> {
     Json(Json),
     Protobuf { api_version: &'a str, kind: &'a str, object: &'a [u8] },
 }
 
 impl<'a> Document<'a> {
-    /// Returns `None` for a value that is encrypted, CBOR, malformed or too large.
+    /// Parses a stored value. Returns `None` if the value is encrypted, CBOR, malformed or too
+    /// large.
     pub(super) fn parse(value: &'a [u8]) -> Option<Self> {
-        if value.len() > MAX_OBJECT {
+        if value.len() > MAX_OBJECT_BYTES {
             return None;
         }
-        let Some(envelope) = value.strip_prefix(PROTOBUF) else {
+        let Some(envelope) = value.strip_prefix(PROTOBUF_PREFIX) else {
             return serde_json::from_slice(value).ok().filter(Json::is_object).map(Self::Json);
         };
         let Encoding::Protobuf { api_version, kind } = encoding(value) else { return None };
-        Some(Self::Protobuf { api_version, kind, object: bytes_of(envelope, 2)? })
+        Some(Self::Protobuf { api_version, kind, object: bytes_field(envelope, 2)? })
     }
 
-    pub(super) fn root(&self) -> Node<'_> {
+    pub(super) fn root(&self) -> FieldValue<'_> {
         match self {
-            Self::Json(json) => Node::Json(json),
-            Self::Protobuf { object, .. } => Node::Protobuf(Value::Bytes(object)),
+            Self::Json(json) => FieldValue::Json(json),
+            Self::Protobuf { object, .. } => FieldValue::Protobuf(Value::Bytes(object)),
         }
     }
 
     /// Returns `apiVersion` and `kind`.
     pub(super) fn type_meta(&self) -> (String, String) {
         match self {
-            Self::Json(json) => {
-                (Node::Json(&json["apiVersion"]).text(), Node::Json(&json["kind"]).text())
+            Self::Json(json) => (
+                FieldValue::Json(&json["apiVersion"]).text(),
+                FieldValue::Json(&json["kind"]).text(),
+            ),
+            Self::Protobuf { api_version, kind, .. } => {
+                (truncate_text(api_version), truncate_text(kind))
             }
-            Self::Protobuf { api_version, kind, .. } => (bounded(api_version), bounded(kind)),
         }
     }
 }
 
-/// A message or a scalar. A missing or mistyped field reads as empty, like a Go zero value.
+/// The value of a field, which is a message or a scalar. A missing or mistyped field reads as
+/// empty, like a Go zero value.
 #[derive(Clone, Copy)]
-pub(super) enum Node<'a> {
+pub(super) enum FieldValue<'a> {
     Json(&'a Json),
     Protobuf(Value<'a>),
     Absent,
 }
 
-impl<'a> Node<'a> {
-    pub(super) fn get(self, (name, number): Field) -> Self {
+impl<'a> FieldValue<'a> {
+    pub(super) fn get(self, (name, number): FieldId) -> Self {
         match self {
             Self::Json(json) => json.get(name).filter(|json| !json.is_null()).map(Self::Json),
             _ => self.occurrences(number).next(),
@@ -69,16 +75,21 @@ impl<'a> Node<'a> {
     }
 
     /// Returns the items of a repeated field.
-    pub(super) fn list(self, (name, number): Field) -> impl Iterator<Item = Self> {
+    pub(super) fn list(self, (name, number): FieldId) -> impl Iterator<Item = Self> {
         let array = match self {
             Self::Json(json) => json.get(name).and_then(Json::as_array),
             _ => None,
         };
-        array.into_iter().flatten().map(Self::Json).chain(self.occurrences(number)).take(MAX_ITEMS)
+        array
+            .into_iter()
+            .flatten()
+            .map(Self::Json)
+            .chain(self.occurrences(number))
+            .take(MAX_LIST_ITEMS)
     }
 
     /// Returns the entries of a map field.
-    pub(super) fn entries(self, (name, number): Field) -> impl Iterator<Item = (&'a str, Self)> {
+    pub(super) fn entries(self, (name, number): FieldId) -> impl Iterator<Item = (&'a str, Self)> {
         let object = match self {
             Self::Json(json) => json.get(name).and_then(Json::as_object),
             _ => None,
@@ -92,8 +103,8 @@ impl<'a> Node<'a> {
     }
 
     /// Returns the text under a key of a map field, such as a label.
-    pub(super) fn lookup(self, field: Field, key: &str) -> String {
-        let entry = self.entries(field).find(|(found, _)| *found == key);
+    pub(super) fn lookup(self, field: FieldId, key: &str) -> String {
+        let entry = self.entries(field).find(|(entry_key, _)| *entry_key == key);
         entry.map(|(_, value)| value.text()).unwrap_or_default()
     }
 
@@ -111,7 +122,7 @@ impl<'a> Node<'a> {
     }
 
     pub(super) fn text(self) -> String {
-        bounded(&String::from_utf8_lossy(self.bytes()))
+        truncate_text(&String::from_utf8_lossy(self.bytes()))
     }
 
     pub(super) fn number(self) -> u64 {
@@ -127,16 +138,18 @@ impl<'a> Node<'a> {
         self.number() != 0
     }
 
+    /// Returns every occurrence of the protobuf field with the given number.
     fn occurrences(self, number: u64) -> impl Iterator<Item = Self> {
         let message = match self {
             Self::Protobuf(Value::Bytes(message)) => message,
             _ => &[],
         };
-        let fields = Fields::of(message).flatten().filter(move |(found, _)| *found == number);
+        let fields =
+            Fields::of(message).flatten().filter(move |(field_number, _)| *field_number == number);
         fields.map(|(_, value)| Self::Protobuf(value))
     }
 }
 
-fn bounded(text: &str) -> String {
+fn truncate_text(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
 }

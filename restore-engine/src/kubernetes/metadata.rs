@@ -1,25 +1,26 @@
-//! The few fields of an object's metadata that etcdr reads, from JSON and from protobuf.
+//! Reads selected fields of an object's metadata from JSON or protobuf.
 //!
-//! Field numbers are those of `ObjectMeta` in k8s.io/apimachinery, pkg/apis/meta/v1.
+//! The field numbers come from `ObjectMeta` in k8s.io/apimachinery, pkg/apis/meta/v1.
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::escape::shortened;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::value::{PROTOBUF, bytes_of};
+use super::value::{PROTOBUF_PREFIX, bytes_field};
 use crate::format::fields::Fields;
 
-/// Largest value that is parsed: an API server takes requests of 3 MiB.
-pub(super) const MAX_OBJECT: usize = 4 << 20;
-/// Most owners and managers that count.
-const MOST: usize = 64;
+/// The maximum size of a value to parse. An API server accepts requests of up to 3 MiB.
+pub(super) const MAX_OBJECT_BYTES: usize = 4 << 20;
+/// The maximum number of items to keep from a list, such as owner references or field managers.
+const MAX_LIST_ITEMS: usize = 64;
 
-/// Metadata of an object. Empty for what is encrypted, broken, or no object.
+/// The metadata of a Kubernetes object. It is empty if the value is encrypted, malformed or not an
+/// object.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Metadata {
-    /// Its UID.
+    /// The object's UID.
     pub uid: String,
     deletion_timestamp: Option<IgnoredAny>,
     #[serde(deserialize_with = "first_ones")]
@@ -42,58 +43,65 @@ struct Manager {
 }
 
 impl Metadata {
-    /// Reads them from a value of etcd.
+    /// Parses the metadata from an etcd value.
     #[must_use]
     pub fn of(value: &[u8]) -> Self {
         #[derive(Deserialize)]
         struct Object {
             metadata: Metadata,
         }
-        let read = match value.strip_prefix(PROTOBUF) {
-            _ if value.len() > MAX_OBJECT => None,
-            Some(envelope) => Self::of_protobuf(envelope),
+
+        let metadata = match value.strip_prefix(PROTOBUF_PREFIX) {
+            _ if value.len() > MAX_OBJECT_BYTES => None,
+            Some(envelope) => Self::from_protobuf(envelope),
             None => serde_json::from_slice::<Object>(value).ok().map(|object| object.metadata),
         };
-        read.unwrap_or_default()
+        metadata.unwrap_or_default()
     }
 
-    fn of_protobuf(envelope: &[u8]) -> Option<Self> {
-        // runtime.Unknown: 2 the object; of each object, 1 its ObjectMeta.
-        let meta = bytes_of(bytes_of(envelope, 2)?, 1)?;
+    fn from_protobuf(envelope: &[u8]) -> Option<Self> {
+        // Field 2 of `runtime.Unknown` is the object, and field 1 of every object is its
+        // `ObjectMeta`.
+        let meta = bytes_field(bytes_field(envelope, 2)?, 1)?;
         let text = |message, number| {
-            String::from_utf8_lossy(bytes_of(message, number).unwrap_or_default()).into_owned()
+            String::from_utf8_lossy(bytes_field(message, number).unwrap_or_default()).into_owned()
         };
-        let all = |number| {
-            let fields = Fields::of(meta).flatten().filter(move |(found, _)| *found == number);
-            fields.filter_map(|(_, value)| value.bytes()).take(MOST)
+        let repeated = |number| {
+            let fields =
+                Fields::of(meta).flatten().filter(move |(field_number, _)| *field_number == number);
+            fields.filter_map(|(_, value)| value.bytes()).take(MAX_LIST_ITEMS)
         };
         let time = |entry| {
-            let (_, seconds) = Fields::of(bytes_of(entry, 4)?).flatten().find(|one| one.0 == 1)?;
+            let (_, seconds) =
+                Fields::of(bytes_field(entry, 4)?).flatten().find(|field| field.0 == 1)?;
             DateTime::from_timestamp(seconds.signed()?, 0)
         };
         let manager = |entry| Manager { manager: text(entry, 1), time: time(entry) };
+
         Some(Self {
             uid: text(meta, 5),
-            deletion_timestamp: bytes_of(meta, 9).map(|_| IgnoredAny),
-            owner_references: all(13).map(|owner| Owner { uid: text(owner, 4) }).collect(),
-            managed_fields: all(17).map(manager).collect(),
+            deletion_timestamp: bytes_field(meta, 9).map(|_| IgnoredAny),
+            owner_references: repeated(13).map(|owner| Owner { uid: text(owner, 4) }).collect(),
+            managed_fields: repeated(17).map(manager).collect(),
         })
     }
 
-    /// Whether Kubernetes had begun to delete the object: it stays until all finalizers are done,
-    /// and a namespace until it is empty.
+    /// Returns `true` if Kubernetes had started to delete the object. Such an object remains until
+    /// its finalizers complete, and a namespace remains until it is empty.
     #[must_use]
     pub const fn is_being_deleted(&self) -> bool {
         self.deletion_timestamp.is_some()
     }
 
-    /// UIDs of its owners. Kubernetes deletes an object whose owners are not there.
+    /// Returns the UIDs of the object's owners. Kubernetes deletes an object whose owners no longer
+    /// exist.
     pub fn owners(&self) -> impl Iterator<Item = &str> {
         self.owner_references.iter().map(|owner| owner.uid.as_str())
     }
 
-    /// The manager that has set a field last, and when. Times are whole seconds, so there may be
-    /// several: they are joined by ` or `.
+    /// Returns the field manager that changed the object last, and the time of the change.
+    /// Timestamps have a resolution of one second, so several managers may tie. Their names are
+    /// then joined by ` or `.
     #[must_use]
     pub fn last_manager(&self) -> Option<(String, DateTime<Utc>)> {
         let time = self.managed_fields.iter().filter_map(|entry| entry.time).max()?;
@@ -104,14 +112,14 @@ impl Metadata {
     }
 }
 
-/// The first [`MOST`] items of a list, which may be `null`.
+/// Deserializes the first [`MAX_LIST_ITEMS`] items of a list. `null` is treated as an empty list.
 pub(super) fn first_ones<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: Deserialize<'de>,
 {
-    struct First<T>(Vec<T>);
-    impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for First<T> {
+    struct BoundedListVisitor<T>(Vec<T>);
+    impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for BoundedListVisitor<T> {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -124,17 +132,17 @@ where
 
         fn visit_seq<A: serde::de::SeqAccess<'de>>(
             mut self,
-            mut all: A,
+            mut items: A,
         ) -> Result<Vec<T>, A::Error> {
-            while let Some(item) = all.next_element()? {
-                if self.0.len() < MOST {
+            while let Some(item) = items.next_element()? {
+                if self.0.len() < MAX_LIST_ITEMS {
                     self.0.push(item);
                 }
             }
             Ok(self.0)
         }
     }
-    deserializer.deserialize_any(First(Vec::new()))
+    deserializer.deserialize_any(BoundedListVisitor(Vec::new()))
 }
 
 #[cfg(test)]
@@ -143,17 +151,17 @@ mod tests {
 
     use super::*;
 
-    fn object(meta: &[u8]) -> Vec<u8> {
+    fn protobuf_object(meta: &[u8]) -> Vec<u8> {
         let length = u8::try_from(meta.len()).unwrap();
         [b"k8s\0\x12".as_slice(), &[length + 2, 0x0a, length], meta].concat()
     }
 
     #[test]
-    fn an_object_that_waits_for_its_end_is_recognised() {
+    fn deletion_timestamp_is_detected() {
         let nested = format!("{{\"metadata\": {{\"x\": {}", "[".repeat(1_000_000));
         let cases: [(&[u8], bool); 9] = [
-            (&object(b"\x0a\x01n\x4a\x02\x08\x05"), true),
-            (&object(b"\x0a\x01n"), false),
+            (&protobuf_object(b"\x0a\x01n\x4a\x02\x08\x05"), true),
+            (&protobuf_object(b"\x0a\x01n"), false),
             (br#"{"metadata": {"deletionTimestamp": "2026-12-22T14:45:46Z"}}"#, true),
             (br#"{"metadata": {"deletionTimestamp": "x", "managedFields": null}}"#, true),
             (br#"{"metadata": {"name": "n", "deletionTimestamp": null}}"#, false),
@@ -168,25 +176,25 @@ mod tests {
     }
 
     #[test]
-    fn both_encodings_name_owners_and_the_last_manager() {
-        let protobuf = object(
+    fn owners_and_last_manager_are_read_from_both_encodings() {
+        let protobuf = protobuf_object(
             b"\x2a\x01u\x6a\x03\x22\x01o\
               \x8a\x01\x07\x0a\x01b\x22\x02\x08\x09\x8a\x01\x07\x0a\x01a\x22\x02\x08\x05",
         );
         let json = br#"{"metadata": {"uid": "u", "ownerReferences": [{"uid": "o"}],
             "managedFields": [{"manager": "b", "time": "1970-01-01T00:00:09Z"},
                               {"manager": "a", "time": "1970-01-01T00:00:05Z"}]}}"#;
-        for read in [Metadata::of(&protobuf), Metadata::of(json)] {
-            let (manager, time) = read.last_manager().unwrap();
-            assert_eq!((&*read.uid, &*manager, time.timestamp()), ("u", "b", 9));
-            assert!(read.owners().eq(["o"]));
+        for metadata in [Metadata::of(&protobuf), Metadata::of(json)] {
+            let (manager, time) = metadata.last_manager().unwrap();
+            assert_eq!((&*metadata.uid, &*manager, time.timestamp()), ("u", "b", 9));
+            assert!(metadata.owners().eq(["o"]));
         }
     }
 
     proptest! {
         #[test]
-        fn arbitrary_metadata_are_no_trouble(meta in prop::collection::vec(any::<u8>(), 0..120)) {
-            prop_assert!(Metadata::of(&object(&meta)).owners().count() <= MOST);
+        fn arbitrary_metadata_does_not_panic(meta in prop::collection::vec(any::<u8>(), 0..120)) {
+            prop_assert!(Metadata::of(&protobuf_object(&meta)).owners().count() <= MAX_LIST_ITEMS);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which keys somebody means: as etcd has them, or as kubectl names objects.
+//! Selects keys, either by raw etcd key or by kubectl-style object name.
 
 use std::fmt;
 
@@ -7,31 +7,34 @@ use etcdr_schemas::escape::key_text;
 use super::ObjectKey;
 use super::kinds::{ObjectKind, singular};
 
-/// Keys and objects. A key is meant when either names it.
+/// A selection of etcd keys and Kubernetes objects. A key is selected if it matches either list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selector {
-    /// Keys, as etcd has them.
+    /// The raw etcd keys to select.
     pub keys: Vec<Vec<u8>>,
-    /// Whether all keys are meant that begin so.
+    /// Whether the entries of `keys` are prefixes rather than exact keys.
     pub prefix: bool,
-    /// Objects, of the namespace or of the cluster.
+    /// The namespaced or cluster-scoped objects to select.
     pub objects: Vec<ObjectName>,
-    /// The namespace, `default` without. Alone, it means itself and all that is in it.
+    /// The namespace of the objects, or `None` for `default`. With no keys or objects, this selects
+    /// the namespace and everything in it.
     pub namespace: Option<String>,
-    /// Whether objects of every namespace are meant.
+    /// Whether to select matching objects in every namespace.
     pub all_namespaces: bool,
 }
 
-/// Objects as kubectl names them: `deployments`, `secret/db`, `widgets.example.com/a`.
+/// A kubectl-style resource type or object name, such as `deployments`, `secret/db` or
+/// `widgets.example.com/a`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectName {
+    /// The resource type as the user typed it, in lowercase.
     typed: String,
-    /// `None` until a definition says what the typed kind is.
+    /// The resolved resource type. For a custom type, this is `None` until its definition is found.
     kind: Option<ObjectKind>,
     name: Option<String>,
 }
 
-/// A name that several definitions have.
+/// The error for a resource type name that matches several CustomResourceDefinitions.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("resource type {typed} is ambiguous: it could be {}", .kinds.join(" or "))]
 pub struct AmbiguousKind {
@@ -40,77 +43,84 @@ pub struct AmbiguousKind {
 }
 
 impl ObjectName {
-    /// Reads `KIND` or `KIND/NAME`.
+    /// Parses `KIND` or `KIND/NAME`. Returns `None` if either part is empty.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (typed, name) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
-        let is_whole = !typed.is_empty() && name != Some("");
+        let (typed, name) =
+            text.split_once('/').map_or((text, None), |(kind, name)| (kind, Some(name)));
+        let is_valid = !typed.is_empty() && name != Some("");
         let typed = typed.to_lowercase();
-        let kind = ObjectKind::built_in().find(|kind| kind.is_called(&typed));
-        is_whole.then(|| Self { typed, kind, name: name.map(str::to_owned) })
+        let kind = ObjectKind::built_in().find(|kind| kind.has_name(&typed));
+        is_valid.then(|| Self { typed, kind, name: name.map(str::to_owned) })
     }
 
-    /// Returns whether its kind is one that every API server has.
+    /// Returns `true` if the resource type is built into every API server.
     #[must_use]
     pub fn is_built_in(&self) -> bool {
-        ObjectKind::built_in().any(|kind| kind.is_called(&self.typed))
+        ObjectKind::built_in().any(|kind| kind.has_name(&self.typed))
     }
 
-    fn word(&self) -> String {
+    fn to_argument(&self) -> String {
         match &self.name {
             Some(name) => format!("{}/{name}", self.typed),
             None => self.typed.clone(),
         }
     }
 
-    fn fits(&self, object: &ObjectKey<'_>) -> bool {
-        // Aggregated kinds, and those of a newer Kubernetes, have only their keys to go by.
+    fn matches(&self, object: &ObjectKey<'_>) -> bool {
+        // Aggregated types, and types from newer Kubernetes versions, can only be matched by key.
         let by_key = || {
-            let (name, group) =
-                self.typed.split_once('.').map_or((&*self.typed, None), |(a, b)| (a, Some(b)));
+            let (name, group) = self
+                .typed
+                .split_once('.')
+                .map_or((&*self.typed, None), |(name, group)| (name, Some(group)));
             (group.is_none() || group == object.group)
                 && (name == object.resource || name == singular(object.resource))
         };
         self.name.as_ref().is_none_or(|name| name == object.name)
-            && self.kind.as_ref().map_or_else(by_key, |kind| kind.has(object))
+            && self.kind.as_ref().map_or_else(by_key, |kind| kind.matches_object(object))
     }
 }
 
 impl Selector {
-    /// Whether a key is meant.
+    /// Returns `true` if `key` is selected.
     #[must_use]
     pub fn fits(&self, key: &[u8]) -> bool {
-        if self.keys.iter().any(|one| if self.prefix { key.starts_with(one) } else { key == one }) {
+        let matches_key = |selected: &Vec<u8>| {
+            if self.prefix { key.starts_with(selected) } else { key == selected }
+        };
+        if self.keys.iter().any(matches_key) {
             return true;
         }
+
         let Some(object) = ObjectKey::parse(key) else { return false };
         let namespace = self.namespace.as_deref().unwrap_or("default");
         if self.is_whole_namespace() {
             return object.namespace == Some(namespace)
                 || object.is_namespace() && object.name == namespace;
         }
-        (self.all_namespaces || object.namespace.is_none_or(|own| own == namespace))
-            && self.objects.iter().any(|one| one.fits(&object))
+        (self.all_namespaces || object.namespace.is_none_or(|actual| actual == namespace))
+            && self.objects.iter().any(|name| name.matches(&object))
     }
 
-    /// Whether it is a namespace with all that is in it.
+    /// Returns `true` if this selects a namespace and everything in it.
     #[must_use]
     pub const fn is_whole_namespace(&self) -> bool {
         self.keys.is_empty() && self.objects.is_empty() && self.namespace.is_some()
     }
 
-    /// Whether it names one key or object, and no list.
+    /// Returns `true` if this selects a single key or object rather than a list.
     #[must_use]
     pub fn is_single(&self) -> bool {
         match self.objects.as_slice() {
             [] => self.keys.len() == 1 && !self.prefix,
-            [one] => one.name.is_some() && !self.all_namespaces,
+            [object] => object.name.is_some() && !self.all_namespaces,
             _ => false,
         }
     }
 
-    /// Splits it into one selector for each requested name. A word that may be a key or an object
-    /// yields one selector for both.
+    /// Splits this selector into one selector per requested name. An argument that could be either
+    /// a key or an object yields one selector that matches both.
     #[must_use]
     pub fn split(&self) -> Vec<Self> {
         if self.is_whole_namespace() {
@@ -126,76 +136,82 @@ impl Selector {
         let mut parts = Vec::new();
         let mut other_keys = self.keys.clone();
         for object in &self.objects {
-            let word = object.word();
-            let is_same_word = |key: &mut Vec<u8>| key.eq_ignore_ascii_case(word.as_bytes());
-            let keys = other_keys.extract_if(.., is_same_word).collect();
+            let argument = object.to_argument();
+            let is_same_argument =
+                |key: &mut Vec<u8>| key.eq_ignore_ascii_case(argument.as_bytes());
+            let keys = other_keys.extract_if(.., is_same_argument).collect();
             parts.push(Self { keys, objects: vec![object.clone()], ..empty.clone() });
         }
 
-        // A word with commas was a list of the objects above.
+        // An argument with commas is a list of objects, which the loop above already handled.
         other_keys.retain(|key| self.objects.is_empty() || !key.contains(&b','));
         parts.extend(other_keys.into_iter().map(|key| Self { keys: vec![key], ..empty.clone() }));
         parts
     }
 
-    /// Its keys, and the names of its objects.
+    /// Returns the selected keys and the names of the selected objects.
     pub fn names(&self) -> impl Iterator<Item = &[u8]> {
-        let objects = self.objects.iter().filter_map(|one| one.name.as_deref());
+        let objects = self.objects.iter().filter_map(|object| object.name.as_deref());
         self.keys.iter().map(Vec::as_slice).chain(objects.map(str::as_bytes))
     }
 
-    /// Whether it names a kind that only a definition can explain.
+    /// Returns `true` if a resource type must be resolved from a CustomResourceDefinition.
     #[must_use]
     pub fn needs_definitions(&self) -> bool {
-        self.objects.iter().any(|one| one.kind.is_none())
+        self.objects.iter().any(|object| object.kind.is_none())
     }
 
-    /// Looks up the kinds that are not built in.
+    /// Resolves the resource types that are not built in, using the custom types in `defined`.
     ///
     /// # Errors
-    /// When several definitions have a name.
+    /// Returns [`AmbiguousKind`] if a name matches several definitions.
     pub fn resolve(&mut self, defined: &[&ObjectKind]) -> Result<(), AmbiguousKind> {
-        for one in self.objects.iter_mut().filter(|one| one.kind.is_none()) {
-            let called: Vec<_> = defined.iter().filter(|kind| kind.is_called(&one.typed)).collect();
-            if called.len() > 1 {
-                let kinds = called.iter().map(|kind| format!("{}.{}", kind.plural, kind.group));
-                let (typed, kinds) = (one.typed.clone(), kinds.take(8).collect());
-                return Err(AmbiguousKind { typed, kinds });
+        for object in self.objects.iter_mut().filter(|object| object.kind.is_none()) {
+            let candidates: Vec<_> =
+                defined.iter().filter(|kind| kind.has_name(&object.typed)).collect();
+            if candidates.len() > 1 {
+                let kinds = candidates.iter().map(|kind| format!("{}.{}", kind.plural, kind.group));
+                return Err(AmbiguousKind {
+                    typed: object.typed.clone(),
+                    kinds: kinds.take(8).collect(),
+                });
             }
-            one.kind = called.first().map(|kind| (**kind).clone());
+            object.kind = candidates.first().map(|kind| (**kind).clone());
         }
         Ok(())
     }
 
-    /// What it names first, with the plural of its kind: near keys are compared with this.
+    /// Returns the first selected key or object, using the plural resource name. Similar keys are
+    /// found by comparing them with this text.
     #[must_use]
     pub fn example(&self) -> String {
         let Some(first) = self.objects.first() else {
             let namespace = || format!("namespaces/{}", self.namespace.as_deref().unwrap_or(""));
             return self.keys.first().map_or_else(namespace, |key| key_text(key));
         };
+
         let kind = first.kind.as_ref().map_or(&first.typed, |kind| &kind.plural);
         let name = first.name.iter().map(|name| format!("/{name}"));
         let namespace = self.namespace.iter().map(|name| format!(" -n {name}"));
         [kind.clone()].into_iter().chain(name).chain(namespace).collect()
     }
 
-    /// A key in the way in which this names keys.
+    /// Formats `key` in the same style as this selector: as an object name or as a raw key.
     #[must_use]
     pub fn name_of(&self, key: &[u8]) -> String {
         let by_name = !self.objects.is_empty() || self.keys.is_empty();
         ObjectKey::parse(key)
             .filter(|_| by_name)
-            .map_or_else(|| key_text(key), |one| one.to_string())
+            .map_or_else(|| key_text(key), |object| object.to_string())
     }
 
-    /// The words that name the same on a command line, but for `--prefix`.
+    /// Returns the command-line arguments that reproduce this selector, except for `--prefix`.
     #[must_use]
     pub fn words(&self) -> Vec<String> {
         if !self.keys.is_empty() {
             return self.keys.iter().map(|key| key_text(key)).collect();
         }
-        let objects = self.objects.iter().map(ObjectName::word);
+        let objects = self.objects.iter().map(ObjectName::to_argument);
         let namespace = self.namespace.iter().flat_map(|name| ["-n".to_owned(), name.clone()]);
         objects.chain(namespace).chain(self.all_namespaces.then(|| "-A".to_owned())).collect()
     }
@@ -216,22 +232,22 @@ mod tests {
             namespace: (!namespace.is_empty()).then(|| namespace.to_owned()),
             objects: objects
                 .split_whitespace()
-                .map(|one| ObjectName::parse(one).unwrap())
+                .map(|name| ObjectName::parse(name).unwrap())
                 .collect(),
             ..Selector::default()
         }
     }
 
-    fn mice(group: &str) -> ObjectKind {
+    fn mouse_kind(group: &str) -> ObjectKind {
         let names = serde_json::json!({"plural": "mice", "kind": "Mouse", "shortNames": ["ms"]});
         let definition = serde_json::json!({"spec": {"group": group, "names": names}});
         ObjectKind::defined_by(definition.to_string().as_bytes()).unwrap()
     }
 
     #[test]
-    fn objects_are_named_as_for_kubectl() {
-        // Namespace and objects as they are typed, a key, and whether it is meant.
-        let rows = [
+    fn selectors_accept_kubectl_names() {
+        // The namespace and object arguments, a key, and whether the key is selected.
+        let cases = [
             ("shop", "", "secrets/shop/db", true),
             ("shop", "", "namespaces/shop", true),
             ("shop", "", "namespaces/blog", false),
@@ -258,20 +274,21 @@ mod tests {
             ("", "ms", "a.io/mice/default/a", true),
             ("", "ms", "b.io/mice/default/a", false),
         ];
-        for (namespace, objects, key, meant) in rows {
+        for (namespace, objects, key, expected) in cases {
             let mut selector = select(namespace, objects);
-            selector.resolve(&[&mice("a.io")]).unwrap();
-            let fits = selector.fits(format!("/registry/{key}").as_bytes());
-            assert_eq!(fits, meant, "{namespace} {objects} {key}");
+            selector.resolve(&[&mouse_kind("a.io")]).unwrap();
+            let is_selected = selector.fits(format!("/registry/{key}").as_bytes());
+            assert_eq!(is_selected, expected, "{namespace} {objects} {key}");
         }
+
         assert_eq!((ObjectName::parse("secret/"), ObjectName::parse("/a")), (None, None));
         let raw = |prefix| Selector { keys: vec!["/shop/".into()], prefix, ..Selector::default() };
         assert!(raw(true).fits(b"/shop/a") && !raw(false).fits(b"/shop/a"));
     }
 
     #[test]
-    fn a_name_of_two_kinds_is_refused_with_both() {
-        let both = [&mice("a.io"), &mice("b.io")];
+    fn ambiguous_type_error_lists_both_candidates() {
+        let both = [&mouse_kind("a.io"), &mouse_kind("b.io")];
         let error = select("", "mouse").resolve(&both).unwrap_err();
         assert_eq!(
             error.to_string(),

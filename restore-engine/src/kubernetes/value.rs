@@ -1,97 +1,103 @@
-//! How the API server encoded a value, and whether that is whole.
+//! Detects how the API server encoded a value, and checks that the value is complete.
 
 use serde::de::IgnoredAny;
 
 use crate::format::fields::{Fields, Value};
 
-/// What a protobuf envelope begins with.
-pub(super) const PROTOBUF: &[u8] = b"k8s\0";
-/// What an encrypted value begins with.
-const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// CBOR's tag for "this is CBOR".
-const CBOR: &[u8] = &[0xd9, 0xd9, 0xf7];
-/// Longest prefix of an encrypted value; key names are short.
-const MAX_PREFIX: usize = 512;
+/// The magic bytes at the start of a protobuf envelope.
+pub(super) const PROTOBUF_PREFIX: &[u8] = b"k8s\0";
+/// The prefix of a value that is encrypted at rest.
+const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
+/// The self-described CBOR tag, which starts every CBOR value.
+const CBOR_PREFIX: &[u8] = &[0xd9, 0xd9, 0xf7];
+/// The maximum length of the provider and key name in an encrypted value. Key names are short.
+const MAX_ENCRYPTION_HEADER_BYTES: usize = 512;
 
-/// How a value is encoded.
+/// The encoding of a value that the API server stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding<'a> {
     /// An object in Kubernetes' protobuf envelope.
     Protobuf {
-        /// `v1`, `apps/v1`; empty when the envelope does not say.
+        /// The API version, such as `v1` or `apps/v1`. Empty if the envelope omits it.
         api_version: &'a str,
-        /// `Pod`.
+        /// The kind, such as `Pod`.
         kind: &'a str,
     },
-    /// A JSON object: custom resources.
+    /// A JSON object, as used for custom resources.
     Json,
-    /// A CBOR item behind the tag that says so.
+    /// A CBOR item that starts with the self-described CBOR tag.
     Cbor,
-    /// Encrypted at rest. Without the key of that name the object is lost.
+    /// A value that is encrypted at rest. The object cannot be recovered without the named key.
     Encrypted {
-        /// Provider and version: `aescbc:v1`, `kms:v2`.
+        /// The provider and its version, such as `aescbc:v1` or `kms:v2`.
         provider: &'a str,
-        /// Name of the key, or of the KMS plugin.
+        /// The name of the encryption key or KMS plugin.
         key: &'a str,
     },
-    /// None of these, or a broken one of them.
+    /// An unrecognized or malformed value.
     Unknown {
-        /// What is wrong, as a sentence's end.
+        /// A lowercase description of the problem, for use at the end of a sentence.
         problem: &'static str,
     },
 }
 
-/// Recognises the encoding of a value. Objects in an envelope are parsed one level deep, JSON and
-/// CBOR from end to end.
+/// Detects the encoding of a value. A protobuf object is validated one level deep, whereas JSON and
+/// CBOR are validated completely.
 #[must_use]
 pub fn encoding(value: &[u8]) -> Encoding<'_> {
-    let known = if let Some(envelope) = value.strip_prefix(PROTOBUF) {
-        protobuf(envelope)
-    } else if let Some(rest) = value.strip_prefix(ENCRYPTED) {
-        encrypted(rest)
-    } else if let Some(item) = value.strip_prefix(CBOR) {
-        is_whole_cbor(item)
+    let detected = if let Some(envelope) = value.strip_prefix(PROTOBUF_PREFIX) {
+        parse_protobuf(envelope)
+    } else if let Some(rest) = value.strip_prefix(ENCRYPTED_PREFIX) {
+        parse_encrypted(rest)
+    } else if let Some(item) = value.strip_prefix(CBOR_PREFIX) {
+        is_complete_cbor(item)
             .then_some(Encoding::Cbor)
             .ok_or("the value is truncated or malformed CBOR")
     } else if value.trim_ascii_start().first() == Some(&b'{') {
-        json(value)
+        validate_json(value)
     } else {
         Err("the value is not Kubernetes protobuf, JSON, CBOR or encrypted data")
     };
-    known.unwrap_or_else(|problem| Encoding::Unknown { problem })
+    detected.unwrap_or_else(|problem| Encoding::Unknown { problem })
 }
 
-fn json(value: &[u8]) -> Result<Encoding<'_>, &'static str> {
-    // The object itself is of no interest here, only that it is one.
-    let whole = serde_json::from_slice::<IgnoredAny>(value).is_ok();
-    whole.then_some(Encoding::Json).ok_or("the value is truncated or malformed JSON")
+fn validate_json(value: &[u8]) -> Result<Encoding<'_>, &'static str> {
+    // Only the syntax matters here, so discard the contents.
+    let is_valid = serde_json::from_slice::<IgnoredAny>(value).is_ok();
+    is_valid.then_some(Encoding::Json).ok_or("the value is truncated or malformed JSON")
 }
 
-/// `runtime.Unknown`: 1 type (1 version, 2 kind), 2 the object, 3 content encoding, 4 content type.
-fn protobuf(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
-    const BAD: &str = "the protobuf envelope is truncated or malformed";
-    let (mut api_version, mut kind, mut raw, mut other) = ("", "", None, false);
+/// Parses a `runtime.Unknown` envelope. Its fields are 1: type (1: API version, 2: kind), 2: the
+/// object, 3: content encoding and 4: content type.
+fn parse_protobuf(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
+    const MALFORMED: &str = "the protobuf envelope is truncated or malformed";
+    let (mut api_version, mut kind) = ("", "");
+    let mut raw = None;
+    let mut is_other_format = false;
     for field in Fields::of(envelope) {
-        match field.ok_or(BAD)? {
-            (1, Value::Bytes(meta)) => (api_version, kind) = type_meta(meta).ok_or(BAD)?,
-            (2, Value::Bytes(bytes)) => raw = Some(bytes),
-            (3, value) => other |= !value.text().ok_or(BAD)?.is_empty(),
-            (4, value) => {
-                let text = value.text().ok_or(BAD)?;
-                other |= !matches!(text, "" | "application/vnd.kubernetes.protobuf");
+        match field.ok_or(MALFORMED)? {
+            (1, Value::Bytes(meta)) => {
+                (api_version, kind) = parse_type_meta(meta).ok_or(MALFORMED)?;
             }
-            (1 | 2, _) => return Err(BAD),
+            (2, Value::Bytes(bytes)) => raw = Some(bytes),
+            (3, value) => is_other_format |= !value.text().ok_or(MALFORMED)?.is_empty(),
+            (4, value) => {
+                let text = value.text().ok_or(MALFORMED)?;
+                is_other_format |= !matches!(text, "" | "application/vnd.kubernetes.protobuf");
+            }
+            (1 | 2, _) => return Err(MALFORMED),
             _ => {}
         }
     }
+
     let raw = raw.ok_or("the protobuf envelope contains no object")?;
-    if !other && !Fields::of(raw).all(|field| field.is_some()) {
+    if !is_other_format && !Fields::of(raw).all(|field| field.is_some()) {
         return Err("the object in the protobuf envelope is truncated or malformed");
     }
     Ok(Encoding::Protobuf { api_version, kind })
 }
 
-fn type_meta(message: &[u8]) -> Option<(&str, &str)> {
+fn parse_type_meta(message: &[u8]) -> Option<(&str, &str)> {
     let (mut api_version, mut kind) = ("", "");
     for field in Fields::of(message) {
         match field? {
@@ -103,30 +109,37 @@ fn type_meta(message: &[u8]) -> Option<(&str, &str)> {
     Some((api_version, kind))
 }
 
-/// `<provider>:<version>:<key>:` and the sealed bytes.
-fn encrypted(rest: &[u8]) -> Result<Encoding<'_>, &'static str> {
-    const BAD: &str = "the encryption prefix is truncated or malformed";
-    let head = rest.get(..rest.len().min(MAX_PREFIX)).unwrap_or_default();
-    let mut colons = head.iter().enumerate().filter(|(_, byte)| **byte == b':').map(|(at, _)| at);
-    let (_, version) = (colons.next().ok_or(BAD)?, colons.next().ok_or(BAD)?);
-    let text = |from, to| head.get(from..to).and_then(|bytes| std::str::from_utf8(bytes).ok());
-    let provider = text(0, version).ok_or(BAD)?;
-    let mut found = None;
-    let mut begin = version + 1;
-    let mut problem = BAD;
-    // A name may contain colons, and the sealed bytes may too: an end fits when enough is left.
+/// Parses `<provider>:<version>:<key>:<ciphertext>`.
+fn parse_encrypted(rest: &[u8]) -> Result<Encoding<'_>, &'static str> {
+    const MALFORMED: &str = "the encryption prefix is truncated or malformed";
+    let header = rest.get(..rest.len().min(MAX_ENCRYPTION_HEADER_BYTES)).unwrap_or_default();
+    let mut colons =
+        header.iter().enumerate().filter(|(_, byte)| **byte == b':').map(|(index, _)| index);
+    colons.next().ok_or(MALFORMED)?;
+    let version_end = colons.next().ok_or(MALFORMED)?;
+    let text = |from, to| header.get(from..to).and_then(|bytes| std::str::from_utf8(bytes).ok());
+    let provider = text(0, version_end).ok_or(MALFORMED)?;
+
+    let mut encoding = None;
+    let mut part_start = version_end + 1;
+    let mut problem = MALFORMED;
+    // Both the key name and the ciphertext may contain colons. A colon can end the name only if the
+    // ciphertext after it has a valid length.
     for end in colons {
-        let (Some(name), Some(part)) = (text(version + 1, end), text(begin, end)) else { break };
-        let first = begin == version + 1;
-        if part.is_empty() || (!first && !part.bytes().all(is_plain)) {
+        let (Some(name), Some(part)) = (text(version_end + 1, end), text(part_start, end)) else {
+            break;
+        };
+        let is_first_part = part_start == version_end + 1;
+        if part.is_empty() || (!is_first_part && !part.bytes().all(is_key_name_char)) {
             break;
         }
-        begin = end + 1;
+
+        part_start = end + 1;
         problem = "the encrypted data is truncated";
-        if is_whole(provider, rest.len().saturating_sub(begin)) {
-            found = Some(Encoding::Encrypted { provider, key: name });
-            // Only these two leave open where a name ends: blocks have a length, and the name of a
-            // KMS plugin has no colon.
+        if is_valid_ciphertext_len(provider, rest.len().saturating_sub(part_start)) {
+            encoding = Some(Encoding::Encrypted { provider, key: name });
+            // The end of the name is ambiguous only for these two providers. AES-CBC has a fixed
+            // block size, and a KMS plugin name cannot contain a colon.
             if !matches!(provider, "aesgcm:v1" | "secretbox:v1") {
                 break;
             }
@@ -134,28 +147,28 @@ fn encrypted(rest: &[u8]) -> Result<Encoding<'_>, &'static str> {
             break;
         }
     }
-    found.ok_or(problem)
+    encoding.ok_or(problem)
 }
 
-/// What people name keys with. Sealed bytes are rarely a row of these.
-const fn is_plain(byte: u8) -> bool {
+/// Returns `true` for characters that are common in key names. Ciphertext rarely has a run of them.
+const fn is_key_name_char(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'/')
 }
 
-/// Whether so many sealed bytes can be all.
-fn is_whole(provider: &str, sealed: usize) -> bool {
+/// Returns `true` if `provider` can produce a ciphertext of `len` bytes.
+fn is_valid_ciphertext_len(provider: &str, len: usize) -> bool {
     match provider {
-        // An IV and whole blocks, at least one.
-        "aescbc:v1" => sealed >= 32 && sealed.is_multiple_of(16),
-        // Nonce and tag.
-        "aesgcm:v1" => sealed >= 28,
-        "secretbox:v1" => sealed >= 40,
-        _ => sealed > 0,
+        // An IV followed by at least one full block.
+        "aescbc:v1" => len >= 32 && len.is_multiple_of(16),
+        // A nonce and an authentication tag.
+        "aesgcm:v1" => len >= 28,
+        "secretbox:v1" => len >= 40,
+        _ => len > 0,
     }
 }
 
-/// Whether an APIService is served by a service, and not by the API server itself. A value that
-/// cannot be read, because it is encrypted, is none.
+/// Returns `true` if an APIService is backed by a Service rather than by the API server itself.
+/// Returns `false` for a value that cannot be read, such as an encrypted one.
 #[must_use]
 pub fn has_service(value: &[u8]) -> bool {
     #[derive(serde::Deserialize)]
@@ -166,115 +179,124 @@ pub fn has_service(value: &[u8]) -> bool {
     struct ApiService {
         spec: Option<Spec>,
     }
-    if let Some(envelope) = value.strip_prefix(PROTOBUF) {
-        let object = bytes_of(envelope, 2).unwrap_or_default();
-        let spec = bytes_of(object, 2).unwrap_or_default();
-        return bytes_of(spec, 1).is_some();
+
+    if let Some(envelope) = value.strip_prefix(PROTOBUF_PREFIX) {
+        let object = bytes_field(envelope, 2).unwrap_or_default();
+        let spec = bytes_field(object, 2).unwrap_or_default();
+        return bytes_field(spec, 1).is_some();
     }
     let object = serde_json::from_slice::<ApiService>(value).ok();
     object.and_then(|object| object.spec).is_some_and(|spec| spec.service.is_some())
 }
 
-/// The first field of that number, where it is a message.
-pub(super) fn bytes_of(message: &[u8], number: u64) -> Option<&[u8]> {
+/// Returns the contents of the first length-delimited protobuf field with the given number.
+pub(super) fn bytes_field(message: &[u8], number: u64) -> Option<&[u8]> {
     Fields::of(message).find_map(|field| match field {
-        Some((found, Value::Bytes(bytes))) if found == number => Some(bytes),
+        Some((field_number, Value::Bytes(bytes))) if field_number == number => Some(bytes),
         _ => None,
     })
 }
 
-// Whether bytes are one whole CBOR item (RFC 8949), without keeping any of it.
+// Validates that bytes are exactly one CBOR item (RFC 8949), without decoding the item.
 
-/// Levels of nesting; Kubernetes' own decoder stops at 64.
-const MAX_DEPTH: usize = 128;
+/// The maximum nesting depth of a CBOR item. Kubernetes' own decoder stops at 64.
+const MAX_CBOR_DEPTH: usize = 128;
 
-/// What is still to come on one level.
+/// The remaining contents of an open CBOR container.
 #[derive(Clone, Copy)]
-enum Level {
-    /// That many items.
+enum CborContainer {
+    /// A fixed number of items.
     Items(u64),
-    /// Items until a break.
-    Open,
-    /// Definite strings of this major type until a break.
+    /// Any number of items, terminated by a break code.
+    Indefinite,
+    /// Definite-length strings of this major type, terminated by a break code.
     Chunks(u8),
 }
 
-/// Whether `bytes` are one item and nothing else. JSON's depth limit is kept in a list, not on the
-/// stack.
-fn is_whole_cbor(bytes: &[u8]) -> bool {
-    let mut reader = ValueReader { left: bytes };
-    let mut levels = vec![Level::Items(1)];
-    while let Some(level) = levels.last_mut() {
-        if let Level::Items(left) = level {
-            if *left == 0 {
-                levels.pop();
+/// Returns `true` if `bytes` is exactly one complete CBOR item. Nesting is tracked in a vector
+/// instead of by recursion.
+fn is_complete_cbor(bytes: &[u8]) -> bool {
+    let mut reader = CborReader { remaining: bytes };
+    let mut containers = vec![CborContainer::Items(1)];
+    while let Some(container) = containers.last_mut() {
+        if let CborContainer::Items(remaining) = container {
+            if *remaining == 0 {
+                containers.pop();
                 continue;
             }
-            *left -= 1;
+            *remaining -= 1;
         }
-        let inside = *level;
-        let Some(next) = reader.item(inside) else { return false };
-        match next {
-            Next::Leaf => {}
-            Next::Break => {
-                levels.pop();
+
+        let parent = *container;
+        let Some(token) = reader.read_token(parent) else { return false };
+        match token {
+            CborToken::Scalar => {}
+            CborToken::Break => {
+                containers.pop();
             }
-            Next::Down(level) if levels.len() < MAX_DEPTH => levels.push(level),
-            Next::Down(_) => return false,
+            CborToken::Container(container) if containers.len() < MAX_CBOR_DEPTH => {
+                containers.push(container);
+            }
+            CborToken::Container(_) => return false,
         }
     }
-    reader.left.is_empty()
+    reader.remaining.is_empty()
 }
 
-enum Next {
-    Leaf,
+/// The kind of token that a [`CborReader`] read.
+enum CborToken {
+    Scalar,
     Break,
-    Down(Level),
+    Container(CborContainer),
 }
 
-struct ValueReader<'a> {
-    left: &'a [u8],
+struct CborReader<'a> {
+    remaining: &'a [u8],
 }
 
-impl ValueReader<'_> {
-    fn item(&mut self, inside: Level) -> Option<Next> {
-        let (&head, left) = self.left.split_first()?;
-        self.left = left;
-        let (major, info) = (head >> 5, head & 31);
+impl CborReader<'_> {
+    /// Reads the next token inside `parent`. Returns `None` if the input is malformed or truncated.
+    fn read_token(&mut self, parent: CborContainer) -> Option<CborToken> {
+        let (&head, remaining) = self.remaining.split_first()?;
+        self.remaining = remaining;
+        let major = head >> 5;
+        let info = head & 31;
         if head == 0xff {
-            return (!matches!(inside, Level::Items(_))).then_some(Next::Break);
+            return (!matches!(parent, CborContainer::Items(_))).then_some(CborToken::Break);
         }
-        if matches!(inside, Level::Chunks(of) if of != major || info == 31) {
+        if matches!(parent, CborContainer::Chunks(chunk_type) if chunk_type != major || info == 31)
+        {
             return None;
         }
         if info == 31 {
             return match major {
-                2 | 3 => Some(Next::Down(Level::Chunks(major))),
-                4 | 5 => Some(Next::Down(Level::Open)),
+                2 | 3 => Some(CborToken::Container(CborContainer::Chunks(major))),
+                4 | 5 => Some(CborToken::Container(CborContainer::Indefinite)),
                 _ => None,
             };
         }
-        let argument = self.argument(info)?;
+
+        let argument = self.read_argument(info)?;
         match major {
             2 | 3 => {
-                self.left = self.left.get(usize::try_from(argument).ok()?..)?;
-                Some(Next::Leaf)
+                self.remaining = self.remaining.get(usize::try_from(argument).ok()?..)?;
+                Some(CborToken::Scalar)
             }
-            4 => Some(Next::Down(Level::Items(argument))),
-            5 => Some(Next::Down(Level::Items(argument.checked_mul(2)?))),
-            6 => Some(Next::Down(Level::Items(1))),
-            _ => Some(Next::Leaf),
+            4 => Some(CborToken::Container(CborContainer::Items(argument))),
+            5 => Some(CborToken::Container(CborContainer::Items(argument.checked_mul(2)?))),
+            6 => Some(CborToken::Container(CborContainer::Items(1))),
+            _ => Some(CborToken::Scalar),
         }
     }
 
-    fn argument(&mut self, info: u8) -> Option<u64> {
+    fn read_argument(&mut self, info: u8) -> Option<u64> {
         let len = match info {
             0..=23 => return Some(u64::from(info)),
             24..=27 => 1usize << (info - 24),
             _ => return None,
         };
-        let (bytes, left) = self.left.split_at_checked(len)?;
-        self.left = left;
+        let (bytes, remaining) = self.remaining.split_at_checked(len)?;
+        self.remaining = remaining;
         Some(bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
     }
 }
@@ -287,12 +309,12 @@ mod tests {
 
     const POD: &[u8] = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\x12\x05\x0a\x03abc\x1a\0\x22\0";
 
-    fn sealed(prefix: &str, len: usize) -> Vec<u8> {
+    fn encrypted_value(prefix: &str, len: usize) -> Vec<u8> {
         [prefix.as_bytes(), &vec![b':'; len]].concat()
     }
 
     #[test]
-    fn the_encoding_of_a_value_is_recognised() {
+    fn encodings_are_detected() {
         assert_eq!(encoding(POD), Encoding::Protobuf { api_version: "v1", kind: "Pod" });
         assert_eq!(encoding(b"{\"kind\":\"X\"}\n"), Encoding::Json);
         assert_eq!(encoding(b"\xd9\xd9\xf7\xa1\x61a\x01"), Encoding::Cbor);
@@ -306,17 +328,17 @@ mod tests {
             ("k8s:enc:secretbox:v1:a:b:c:", 40, "secretbox:v1", "a:b:c"),
         ];
         for (prefix, len, provider, key) in cases {
-            let value = sealed(prefix, len);
+            let value = encrypted_value(prefix, len);
             assert_eq!(encoding(&value), Encoding::Encrypted { provider, key });
-            // The parts of a name may be taken for sealed bytes, so that less is left to be cut.
-            let cut = sealed(prefix, len.saturating_sub(8));
-            let unknown = matches!(encoding(&cut), Encoding::Unknown { .. });
+            // Parts of a key name can be mistaken for ciphertext, which may hide the truncation.
+            let truncated = encrypted_value(prefix, len.saturating_sub(8));
+            let unknown = matches!(encoding(&truncated), Encoding::Unknown { .. });
             assert!(unknown || key.contains(':'), "{prefix}");
         }
     }
 
     #[test]
-    fn broken_values_are_unknown() {
+    fn malformed_values_have_unknown_encoding() {
         let cases: [&[u8]; 11] = [
             b"",
             b"plain",
@@ -331,25 +353,29 @@ mod tests {
             b"k8s:enc:aescbc:v1",
         ];
         for value in cases {
-            let got = encoding(value);
-            assert!(matches!(got, Encoding::Unknown { .. }), "{}: {got:?}", value.escape_ascii());
+            let actual = encoding(value);
+            assert!(
+                matches!(actual, Encoding::Unknown { .. }),
+                "{}: {actual:?}",
+                value.escape_ascii()
+            );
         }
-        // What is in the envelope is not always protobuf.
+        // An envelope can contain formats other than protobuf.
         let json = b"k8s\0\x12\x02{}\x22\x10application/json";
         assert!(matches!(encoding(json), Encoding::Protobuf { .. }));
     }
 
     proptest! {
         #[test]
-        fn arbitrary_values_are_no_trouble(kind in 0usize..4, tail: Vec<u8>) {
-            let start = [PROTOBUF, ENCRYPTED, CBOR, b"{"][kind];
+        fn arbitrary_values_do_not_panic(kind in 0usize..4, tail: Vec<u8>) {
+            let start = [PROTOBUF_PREFIX, ENCRYPTED_PREFIX, CBOR_PREFIX, b"{"][kind];
             let _ = encoding(&[start, &tail].concat());
         }
     }
 
     #[test]
-    fn items_are_whole_or_not() {
-        let whole: [&[u8]; 9] = [
+    fn only_complete_cbor_items_are_accepted() {
+        let complete: [&[u8]; 9] = [
             b"\x00",
             b"\xa1\x61a\x82\x01\x02",
             b"\xbf\x61a\x01\xff",
@@ -360,16 +386,17 @@ mod tests {
             b"\xf6",
             b"\xd9\xd9\xf7\x80",
         ];
-        for bytes in whole {
-            assert!(is_whole_cbor(bytes), "{bytes:02x?}");
-            assert!(!is_whole_cbor(&[bytes, b"\0"].concat()), "{bytes:02x?} and more");
-            assert!(!is_whole_cbor(&bytes[..bytes.len() - 1]), "{bytes:02x?} cut");
+        for bytes in complete {
+            assert!(is_complete_cbor(bytes), "{bytes:02x?}");
+            assert!(!is_complete_cbor(&[bytes, b"\0"].concat()), "{bytes:02x?} and more");
+            assert!(!is_complete_cbor(&bytes[..bytes.len() - 1]), "{bytes:02x?} cut");
         }
+
         let deep = vec![0x81; 200];
-        let bad: [&[u8]; 5] =
+        let invalid: [&[u8]; 5] =
             [b"\xff", b"\x1c", b"\x5f\x61a\xff", b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff", &deep];
-        for bytes in bad {
-            assert!(!is_whole_cbor(bytes), "{bytes:02x?}");
+        for bytes in invalid {
+            assert!(!is_complete_cbor(bytes), "{bytes:02x?}");
         }
     }
 }

@@ -1,155 +1,180 @@
-//! Commands for a person: how the members of a new cluster are started, written on their own
-//! machines, and copied there.
+//! Builds the shell commands that start, restore, copy and join the members of a new cluster.
 //!
-//! Each is complete and quoted for a POSIX shell. What only the operator knows is a word in capital
-//! letters, and listed with its meaning.
+//! Each command is complete and quoted for a POSIX shell. Values that the operator must supply
+//! appear as uppercase placeholders, which are listed with their descriptions.
 
 use std::path::Path;
 
 use etcdr_schemas::report::{MemberCommand, Placeholder, RestorePlan};
 
-use super::{Plan, Target, selection};
+use super::{Plan, RestoreOptions, Target, selection};
 use crate::error::quote;
 use crate::format::facts::FormerMember;
 use crate::format::membership::{Member, NewCluster, PeerUrl};
 
-/// Words in capital letters, and what they stand for.
+/// The placeholder for a member's client URLs, and its description.
 const CLIENT_URLS: (&str, &str) =
     ("CLIENT_URLS", "the member's client URLs, such as https://10.0.0.1:2379");
+/// The placeholders for the client TLS files, and their descriptions.
 const CLIENT_TLS: [(&str, &str); 3] = [
     ("CERT_FILE", "the member's server certificate for client connections"),
     ("KEY_FILE", "the private key for that certificate"),
     ("CA_FILE", "the CA certificate for verifying clients (omit the flag if there is none)"),
 ];
+/// The placeholders for the peer TLS files, and their descriptions.
 const PEER_TLS: [(&str, &str); 3] = [
     ("PEER_CERT_FILE", "the member's certificate for peer connections"),
     ("PEER_KEY_FILE", "the private key for that certificate"),
     ("PEER_CA_FILE", "the CA certificate for verifying peers"),
 ];
 
-/// Words of a command, quoted as they are added.
-struct Words(String);
+/// A shell command line under construction.
+struct CommandLine(String);
 
-impl Words {
-    fn flag(&mut self, flag: &str, value: &str) {
+impl CommandLine {
+    /// Appends a flag and its shell-quoted value.
+    fn push_flag(&mut self, flag: &str, value: &str) {
         self.0 = format!("{} {flag} {}", self.0, quote(value));
     }
 }
 
-/// The command that starts a member.
-pub(crate) fn start(plan: &Plan, target: &Target) -> String {
+/// Returns the `etcd` command that starts the restored member.
+pub(crate) fn start_command(plan: &Plan, target: &Target) -> String {
     let Some(member) = plan.cluster.member(&target.name) else { return String::new() };
-    let mut line = Words("etcd".to_owned());
-    line.flag("--name", &target.name);
-    line.flag("--data-dir", &text(&target.data_dir));
+
+    let mut line = CommandLine("etcd".to_owned());
+    line.push_flag("--name", &target.name);
+    line.push_flag("--data-dir", &path_text(&target.data_dir));
     if let Some(wal) = &target.wal_dir {
-        line.flag("--wal-dir", &text(wal));
+        line.push_flag("--wal-dir", &path_text(wal));
     }
-    let peers: Vec<String> = member.url_texts();
-    line.flag("--initial-cluster", &plan.cluster.initial().to_string());
-    line.flag("--initial-cluster-token", plan.cluster.token());
-    line.flag("--initial-advertise-peer-urls", &peers.join(","));
-    line.flag("--listen-peer-urls", &joined(&member.peer_urls, PeerUrl::listen));
-    if uses_tls(&peers) {
+
+    let peer_urls: Vec<String> = member.url_texts();
+    line.push_flag("--initial-cluster", &plan.cluster.initial().to_string());
+    line.push_flag("--initial-cluster-token", plan.cluster.token());
+    line.push_flag("--initial-advertise-peer-urls", &peer_urls.join(","));
+    line.push_flag("--listen-peer-urls", &join_urls(&member.peer_urls, PeerUrl::listen));
+    if uses_tls(&peer_urls) {
         let [(cert, _), (key, _), (ca, _)] = PEER_TLS;
-        line.flag("--peer-cert-file", cert);
-        line.flag("--peer-key-file", key);
-        line.flag("--peer-trusted-ca-file", ca);
+        line.push_flag("--peer-cert-file", cert);
+        line.push_flag("--peer-key-file", key);
+        line.push_flag("--peer-trusted-ca-file", ca);
     }
+
     let urls = client_urls(&plan.cluster, member, &plan.source.members);
     let urls = urls.unwrap_or_else(|| vec![CLIENT_URLS.0.to_owned()]);
-    line.flag("--advertise-client-urls", &urls.join(","));
-    line.flag("--listen-client-urls", &listening(&urls));
+    line.push_flag("--advertise-client-urls", &urls.join(","));
+    line.push_flag("--listen-client-urls", &listen_urls(&urls));
     if uses_tls(&urls) {
         let [(cert, _), (key, _), (ca, _)] = CLIENT_TLS;
-        line.flag("--cert-file", cert);
-        line.flag("--key-file", key);
-        line.flag("--trusted-ca-file", ca);
+        line.push_flag("--cert-file", cert);
+        line.push_flag("--key-file", key);
+        line.push_flag("--trusted-ca-file", ca);
     }
+
     line.0
 }
 
-/// The command that restores a database that was moved aside, in the place of what took its place.
-pub(crate) fn undo(plan: &Plan, target: &Target, source: &Path) -> String {
-    let mut line = Words("etcdr restore".to_owned());
-    line.flag("--file", &text(source));
+/// Returns the command that undoes a restore by restoring the moved-aside data at `source` over the
+/// new data.
+pub(crate) fn undo_command(plan: &Plan, target: &Target, source: &Path) -> String {
+    let mut line = CommandLine("etcdr restore".to_owned());
+    line.push_flag("--file", &path_text(source));
     match target.data_dir.parent().filter(|_| plan.targets.len() > 1) {
-        Some(all) => line.flag("--all-members", &text(all)),
-        None => line.flag("--data-dir", &text(&target.data_dir)),
+        Some(parent_dir) => line.push_flag("--all-members", &path_text(parent_dir)),
+        None => line.push_flag("--data-dir", &path_text(&target.data_dir)),
     }
     if let Some(wal) = &target.wal_dir {
-        line.flag("--wal-dir", &text(wal));
+        line.push_flag("--wal-dir", &path_text(wal));
     }
-    // A single member has its name and URL from the directory that is replaced.
+
+    // A single member takes its name and peer URL from the data directory that it replaces.
     if plan.cluster.members().len() > 1 {
         if plan.targets.len() == 1 {
-            line.flag("--name", &target.name);
+            line.push_flag("--name", &target.name);
         }
-        line.flag("--initial-cluster", &plan.cluster.initial().to_string());
+        line.push_flag("--initial-cluster", &plan.cluster.initial().to_string());
     }
     line.0 + " --replace"
 }
 
-/// The commands that add the former members to a cluster that begins with one of them. None where
-/// the one is none of them: then this is another cluster.
-pub(crate) fn joins(cluster: &NewCluster, former: &[FormerMember]) -> Vec<MemberCommand> {
-    let [only] = cluster.members() else { return Vec::new() };
-    let urls = only.url_texts();
-    let is_only = |one: &&FormerMember| {
-        one.name == only.name || one.peer_urls.iter().any(|url| urls.contains(url))
+/// Returns the commands that add the other former members to a new single-member cluster.
+///
+/// The list is empty if the new cluster has several members, or if its member was not part of the
+/// former cluster.
+pub(crate) fn join_commands(cluster: &NewCluster, former: &[FormerMember]) -> Vec<MemberCommand> {
+    let [restored] = cluster.members() else { return Vec::new() };
+    let peer_urls = restored.url_texts();
+    let is_restored = |member: &FormerMember| {
+        member.name == restored.name || member.peer_urls.iter().any(|url| peer_urls.contains(url))
     };
-    if !former.iter().any(|one| is_only(&one)) {
+    if !former.iter().any(is_restored) {
         return Vec::new();
     }
-    let client = client_urls(cluster, only, former).and_then(|urls| urls.into_iter().next());
-    let client = client.unwrap_or_else(|| CLIENT_URLS.0.to_owned());
-    let add = |other: &FormerMember| {
-        let mut line = Words("etcdctl".to_owned());
-        line.flag("--endpoints", &client);
-        line.flag("member add", &other.name);
-        line.flag("--learner --peer-urls", &other.peer_urls.join(","));
+
+    let endpoint = client_urls(cluster, restored, former).and_then(|urls| urls.into_iter().next());
+    let endpoint = endpoint.unwrap_or_else(|| CLIENT_URLS.0.to_owned());
+    let add_command = |other: &FormerMember| {
+        let mut line = CommandLine("etcdctl".to_owned());
+        line.push_flag("--endpoints", &endpoint);
+        line.push_flag("member add", &other.name);
+        line.push_flag("--learner --peer-urls", &other.peer_urls.join(","));
         MemberCommand { member: other.name.clone(), command: line.0 }
     };
-    let known = |other: &&FormerMember| !other.name.is_empty() && !other.peer_urls.is_empty();
-    former.iter().filter(|one| !is_only(one)).filter(known).map(add).collect()
+
+    former
+        .iter()
+        .filter(|member| !is_restored(member))
+        .filter(|member| !member.name.is_empty() && !member.peer_urls.is_empty())
+        .map(add_command)
+        .collect()
 }
 
-/// The words in capital letters that these commands have.
+/// Returns the placeholders that occur in `commands`.
 pub(crate) fn placeholders(commands: &[String]) -> Vec<Placeholder> {
-    let all = std::iter::once(CLIENT_URLS).chain(CLIENT_TLS).chain(PEER_TLS);
-    let used = |word: &str| commands.iter().any(|line| line.split(' ').any(|part| part == word));
-    all.filter(|(word, _)| used(word))
+    let candidates = std::iter::once(CLIENT_URLS).chain(CLIENT_TLS).chain(PEER_TLS);
+    let is_used = |word: &str| commands.iter().any(|line| line.split(' ').any(|part| part == word));
+    candidates
+        .filter(|(word, _)| is_used(word))
         .map(|(word, meaning)| Placeholder { word: word.to_owned(), meaning: meaning.to_owned() })
         .collect()
 }
 
-/// The client URLs of a member: those that it had, on the host that it has now. A single member on
-/// this machine has etcd's default.
+/// Returns the member's former client URLs, adjusted to its new host. A single loopback member
+/// without former URLs gets etcd's default URL. Returns `None` if the URLs are unknown.
 fn client_urls(
     cluster: &NewCluster,
     member: &Member,
     former: &[FormerMember],
 ) -> Option<Vec<String>> {
-    let known = former.iter().find(|former| former.name == member.name);
-    if let Some(known) = known.filter(|known| !known.client_urls.is_empty()) {
-        return Some(moved(known, member));
+    let previous = former.iter().find(|former| former.name == member.name);
+    if let Some(previous) = previous.filter(|previous| !previous.client_urls.is_empty()) {
+        return Some(relocate_client_urls(previous, member));
     }
-    let alone = cluster.members().len() == 1;
-    let here = member.peer_urls.iter().all(|url| is_loopback(url.as_str()));
-    (alone && here).then(|| vec!["http://localhost:2379".to_owned()])
+
+    let is_single_member = cluster.members().len() == 1;
+    let is_local = member.peer_urls.iter().all(|url| is_loopback(url.as_str()));
+    (is_single_member && is_local).then(|| vec!["http://localhost:2379".to_owned()])
 }
 
-fn moved(known: &FormerMember, member: &Member) -> Vec<String> {
-    let hosts: Vec<&str> = member.peer_urls.iter().filter_map(|url| host(url.as_str())).collect();
-    let stayed = known.peer_urls.iter().any(|url| host(url).is_some_and(|h| hosts.contains(&h)));
-    let to = |url: &String| match (hosts.first(), host(url)) {
-        (Some(new), Some(old)) if !stayed && !is_loopback(url) => {
+/// Returns the client URLs of `previous` without duplicates. If the member moved to another host,
+/// the new host replaces the old one in every URL except loopback URLs.
+fn relocate_client_urls(previous: &FormerMember, member: &Member) -> Vec<String> {
+    let new_hosts: Vec<&str> =
+        member.peer_urls.iter().filter_map(|url| host(url.as_str())).collect();
+    let is_same_host = previous
+        .peer_urls
+        .iter()
+        .any(|url| host(url).is_some_and(|old_host| new_hosts.contains(&old_host)));
+    let relocate = |url: &String| match (new_hosts.first(), host(url)) {
+        (Some(new), Some(old)) if !is_same_host && !is_loopback(url) => {
             url.replacen(&format!("://{old}"), &format!("://{new}"), 1)
         }
         _ => url.clone(),
     };
+
     let mut urls = Vec::new();
-    for url in known.client_urls.iter().map(to) {
+    for url in previous.client_urls.iter().map(relocate) {
         if !urls.contains(&url) {
             urls.push(url);
         }
@@ -157,19 +182,20 @@ fn moved(known: &FormerMember, member: &Member) -> Vec<String> {
     urls
 }
 
-/// etcd binds to addresses only.
-fn listening(urls: &[String]) -> String {
-    let mut listens: Vec<String> = Vec::new();
+/// Converts advertised URLs to a comma-separated list of listen URLs, because etcd can only bind to
+/// IP addresses.
+fn listen_urls(urls: &[String]) -> String {
+    let mut unique_urls: Vec<String> = Vec::new();
     for url in urls {
-        let listen = PeerUrl::parse(url).map_or_else(|_| url.clone(), |url| url.listen());
-        if !listens.contains(&listen) {
-            listens.push(listen);
+        let listen_url = PeerUrl::parse(url).map_or_else(|_| url.clone(), |url| url.listen());
+        if !unique_urls.contains(&listen_url) {
+            unique_urls.push(listen_url);
         }
     }
-    listens.join(",")
+    unique_urls.join(",")
 }
 
-/// The host of a URL, with the brackets of an IPv6 address.
+/// Returns the host of a URL, including the brackets of an IPv6 address.
 fn host(url: &str) -> Option<&str> {
     let rest = url.split_once("://")?.1;
     Some(rest.rsplit_once(':').map_or(rest, |(host, _)| host))
@@ -184,17 +210,17 @@ fn uses_tls(urls: &[String]) -> bool {
     urls.iter().any(|url| url.starts_with("https"))
 }
 
-fn text(path: &Path) -> String {
+fn path_text(path: &Path) -> String {
     path.display().to_string()
 }
 
-fn joined(urls: &[PeerUrl], each: fn(&PeerUrl) -> String) -> String {
-    urls.iter().map(each).collect::<Vec<_>>().join(",")
+fn join_urls(urls: &[PeerUrl], format_url: fn(&PeerUrl) -> String) -> String {
+    urls.iter().map(format_url).collect::<Vec<_>>().join(",")
 }
 
-/// How a restore was asked for, as far as its other members need the same.
-pub(crate) struct Asked<'a> {
-    /// The command up to the flags of the target.
+/// The arguments of a restore that the commands for the other members must repeat.
+pub(crate) struct SharedFlags<'a> {
+    /// The start of the command line, without the target flags.
     pub(crate) command: &'a str,
     pub(crate) target: &'a Target,
     pub(crate) target_version: Option<etcdr_schemas::TargetVersion>,
@@ -203,59 +229,79 @@ pub(crate) struct Asked<'a> {
     pub(crate) keep_alarms: bool,
 }
 
-/// The commands that write the members that a run does not write, each on its own machine.
+impl<'a> SharedFlags<'a> {
+    pub(crate) fn new(options: &'a RestoreOptions, target: &'a Target) -> Self {
+        Self {
+            command: &options.command,
+            target,
+            target_version: options.target_version,
+            replace: options.replace,
+            skip_hash_check: options.skip_hash_check,
+            keep_alarms: options.keep_alarms,
+        }
+    }
+}
+
+/// Returns a restore command for each member that this run does not restore, to be run on that
+/// member's host.
 pub(crate) fn for_other_members(
     report: &RestorePlan,
     cluster: &NewCluster,
-    asked: &Asked<'_>,
+    shared: &SharedFlags<'_>,
 ) -> Vec<MemberCommand> {
     let others = report.members.iter().filter(|member| member.data_dir.is_none());
-    let command = |name: &str| {
-        let mut line = Words(asked.command.to_owned());
-        line.flag("--data-dir", &text(&asked.target.data_dir));
-        if let Some(wal) = &asked.target.wal_dir {
-            line.flag("--wal-dir", &text(wal));
+    let command_for = |name: &str| {
+        let mut line = CommandLine(shared.command.to_owned());
+        line.push_flag("--data-dir", &path_text(&shared.target.data_dir));
+        if let Some(wal) = &shared.target.wal_dir {
+            line.push_flag("--wal-dir", &path_text(wal));
         }
-        line.flag("--name", name);
-        line.flag("--initial-cluster", &cluster.initial().to_string());
-        line.flag("--initial-cluster-token", cluster.token());
+        line.push_flag("--name", name);
+        line.push_flag("--initial-cluster", &cluster.initial().to_string());
+        line.push_flag("--initial-cluster-token", cluster.token());
         line.0.push_str(&match &report.bump {
             Some(bump) => format!(" --bump-revision {} --mark-compacted", bump.by),
             None => " --bump-revision 0".to_owned(),
         });
-        if let Some(version) = asked.target_version {
-            line.flag("--target-version", &version.to_string());
+
+        if let Some(version) = shared.target_version {
+            line.push_flag("--target-version", &version.to_string());
         }
-        for (given, flag) in [
-            (asked.replace, "--replace"),
-            (asked.skip_hash_check, "--skip-hash-check"),
-            (asked.keep_alarms, "--keep-alarms"),
+        for (is_set, flag) in [
+            (shared.replace, "--replace"),
+            (shared.skip_hash_check, "--skip-hash-check"),
+            (shared.keep_alarms, "--keep-alarms"),
         ] {
-            if given {
+            if is_set {
                 line.0 = format!("{} {flag}", line.0);
             }
         }
-        let content = report.rebuild.as_ref().map(selection::flags);
-        content.map_or(line.0.clone(), |flags| format!("{} {flags}", line.0))
+        let selection_flags = report.rebuild.as_ref().map(selection::flags);
+        selection_flags.map_or(line.0.clone(), |flags| format!("{} {flags}", line.0))
     };
-    let mut all: Vec<_> = others
-        .map(|member| MemberCommand { member: member.name.clone(), command: command(&member.name) })
+
+    let mut commands: Vec<_> = others
+        .map(|member| MemberCommand {
+            member: member.name.clone(),
+            command: command_for(&member.name),
+        })
         .collect();
-    all.sort_by(|a, b| a.member.cmp(&b.member));
-    all
+    commands.sort_by(|a, b| a.member.cmp(&b.member));
+    commands
 }
 
-/// The commands that copy each member's directory to its machine, to the path that it has here;
-/// none for members of this machine.
-pub(crate) fn copies(plan: &Plan) -> Vec<MemberCommand> {
+/// Returns the commands that copy each member's data directory to the same path on its host.
+/// Members with a loopback peer URL are skipped.
+pub(crate) fn copy_commands(plan: &Plan) -> Vec<MemberCommand> {
     if plan.targets.len() < 2 {
         return Vec::new();
     }
-    let copy = |target: &Target| {
+
+    let copy_command = |target: &Target| {
         let member = plan.cluster.member(&target.name)?;
         let url = member.peer_urls.first().filter(|url| !is_loopback(url.as_str()))?;
         let host = host(url.as_str())?.trim_matches(['[', ']']);
-        let path = text(&target.data_dir);
+        let path = path_text(&target.data_dir);
         let path = path.strip_prefix('/')?;
         Some(MemberCommand {
             member: target.name.clone(),
@@ -266,7 +312,7 @@ pub(crate) fn copies(plan: &Plan) -> Vec<MemberCommand> {
             ),
         })
     };
-    plan.targets.iter().filter_map(copy).collect()
+    plan.targets.iter().filter_map(copy_command).collect()
 }
 
 #[cfg(test)]
@@ -277,16 +323,20 @@ mod tests {
     use crate::format::membership::InitialCluster;
 
     #[test]
-    fn client_urls_are_those_of_before_on_the_host_of_now() {
-        let former = |name: &str, peer: &str, clients: &[&str]| FormerMember {
+    fn commands_use_former_client_urls_on_the_new_host() {
+        let former_member = |name: &str, peer: &str, clients: &[&str]| FormerMember {
             name: name.into(),
             peer_urls: vec![peer.into()],
             client_urls: clients.iter().map(|url| (*url).to_owned()).collect(),
         };
-        let old = [
-            former("a", "https://10.0.0.1:2380", &["https://10.0.0.1:2379"]),
-            former("b", "https://b.old:2380", &["https://127.0.0.1:2379", "https://b.old:4001"]),
-            former("c", "https://10.0.0.3:2380", &[]),
+        let former_members = [
+            former_member("a", "https://10.0.0.1:2380", &["https://10.0.0.1:2379"]),
+            former_member(
+                "b",
+                "https://b.old:2380",
+                &["https://127.0.0.1:2379", "https://b.old:4001"],
+            ),
+            former_member("c", "https://10.0.0.3:2380", &[]),
         ];
         let cases: [(&str, &str, Option<&[&str]>); 7] = [
             ("a=https://10.0.0.1:2380", "a", Some(&["https://10.0.0.1:2379"])),
@@ -300,17 +350,21 @@ mod tests {
         for (initial, name, expected) in cases {
             let initial_cluster = InitialCluster::parse(initial).unwrap();
             let cluster = NewCluster::new(initial_cluster, "t", &Sha256Digest::of(b"")).unwrap();
-            let urls = client_urls(&cluster, cluster.member(name).unwrap(), &old);
+            let urls = client_urls(&cluster, cluster.member(name).unwrap(), &former_members);
             let expected = expected.map(|urls| urls.iter().map(ToString::to_string).collect());
             assert_eq!(urls, expected, "{initial}");
         }
-        let joining = |initial: &str| {
+
+        let joins_for = |initial: &str| {
             let initial = InitialCluster::parse(initial).unwrap();
             let cluster = NewCluster::new(initial, "t", &Sha256Digest::of(b"")).unwrap();
-            joins(&cluster, &old).into_iter().map(|join| join.command).collect::<Vec<_>>()
+            join_commands(&cluster, &former_members)
+                .into_iter()
+                .map(|join| join.command)
+                .collect::<Vec<_>>()
         };
         assert_eq!(
-            joining("a=https://10.0.0.1:2380"),
+            joins_for("a=https://10.0.0.1:2380"),
             [
                 "etcdctl --endpoints https://10.0.0.1:2379 member add b --learner --peer-urls \
                  https://b.old:2380",
@@ -318,10 +372,11 @@ mod tests {
                  https://10.0.0.3:2380",
             ]
         );
-        for none in ["x=http://localhost:2380", "a=https://10.0.0.1:2380,b=https://b.old:2380"] {
-            assert!(joining(none).is_empty(), "{none}");
+        for initial in ["x=http://localhost:2380", "a=https://10.0.0.1:2380,b=https://b.old:2380"] {
+            assert!(joins_for(initial).is_empty(), "{initial}");
         }
+
         let urls = ["https://etcd-0.etcd:2379".to_owned(), "unix://x:0".to_owned()];
-        assert_eq!(listening(&urls), "https://0.0.0.0:2379,unix://x:0");
+        assert_eq!(listen_urls(&urls), "https://0.0.0.0:2379,unix://x:0");
     }
 }

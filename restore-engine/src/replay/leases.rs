@@ -1,4 +1,4 @@
-//! Chooses the TTL of each lease that the replayed rows name and the base snapshot lacks.
+//! Chooses a TTL for each lease that replayed records refer to but that the base snapshot lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,12 +16,13 @@ use crate::scan::fingerprint::Fingerprint;
 /// The TTL, in seconds, of a lease that ended before its TTL was recorded. Its keys expire soon,
 /// but a client that still holds the lease has time to renew it.
 pub const ENDED_LEASE_TTL: i64 = 60;
-/// The lower bound, in seconds, for a lease that may still have been alive when the archive ended.
-const MIN_UNKNOWN_LEASE_TTL: i64 = 3600;
-/// Leased keys that are tracked. The leases of further keys are assumed to be in use.
+/// The minimum TTL for a lease that may still have been alive when the change archive ended.
+const MIN_UNKNOWN_LEASE_TTL_SECONDS: i64 = 3600;
+/// The maximum number of leased keys to track. The leases of any further keys are assumed to be in
+/// use.
 const MAX_TRACKED_KEYS: usize = 1 << 19;
 
-/// Leases that got the same guessed TTL for the same reason.
+/// A group of leases that were assigned the same guessed TTL for the same reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuessedTtl {
     /// The reason why the TTL is not known.
@@ -35,31 +36,32 @@ pub struct GuessedTtl {
 /// The reason why the granted TTL of a lease is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GuessReason {
-    /// The lease expired or was revoked first. It gets [`ENDED_LEASE_TTL`].
+    /// The lease expired or was revoked before its TTL was recorded. It gets [`ENDED_LEASE_TTL`].
     Ended,
-    /// Nothing was recorded. It gets the longest known TTL, so that no key expires too early.
+    /// No TTL was recorded. The lease gets the longest known TTL, so that no key expires too early.
     NotRecorded,
 }
 
-/// The leases that rows name, and the keys that are attached to them.
+/// The leases that replayed records refer to, and the keys that are attached to them.
 #[derive(Debug, Default)]
 pub(super) struct LeaseUsage {
-    named: BTreeSet<i64>,
+    referenced: BTreeSet<i64>,
     lease_by_key: BTreeMap<[u8; 9], i64>,
     untracked: BTreeSet<i64>,
 }
 
-/// The rows to add to the `lease` bucket.
+/// The leases to add to the `lease` bucket.
 #[derive(Debug)]
 pub(super) struct LeasePlan {
     /// TTLs in seconds, by lease ID.
     pub(super) ttls: BTreeMap<i64, i64>,
-    /// Only leases with keys: the TTL of an empty lease has no effect on the data.
+    /// The guessed TTLs. Leases without keys are omitted, because their TTL does not affect the
+    /// data.
     pub(super) guessed: Vec<GuessedTtl>,
 }
 
 impl LeaseUsage {
-    /// Records the next row of the `key` bucket.
+    /// Updates the lease usage with the next record of the `key` bucket.
     pub(super) fn record(&mut self, row: RowKey, message: &[u8]) {
         let Some(KeyValue { key, lease, .. }) = KeyValue::parse(message) else { return };
         let is_leased = !row.tombstone && lease != 0;
@@ -73,7 +75,7 @@ impl LeaseUsage {
             return;
         }
 
-        self.named.insert(lease);
+        self.referenced.insert(lease);
         if self.lease_by_key.len() < MAX_TRACKED_KEYS {
             self.lease_by_key.insert(key, lease);
         } else {
@@ -81,7 +83,7 @@ impl LeaseUsage {
         }
     }
 
-    /// Plans the leases of a moment, given the `lease` bucket of the base snapshot.
+    /// Chooses the leases to add for `moment`, given the `lease` bucket of the base snapshot.
     pub(super) fn plan<R: ReadAt>(
         &self,
         base: &Db<R>,
@@ -89,7 +91,7 @@ impl LeaseUsage {
         source: &dyn RowSource,
         moment: Moment,
     ) -> Result<LeasePlan> {
-        let mut missing = self.named.clone();
+        let mut missing = self.referenced.clone();
         let mut longest = 0;
         base.scan(bucket, &mut |id, value| {
             if let Ok(id) = id.try_into() {
@@ -100,7 +102,7 @@ impl LeaseUsage {
             Ok(ControlFlow::Continue(()))
         })?;
 
-        // A later snapshot has every lease that was still alive.
+        // A snapshot taken after the target revision contains every lease that was still alive.
         let has_ended = |id| moment.at < moment.snapshot || source.has_lease_ended(id);
         Ok(self.choose_ttls(&missing, source.leases(), longest, &has_ended))
     }
@@ -121,7 +123,7 @@ impl LeaseUsage {
             let (reason, ttl) = if has_ended(*id) {
                 (GuessReason::Ended, ENDED_LEASE_TTL)
             } else {
-                (GuessReason::NotRecorded, longest.max(MIN_UNKNOWN_LEASE_TTL))
+                (GuessReason::NotRecorded, longest.max(MIN_UNKNOWN_LEASE_TTL_SECONDS))
             };
             ttls.insert(*id, ttl);
             if in_use.contains(id) {
@@ -144,7 +146,8 @@ mod tests {
 
     const MONTH: i64 = 30 * 86_400;
 
-    /// Records a put with a lease (0 for none), or a deletion, of a one-byte key for each change.
+    /// Builds the usage for a list of changes to one-byte keys. Each change is a put with a lease
+    /// ID (0 for no lease), or a deletion (`None`).
     fn usage(changes: &[(u8, Option<u8>)]) -> LeaseUsage {
         let mut usage = LeaseUsage::default();
         for (revision, (key, lease)) in (2..).zip(changes) {
@@ -157,18 +160,19 @@ mod tests {
     }
 
     #[test]
-    fn a_guessed_ttl_depends_on_what_is_known_and_is_reported_if_keys_use_it() {
-        let held: &[_] = &[(b'a', Some(1))];
+    fn guessed_ttl_depends_on_lease_state_and_is_reported_only_if_in_use() {
+        let attached: &[_] = &[(b'a', Some(1))];
         let deleted: &[_] = &[(b'a', Some(1)), (b'a', None)];
         let detached: &[_] = &[(b'a', Some(1)), (b'a', Some(0))];
         let shared: &[_] = &[(b'a', Some(1)), (b'b', Some(1)), (b'a', None)];
-        // Changes, recorded TTL, whether the lease ended, longest TTL in the base; the result.
+        // Name, changes, recorded TTL, lease ended, longest TTL in the base, expected TTL and
+        // reason.
         let cases = [
-            ("recorded", held, Some(5), false, MONTH, 5, None),
-            ("recorded, then ended", held, Some(900), true, MONTH, 900, None),
-            ("ended", held, None, true, MONTH, 60, Some(Ended)),
-            ("not recorded", held, None, false, MONTH, MONTH, Some(NotRecorded)),
-            ("not recorded, no long lease", held, None, false, 15, 3600, Some(NotRecorded)),
+            ("recorded", attached, Some(5), false, MONTH, 5, None),
+            ("recorded, then ended", attached, Some(900), true, MONTH, 900, None),
+            ("ended", attached, None, true, MONTH, 60, Some(Ended)),
+            ("not recorded", attached, None, false, MONTH, MONTH, Some(NotRecorded)),
+            ("not recorded, no long lease", attached, None, false, 15, 3600, Some(NotRecorded)),
             ("key deleted", deleted, None, true, MONTH, 60, None),
             ("key detached", detached, None, false, 15, 3600, None),
             ("one of two keys deleted", shared, None, true, MONTH, 60, Some(Ended)),
@@ -177,7 +181,7 @@ mod tests {
             let usage = usage(changes);
             let recorded = recorded.map(|ttl| (1, ttl)).into_iter().collect();
 
-            let plan = usage.choose_ttls(&usage.named, &recorded, longest, &|_| has_ended);
+            let plan = usage.choose_ttls(&usage.referenced, &recorded, longest, &|_| has_ended);
 
             let guessed = reason.map(|reason| GuessedTtl { reason, ttl, leases: vec![1] });
             assert_eq!(plan.ttls, BTreeMap::from([(1, ttl)]), "{name}");

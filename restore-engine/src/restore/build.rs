@@ -1,9 +1,10 @@
-//! The database of the first member: the source's pages as they are and patched, or its rows
-//! written anew.
+//! Builds the first member's database, either by patching the source's pages or by rebuilding it
+//! from its records.
 //!
-//! To be written anew, the source is staged first and checked to its last byte, because its digests
-//! show at its end only. Then it is read in order and written again beside, and the staged copy is
-//! removed. That takes twice the room for a while, and no memory that grows with the database.
+//! A rebuild first stages and verifies the entire source, because the checksums are only known at
+//! its end. It then reads the records in order, writes them to a new file and removes the staged
+//! copy. This temporarily needs twice the disk space, but memory use does not grow with the
+//! database.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,9 +16,9 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{Hidden, Progress, Sha256Digest};
 
-use super::normalise::{self, Changes};
-use super::prove::{self, Proof};
-use super::rebuild::{self, Outcome, Prescan};
+use super::normalise::{self, DatabaseChanges};
+use super::prove::{self, Verification};
+use super::rebuild::{self, Prescan, RebuildOutcome};
 use crate::check::Outline;
 use crate::disk::durable::{Disk, NewFile};
 use crate::disk::local::LocalFile;
@@ -29,13 +30,13 @@ use crate::format::{buckets, facts};
 use crate::plan::Plan;
 use crate::stream::intake::{Intake, Shape, Sink};
 
-/// The bytes of a source: of a snapshot file, or of a raw database.
+/// The contents of a restore source, which is a snapshot file or a raw database.
 #[derive(Debug)]
 pub enum SourceBytes<I> {
-    /// They come in order.
+    /// A stream of chunks, in order.
     Chunks(I),
-    /// A raw database that this process has written, and that nobody else needs. It becomes the new
-    /// database where both lie on one file system, and is not copied then.
+    /// A temporary raw database that this process wrote. If it is on the target's file system, it
+    /// is moved into place instead of copied.
     File(PathBuf),
 }
 
@@ -45,160 +46,183 @@ impl<I: Iterator<Item = io::Result<Bytes>>> From<I> for SourceBytes<I> {
     }
 }
 
-/// The database of the first member, written, proven and synced.
-pub(super) struct Built {
+/// The results of writing, verifying and syncing the first member's database.
+pub(super) struct BuiltDatabase {
     pub(super) source_sha256: Sha256Digest,
-    pub(super) proof: Proof,
-    /// A sentence for each.
+    pub(super) verification: Verification,
+    /// A description of each change that the restore made to the database.
     pub(super) changes: Vec<String>,
     pub(super) rebuilt: Option<Rebuilt>,
     pub(super) dangling: Option<DanglingLeases>,
     pub(super) kubernetes: Option<KubernetesFacts>,
 }
 
-/// Takes the pages of the source as they are, and patches them.
-pub(super) fn patched(
+/// Builds the database by copying the source's pages unchanged and then patching its metadata.
+pub(super) fn copy_and_patch(
     disk: &Disk,
     plan: &Plan,
-    db: &Path,
+    db_path: &Path,
     bytes: SourceBytes<impl Iterator<Item = io::Result<Bytes>>>,
     progress: &dyn Progress,
-) -> Result<Built> {
+) -> Result<BuiltDatabase> {
     let (source_sha256, file) = match bytes {
-        SourceBytes::File(path) => take(disk, plan, &path, db, progress)?,
+        SourceBytes::File(path) => adopt_source_file(disk, plan, &path, db_path, progress)?,
         SourceBytes::Chunks(chunks) => {
-            let mut file = disk.create(db)?;
+            let mut file = disk.create(db_path)?;
             file.write_behind()?;
-            receive(plan, file, None, chunks, progress)?
+            write_source(plan, file, None, chunks, progress)?
         }
     };
-    let mut changes = normalise(plan, db, progress)?;
-    let mut proof = prove::database(&file, db, None, progress)?;
-    let dangling = rebuild::report(&proof.dangling);
+
+    let mut changes = patch_metadata(plan, db_path, progress)?;
+    let mut verification = prove::verify_database(&file, db_path, None, progress)?;
+
+    let dangling = rebuild::missing_leases_report(&verification.dangling);
     if let Some(dangling) = &dangling {
-        let insert = [(buckets::LEASE.to_vec(), rebuild::repair_rows(&proof.dangling))].into();
-        patch::apply(db, &Patch { insert, ..Patch::default() })?;
-        changes.push(repaired(dangling));
-        // The patch wrote pages that nothing has read back yet.
-        proof = prove::database(&file, db, None, progress)?;
+        let insert =
+            [(buckets::LEASE.to_vec(), rebuild::replacement_lease_records(&verification.dangling))]
+                .into();
+        patch::apply(db_path, &Patch { insert, ..Patch::default() })?;
+        changes.push(describe_lease_repair(dangling));
+        // Verify again, because the patch wrote new pages.
+        verification = prove::verify_database(&file, db_path, None, progress)?;
     }
-    none_dangling(&proof, db)?;
-    Ok(Built { source_sha256, proof, changes, rebuilt: None, dangling, kubernetes: None })
+
+    require_no_missing_leases(&verification, db_path)?;
+    Ok(BuiltDatabase {
+        source_sha256,
+        verification,
+        changes,
+        rebuilt: None,
+        dangling,
+        kubernetes: None,
+    })
 }
 
-/// Writes the database anew: stages the source at the first path, and writes to the second one.
-pub(super) fn rewritten(
+/// Builds the database by staging the source at `scratch_path` and rewriting its records to
+/// `db_path`.
+pub(super) fn rebuild_database(
     disk: &Disk,
     plan: &Plan,
     rebuild: &PlannedRebuild,
-    [scratch, db]: [&PathBuf; 2],
+    [scratch_path, db_path]: [&PathBuf; 2],
     bytes: SourceBytes<impl Iterator<Item = io::Result<Bytes>>>,
     progress: &dyn Progress,
-) -> Result<Built> {
+) -> Result<BuiltDatabase> {
     let mut outline = Outline::default();
     let (source_sha256, staged) = match bytes {
-        SourceBytes::File(path) => take(disk, plan, &path, scratch, progress)?,
+        SourceBytes::File(path) => adopt_source_file(disk, plan, &path, scratch_path, progress)?,
         SourceBytes::Chunks(chunks) => {
-            receive(plan, disk.create(scratch)?, Some(&mut outline), chunks, progress)?
+            write_source(plan, disk.create(scratch_path)?, Some(&mut outline), chunks, progress)?
         }
     };
-    // It is never synced: pages of it that are still in memory when it is removed are never written
-    // to disk.
+    // The staged source is never synced, so pages that are still cached when it is removed never
+    // reach the disk.
     drop(staged);
-    let mut file = disk.create(db)?;
-    file.write_behind()?;
-    let (file, outcome, mut changes) = rewrite(plan, rebuild, scratch, outline, file, progress)?;
-    // Before the members' copies are made, which need its space.
-    disk.remove_file(scratch)?;
-    let proof = prove::database(&file, db, Some(outcome.tally), progress)?;
-    none_dangling(&proof, db)?;
 
-    let bytes = db.metadata().map_err(|e| Error::io("access", db, e))?.len();
+    let mut file = disk.create(db_path)?;
+    file.write_behind()?;
+    let (file, outcome, mut changes) =
+        rewrite_and_verify(plan, rebuild, scratch_path, outline, file, progress)?;
+    // Remove the staged source now, because the other members' copies need its disk space.
+    disk.remove_file(scratch_path)?;
+
+    let verification = prove::verify_database(&file, db_path, Some(outcome.checksum), progress)?;
+    require_no_missing_leases(&verification, db_path)?;
+
+    let bytes = db_path.metadata().map_err(|e| Error::io("access", db_path, e))?.len();
     let rebuilt = Rebuilt {
         bytes,
         users_dropped: changes.users_dropped,
         roles_dropped: changes.roles_dropped,
         ..outcome.rebuilt
     };
-    let dangling = rebuild::report(&outcome.dangling);
-    changes.sentences.extend(sentences(&rebuilt));
-    changes.sentences.extend(dangling.as_ref().map(repaired));
-    Ok(Built {
+    let dangling = rebuild::missing_leases_report(&outcome.dangling);
+    changes.descriptions.extend(describe_rebuild(&rebuilt));
+    changes.descriptions.extend(dangling.as_ref().map(describe_lease_repair));
+    Ok(BuiltDatabase {
         source_sha256,
-        proof,
-        changes: changes.sentences,
+        verification,
+        changes: changes.descriptions,
         rebuilt: Some(rebuilt),
         dangling,
         kubernetes: outcome.kubernetes,
     })
 }
 
-/// Reads the staged source and writes the database, while a second thread checks every page of the
-/// source: rows of a damaged page graph are not to be believed, however well they read. The source
-/// is read for that only where its outline does not show it to be sound.
-fn rewrite(
+/// Rewrites the staged source to `file`, while a second thread checks the source's page structure.
+///
+/// Records from a corrupt page tree cannot be trusted even if they decode. The check is skipped if
+/// `outline` already shows that the structure is intact.
+fn rewrite_and_verify(
     plan: &Plan,
     rebuild: &PlannedRebuild,
-    scratch: &Path,
+    scratch_path: &Path,
     outline: Outline,
     file: NewFile,
     progress: &dyn Progress,
-) -> Result<(NewFile, Outcome, Changes)> {
-    let db = Db::open(LocalFile::open(scratch)?)?.with_scratch_dir(scratch.parent());
+) -> Result<(NewFile, RebuildOutcome, DatabaseChanges)> {
+    let db = Db::open(LocalFile::open(scratch_path)?)?.with_scratch_dir(scratch_path.parent());
     require_planned("the revision", &plan.source.facts.revision, &facts::facts(&db)?.revision)?;
-    let changes = normalise::changes(&db, plan)?;
-    // Before the check and not beside it: each takes the memory that one of them may.
-    let prescan = Prescan::of(&db, rebuild)?;
-    let (checked, file, written) = std::thread::scope(|scope| {
+    let changes = normalise::plan_changes(&db, plan)?;
+    // Finish the prescan before the check starts, because each may use the full memory budget.
+    let prescan = Prescan::scan(&db, rebuild)?;
+
+    let (check_result, file, rewrite_result) = std::thread::scope(|scope| {
         let check = scope.spawn(|| match outline.structure() {
             Some(_) => Ok(()),
-            None => prove::structure(&db, &Hidden).map(drop),
+            None => prove::verify_structure(&db, &Hidden).map(drop),
         });
         let (out, write) = Pipe::to(file);
         let writer = scope.spawn(write);
-        let written = rebuild::rewrite(&db, &changes.patch, (rebuild, &prescan), out, progress)
-            .map(|(_, outcome)| outcome);
-        (check.join(), writer.join(), written)
+        let rewrite_result =
+            rebuild::rewrite(&db, &changes.patch, (rebuild, &prescan), out, progress)
+                .map(|(_, outcome)| outcome);
+        (check.join(), writer.join(), rewrite_result)
     });
-    let stopped = |_| Error::SelfCheck {
-        path: scratch.to_owned(),
+
+    let thread_error = |_| Error::SelfCheck {
+        path: scratch_path.to_owned(),
         reason: "a worker thread stopped unexpectedly".to_owned(),
     };
-    checked.map_err(stopped)??;
-    // A disk that fails is the cause of a pipe that breaks.
-    let file = file.map_err(stopped)?.map_err(|source| Error::Write { page: 0, source })?;
-    Ok((file, written?, changes))
+    check_result.map_err(thread_error)??;
+    // Report a write error first, because a disk failure also breaks the pipe.
+    let file = file.map_err(thread_error)?.map_err(|source| Error::Write { page: 0, source })?;
+    Ok((file, rewrite_result?, changes))
 }
 
-/// A sentence for each thing that was left out or added.
-fn sentences(rebuilt: &Rebuilt) -> Vec<String> {
-    let mut sentences = vec![format!(
+/// Returns a description of everything that a rebuild excluded or added.
+fn describe_rebuild(rebuilt: &Rebuilt) -> Vec<String> {
+    let mut descriptions = vec![format!(
         "rebuilt the database from {} to {} bytes, keeping {} of {}",
         rebuilt.source_bytes,
         rebuilt.bytes,
         rebuilt.rows_kept,
         counted(rebuilt.rows_read, "record")
     )];
-    // Of a moment of the stream, older revisions were left out before: none is left to count.
-    let counts = |one: &&DroppedKeys| one.reason != DropReason::Superseded || one.rows > 0;
-    sentences.extend(rebuilt.dropped.iter().filter(counts).map(dropped));
+
+    // A recovery point from the change archive may already lack older revisions, so omit a count of
+    // zero.
+    let is_reportable =
+        |dropped: &&DroppedKeys| dropped.reason != DropReason::Superseded || dropped.rows > 0;
+    descriptions.extend(rebuilt.dropped.iter().filter(is_reportable).map(describe_dropped_keys));
     if rebuilt.rows_detached > 0 {
-        sentences
+        descriptions
             .push(format!("detached {} from leases", counted(rebuilt.rows_detached, "record")));
     }
     if rebuilt.leases_dropped > 0 {
-        sentences.push(format!("removed {}", counted(rebuilt.leases_dropped, "lease")));
+        descriptions.push(format!("removed {}", counted(rebuilt.leases_dropped, "lease")));
     }
     if let Some(revision) = rebuilt.revision_held_at {
-        sentences.push(format!(
+        descriptions.push(format!(
             "added an empty record to preserve revision {revision}, whose changes were all excluded"
         ));
     }
-    sentences
+    descriptions
 }
 
-fn dropped(dropped: &DroppedKeys) -> String {
-    let what = match (dropped.reason, &dropped.prefix) {
+fn describe_dropped_keys(dropped: &DroppedKeys) -> String {
+    let criterion = match (dropped.reason, &dropped.prefix) {
         (DropReason::Prefix, Some(prefix)) if dropped.rows == 0 => {
             return format!("no keys start with {prefix}, so that prefix excluded nothing");
         }
@@ -215,13 +239,13 @@ fn dropped(dropped: &DroppedKeys) -> String {
         }
     };
     format!(
-        "excluded {} ({}) {what}",
+        "excluded {} ({}) {criterion}",
         counted(dropped.keys, "key"),
         counted(dropped.rows, "record")
     )
 }
 
-fn repaired(dangling: &DanglingLeases) -> String {
+fn describe_lease_repair(dangling: &DanglingLeases) -> String {
     format!(
         "recreated {} referenced by {}, with a TTL of {} s (a missing lease can crash every member \
          on a later write)",
@@ -231,16 +255,17 @@ fn repaired(dangling: &DanglingLeases) -> String {
     )
 }
 
-fn none_dangling(proof: &Proof, db: &Path) -> Result<()> {
-    if proof.dangling.is_empty() {
+fn require_no_missing_leases(verification: &Verification, db_path: &Path) -> Result<()> {
+    if verification.dangling.is_empty() {
         return Ok(());
     }
     let reason = "some keys refer to leases that do not exist".to_owned();
-    Err(Error::SelfCheck { path: db.to_owned(), reason })
+    Err(Error::SelfCheck { path: db_path.to_owned(), reason })
 }
 
-/// Gives a database of our own its place. Returns what [`receive`] does.
-fn take(
+/// Moves a database that this process wrote from `from` to `to`. Returns the source's SHA-256 and
+/// the open file.
+fn adopt_source_file(
     disk: &Disk,
     plan: &Plan,
     from: &Path,
@@ -253,40 +278,44 @@ fn take(
     Ok((plan.source.sha256, file))
 }
 
-/// Writes the database while hashing the source; returns the source's SHA-256 and the open file,
-/// whose sync reports every failed write-back since it was made, whoever wrote.
-fn receive(
+/// Writes the source's database to `file` while verifying its checksums.
+///
+/// Returns the source's SHA-256 and the open file. Syncing that handle reports every write-back
+/// failure since the file was created, including writes through other handles.
+fn write_source(
     plan: &Plan,
     file: NewFile,
     outline: Option<&mut Outline>,
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     progress: &dyn Progress,
 ) -> Result<(Sha256Digest, NewFile)> {
-    let mut sink = Destination { plan, file, outline, progress };
+    let mut sink = StagedFileSink { plan, file, outline, progress };
     let mut intake = Intake::new(plan.source.expected);
+
     progress.begin("write", Some(plan.source.facts.db_size));
     for chunk in chunks {
         intake.push(chunk.map_err(|source| Error::Source { source })?, &mut sink)?;
     }
     let received = intake.finish(&mut sink)?;
     progress.end();
+
     received.check(plan.source.expected, plan.skip_hash_check)?;
     if let Some(content) = received.content() {
-        // The members' ids are bound to it.
+        // The member IDs are derived from this checksum.
         require_planned("the SHA-256 of the database", &plan.source.sha256, &content)?;
     }
     Ok((received.sha256, sink.file))
 }
 
-/// The staged database, being written.
-struct Destination<'a> {
+/// A sink that writes the incoming database to the staged file.
+struct StagedFileSink<'a> {
     plan: &'a Plan,
     file: NewFile,
     outline: Option<&'a mut Outline>,
     progress: &'a dyn Progress,
 }
 
-impl Sink for Destination<'_> {
+impl Sink for StagedFileSink<'_> {
     fn begin(&mut self, shape: &Shape) -> Result<()> {
         let facts = &self.plan.source.facts;
         require_planned("the database size", &facts.db_size, &shape.db_size)?;
@@ -301,27 +330,30 @@ impl Sink for Destination<'_> {
     }
 }
 
+/// Returns [`Error::NotAsPlanned`] if a property of the source differs from its planned value.
 fn require_planned<T: PartialEq + ToString>(
     what: &'static str,
     planned: &T,
-    came: &T,
+    actual: &T,
 ) -> Result<()> {
-    if planned == came {
+    if planned == actual {
         return Ok(());
     }
-    Err(Error::NotAsPlanned { what, expected: planned.to_string(), actual: came.to_string() })
+    Err(Error::NotAsPlanned { what, expected: planned.to_string(), actual: actual.to_string() })
 }
 
-/// Rewrites what the new cluster must not inherit; returns a sentence for each change.
-fn normalise(plan: &Plan, path: &Path, progress: &dyn Progress) -> Result<Vec<String>> {
+/// Replaces the old cluster's metadata in the database at `path`. Returns a description of each
+/// change.
+fn patch_metadata(plan: &Plan, path: &Path, progress: &dyn Progress) -> Result<Vec<String>> {
     let db = Db::open(LocalFile::open(path)?)?;
     require_planned("the revision", &plan.source.facts.revision, &facts::facts(&db)?.revision)?;
     if db.meta().freelist.is_some() {
-        // The patched file has none, so this is the only chance to check it.
-        prove::structure(&db, progress)?;
+        // The patch discards the freelist, so this is the last chance to check it.
+        prove::verify_structure(&db, progress)?;
     }
-    let changes = normalise::changes(&db, plan)?;
+
+    let changes = normalise::plan_changes(&db, plan)?;
     drop(db);
     patch::apply(path, &changes.patch)?;
-    Ok(changes.sentences)
+    Ok(changes.descriptions)
 }

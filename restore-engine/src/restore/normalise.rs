@@ -1,4 +1,5 @@
-//! What a new cluster must not inherit from the database of the old one (FORMATS.md 4.8).
+//! Computes the database changes that remove the old cluster's identity and metadata (FORMATS.md
+//! 4.8).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,57 +18,60 @@ use crate::format::mvcc::RowKey;
 use crate::format::wal::RESTORE_TERM;
 use crate::plan::{self, Plan};
 
-/// Most bytes of rows of one small bucket; etcd's hold a few hundred.
-const MAX_SMALL_BUCKET: u64 = 4 << 20;
+/// The maximum total size of the records in a metadata bucket. etcd's own have a few hundred bytes.
+const MAX_METADATA_BUCKET_BYTES: u64 = 4 << 20;
 
-type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+/// The records of a bucket, as a map from key to value.
+type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The changes to a database, and a sentence for each.
+/// The changes to apply to a restored database, with a description of each.
 #[derive(Debug)]
-pub(super) struct Changes {
+pub(super) struct DatabaseChanges {
     pub(super) patch: Patch,
-    pub(super) sentences: Vec<String>,
+    pub(super) descriptions: Vec<String>,
     pub(super) users_dropped: u64,
     pub(super) roles_dropped: u64,
 }
 
-/// Decides the changes for the database that was staged.
-pub(super) fn changes<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Result<Changes> {
-    let mut changes = Changes {
+/// Computes the changes that `plan` requires in the staged database.
+pub(super) fn plan_changes<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Result<DatabaseChanges> {
+    let mut changes = DatabaseChanges {
         patch: Patch::default(),
-        sentences: Vec::new(),
+        descriptions: Vec::new(),
         users_dropped: 0,
         roles_dropped: 0,
     };
-    changes.membership(db, &plan.cluster)?;
+
+    changes.replace_membership(db, &plan.cluster)?;
     if !plan.keep_alarms {
-        changes.alarms(db)?;
+        changes.clear_alarms(db)?;
     }
-    changes.cluster(db, plan.target_version)?;
-    changes.meta(db, plan)?;
+    changes.update_cluster_bucket(db, plan.target_version)?;
+    changes.update_meta_bucket(db, plan)?;
     if plan.report.rebuild.as_ref().is_some_and(|rebuild| rebuild.drop_auth) {
-        changes.auth(db)?;
+        changes.remove_auth(db)?;
     }
-    changes.foreign(db)?;
+    changes.report_unknown_buckets(db)?;
     if let Some(bump) = &plan.report.bump {
-        changes.bump(bump);
+        changes.bump_revision(bump);
     }
     Ok(changes)
 }
 
-impl Changes {
-    fn replace(&mut self, bucket: &[u8], rows: Rows) {
-        self.patch.replace.insert(bucket.to_vec(), rows.into_iter().collect());
+impl DatabaseChanges {
+    fn replace_bucket(&mut self, bucket: &[u8], records: Records) {
+        self.patch.replace.insert(bucket.to_vec(), records.into_iter().collect());
     }
 
-    fn membership<R: ReadAt>(&mut self, db: &Db<R>, cluster: &NewCluster) -> Result<()> {
-        let old = rows(db, buckets::MEMBERS)?.len();
-        let removed = rows(db, buckets::MEMBERS_REMOVED)?.len();
-        self.replace(buckets::MEMBERS, cluster.rows().into_iter().collect());
-        // A member whose id is among the removed ones would be rejected by its peers.
-        self.replace(buckets::MEMBERS_REMOVED, Rows::new());
+    fn replace_membership<R: ReadAt>(&mut self, db: &Db<R>, cluster: &NewCluster) -> Result<()> {
+        let old = read_bucket(db, buckets::MEMBERS)?.len();
+        let removed = read_bucket(db, buckets::MEMBERS_REMOVED)?.len();
+        self.replace_bucket(buckets::MEMBERS, cluster.rows().into_iter().collect());
+        // Peers would reject a new member whose ID is listed as removed.
+        self.replace_bucket(buckets::MEMBERS_REMOVED, Records::new());
+
         let new = cluster.members().len();
-        self.sentences.push(format!(
+        self.descriptions.push(format!(
             "replaced the membership with {} (the source listed {old} current and {removed} \
              removed)",
             counted(new, "new member")
@@ -75,97 +79,113 @@ impl Changes {
         Ok(())
     }
 
-    fn alarms<R: ReadAt>(&mut self, db: &Db<R>) -> Result<()> {
+    fn clear_alarms<R: ReadAt>(&mut self, db: &Db<R>) -> Result<()> {
         let alarms = alarms(db)?;
         if !alarms.is_empty() {
-            self.sentences.push(format!("cleared alarms: {}", alarms.join(", ")));
-            self.replace(buckets::ALARM, Rows::new());
+            self.descriptions.push(format!("cleared alarms: {}", alarms.join(", ")));
+            self.replace_bucket(buckets::ALARM, Records::new());
         }
         Ok(())
     }
 
-    /// 3.6 takes the cluster's version from here and refuses one above its own.
-    fn cluster<R: ReadAt>(&mut self, db: &Db<R>, target: TargetVersion) -> Result<()> {
-        let mut rows = rows(db, buckets::CLUSTER)?;
-        if let Some(version) = rows.get(buckets::cluster::VERSION) {
-            plan::known("cluster version", version)?;
+    /// Removes any pending downgrade and any cluster version newer than `target`. etcd 3.6 reads
+    /// the cluster version from this bucket and rejects one newer than its own.
+    fn update_cluster_bucket<R: ReadAt>(
+        &mut self,
+        db: &Db<R>,
+        target: TargetVersion,
+    ) -> Result<()> {
+        let mut records = read_bucket(db, buckets::CLUSTER)?;
+        if let Some(version) = records.get(buckets::cluster::VERSION) {
+            plan::require_supported_version("cluster version", version)?;
         }
-        let before = rows.len();
-        // 3.6 would carry it on, and rewrite the storage of the restored cluster.
-        if rows.remove(buckets::cluster::DOWNGRADE).is_some() {
-            self.sentences.push("canceled a downgrade that was in progress".to_owned());
+
+        let original_len = records.len();
+        // etcd 3.6 would resume the downgrade and rewrite the restored cluster's storage.
+        if records.remove(buckets::cluster::DOWNGRADE).is_some() {
+            self.descriptions.push("canceled a downgrade that was in progress".to_owned());
         }
-        if let Some(version) = rows.get(buckets::cluster::VERSION)
-            && above(version, target)
+        if let Some(version) = records.get(buckets::cluster::VERSION)
+            && is_newer_than_target(version, target)
         {
-            self.sentences
+            self.descriptions
                 .push(format!("removed the cluster version marker ({})", version.escape_ascii()));
-            rows.remove(buckets::cluster::VERSION);
+            records.remove(buckets::cluster::VERSION);
         }
-        if rows.len() != before {
-            self.replace(buckets::CLUSTER, rows);
+
+        if records.len() != original_len {
+            self.replace_bucket(buckets::CLUSTER, records);
         }
         Ok(())
     }
 
-    fn meta<R: ReadAt>(&mut self, db: &Db<R>, plan: &Plan) -> Result<()> {
+    /// Sets the raft position, storage version and compaction markers in the `meta` bucket.
+    fn update_meta_bucket<R: ReadAt>(&mut self, db: &Db<R>, plan: &Plan) -> Result<()> {
         use buckets::meta::{
             CONF_STATE, CONSISTENT_INDEX, FINISHED_COMPACT, SCHEDULED_COMPACT, STORAGE_VERSION,
             TERM,
         };
-        let mut rows = rows(db, buckets::META)?;
-        // The new log ends at this index. With a higher one etcd skips the first writes as already
-        // applied; without one it does not start.
+        let mut records = read_bucket(db, buckets::META)?;
+
+        // The new WAL ends at this index. With a higher index, etcd would skip the first writes as
+        // already applied. Without an index, etcd does not start.
         let index = plan.cluster.members().len() as u64;
-        rows.insert(CONSISTENT_INDEX.to_vec(), index.to_be_bytes().to_vec());
-        rows.insert(TERM.to_vec(), RESTORE_TERM.to_be_bytes().to_vec());
-        rows.insert(CONF_STATE.to_vec(), plan.cluster.conf_state_json());
-        self.sentences
+        records.insert(CONSISTENT_INDEX.to_vec(), index.to_be_bytes().to_vec());
+        records.insert(TERM.to_vec(), RESTORE_TERM.to_be_bytes().to_vec());
+        records.insert(CONF_STATE.to_vec(), plan.cluster.conf_state_json());
+        self.descriptions
             .push(format!("set the raft index to {index} and the term to {RESTORE_TERM}"));
-        if let Some(version) = rows.get(STORAGE_VERSION).cloned()
-            && (plan.target_version < TargetVersion::V3_6 || above(&version, plan.target_version))
+
+        if let Some(version) = records.get(STORAGE_VERSION).cloned()
+            && (plan.target_version < TargetVersion::V3_6
+                || is_newer_than_target(&version, plan.target_version))
         {
             let text = version.escape_ascii();
-            if plan.target_version < TargetVersion::V3_6 || parse(&version).is_none() {
-                self.sentences.push(format!("removed the storage version marker ({text})"));
-                rows.remove(STORAGE_VERSION);
+            if plan.target_version < TargetVersion::V3_6 || parse_version(&version).is_none() {
+                self.descriptions.push(format!("removed the storage version marker ({text})"));
+                records.remove(STORAGE_VERSION);
             } else {
-                let lower = format!("{}.0", plan.target_version);
-                self.sentences.push(format!("changed the storage version from {text} to {lower}"));
-                rows.insert(STORAGE_VERSION.to_vec(), lower.into_bytes());
+                let target_text = format!("{}.0", plan.target_version);
+                self.descriptions
+                    .push(format!("changed the storage version from {text} to {target_text}"));
+                records.insert(STORAGE_VERSION.to_vec(), target_text.into_bytes());
             }
         }
+
         if plan.report.rebuild.as_ref().is_some_and(|rebuild| rebuild.history == History::Current) {
-            // Nothing is left to remove, so the compaction counts as finished.
-            let at = plan.source.facts.revision;
-            rows.insert(SCHEDULED_COMPACT.to_vec(), row_key(at));
-            rows.insert(FINISHED_COMPACT.to_vec(), row_key(at));
-            self.sentences.push(format!(
-                "removed the history before revision {at} and marked it as compacted"
+            // The rebuild removes all older revisions, so mark the compaction as finished.
+            let revision = plan.source.facts.revision;
+            records.insert(SCHEDULED_COMPACT.to_vec(), revision_key(revision));
+            records.insert(FINISHED_COMPACT.to_vec(), revision_key(revision));
+            self.descriptions.push(format!(
+                "removed the history before revision {revision} and marked it as compacted"
             ));
         }
         if let Some(bump) = &plan.report.bump {
-            // Only the scheduled marker: etcd carries out the compaction itself at its first start.
-            rows.insert(SCHEDULED_COMPACT.to_vec(), row_key(bump.to));
+            // Only schedule the compaction. etcd performs it when it first starts.
+            records.insert(SCHEDULED_COMPACT.to_vec(), revision_key(bump.to));
         }
-        self.replace(buckets::META, rows);
+        self.replace_bucket(buckets::META, records);
         Ok(())
     }
 
-    /// Removes users and roles and switches authentication off. Its revision is raised, not reset:
-    /// a signed token of the lost cluster names the revision at which it was issued, and must never
-    /// become valid again.
-    fn auth<R: ReadAt>(&mut self, db: &Db<R>) -> Result<()> {
+    /// Removes all users and roles, and disables authentication. The auth revision is incremented
+    /// rather than reset, because signed tokens from the old cluster include that revision and must
+    /// never become valid again.
+    fn remove_auth<R: ReadAt>(&mut self, db: &Db<R>) -> Result<()> {
         use buckets::auth::REVISION;
-        self.users_dropped = count(db, buckets::AUTH_USERS)?;
-        self.roles_dropped = count(db, buckets::AUTH_ROLES)?;
-        let old = rows(db, buckets::AUTH)?.remove(REVISION);
-        let old = old.and_then(|value| value.try_into().ok()).map_or(0, u64::from_be_bytes);
-        let next = old.saturating_add(1).to_be_bytes().to_vec();
-        self.replace(buckets::AUTH, Rows::from([(REVISION.to_vec(), next)]));
-        self.replace(buckets::AUTH_USERS, Rows::new());
-        self.replace(buckets::AUTH_ROLES, Rows::new());
-        self.sentences.push(format!(
+        self.users_dropped = count_records(db, buckets::AUTH_USERS)?;
+        self.roles_dropped = count_records(db, buckets::AUTH_ROLES)?;
+
+        let old_revision = read_bucket(db, buckets::AUTH)?.remove(REVISION);
+        let old_revision =
+            old_revision.and_then(|value| value.try_into().ok()).map_or(0, u64::from_be_bytes);
+        let next_revision = old_revision.saturating_add(1).to_be_bytes().to_vec();
+        self.replace_bucket(buckets::AUTH, Records::from([(REVISION.to_vec(), next_revision)]));
+        self.replace_bucket(buckets::AUTH_USERS, Records::new());
+        self.replace_bucket(buckets::AUTH_ROLES, Records::new());
+
+        self.descriptions.push(format!(
             "disabled authentication and removed {} and {}",
             counted(self.users_dropped, "user"),
             counted(self.roles_dropped, "role")
@@ -173,25 +193,27 @@ impl Changes {
         Ok(())
     }
 
-    /// Buckets that no known etcd has are taken over and reported.
-    fn foreign<R: ReadAt>(&mut self, db: &Db<R>) -> Result<()> {
+    /// Reports buckets that no supported etcd version creates. These buckets are kept unchanged.
+    fn report_unknown_buckets<R: ReadAt>(&mut self, db: &Db<R>) -> Result<()> {
         for bucket in db.buckets()? {
             if !buckets::ALL.contains(&bucket.name.as_slice()) {
                 let name = buckets::display(&bucket.name);
-                self.sentences.push(format!("kept the unknown bucket {name} unchanged"));
+                self.descriptions.push(format!("kept the unknown bucket {name} unchanged"));
             }
         }
         Ok(())
     }
 
-    /// An empty row at the new revision makes it the current one for every version: older servers
-    /// refuse a compaction revision above the current one, so the marker alone is not enough. The
-    /// marker in `meta` makes the first boot compact all before it, so that a watch from an old
-    /// revision gets an error instead of waiting for revisions that never come
+    /// Appends an empty record at the bumped revision, which makes that revision current in every
+    /// etcd version.
+    ///
+    /// The compaction marker in `meta` is not enough, because older servers reject a compaction
+    /// revision above the current revision. The marker makes etcd compact all earlier revisions
+    /// when it first starts. A watch from an old revision then fails instead of waiting forever
     /// (FORMATS.md 4.6).
-    fn bump(&mut self, bump: &PlannedBump) {
-        self.patch.append.push((buckets::KEY.to_vec(), row_key(bump.to), Vec::new()));
-        self.sentences.push(format!(
+    fn bump_revision(&mut self, bump: &PlannedBump) {
+        self.patch.append.push((buckets::KEY.to_vec(), revision_key(bump.to), Vec::new()));
+        self.descriptions.push(format!(
             "bumped the revision by {} to {}; etcd compacts all earlier revisions when it first \
              starts",
             bump.by, bump.to
@@ -199,21 +221,21 @@ impl Changes {
     }
 }
 
-fn row_key(revision: Revision) -> Vec<u8> {
+fn revision_key(revision: Revision) -> Vec<u8> {
     RowKey::put(revision, 0).encode()
 }
 
-fn parse(version: &[u8]) -> Option<EtcdVersion> {
+fn parse_version(version: &[u8]) -> Option<EtcdVersion> {
     std::str::from_utf8(version).ok()?.parse().ok()
 }
 
-/// Whether a version's minor is above the target's. What cannot be read is, too: no server takes
-/// it.
-fn above(version: &[u8], target: TargetVersion) -> bool {
-    parse(version).is_none_or(|version| version.major > 3 || version.minor > target.minor())
+/// Returns `true` if `version` is newer than the target's minor version. An unparsable version also
+/// counts as newer, because no server accepts it.
+fn is_newer_than_target(version: &[u8], target: TargetVersion) -> bool {
+    parse_version(version).is_none_or(|version| version.major > 3 || version.minor > target.minor())
 }
 
-fn count<R: ReadAt>(db: &Db<R>, name: &'static [u8]) -> Result<u64> {
+fn count_records<R: ReadAt>(db: &Db<R>, name: &'static [u8]) -> Result<u64> {
     let mut count = 0;
     if let Some(bucket) = db.bucket(name)? {
         db.scan(&bucket, &mut |_, _| {
@@ -224,21 +246,21 @@ fn count<R: ReadAt>(db: &Db<R>, name: &'static [u8]) -> Result<u64> {
     Ok(count)
 }
 
-/// All rows of a small bucket; none when it is absent.
-fn rows<R: ReadAt>(db: &Db<R>, name: &'static [u8]) -> Result<Rows> {
-    let Some(bucket) = db.bucket(name)? else { return Ok(Rows::new()) };
-    let mut rows = Rows::new();
+/// Reads all records of a metadata bucket. A missing bucket is treated as empty.
+fn read_bucket<R: ReadAt>(db: &Db<R>, name: &'static [u8]) -> Result<Records> {
+    let Some(bucket) = db.bucket(name)? else { return Ok(Records::new()) };
+    let mut records = Records::new();
     let mut size = 0;
     db.scan(&bucket, &mut |key, value| {
         size += (key.len() + value.len()) as u64;
-        if size > MAX_SMALL_BUCKET {
+        if size > MAX_METADATA_BUCKET_BYTES {
             let what = "bytes in an etcd metadata bucket";
-            return Err(Error::Limit { what, limit: MAX_SMALL_BUCKET });
+            return Err(Error::Limit { what, limit: MAX_METADATA_BUCKET_BYTES });
         }
-        rows.insert(key.to_vec(), value.to_vec());
+        records.insert(key.to_vec(), value.to_vec());
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(rows)
+    Ok(records)
 }
 
 #[cfg(test)]
@@ -246,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_above_the_target_go() {
+    fn newer_and_invalid_versions_count_as_newer_than_the_target() {
         let cases = [
             ("3.6.0", TargetVersion::V3_5, true),
             ("3.5.0", TargetVersion::V3_5, false),
@@ -255,8 +277,12 @@ mod tests {
             ("", TargetVersion::V3_7, true),
             ("\u{0}", TargetVersion::V3_7, true),
         ];
-        for (version, target, gone) in cases {
-            assert_eq!(above(version.as_bytes(), target), gone, "{version} {target}");
+        for (version, target, expected) in cases {
+            assert_eq!(
+                is_newer_than_target(version.as_bytes(), target),
+                expected,
+                "{version} {target}"
+            );
         }
     }
 }

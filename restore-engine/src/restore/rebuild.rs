@@ -1,10 +1,9 @@
-//! A database written anew from an ordered scan: packed, in order, with nothing of what free pages
-//! still hold, and without what was asked to be left out.
+//! Rebuilds a database from an ordered scan of its records.
 //!
-//! Rows stream from one file to the other. What must be known of all rows before the first is
-//! written (which are the newest of their keys, which keys are attached to leases that were due)
-//! comes from a prescan before; it costs one bit a row and tables of bounded size, whatever the
-//! size of the database.
+//! The result is defragmented, has no leftover data in free pages, and omits the records that the
+//! plan excludes. Records are streamed from the old file to the new one. A prescan first determines
+//! which record is the newest for each key, and which keys have an expired lease. The prescan needs
+//! one bit per record, plus tables whose size is bounded regardless of the database size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
@@ -24,175 +23,202 @@ use crate::format::buckets;
 use crate::format::mvcc::{RowKey, Sum, without_lease};
 use crate::kubernetes::ChecklistFacts;
 use crate::scan::rows::{Row, bad_row, rows};
-use prescan::{Attached, Leases, TABLE, collect, follow, missing};
+use prescan::{
+    LeaseIndex, LeaseTracker, MAX_TRACKED_KEYS, count_keys_by_lease, missing_lease, track_record,
+};
 
 pub(crate) mod prescan;
 
-pub(crate) use prescan::{Dangling, Prescan, dangling, repair_rows, report};
+pub(crate) use prescan::{
+    MissingLeases, Prescan, find_missing_leases, missing_leases_report, replacement_lease_records,
+};
 
-fn too_many_keys() -> Error {
+fn too_many_keys_error() -> Error {
     Error::Limit { what: "keys in a database", limit: 1 << 50 }
 }
 
-// The one pass that reads the old database and writes the new one.
+// The pass that reads the old database and writes the new one.
 
-/// The result of a rewrite.
+/// The statistics and findings of a rebuild.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct RebuildOutcome {
     pub(crate) rebuilt: Rebuilt,
-    pub(crate) dangling: Dangling,
+    pub(crate) dangling: MissingLeases,
     pub(crate) kubernetes: Option<KubernetesFacts>,
-    /// The tally of the written rows, to be compared with what reads back.
-    pub(crate) tally: Tally,
+    /// The checksum of the written records, for comparison when they are read back.
+    pub(crate) checksum: RecordChecksum,
 }
 
-/// Writes `db` anew to `out`, with the changes of `patch` and without what `plan` leaves out.
+/// Writes the records of `db` to a new database in `out`, applying `patch` and omitting everything
+/// that `plan` excludes.
 ///
 /// # Errors
-/// For a database that cannot be read to its end or `out` that cannot be written, and
-/// [`Error::Request`] for a prefix that no key has.
+/// Fails if `db` cannot be read or `out` cannot be written. Returns [`Error::Request`] if a prefix
+/// to keep matches no key.
 pub(crate) fn rewrite<R: ReadAt, W: Write + Seek>(
     db: &Db<R>,
     patch: &Patch,
     (plan, prescan): (&PlannedRebuild, &Prescan),
     out: W,
     progress: &dyn Progress,
-) -> Result<(W, Outcome)> {
-    let mut existing: BTreeMap<Vec<u8>, Bucket> = BTreeMap::new();
+) -> Result<(W, RebuildOutcome)> {
+    let mut source_buckets: BTreeMap<Vec<u8>, Bucket> = BTreeMap::new();
     for bucket in db.buckets()? {
-        existing.insert(bucket.name.clone(), bucket);
+        source_buckets.insert(bucket.name.clone(), bucket);
     }
-    let mut job = Job {
+
+    let mut rebuilder = Rebuilder {
         db,
         patch,
         plan,
         prescan,
-        leases: Leases::of(db)?,
-        out: Counting::create(out, db.page_size())?,
+        leases: LeaseIndex::load(db)?,
+        out: ChecksumWriter::new(out, db.page_size())?,
         rebuilt: Rebuilt { source_bytes: db.size(), ..Rebuilt::default() },
-        dangling: Dangling::new(),
-        used_master_leases: BTreeSet::new(),
+        dangling: MissingLeases::new(),
+        used_server_leases: BTreeSet::new(),
         checklist: plan.kubernetes.then(ChecklistFacts::default),
     };
-    let always = [buckets::LEASE.to_vec()];
+
+    let required = [buckets::LEASE.to_vec()];
     let appended = patch.append.iter().map(|(name, ..)| name);
-    let names: BTreeSet<Vec<u8>> = existing
+    let bucket_names: BTreeSet<Vec<u8>> = source_buckets
         .keys()
         .chain(patch.replace.keys())
         .chain(appended)
-        .chain(&always)
+        .chain(&required)
         .cloned()
         .collect();
+
     progress.begin("rebuild", Some(db.size()));
-    for name in names {
-        job.bucket(&name, existing.get(&name), progress)?;
+    for name in bucket_names {
+        rebuilder.write_bucket(&name, source_buckets.get(&name), progress)?;
     }
     progress.end();
-    let (out, tally) = job.out.finish()?;
-    let outcome = Outcome {
-        rebuilt: job.rebuilt,
-        dangling: job.dangling,
-        kubernetes: job.checklist.map(ChecklistFacts::facts),
-        tally,
+
+    let (out, checksum) = rebuilder.out.finish()?;
+    let outcome = RebuildOutcome {
+        rebuilt: rebuilder.rebuilt,
+        dangling: rebuilder.dangling,
+        kubernetes: rebuilder.checklist.map(ChecklistFacts::finish),
+        checksum,
     };
     Ok((out, outcome))
 }
 
-struct Job<'a, R, W> {
+/// The state of a rebuild in progress.
+struct Rebuilder<'a, R, W> {
     db: &'a Db<R>,
     patch: &'a Patch,
     plan: &'a PlannedRebuild,
     prescan: &'a Prescan,
-    leases: Leases<'a, R>,
-    out: Counting<W>,
+    leases: LeaseIndex<'a, R>,
+    out: ChecksumWriter<W>,
     rebuilt: Rebuilt,
-    dangling: Dangling,
-    used_master_leases: BTreeSet<i64>,
+    dangling: MissingLeases,
+    /// API server leases that must be kept because restored keys are still attached to them.
+    used_server_leases: BTreeSet<i64>,
     checklist: Option<ChecklistFacts>,
 }
 
-impl<R: ReadAt, W: Write + Seek> Job<'_, R, W> {
-    fn bucket(&mut self, name: &[u8], old: Option<&Bucket>, progress: &dyn Progress) -> Result<()> {
-        self.out.bucket(name)?;
+impl<R: ReadAt, W: Write + Seek> Rebuilder<'_, R, W> {
+    /// Writes one bucket of the new database. `old` is the source's bucket of that name, if any.
+    fn write_bucket(
+        &mut self,
+        name: &[u8],
+        old: Option<&Bucket>,
+        progress: &dyn Progress,
+    ) -> Result<()> {
+        self.out.start_bucket(name)?;
         match (self.patch.replace.get(name), old) {
             (Some(rows), _) => {
                 let mut rows: Vec<_> = rows.iter().collect();
                 rows.sort();
-                rows.into_iter().try_for_each(|(key, value)| self.out.row(key, value))?;
+                rows.into_iter().try_for_each(|(key, value)| self.out.write_record(key, value))?;
             }
-            (None, Some(old)) if name == buckets::KEY => self.key_rows(old, progress)?,
-            (None, old) if name == buckets::LEASE => self.lease_rows(old)?,
-            (None, Some(old)) => self.copy(old)?,
+            (None, Some(old)) if name == buckets::KEY => self.write_key_records(old, progress)?,
+            (None, old) if name == buckets::LEASE => self.write_lease_records(old)?,
+            (None, Some(old)) => self.copy_bucket(old)?,
             (None, None) => {}
         }
+
         for (bucket, key, value) in &self.patch.append {
             if bucket == name {
-                self.out.row(key, value)?;
+                self.out.write_record(key, value)?;
             }
         }
         Ok(())
     }
 
-    fn copy(&mut self, bucket: &Bucket) -> Result<()> {
+    fn copy_bucket(&mut self, bucket: &Bucket) -> Result<()> {
         let out = &mut self.out;
         self.db.scan(bucket, &mut |key, value| {
-            out.row(key, value)?;
+            out.write_record(key, value)?;
             Ok(ControlFlow::Continue(()))
         })
     }
 
-    fn key_rows(&mut self, bucket: &Bucket, progress: &dyn Progress) -> Result<()> {
-        let mut filter = Filter::new(self.plan, self.prescan);
-        let mut attached = Attached::new(TABLE);
-        let (mut last, mut last_kept) = (Revision(0), Revision(0));
+    /// Writes the selected records of the `key` bucket, and tracks the leases that they refer to.
+    fn write_key_records(&mut self, bucket: &Bucket, progress: &dyn Progress) -> Result<()> {
+        let mut filter = RecordFilter::new(self.plan, self.prescan);
+        let mut tracker = LeaseTracker::new(MAX_TRACKED_KEYS);
+        let mut last_revision = Revision(0);
+        let mut last_kept_revision = Revision(0);
         let db = self.db;
+
         rows(db, bucket, &mut |row| {
             progress.advance((row.raw.len() + row.message.len()) as u64);
             self.rebuilt.rows_read += 1;
-            last = row.at.main;
-            if !filter.keeps(&row) {
+            last_revision = row.at.main;
+            if !filter.should_keep(&row) {
                 return Ok(());
             }
-            last_kept = row.at.main;
-            self.keep(&row)?;
-            follow(&mut attached, &row, self.lease_to_follow(&row)?)
+            last_kept_revision = row.at.main;
+            self.write_key_record(&row)?;
+            track_record(&mut tracker, &row, self.lease_to_track(&row)?)
         })?;
-        filter.check()?;
-        self.settle(&mut attached)?;
-        while attached.next_pass() {
-            let mut filter = Filter::new(self.plan, self.prescan);
+
+        filter.require_prefixes_matched()?;
+        self.finish_pass(&mut tracker)?;
+        // If the tracker ran out of room, scan again for the keys that it deferred.
+        while tracker.next_pass() {
+            let mut filter = RecordFilter::new(self.plan, self.prescan);
             rows(db, bucket, &mut |row| {
-                if filter.keeps(&row) {
-                    follow(&mut attached, &row, self.lease_to_follow(&row)?)
+                if filter.should_keep(&row) {
+                    track_record(&mut tracker, &row, self.lease_to_track(&row)?)
                 } else {
                     Ok(())
                 }
             })?;
-            self.settle(&mut attached)?;
+            self.finish_pass(&mut tracker)?;
         }
-        self.rebuilt.dropped = filter.dropped();
-        self.hold_revision(last, last_kept)
+
+        self.rebuilt.dropped = filter.dropped_keys();
+        self.preserve_revision(last_revision, last_kept_revision)
     }
 
-    fn keep(&mut self, row: &Row<'_>) -> Result<()> {
+    /// Writes one record of the `key` bucket, detaching it from its lease if the plan drops leases.
+    fn write_key_record(&mut self, row: &Row<'_>) -> Result<()> {
         self.rebuilt.rows_kept += 1;
         if let Some(checklist) = &mut self.checklist
             && self.prescan.is_live(row) == Some(true)
         {
-            checklist.row(row.kv.key, row.kv.value);
+            checklist.add_key(row.kv.key, row.kv.value);
         }
+
         if !self.plan.drop_leases || row.kv.lease == 0 {
-            return self.out.row(row.raw, row.message);
+            return self.out.write_record(row.raw, row.message);
         }
+
         self.rebuilt.rows_detached += 1;
-        let no_value = || bad_row(row.raw, "the value is not a valid KeyValue message");
-        let detached = without_lease(row.message).ok_or_else(no_value)?;
-        self.out.row(row.raw, &detached)
+        let invalid_value = || bad_row(row.raw, "the value is not a valid KeyValue message");
+        let detached = without_lease(row.message).ok_or_else(invalid_value)?;
+        self.out.write_record(row.raw, &detached)
     }
 
-    /// A lease that must be given a row, or that must not be left out, when this row is its key's
-    /// newest.
-    fn lease_to_follow(&self, row: &Row<'_>) -> Result<Option<i64>> {
+    /// Returns the record's lease if it is missing or belongs to an API server. If this is the
+    /// key's newest record, that lease must be recreated or kept.
+    fn lease_to_track(&self, row: &Row<'_>) -> Result<Option<i64>> {
         let lease = row.kv.lease;
         if self.plan.drop_leases || lease == 0 || row.at.tombstone {
             return Ok(None);
@@ -200,15 +226,16 @@ impl<R: ReadAt, W: Write + Seek> Job<'_, R, W> {
         if self.prescan.is_server_lease(lease) {
             return Ok(Some(lease));
         }
-        missing(&self.leases, row)
+        missing_lease(&self.leases, row)
     }
 
-    fn settle(&mut self, attached: &mut Attached) -> Result<()> {
-        let mut found = Dangling::new();
-        collect(attached, &mut found)?;
-        for (lease, keys) in found {
-            if self.leases.holds(lease)? {
-                self.used_master_leases.insert(lease);
+    /// Ends a tracking pass, and classifies each tracked lease as either in use or missing.
+    fn finish_pass(&mut self, tracker: &mut LeaseTracker) -> Result<()> {
+        let mut key_counts = MissingLeases::new();
+        count_keys_by_lease(tracker, &mut key_counts)?;
+        for (lease, keys) in key_counts {
+            if self.leases.contains(lease)? {
+                self.used_server_leases.insert(lease);
             } else {
                 *self.dangling.entry(lease).or_default() += keys;
             }
@@ -216,207 +243,230 @@ impl<R: ReadAt, W: Write + Seek> Job<'_, R, W> {
         Ok(())
     }
 
-    /// When all rows of the last revisions are left out the store would go back in time. An empty
-    /// row, as a raised revision has one, keeps it where it was.
-    fn hold_revision(&mut self, last: Revision, last_kept: Revision) -> Result<()> {
-        let raised = self.patch.append.iter().any(|(bucket, ..)| bucket == buckets::KEY);
-        // With compaction marked at the last revision no row is needed.
-        if last_kept >= last || raised || self.plan.history == History::Current {
+    /// Appends an empty record at `last_revision` if all of that revision's records were excluded.
+    /// Otherwise, the database's revision would decrease.
+    fn preserve_revision(
+        &mut self,
+        last_revision: Revision,
+        last_kept_revision: Revision,
+    ) -> Result<()> {
+        let is_bumped = self.patch.append.iter().any(|(bucket, ..)| bucket == buckets::KEY);
+        // No record is needed if the compaction marker is set to the last revision.
+        if last_kept_revision >= last_revision || is_bumped || self.plan.history == History::Current
+        {
             return Ok(());
         }
-        self.rebuilt.revision_held_at = Some(last);
-        self.out.row(&RowKey::put(last, 0).encode(), &[])
+        self.rebuilt.revision_held_at = Some(last_revision);
+        self.out.write_record(&RowKey::put(last_revision, 0).encode(), &[])
     }
 
-    fn lease_rows(&mut self, bucket: Option<&Bucket>) -> Result<()> {
-        let mut added = repair_rows(&self.dangling).into_iter().peekable();
-        let (out, rebuilt) = (&mut self.out, &mut self.rebuilt);
+    /// Writes the `lease` bucket, omitting dropped leases and inserting replacements for missing
+    /// ones in key order.
+    fn write_lease_records(&mut self, bucket: Option<&Bucket>) -> Result<()> {
+        let mut replacements = replacement_lease_records(&self.dangling).into_iter().peekable();
+        let out = &mut self.out;
+        let rebuilt = &mut self.rebuilt;
         if let Some(bucket) = bucket {
             self.db.scan(bucket, &mut |key, value| {
-                let id = prescan::id_of(key);
-                let unused =
-                    |id| self.prescan.is_server_lease(id) && !self.used_master_leases.contains(&id);
+                let id = prescan::decode_lease_id(key);
+                let is_unused =
+                    |id| self.prescan.is_server_lease(id) && !self.used_server_leases.contains(&id);
                 if self.plan.drop_leases
-                    || id.is_some_and(|id| self.prescan.was_due(id) || unused(id))
+                    || id.is_some_and(|id| self.prescan.is_lease_expired(id) || is_unused(id))
                 {
                     rebuilt.leases_dropped += 1;
                     return Ok(ControlFlow::Continue(()));
                 }
-                while let Some((key, value)) = added.next_if(|(added, _)| added.as_slice() < key) {
-                    out.row(&key, &value)?;
+
+                while let Some((key, value)) =
+                    replacements.next_if(|(new_key, _)| new_key.as_slice() < key)
+                {
+                    out.write_record(&key, &value)?;
                 }
-                out.row(key, value)?;
+                out.write_record(key, value)?;
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        added.try_for_each(|(key, value)| out.row(&key, &value))
+        replacements.try_for_each(|(key, value)| out.write_record(&key, &value))
     }
 }
 
-/// A writer that counts.
-pub(super) struct Counting<W> {
+/// A database writer that computes a [`RecordChecksum`] of everything it writes.
+pub(super) struct ChecksumWriter<W> {
     writer: Writer<W>,
-    tally: Tally,
+    checksum: RecordChecksum,
     is_key_bucket: bool,
 }
 
-impl<W: Write + Seek> Counting<W> {
-    pub(super) fn create(out: W, page_size: u32) -> Result<Self> {
+impl<W: Write + Seek> ChecksumWriter<W> {
+    pub(super) fn new(out: W, page_size: u32) -> Result<Self> {
         let writer = Writer::create(out, page_size)?;
-        Ok(Self { writer, tally: Tally::default(), is_key_bucket: false })
+        Ok(Self { writer, checksum: RecordChecksum::default(), is_key_bucket: false })
     }
 
-    pub(super) fn bucket(&mut self, name: &[u8]) -> Result<()> {
-        self.tally.bucket(name);
+    pub(super) fn start_bucket(&mut self, name: &[u8]) -> Result<()> {
+        self.checksum.add_bucket_name(name);
         self.is_key_bucket = name == buckets::KEY;
         self.writer.bucket(name)
     }
 
-    pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+    pub(super) fn write_record(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         if self.is_key_bucket {
-            self.tally.revision(key, value);
+            self.checksum.add_key_record(key, value);
         } else {
-            self.tally.other(key, value);
+            self.checksum.add_other_record(key, value);
         }
         self.writer.row(key, value)
     }
 
-    pub(super) fn finish(self) -> Result<(W, Tally)> {
-        Ok((self.writer.finish()?, self.tally))
+    pub(super) fn finish(self) -> Result<(W, RecordChecksum)> {
+        Ok((self.writer.finish()?, self.checksum))
     }
 }
 
-/// Number and checksum of all rows of a database, in order, independent of its pages.
+/// The count and checksum of a database's records in key order, independent of the page layout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
-    /// Of bucket `key`, summed as the check of its rows does: that need not read them twice.
-    revisions: (u64, Sum),
-    /// Of all other buckets, with the names of all and the lengths of keys and values.
-    others: (u64, Sum),
+pub(crate) struct RecordChecksum {
+    /// The count and checksum for the `key` bucket. The semantic check computes the same sum, so
+    /// verification does not need to read these records twice.
+    key_bucket: (u64, Sum),
+    /// The count and checksum for all other buckets. The sum also covers every bucket name and the
+    /// lengths of keys and values.
+    other_buckets: (u64, Sum),
 }
 
-impl Tally {
-    /// The tally of an existing database, of whose bucket `key` number and sum are known.
+impl RecordChecksum {
+    /// Computes the checksum of an existing database, given the record count and sum of its `key`
+    /// bucket.
     ///
     /// # Errors
-    /// When it is damaged or cannot be read.
-    pub(crate) fn of<R: ReadAt>(db: &Db<R>, rows: u64, sum: RowSum) -> Result<Self> {
-        let mut tally =
-            Self { revisions: (rows, Sum::new(sum.crc32c, sum.bytes)), ..Self::default() };
+    /// Fails if the database is corrupt or cannot be read.
+    pub(crate) fn from_database<R: ReadAt>(db: &Db<R>, rows: u64, sum: RowSum) -> Result<Self> {
+        let mut checksum =
+            Self { key_bucket: (rows, Sum::new(sum.crc32c, sum.bytes)), ..Self::default() };
         for bucket in db.buckets()? {
-            tally.bucket(&bucket.name);
+            checksum.add_bucket_name(&bucket.name);
             if bucket.name != buckets::KEY {
                 db.scan(&bucket, &mut |key, value| {
-                    tally.other(key, value);
+                    checksum.add_other_record(key, value);
                     Ok(ControlFlow::Continue(()))
                 })?;
             }
         }
-        Ok(tally)
+        Ok(checksum)
     }
 
-    fn bucket(&mut self, name: &[u8]) {
-        self.others.1.feed(name);
+    fn add_bucket_name(&mut self, name: &[u8]) {
+        self.other_buckets.1.feed(name);
     }
 
-    /// No lengths are needed: the check refuses a key that is no revision.
-    fn revision(&mut self, key: &[u8], value: &[u8]) {
-        let (rows, sum) = &mut self.revisions;
+    /// Adds a record of the `key` bucket. Lengths are not hashed, because verification rejects any
+    /// key that is not a valid revision.
+    fn add_key_record(&mut self, key: &[u8], value: &[u8]) {
+        let (rows, sum) = &mut self.key_bucket;
         *rows += 1;
         sum.feed(key);
         sum.feed(value);
     }
 
-    fn other(&mut self, key: &[u8], value: &[u8]) {
-        let (rows, sum) = &mut self.others;
+    fn add_other_record(&mut self, key: &[u8], value: &[u8]) {
+        let (rows, sum) = &mut self.other_buckets;
         *rows += 1;
         let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes);
         [lengths.as_flattened(), key, value].into_iter().for_each(|bytes| sum.feed(bytes));
     }
 }
 
-// Decides which rows are taken over, and counts the others.
+// Record selection.
 
-/// Decides about rows and counts what it leaves out.
-struct Filter<'a> {
+/// A filter that selects the records to keep and counts the excluded ones.
+struct RecordFilter<'a> {
     plan: &'a PlannedRebuild,
     prescan: &'a Prescan,
-    /// One for each excluded prefix, in the order of the plan.
-    excluded: Vec<Count>,
-    /// Rows of each prefix that was asked for.
-    only: Vec<u64>,
-    other: Count,
-    expired: Count,
-    superseded: Count,
+    /// The counts for each excluded prefix, in the order of the plan.
+    excluded: Vec<DropCount>,
+    /// The number of records that match each `--only-prefix` value.
+    only_prefix_records: Vec<u64>,
+    outside_prefixes: DropCount,
+    expired: DropCount,
+    superseded: DropCount,
 }
 
+/// The number of live keys and records that were excluded for one reason.
 #[derive(Debug, Clone, Copy, Default)]
-struct Count {
+struct DropCount {
     keys: u64,
     rows: u64,
 }
 
-impl Count {
-    fn add(&mut self, live: bool) {
+impl DropCount {
+    fn add(&mut self, is_live: bool) {
         self.rows += 1;
-        self.keys += u64::from(live);
+        self.keys += u64::from(is_live);
     }
 }
 
-impl<'a> Filter<'a> {
+impl<'a> RecordFilter<'a> {
     fn new(plan: &'a PlannedRebuild, prescan: &'a Prescan) -> Self {
         Self {
             plan,
             prescan,
-            excluded: vec![Count::default(); plan.exclude_prefixes.len()],
-            only: vec![0; plan.only_prefixes.len()],
-            other: Count::default(),
-            expired: Count::default(),
-            superseded: Count::default(),
+            excluded: vec![DropCount::default(); plan.exclude_prefixes.len()],
+            only_prefix_records: vec![0; plan.only_prefixes.len()],
+            outside_prefixes: DropCount::default(),
+            expired: DropCount::default(),
+            superseded: DropCount::default(),
         }
     }
 
-    /// Whether a row is taken over.
-    fn keeps(&mut self, row: &Row<'_>) -> bool {
+    /// Returns `true` if the record belongs in the new database. Otherwise, counts it as excluded.
+    fn should_keep(&mut self, row: &Row<'_>) -> bool {
         let key = row.kv.key;
-        let newest = self.prescan.is_live(row);
-        // No client wrote the empty key: an earlier restore left it to raise the revision.
-        let live = newest == Some(true) && !key.is_empty();
-        let starts = |prefix: &String| key.starts_with(prefix.as_bytes());
-        if !self.only.is_empty() {
-            match self.plan.only_prefixes.iter().position(starts) {
-                Some(at) => {
-                    if let Some(count) = self.only.get_mut(at) {
+        let is_newest = self.prescan.is_live(row);
+        // Clients cannot write the empty key. It is the placeholder from an earlier revision bump.
+        let is_live = is_newest == Some(true) && !key.is_empty();
+        let matches_key = |prefix: &String| key.starts_with(prefix.as_bytes());
+
+        if !self.only_prefix_records.is_empty() {
+            match self.plan.only_prefixes.iter().position(matches_key) {
+                Some(index) => {
+                    if let Some(count) = self.only_prefix_records.get_mut(index) {
                         *count += 1;
                     }
                 }
                 None => {
-                    self.other.add(live);
+                    self.outside_prefixes.add(is_live);
                     return false;
                 }
             }
         }
-        if let Some(at) = self.plan.exclude_prefixes.iter().position(starts)
-            && let Some(count) = self.excluded.get_mut(at)
+
+        if let Some(index) = self.plan.exclude_prefixes.iter().position(matches_key)
+            && let Some(count) = self.excluded.get_mut(index)
         {
-            count.add(live);
+            count.add(is_live);
             return false;
         }
-        if self.prescan.has_expired(key) {
-            self.expired.add(live);
+        if self.prescan.is_key_expired(key) {
+            self.expired.add(is_live);
             return false;
         }
-        if self.plan.history == History::Current && newest == Some(false) {
+        if self.plan.history == History::Current && is_newest == Some(false) {
             self.superseded.add(false);
             return false;
         }
         true
     }
 
-    /// A prefix that was asked for and that no key has is a typing error, and a restore of nothing.
-    fn check(&self) -> Result<()> {
-        let unmatched =
-            self.plan.only_prefixes.iter().zip(&self.only).find(|(_, rows)| **rows == 0);
+    /// Fails if an `--only-prefix` value matched no key, which is most likely a typo that would
+    /// restore nothing.
+    fn require_prefixes_matched(&self) -> Result<()> {
+        let unmatched = self
+            .plan
+            .only_prefixes
+            .iter()
+            .zip(&self.only_prefix_records)
+            .find(|(_, rows)| **rows == 0);
         match unmatched {
             Some((prefix, _)) => Err(Error::request(format!(
                 "--only-prefix {prefix:?} does not match any key in the snapshot"
@@ -425,24 +475,26 @@ impl<'a> Filter<'a> {
         }
     }
 
-    fn dropped(&self) -> Vec<DroppedKeys> {
-        let row = |reason, prefix: Option<&String>, count: Count| DroppedKeys {
+    /// Returns the exclusion counts for each reason that applies to the plan.
+    fn dropped_keys(&self) -> Vec<DroppedKeys> {
+        let entry = |reason, prefix: Option<&String>, count: DropCount| DroppedKeys {
             reason,
             prefix: prefix.cloned(),
             keys: count.keys,
             rows: count.rows,
         };
+
         let mut dropped = Vec::new();
         for (prefix, count) in self.plan.exclude_prefixes.iter().zip(&self.excluded) {
-            dropped.push(row(DropReason::Prefix, Some(prefix), *count));
+            dropped.push(entry(DropReason::Prefix, Some(prefix), *count));
         }
-        for (asked, reason, count) in [
-            (!self.plan.only_prefixes.is_empty(), DropReason::OtherPrefix, self.other),
+        for (is_requested, reason, count) in [
+            (!self.plan.only_prefixes.is_empty(), DropReason::OtherPrefix, self.outside_prefixes),
             (self.plan.drop_expired.is_some(), DropReason::Expired, self.expired),
             (self.plan.history == History::Current, DropReason::Superseded, self.superseded),
         ] {
-            if asked {
-                dropped.push(row(reason, None, count));
+            if is_requested {
+                dropped.push(entry(reason, None, count));
             }
         }
         dropped

@@ -1,4 +1,4 @@
-//! The receipt: what was done, for the person who starts the members and is responsible for them.
+//! Writes the receipt, which records what a restore did and how to start the members.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{MemberCommand, MovedAside, Named, RestoreReceipt};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
-use super::build::Built;
-use super::staged_dir::undo_commands;
+use super::build::BuiltDatabase;
+use super::staged_dir::undo_command_for;
 use super::targets::Remarks;
 use crate::disk::durable::{Disk, aside_name, sibling};
 use crate::error::Result;
@@ -18,80 +18,88 @@ use crate::format::facts::no_keys_note;
 use crate::kubernetes::checklist;
 use crate::plan::{Plan, commands};
 
-/// The result of a restore, apart from its plan.
-pub(super) struct Finished {
-    pub(super) built: Built,
+/// The results of a completed restore, which the receipt combines with the plan.
+pub(super) struct RestoreOutcome {
+    pub(super) built: BuiltDatabase,
     pub(super) moved_aside: Vec<MovedAside>,
     pub(super) remarks: Remarks,
     pub(super) finished_at: DateTime<Utc>,
 }
 
-/// Where the receipts of a data directory are: JSON and text, beside it.
+/// Returns the paths of the JSON and text receipts, which are next to the data directory.
 #[must_use]
 pub fn receipt_paths(data_dir: &Path) -> [PathBuf; 2] {
     [sibling(data_dir, "", ".etcdr-receipt.json"), sibling(data_dir, "", ".etcdr-receipt.txt")]
 }
 
-/// Writes the receipts. The restore has happened by now: when one cannot be written, the returned
-/// receipt has a warning, and the restore does not fail.
-pub(super) fn write(disk: &Disk, plan: &Plan, done: Finished) -> RestoreReceipt {
-    let mut receipt = compose(plan, done);
+/// Writes the receipts next to every target. The restore has already succeeded at this point, so a
+/// write failure only adds a warning to the returned receipt.
+pub(super) fn write(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
+    let mut receipt = build_receipt(plan, outcome);
     let json = serde_json::to_vec_pretty(&receipt.clone().report()).unwrap_or_default();
-    let text = render(&receipt);
-    let mut failed = Vec::new();
+    let text = render_text(&receipt);
+
+    let mut warnings = Vec::new();
     for target in &plan.targets {
         let [json_path, text_path] = receipt_paths(&target.data_dir);
         for (path, bytes) in [(json_path, json.as_slice()), (text_path, text.as_bytes())] {
-            if let Err(error) = put(disk, &path, bytes, &plan.stamp()) {
-                failed.push(NoticeKind::RestoreReceiptNotWritten.with(format!(
+            if let Err(error) = write_receipt_file(disk, &path, bytes, &plan.stamp()) {
+                warnings.push(NoticeKind::RestoreReceiptNotWritten.with(format!(
                     "The restore succeeded, but its receipt was not saved: {error}"
                 )));
             }
         }
     }
-    receipt.plan.add_notices(failed);
+
+    receipt.plan.add_notices(warnings);
     receipt
 }
 
-/// An older receipt records a restore that also happened: it is kept under another name.
-fn put(disk: &Disk, path: &Path, bytes: &[u8], stamp: &str) -> Result<()> {
+/// Writes a receipt file. An existing receipt documents an earlier restore, so it is renamed rather
+/// than overwritten.
+fn write_receipt_file(disk: &Disk, path: &Path, bytes: &[u8], stamp: &str) -> Result<()> {
     if path.exists() {
         disk.rename(path, &aside_name(path, stamp))?;
     }
     disk.replace(path, bytes)
 }
 
-fn compose(plan: &Plan, done: Finished) -> RestoreReceipt {
+fn build_receipt(plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
     let mut report = plan.report.clone();
-    let built = done.built;
-    let found = built.proof.findings.iter();
-    report.add_notices(found.map(|f| {
-        NoticeKind::RestoreFinding.with(format!("{} at {}: {}", f.code, f.place, f.message))
+    let built = outcome.built;
+
+    let findings = built.verification.findings.iter();
+    report.add_notices(findings.map(|finding| {
+        NoticeKind::RestoreFinding
+            .with(format!("{} at {}: {}", finding.code, finding.place, finding.message))
     }));
-    report.add_notices(done.remarks.notices());
-    // The plan has this note only if the source has no rows, not if all its keys were deleted.
-    let all_deleted = built.proof.live_keys == 0 && plan.source.facts.last_row.is_some();
+    report.add_notices(outcome.remarks.notices());
+    // The plan only has this note if the source has no records. Add it if all keys were deleted.
+    let all_deleted = built.verification.live_keys == 0 && plan.source.facts.last_row.is_some();
     report.add_notices((all_deleted && report.rebuild.is_none()).then(no_keys_note));
+
     if built.kubernetes.is_some() {
         let keeps_leases = report.rebuild.as_ref().is_none_or(|rebuild| !rebuild.drop_leases);
         let facts = built.kubernetes.as_ref();
         report.checklist = checklist(facts, report.bump.is_some(), keeps_leases);
     }
+
     let targets = plan.targets.iter();
-    let start_commands: Vec<_> = targets.map(|target| commands::start(plan, target)).collect();
+    let start_commands: Vec<_> =
+        targets.map(|target| commands::start_command(plan, target)).collect();
     RestoreReceipt {
         plan: report,
         started_at: plan.now,
-        finished_at: done.finished_at,
+        finished_at: outcome.finished_at,
         source_sha256: built.source_sha256,
-        hash_kv: built.proof.hash_kv,
-        live_keys: built.proof.live_keys,
+        hash_kv: built.verification.hash_kv,
+        live_keys: built.verification.live_keys,
         changes: built.changes,
-        undo_command: done.moved_aside.iter().find_map(|moved| undo_commands(plan, moved)),
-        moved_aside: done.moved_aside,
+        undo_command: outcome.moved_aside.iter().find_map(|moved| undo_command_for(plan, moved)),
+        moved_aside: outcome.moved_aside,
         placeholders: commands::placeholders(&start_commands),
         start_commands,
-        copy_commands: commands::copies(plan),
+        copy_commands: commands::copy_commands(plan),
         tool_version: env!("CARGO_PKG_VERSION").to_owned(),
         rebuilt: built.rebuilt,
         dangling_leases: built.dangling,
@@ -99,8 +107,8 @@ fn compose(plan: &Plan, done: Finished) -> RestoreReceipt {
     }
 }
 
-/// The receipt as text.
-fn render(receipt: &RestoreReceipt) -> String {
+/// Formats the receipt as plain text.
+fn render_text(receipt: &RestoreReceipt) -> String {
     let plan = &receipt.plan;
     let hash = &receipt.hash_kv;
     let mut text = String::new();
@@ -122,47 +130,56 @@ fn render(receipt: &RestoreReceipt) -> String {
         hash.revision,
         hash.compact_revision,
     );
+
     for member in &plan.members {
-        let place = member.data_dir.as_deref().unwrap_or("not restored by this command");
+        let location = member.data_dir.as_deref().unwrap_or("not restored by this command");
         let urls = member.peer_urls.join(",");
-        let line = format!("member {} {} {urls} {place}", member.name, member.id);
+        let line = format!("member {} {} {urls} {location}", member.name, member.id);
         let _ = writeln!(text, "{}", escape(&line));
     }
+
     let moved =
         receipt.moved_aside.iter().map(|moved| format!("{} was moved to {}", moved.from, moved.to));
-    section(&mut text, "Moved aside", moved);
-    section(&mut text, GO_BACK, receipt.undo_command.iter().cloned());
-    section(&mut text, "Changes", receipt.changes.iter().cloned());
-    section(&mut text, "Warnings", plan.warnings.iter().cloned());
-    section(&mut text, "Notes", plan.notes.iter().cloned());
-    section(&mut text, WRITE_OTHERS, by_member(&plan.member_commands));
-    section(&mut text, COPY, by_member(&receipt.copy_commands));
-    section(&mut text, START, receipt.start_commands.iter().cloned());
-    let words = receipt.placeholders.iter().map(|p| format!("{}: {}", p.word, p.meaning));
-    section(&mut text, JOIN, by_member(&plan.join_commands));
-    section(&mut text, "Replace these placeholders in the commands", words);
+    push_section(&mut text, "Moved aside", moved);
+    push_section(&mut text, UNDO_HEADING, receipt.undo_command.iter().cloned());
+    push_section(&mut text, "Changes", receipt.changes.iter().cloned());
+    push_section(&mut text, "Warnings", plan.warnings.iter().cloned());
+    push_section(&mut text, "Notes", plan.notes.iter().cloned());
+    push_section(&mut text, RESTORE_OTHERS_HEADING, member_lines(&plan.member_commands));
+    push_section(&mut text, COPY_HEADING, member_lines(&receipt.copy_commands));
+    push_section(&mut text, START_HEADING, receipt.start_commands.iter().cloned());
+    let placeholders = receipt
+        .placeholders
+        .iter()
+        .map(|placeholder| format!("{}: {}", placeholder.word, placeholder.meaning));
+    push_section(&mut text, JOIN_HEADING, member_lines(&plan.join_commands));
+    push_section(&mut text, "Replace these placeholders in the commands", placeholders);
     let steps = (1..).zip(&plan.checklist).flat_map(|(number, step)| {
-        let head = format!("{number}. {}: {}", step.title, step.why);
-        std::iter::once(head).chain(step.commands.iter().map(|command| format!("     {command}")))
+        let heading = format!("{number}. {}: {}", step.title, step.why);
+        std::iter::once(heading)
+            .chain(step.commands.iter().map(|command| format!("     {command}")))
     });
-    section(&mut text, "Post-restore checklist, in order", steps);
+    push_section(&mut text, "Post-restore checklist, in order", steps);
+
     text
 }
 
-const WRITE_OTHERS: &str =
+const RESTORE_OTHERS_HEADING: &str =
     "Before starting any member, restore each of the other members on its own host";
-const START: &str = "Stop every member of the old cluster, then start etcd";
-const GO_BACK: &str = "To undo this restore, stop etcd and run";
-const JOIN: &str = "Once etcd is running, add the other members one at a time. Start each one with \
-     an empty data\ndirectory and the settings that `member add` prints, then run `etcdctl member \
-     promote`";
-const COPY: &str = "Copy each directory to the same path on its member's host";
+const START_HEADING: &str = "Stop every member of the old cluster, then start etcd";
+const UNDO_HEADING: &str = "To undo this restore, stop etcd and run";
+const JOIN_HEADING: &str = "Once etcd is running, add the other members one at a time. Start each \
+    one with an empty data\ndirectory and the settings that `member add` prints, then run \
+    `etcdctl member promote`";
+const COPY_HEADING: &str = "Copy each directory to the same path on its member's host";
 
-fn by_member(commands: &[MemberCommand]) -> impl Iterator<Item = String> {
+/// Formats each command as a `member: command` line.
+fn member_lines(commands: &[MemberCommand]) -> impl Iterator<Item = String> {
     commands.iter().map(|command| format!("{}: {}", command.member, command.command))
 }
 
-fn section(text: &mut String, title: &str, lines: impl Iterator<Item = String>) {
+/// Appends a titled section of indented lines to `text`, unless `lines` is empty.
+fn push_section(text: &mut String, title: &str, lines: impl Iterator<Item = String>) {
     for (number, line) in lines.enumerate() {
         let heading = if number == 0 { format!("\n{title}:\n") } else { String::new() };
         let _ = writeln!(text, "{heading}  {}", escape(&line));

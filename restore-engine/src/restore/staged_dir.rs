@@ -1,8 +1,8 @@
-//! One staged directory, and how it takes the place of what is there.
+//! Moves one staged directory into place, and moves the existing data aside.
 //!
-//! Where one directory holds all of a member, old and new change places in one step, so that a kill
-//! at any time leaves one of them there: what was built first gets the name that the old content
-//! will have, then the two names are exchanged.
+//! If a single directory contains the entire member, the old and new directories are swapped
+//! atomically, so one of them is at the target even if the process is killed. The new directory is
+//! first renamed to the moved-aside name, and then the two names are exchanged.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -12,184 +12,207 @@ use etcdr_schemas::escape;
 use etcdr_schemas::report::MovedAside;
 use etcdr_schemas::{Notice, NoticeKind};
 
-use super::targets::{Place, SNAP, TargetState, entries, stays};
+use super::targets::{SNAP_DIR, TargetDir, TargetState, data_entries, is_pinned};
 use crate::disk::durable::{Disk, MOVED, aside_name, aside_name_in, parent, sibling};
 use crate::disk::local::{Attributes, Lock};
 use crate::error::{Error, Result, quote};
 use crate::plan::{Plan, commands};
 
-/// One directory of the target.
+/// A target directory together with its staging directory.
 #[derive(Debug)]
 pub(super) struct StagedDir {
-    pub(super) place: Place,
-    /// A directory of the member that was there before.
-    pub(super) model: Option<PathBuf>,
-    /// Whether database and log of the member are both in it.
-    pub(super) whole: bool,
+    pub(super) target_dir: TargetDir,
+    /// An existing directory of the old member, from which new files inherit their attributes.
+    pub(super) template_dir: Option<PathBuf>,
+    /// Whether this directory contains both the member's database and its WAL.
+    pub(super) holds_entire_member: bool,
     pub(super) stage: Stage,
 }
 
-/// A target whose old content is out of the way, or can leave it in one step.
-pub(super) struct Cleared {
+/// The result of clearing a target: its old contents are either moved aside or ready to be swapped.
+pub(super) struct ClearedTarget {
     pub(super) moved: Option<MovedAside>,
     pub(super) exchange: Option<Exchange>,
 }
 
-/// What was built waits under the name that the old will have, and changes places with it.
+/// A pending atomic swap between the new data and the old data.
 pub(super) struct Exchange {
+    /// The path of the new data before the swap, and of the old data after it.
     pub(super) aside: PathBuf,
+    /// The target path.
     pub(super) path: PathBuf,
-    /// Where it was built.
+    /// The path at which the new data was built.
     pub(super) built: PathBuf,
 }
 
+/// A staging directory, which is locked while this value exists.
 #[derive(Debug)]
 pub(super) struct Stage {
     pub(super) root: PathBuf,
-    /// Becomes the target, or holds the entries that go into it.
+    /// The directory that becomes the target, or whose entries are moved into the target.
     pub(super) content: PathBuf,
     pub(super) _lock: Lock,
 }
 
 impl StagedDir {
     pub(super) fn new_tree(&self) -> NewTree<'_> {
-        NewTree { content: &self.stage.content, place: &self.place, model: self.model.as_deref() }
+        NewTree {
+            content: &self.stage.content,
+            target_dir: &self.target_dir,
+            template_dir: self.template_dir.as_deref(),
+        }
     }
 
-    /// Records what is in the way and moves it aside, but for what can change places in one step
-    /// with what was built.
-    pub(super) fn clear(
+    /// Writes a note about the existing data and moves the data aside. Data that can be swapped
+    /// atomically stays in place, and the pending swap is returned instead.
+    pub(super) fn clear_target(
         &self,
         disk: &Disk,
         plan: &Plan,
         renames: &mut RenameLog,
-    ) -> Result<Cleared> {
-        let path = &self.place.path;
-        let aside = match self.place.state {
+    ) -> Result<ClearedTarget> {
+        let path = &self.target_dir.path;
+        let aside = match self.target_dir.state {
             TargetState::Absent | TargetState::Empty => {
-                return Ok(Cleared { moved: None, exchange: None });
+                return Ok(ClearedTarget { moved: None, exchange: None });
             }
             TargetState::Occupied => aside_name(path, &plan.stamp()),
             TargetState::OccupiedInPlace => aside_name_in(path, &plan.stamp()),
         };
-        let text = |path: &Path| path.display().to_string();
-        let moved = MovedAside { from: text(path), to: text(&aside) };
-        renames.record(&record_path(&aside), &record_text(plan, &moved))?;
-        let exchange = match self.place.state {
-            TargetState::OccupiedInPlace => self.clear_inside(disk, &aside, renames)?,
-            _ => self.exchange(&self.stage.content, path, &aside),
+
+        let path_text = |path: &Path| path.display().to_string();
+        let moved = MovedAside { from: path_text(path), to: path_text(&aside) };
+        renames.write_note(&note_path(&aside), &note_text(plan, &moved))?;
+        let exchange = match self.target_dir.state {
+            TargetState::OccupiedInPlace => self.clear_in_place(disk, &aside, renames)?,
+            _ => self.plan_exchange(&self.stage.content, path, &aside),
         };
+
         if let Some(exchange) = &exchange {
-            self.remember(disk, exchange)?;
+            self.write_swap_marker(disk, exchange)?;
             renames.rename(&exchange.built, &exchange.aside)?;
-        } else if self.place.state == TargetState::Occupied {
+        } else if self.target_dir.state == TargetState::Occupied {
             renames.rename(path, &aside)?;
         }
-        Ok(Cleared { moved: Some(moved), exchange })
+        Ok(ClearedTarget { moved: Some(moved), exchange })
     }
 
-    /// Moves the old entries of a directory that stays aside, but for the one that changes places.
-    fn clear_inside(
+    /// Moves aside the entries of a directory that cannot be renamed, except for an entry that will
+    /// be swapped atomically.
+    fn clear_in_place(
         &self,
         disk: &Disk,
         aside: &Path,
         renames: &mut RenameLog,
     ) -> Result<Option<Exchange>> {
-        let path = &self.place.path;
-        let old = entries(path)?;
+        let path = &self.target_dir.path;
+        let old_entries = data_entries(path)?;
         renames.create_dir(aside)?;
-        own_directory(disk, aside)?;
-        let built = entries(&self.stage.content)?;
-        let exchange = match built.as_slice() {
+        inherit_parent_owner(disk, aside)?;
+
+        let staged_entries = data_entries(&self.stage.content)?;
+        let exchange = match staged_entries.as_slice() {
             [built] => {
                 let name = built.file_name().unwrap_or_default();
-                let there = old.contains(&path.join(name));
-                there.then(|| self.exchange(built, &path.join(name), &aside.join(name))).flatten()
+                if old_entries.contains(&path.join(name)) {
+                    self.plan_exchange(built, &path.join(name), &aside.join(name))
+                } else {
+                    None
+                }
             }
             _ => None,
         };
-        for entry in old {
-            let waits = exchange.as_ref().is_some_and(|exchange| exchange.path == entry);
-            if !waits && !stays(&self.place.stay, &entry) {
+
+        for entry in old_entries {
+            let will_be_swapped = exchange.as_ref().is_some_and(|exchange| exchange.path == entry);
+            if !will_be_swapped && !is_pinned(&self.target_dir.pinned_entries, &entry) {
                 renames.rename(&entry, &aside.join(entry.file_name().unwrap_or_default()))?;
             }
         }
         Ok(exchange)
     }
 
-    /// One exchange is one step only where it takes database and log together. Else a database
-    /// beside another one's log would be seen in between, and a hole is better than that.
-    fn exchange(&self, built: &Path, path: &Path, aside: &Path) -> Option<Exchange> {
-        self.whole.then(|| Exchange {
+    /// Returns a swap if this directory contains both the database and the WAL. Otherwise, a swap
+    /// would briefly pair a database with the wrong WAL, which is worse than a missing directory.
+    fn plan_exchange(&self, built: &Path, path: &Path, aside: &Path) -> Option<Exchange> {
+        self.holds_entire_member.then(|| Exchange {
             aside: aside.to_owned(),
             path: path.to_owned(),
             built: built.to_owned(),
         })
     }
 
-    /// Renames what was built into place.
+    /// Renames the staged data into place.
     pub(super) fn rename_into_place(&self, renames: &mut RenameLog) -> Result<()> {
-        let path = &self.place.path;
-        if matches!(self.place.state, TargetState::Absent | TargetState::Occupied) {
+        let path = &self.target_dir.path;
+        if matches!(self.target_dir.state, TargetState::Absent | TargetState::Occupied) {
             return renames.rename(&self.stage.content, path);
         }
-        for entry in entries(&self.stage.content)? {
+        for entry in data_entries(&self.stage.content)? {
             renames.rename(&entry, &path.join(entry.file_name().unwrap_or_default()))?;
         }
         Ok(())
     }
 
-    /// Writes down what gets the name of the old content before that has left, for whoever finds
-    /// the stage after a kill in between.
-    fn remember(&self, disk: &Disk, exchange: &Exchange) -> Result<()> {
-        let id = id_of(&exchange.built)?;
+    /// Records which new directory is about to get the moved-aside name, so that a later restore
+    /// can clean up if this process is killed before the swap.
+    fn write_swap_marker(&self, disk: &Disk, exchange: &Exchange) -> Result<()> {
+        let id = file_id(&exchange.built)?;
         let aside = exchange.aside.strip_prefix(parent(&self.stage.root));
         let text = format!("{id} {}", aside.unwrap_or(&exchange.aside).display());
-        disk.write_new(&self.stage.root.join(MISNAMED), text.as_bytes())
+        disk.write_new(&self.stage.root.join(SWAP_MARKER_NAME), text.as_bytes())
     }
 }
 
-/// In a stage: which directory has the name of the old content, and where.
-const MISNAMED: &str = "misnamed";
+/// The name of the file in a staging directory that records the ID and path of new data that is
+/// waiting to be swapped.
+const SWAP_MARKER_NAME: &str = "misnamed";
 
-/// Longest text in it.
-const MAX_MISNAMED: u64 = 8 << 10;
+/// The maximum size of a swap marker file.
+const MAX_SWAP_MARKER_BYTES: u64 = 8 << 10;
 
-/// Device and inode of a directory, which stay when it is renamed.
-fn id_of(path: &Path) -> Result<String> {
+/// Returns the device and inode numbers of a directory, which do not change when it is renamed.
+fn file_id(path: &Path) -> Result<String> {
     let meta = path.symlink_metadata().map_err(|source| Error::io("access", path, source))?;
     Ok(format!("{}:{}", meta.dev(), meta.ino()))
 }
 
-/// What a restore that was killed had built, and given the name of the old content, which never
-/// left. Only the very directory that the stage tells of: anything else with such a name is old
-/// content.
-pub(super) fn misnamed(home: &Path, stage: &Path) -> Option<PathBuf> {
-    let note = stage.join(MISNAMED);
-    note.metadata().ok().filter(|meta| meta.is_file() && meta.len() <= MAX_MISNAMED)?;
-    let text = fs::read_to_string(note).ok()?;
+/// Returns the new data that a killed restore left under the moved-aside name before its swap.
+///
+/// The directory must have the ID recorded in the swap marker of `stage`. Any other directory with
+/// such a name contains old data.
+pub(super) fn find_misnamed_dir(parent_dir: &Path, stage: &Path) -> Option<PathBuf> {
+    let marker = stage.join(SWAP_MARKER_NAME);
+    marker.metadata().ok().filter(|meta| meta.is_file() && meta.len() <= MAX_SWAP_MARKER_BYTES)?;
+    let text = fs::read_to_string(marker).ok()?;
+
     let (id, name) = text.split_once(' ')?;
-    let inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
-    let path = home.join(name);
-    (inside && name.contains(MOVED) && id_of(&path).is_ok_and(|found| found == id)).then_some(path)
+    let is_inside_parent =
+        Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
+    let path = parent_dir.join(name);
+    (is_inside_parent
+        && name.contains(MOVED)
+        && file_id(&path).is_ok_and(|actual_id| actual_id == id))
+    .then_some(path)
 }
 
-// The renames of a restore, which are undone unless all of them succeed.
+// Rollback of a restore's renames.
 
-/// Renames, and their undoing when this is dropped before [`RenameLog::commit`].
+/// A log of renames, which are undone if the log is dropped before [`RenameLog::commit`].
 pub(super) struct RenameLog {
     disk: Disk,
-    changes: Vec<Change>,
+    changes: Vec<LoggedChange>,
     committed: bool,
 }
 
-enum Change {
+/// A file system change that can be undone.
+enum LoggedChange {
     Renamed(PathBuf, PathBuf),
     Exchanged(PathBuf, PathBuf),
-    /// A directory for entries that are moved aside.
-    Made(PathBuf),
-    /// The record of what is moved aside.
-    Recorded(PathBuf),
+    /// A directory was created for entries that are moved aside.
+    CreatedDir(PathBuf),
+    /// A note about moved-aside data was written.
+    WroteNote(PathBuf),
 }
 
 impl RenameLog {
@@ -197,19 +220,18 @@ impl RenameLog {
         Self { disk: disk.clone(), changes: Vec::new(), committed: false }
     }
 
-    /// Renames to a free name and remembers it.
+    /// Renames `from` to the unused path `to`, and logs the change.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> Result<()> {
         self.disk.rename(from, to)?;
-        self.changes.push(Change::Renamed(from.to_owned(), to.to_owned()));
+        self.changes.push(LoggedChange::Renamed(from.to_owned(), to.to_owned()));
         Ok(())
     }
 
-    /// Puts `new`, which has the name `aside`, in the place of what is at `path`, and that under
-    /// the name `aside`. In one step, so that there is something at `path` at any time; in three
-    /// where the file system cannot, by way of the free name `spare`.
+    /// Swaps the new data at `aside` with the old data at `path`. The swap is atomic if the file
+    /// system supports it. Otherwise, it takes three renames through the unused path `spare`.
     pub(super) fn exchange(&mut self, aside: &Path, path: &Path, spare: &Path) -> Result<()> {
         if self.disk.exchange(aside, path)? {
-            self.changes.push(Change::Exchanged(aside.to_owned(), path.to_owned()));
+            self.changes.push(LoggedChange::Exchanged(aside.to_owned(), path.to_owned()));
             return Ok(());
         }
         self.rename(aside, spare)?;
@@ -217,26 +239,26 @@ impl RenameLog {
         self.rename(spare, path)
     }
 
-    /// Makes a directory and remembers it.
+    /// Creates a directory and logs the change.
     pub(super) fn create_dir(&mut self, path: &Path) -> Result<()> {
         self.disk.create_dir(path)?;
-        self.changes.push(Change::Made(path.to_owned()));
+        self.changes.push(LoggedChange::CreatedDir(path.to_owned()));
         Ok(())
     }
 
-    /// Writes the record of what is about to be moved. One that is there tells of a move that did
-    /// not happen, or its name would not be free.
-    pub(super) fn record(&mut self, path: &Path, text: &str) -> Result<()> {
+    /// Writes the note for a move that is about to happen. An existing note is replaced: its move
+    /// never happened, or the moved-aside name would be taken.
+    pub(super) fn write_note(&mut self, path: &Path, text: &str) -> Result<()> {
         if path.exists() {
             self.disk.remove_file(path)?;
         }
-        // Before it is whole, so that half of it is removed too.
-        self.changes.push(Change::Recorded(path.to_owned()));
+        // Log the change first, so that a partially written note is also removed.
+        self.changes.push(LoggedChange::WroteNote(path.to_owned()));
         self.disk.write_new(path, text.as_bytes())?;
         self.disk.sync_dir(parent(path))
     }
 
-    /// All renames succeeded: they stay.
+    /// Makes the logged changes permanent.
     pub(super) fn commit(mut self) {
         self.committed = true;
     }
@@ -247,146 +269,173 @@ impl Drop for RenameLog {
         if self.committed {
             return;
         }
-        let mut undone = true;
-        // The last one first: what was built leaves a target before what was there returns.
+
+        let mut all_undone = true;
+        // Undo in reverse order, so that the new data leaves a target before the old data returns.
         for change in self.changes.iter().rev() {
-            // What cannot be renamed back stays under its other name, and its record stays too;
-            // nothing is deleted.
-            undone &= match change {
-                Change::Renamed(from, to) => self.disk.rename(to, from).is_ok(),
-                Change::Exchanged(a, b) => self.disk.exchange(a, b).is_ok_and(|done| done),
-                Change::Made(dir) => self.disk.remove_empty_dir(dir).is_ok(),
-                Change::Recorded(path) => {
-                    !undone || !path.exists() || self.disk.remove_file(path).is_ok()
+            // If a rename cannot be undone, keep the data under its other name, along with its
+            // note. No data is deleted.
+            all_undone &= match change {
+                LoggedChange::Renamed(from, to) => self.disk.rename(to, from).is_ok(),
+                LoggedChange::Exchanged(a, b) => {
+                    self.disk.exchange(a, b).is_ok_and(|swapped| swapped)
+                }
+                LoggedChange::CreatedDir(dir) => self.disk.remove_empty_dir(dir).is_ok(),
+                LoggedChange::WroteNote(path) => {
+                    !all_undone || !path.exists() || self.disk.remove_file(path).is_ok()
                 }
             };
         }
     }
 }
 
-// Gives new files the owner, the mode and the label of those that they replace.
+// Copies the owner, mode and SELinux label from the old files to the new ones.
 
-/// Modes of a new directory and a new file that replace nothing.
-const NEW: (u32, u32) = (0o700, 0o600);
+/// The permissions of a new directory that has no old counterpart.
+const NEW_DIR_MODE: u32 = 0o700;
 
-/// What is built for one place, before it is renamed to it.
+/// The permissions of a new file that has no old counterpart.
+const NEW_FILE_MODE: u32 = 0o600;
+
+/// The staged directory tree for one target directory.
 pub(super) struct NewTree<'a> {
     pub(super) content: &'a Path,
-    pub(super) place: &'a Place,
-    /// A directory of the target that is there already: its owner is for what has no other model.
-    pub(super) model: Option<&'a Path>,
+    pub(super) target_dir: &'a TargetDir,
+    /// An existing directory of the target. Files without an old counterpart inherit its owner.
+    pub(super) template_dir: Option<&'a Path>,
 }
 
-/// Gives what is built for a place the attributes of what is there. Returns a warning for what the
-/// system does not permit.
-pub(super) fn take_over_owner(disk: &Disk, tree: &NewTree<'_>) -> Result<Option<Notice>> {
-    let Some(model) = tree.model else { return Ok(None) };
-    let mut denied = Denied { names: Vec::new() };
-    let place = tree.place;
-    match place.state {
-        TargetState::Absent => give_all(disk, tree.content, None, model, &mut denied)?,
+/// Applies the attributes of the existing files to the staged tree. Returns a warning if the
+/// operating system denies any of the changes.
+pub(super) fn inherit_attributes(disk: &Disk, tree: &NewTree<'_>) -> Result<Option<Notice>> {
+    let Some(template_dir) = tree.template_dir else { return Ok(None) };
+    let mut denied = DeniedAttributes { names: Vec::new() };
+    let target_dir = tree.target_dir;
+
+    match target_dir.state {
+        TargetState::Absent => {
+            apply_attributes_recursively(disk, tree.content, None, template_dir, &mut denied)?;
+        }
         TargetState::Occupied => {
-            give_all(disk, tree.content, Some(&place.path), &place.path, &mut denied)?;
+            apply_attributes_recursively(
+                disk,
+                tree.content,
+                Some(&target_dir.path),
+                &target_dir.path,
+                &mut denied,
+            )?;
         }
         TargetState::Empty | TargetState::OccupiedInPlace => {
-            for entry in children(tree.content)? {
-                let old = place.path.join(entry.file_name().unwrap_or_default());
-                give_all(disk, &entry, Some(&old), &place.path, &mut denied)?;
+            for entry in sorted_children(tree.content)? {
+                let old = target_dir.path.join(entry.file_name().unwrap_or_default());
+                apply_attributes_recursively(
+                    disk,
+                    &entry,
+                    Some(&old),
+                    &target_dir.path,
+                    &mut denied,
+                )?;
             }
         }
     }
-    denied.warning(&place.path, &Attributes::read(model)?)
+
+    denied.into_warning(&target_dir.path, &Attributes::read(template_dir)?)
 }
 
-/// What the system did not permit.
-struct Denied {
+/// The names of the attributes that the operating system did not allow to be set.
+struct DeniedAttributes {
     names: Vec<String>,
 }
 
-impl Denied {
-    fn warning(self, path: &Path, wanted: &Attributes) -> Result<Option<Notice>> {
+impl DeniedAttributes {
+    fn into_warning(self, path: &Path, attributes: &Attributes) -> Result<Option<Notice>> {
         let Self { mut names } = self;
         names.sort();
         names.dedup();
         if names.is_empty() {
             return Ok(None);
         }
-        let at = quote(&path.display().to_string());
-        let label = names.iter().any(|name| name == crate::disk::local::SELINUX);
-        let relabel = if label { format!(" && restorecon -R {at}") } else { String::new() };
+
+        let quoted_path = quote(&path.display().to_string());
+        let label_denied = names.iter().any(|name| name == crate::disk::local::SELINUX);
+        let relabel =
+            if label_denied { format!(" && restorecon -R {quoted_path}") } else { String::new() };
         Ok(Some(NoticeKind::RestoreAttributesNotKept.with(format!(
             "Some attributes of the old files ({}) could not be applied to the restored files in \
-             {}. Before starting etcd, run as root: chown -R {} {at}{relabel}",
+             {}. Before starting etcd, run as root: chown -R {} {quoted_path}{relabel}",
             names.join(", "),
             path.display(),
-            wanted.owner
+            attributes.owner
         ))))
     }
 }
 
-/// Goes through a new tree beside the old one. `model` is the nearest old directory that is there.
-fn give_all(
+/// Copies attributes from the `old` tree to the matching entries of the `new` tree. Entries without
+/// a match inherit from `template_dir`, the nearest existing old directory.
+fn apply_attributes_recursively(
     disk: &Disk,
     new: &Path,
     old: Option<&Path>,
-    model: &Path,
-    denied: &mut Denied,
+    template_dir: &Path,
+    denied: &mut DeniedAttributes,
 ) -> Result<()> {
     let is_dir = new.is_dir();
     let old = old.filter(|old| old.symlink_metadata().is_ok_and(|meta| meta.is_dir() == is_dir));
-    let wanted = match (old, is_dir) {
+    let attributes = match (old, is_dir) {
         (Some(old), true) => Attributes::read(old)?,
         (Some(old), false) => Attributes::read(old)?.of_file(),
-        (None, true) => Attributes::read(model)?.of_child(NEW.0),
-        (None, false) => match sibling_file(model, new)? {
+        (None, true) => Attributes::read(template_dir)?.of_child(NEW_DIR_MODE),
+        (None, false) => match find_similar_file(template_dir, new)? {
             Some(sibling) => Attributes::read(&sibling)?.of_file(),
-            None => Attributes::read(model)?.of_child(NEW.1),
+            None => Attributes::read(template_dir)?.of_child(NEW_FILE_MODE),
         },
     };
-    denied.names.extend(disk.give(new, &wanted)?);
+    denied.names.extend(disk.give(new, &attributes)?);
+
     if is_dir {
-        let model = old.unwrap_or(model);
-        for entry in children(new)? {
+        let template_dir = old.unwrap_or(template_dir);
+        for entry in sorted_children(new)? {
             let old = old.map(|old| old.join(entry.file_name().unwrap_or_default()));
-            give_all(disk, &entry, old.as_deref(), model, denied)?;
+            apply_attributes_recursively(disk, &entry, old.as_deref(), template_dir, denied)?;
         }
     }
     Ok(())
 }
 
-/// An old file of the same kind as a new one: another segment of the log, another raft snapshot.
-fn sibling_file(dir: &Path, new: &Path) -> Result<Option<PathBuf>> {
-    let kind = |path: &PathBuf| path.extension() == new.extension() && path.is_file();
-    Ok(children(dir)?.into_iter().find(kind))
+/// Finds a file in `dir` with the same extension as `new`, such as another WAL segment or raft
+/// snapshot.
+fn find_similar_file(dir: &Path, new: &Path) -> Result<Option<PathBuf>> {
+    let is_similar = |path: &PathBuf| path.extension() == new.extension() && path.is_file();
+    Ok(sorted_children(dir)?.into_iter().find(is_similar))
 }
 
-fn children(dir: &Path) -> Result<Vec<PathBuf>> {
-    let at = |source| Error::io("read", dir, source);
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).map_err(at)? {
-        found.push(entry.map_err(at)?.path());
+fn sorted_children(dir: &Path) -> Result<Vec<PathBuf>> {
+    let read_error = |source| Error::io("read", dir, source);
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).map_err(read_error)? {
+        paths.push(entry.map_err(read_error)?.path());
     }
-    found.sort();
-    Ok(found)
+    paths.sort();
+    Ok(paths)
 }
 
-/// Gives a directory that keeps old entries the owner of the directory that it lies in.
-fn own_directory(disk: &Disk, aside: &Path) -> Result<()> {
-    let wanted = Attributes::read(parent(aside))?.of_child(NEW.0);
-    disk.give(aside, &wanted).map(drop)
+/// Gives the directory for moved-aside entries the same owner as its parent.
+fn inherit_parent_owner(disk: &Disk, aside: &Path) -> Result<()> {
+    let attributes = Attributes::read(parent(aside))?.of_child(NEW_DIR_MODE);
+    disk.give(aside, &attributes).map(drop)
 }
 
-// The record of a directory that is moved aside, for the person who finds it. It is written before
-// the move, beside the name that the directory will have.
+// The note that explains a moved-aside directory to the operator. It is written before the move,
+// next to the directory's new path.
 
-/// Where the record of a directory is.
-fn record_path(aside: &Path) -> PathBuf {
+/// Returns the path of the note for the moved-aside directory `aside`.
+fn note_path(aside: &Path) -> PathBuf {
     sibling(aside, "", ".etcdr-receipt.txt")
 }
 
-/// What it says.
-fn record_text(plan: &Plan, moved: &MovedAside) -> String {
-    let undo = undo_commands(plan, moved).map_or_else(String::new, |undo| {
+/// Returns the text of the note, which describes the move and how to undo it.
+fn note_text(plan: &Plan, moved: &MovedAside) -> String {
+    let undo = undo_command_for(plan, moved).map_or_else(String::new, |undo| {
         format!(
             " To return to this data, stop etcd and run:\n  {}\nDo not just rename the directory \
              back: running clients would wait for revisions that no longer exist and miss updates.",
@@ -404,18 +453,21 @@ fn record_text(plan: &Plan, moved: &MovedAside) -> String {
     )
 }
 
-/// The command that restores what is moved, or will be; `None` where no database is.
-pub(super) fn undo_commands(plan: &Plan, moved: &MovedAside) -> Option<String> {
-    let (from, to) = (Path::new(&moved.from).canonicalize().ok()?, Path::new(&moved.to));
+/// Returns the command that restores the moved-aside data, or `None` if that data has no database.
+/// This works both before and after the move.
+pub(super) fn undo_command_for(plan: &Plan, moved: &MovedAside) -> Option<String> {
+    let from = Path::new(&moved.from).canonicalize().ok()?;
+    let to = Path::new(&moved.to);
     plan.targets.iter().find_map(|target| {
-        let snap = target.data_dir.join(SNAP).canonicalize().ok()?;
+        let snap = target.data_dir.join(SNAP_DIR).canonicalize().ok()?;
         let moved_snap = to.join(snap.strip_prefix(&from).ok()?);
         let current = if to.exists() { &moved_snap } else { &snap };
 
-        // Where the WAL moves with the database, naming the directory replays it.
+        // If the WAL moves with the database, restore from the directory so that the WAL is
+        // replayed.
         let has_wal = moved_snap != to && current.with_file_name("wal").is_dir();
-        let dir = moved_snap.ancestors().nth(if moved_snap.ends_with(SNAP) { 2 } else { 1 })?;
+        let dir = moved_snap.ancestors().nth(if moved_snap.ends_with(SNAP_DIR) { 2 } else { 1 })?;
         let source = if has_wal { dir.to_owned() } else { moved_snap.join("db") };
-        current.join("db").is_file().then(|| commands::undo(plan, target, &source))
+        current.join("db").is_file().then(|| commands::undo_command(plan, target, &source))
     })
 }

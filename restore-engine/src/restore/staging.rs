@@ -1,11 +1,11 @@
-//! Where a restore builds, and how the result is renamed into place.
+//! Creates the staging directories of a restore and renames their contents into place.
 //!
-//! A directory that does not exist yet is built in a hidden stage beside it and renamed as a whole.
-//! One that exists and is empty, which is what a mounted volume is, cannot be renamed over: its
-//! content is built in a hidden stage inside it and moved up entry by entry. Several members'
-//! directories that are new children of one new directory are built and renamed together, so that
-//! the cluster appears at once. In all cases there is nothing at the target before the last rename,
-//! and all of it after.
+//! A target that does not exist yet is built in a hidden staging directory next to it, and renamed
+//! as a whole. An existing empty directory, such as a mounted volume, cannot be replaced by a
+//! rename. Its contents are built in a hidden subdirectory and moved up one entry at a time. If all
+//! members' directories are children of the same new directory, they are built and renamed
+//! together, so that the whole cluster appears at once. In every case, the restored data is not
+//! visible at the target until the last rename.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -14,114 +14,128 @@ use std::time::Duration;
 use etcdr_schemas::HasNotices as _;
 use etcdr_schemas::report::MovedAside;
 
-use super::staged_dir::{self, Cleared, Exchange, RenameLog, Stage, StagedDir};
-use super::targets::{self, Occupancy, Place, Remarks, SNAP, TargetState, WAL, examine_targets};
+use super::staged_dir::{self, ClearedTarget, Exchange, RenameLog, Stage, StagedDir};
+use super::targets::{
+    self, Remarks, SNAP_DIR, TargetDir, TargetLayout, TargetState, WAL_DIR, examine_targets,
+};
 use crate::disk::durable::{Disk, STAGE, parent, sibling};
 use crate::disk::local::{Lock, Watch};
 use crate::error::{Error, Result};
 use crate::plan::{Plan, Target};
 
-/// Mode of directories above the target that had to be made.
-const SHARED: u32 = 0o755;
+/// The permissions of the parent directories that are created above a target.
+const PARENT_DIR_MODE: u32 = 0o755;
 
-/// Where one member is built.
+/// The paths at which one member's files are staged.
 #[derive(Debug, Clone)]
 pub(super) struct MemberStage {
-    /// The directory of its database and raft snapshot in the stage.
+    /// The staged directory for the database and the raft snapshot.
     pub(super) snap: PathBuf,
-    /// Its WAL directory in the stage.
+    /// The staged WAL directory.
     pub(super) wal: PathBuf,
 }
 
-/// All staged directories of a restore. Dropped before [`Staging::install`] has finished, it
-/// removes them.
+/// The staging directories of a restore. They are removed if this value is dropped before
+/// [`Staging::install`] completes.
 #[derive(Debug)]
 pub(super) struct Staging {
     disk: Disk,
+    /// The timestamp in the names of the staging directories.
     stamp: String,
     dirs: Vec<StagedDir>,
-    made: Vec<PathBuf>,
-    /// In the order of the plan's targets.
+    /// The parent directories that this restore created.
+    created_dirs: Vec<PathBuf>,
+    /// The staged paths of each member, in the order of the plan's targets.
     pub(super) members: Vec<MemberStage>,
-    /// What was found at the targets; empty when all of them are new children of one directory.
-    found: Vec<Occupancy>,
-    /// What a person must know of the targets.
+    /// The layout of each target before the restore. Empty if all targets are staged together in
+    /// one new parent directory.
+    layouts: Vec<TargetLayout>,
+    /// Warnings and notes about the targets.
     remarks: Remarks,
-    /// What interrupted restores had left and was removed.
+    /// A message for each leftover of an interrupted restore that was removed.
     notices: Vec<String>,
 }
 
-/// What was done to the targets.
-pub(super) struct Installed {
+/// The result of renaming the staged directories into place.
+pub(super) struct InstallOutcome {
     pub(super) moved_aside: Vec<MovedAside>,
-    /// What interrupted restores had left and was removed.
+    /// A message for each leftover of an interrupted restore that was removed.
     pub(super) notices: Vec<String>,
     pub(super) remarks: Remarks,
 }
 
-/// Name of a copy of the source that is only read from, beside what is built.
-const SCRATCH: &str = "source";
+/// The file name of the temporary copy of the source that a rebuild reads from.
+const SOURCE_COPY_NAME: &str = "source";
 
 impl Staging {
-    /// Where a copy of the source may lie: in the stage of the first member's data, and never in
-    /// what becomes its directory.
-    pub(super) fn scratch(&self) -> Option<PathBuf> {
+    /// Returns the path for a temporary copy of the source. The path is in the first member's
+    /// staging directory, but outside the part that is renamed into place.
+    pub(super) fn scratch_path(&self) -> Option<PathBuf> {
         let first = &self.members.first()?.snap;
         let dir = self.dirs.iter().find(|dir| first.starts_with(&dir.stage.content))?;
-        Some(dir.stage.root.join(SCRATCH))
+        Some(dir.stage.root.join(SOURCE_COPY_NAME))
     }
 
-    /// Examines the targets, refuses what must not be touched, and makes the stages.
+    /// Checks that the targets may be written, and creates the staging directories.
     pub(super) fn prepare(disk: &Disk, plan: &Plan) -> Result<Self> {
-        let (found, remarks) = examine_targets(plan)?;
+        let (layouts, remarks) = examine_targets(plan)?;
         let mut staging = Self {
             disk: disk.clone(),
             stamp: plan.stamp(),
             dirs: Vec::new(),
-            made: Vec::new(),
+            created_dirs: Vec::new(),
             members: Vec::new(),
-            found: Vec::new(),
+            layouts: Vec::new(),
             remarks,
             notices: Vec::new(),
         };
-        if let Some(common) = common_parent(plan, &found) {
-            staging.stage_together(plan, common)?;
+        if let Some(common_dir) = common_parent(plan, &layouts) {
+            staging.stage_together(plan, common_dir)?;
         } else {
-            staging.stage_each(found)?;
+            staging.stage_each(layouts)?;
         }
         Ok(staging)
     }
 
-    fn stage_together(&mut self, plan: &Plan, common: PathBuf) -> Result<()> {
+    /// Stages all members in one directory, which will be renamed to their common parent.
+    fn stage_together(&mut self, plan: &Plan, common_dir: PathBuf) -> Result<()> {
         let state = TargetState::Absent;
-        let place = Place { inside: None, path: common, state, stay: Vec::new() };
-        let content = self.stage(place, None, true)?;
+        let target_dir =
+            TargetDir { relative_path: None, path: common_dir, state, pinned_entries: Vec::new() };
+        let content = self.create_stage(target_dir, None, true)?;
         for target in &plan.targets {
-            let data = content.join(target.data_dir.file_name().unwrap_or_default());
-            let inner = target.wal_dir.as_ref();
-            let inner = inner.and_then(|wal| wal.strip_prefix(&target.data_dir).ok());
-            let wal = data.join(inner.unwrap_or(Path::new(WAL)));
-            self.members.push(MemberStage { snap: data.join(SNAP), wal });
+            let data_dir = content.join(target.data_dir.file_name().unwrap_or_default());
+            let relative_wal_dir = target.wal_dir.as_ref();
+            let relative_wal_dir =
+                relative_wal_dir.and_then(|wal| wal.strip_prefix(&target.data_dir).ok());
+            let wal = data_dir.join(relative_wal_dir.unwrap_or(Path::new(WAL_DIR)));
+            self.members.push(MemberStage { snap: data_dir.join(SNAP_DIR), wal });
         }
         Ok(())
     }
 
-    fn stage_each(&mut self, found: Vec<Occupancy>) -> Result<()> {
-        for occupancy in &found {
-            let model = occupancy.existing();
+    /// Creates a separate staging directory for each directory of each target.
+    fn stage_each(&mut self, layouts: Vec<TargetLayout>) -> Result<()> {
+        for layout in &layouts {
+            let template_dir = layout.first_existing_dir();
             let mut contents = Vec::new();
-            for place in &occupancy.places {
-                let whole = occupancy.places.len() == 1;
-                contents.push(self.stage(place.clone(), model, whole)?);
+            for target_dir in &layout.dirs {
+                let holds_entire_member = layout.dirs.len() == 1;
+                contents.push(self.create_stage(
+                    target_dir.clone(),
+                    template_dir,
+                    holds_entire_member,
+                )?);
             }
-            let staged = |path: &Path| {
-                let (number, rest) = occupancy.holder(path)?;
-                Some(contents.get(number)?.join(rest))
+
+            let staged_path = |path: &Path| {
+                let (index, rest) = layout.locate(path)?;
+                Some(contents.get(index)?.join(rest))
             };
-            let snap = staged(Path::new(SNAP));
-            // A log outside has the last place.
-            let wal = match &occupancy.log {
-                Some(inside) => staged(inside),
+            let snap = staged_path(Path::new(SNAP_DIR));
+            // An external WAL directory is always last in the list.
+            let wal = match &layout.relative_wal_dir {
+                Some(relative_path) => staged_path(relative_path),
                 None => contents.last().cloned(),
             };
             let (Some(snap), Some(wal)) = (snap, wal) else {
@@ -131,46 +145,57 @@ impl Staging {
             };
             self.members.push(MemberStage { snap, wal });
         }
-        self.found = found;
-        // A log is moved aside after its database and comes before the new one: a database without
-        // its log must never be seen.
-        self.dirs.sort_by_key(|dir| !dir.place.is_log());
+
+        self.layouts = layouts;
+        // Order WAL directories first. The old WAL is then moved aside after its database, and the
+        // new WAL is installed before its database, so a database is never visible without its WAL.
+        self.dirs.sort_by_key(|dir| !dir.target_dir.is_wal_only());
         Ok(())
     }
 
-    /// Makes a stage for a place and returns the directory to build in.
-    fn stage(&mut self, place: Place, model: Option<&Path>, whole: bool) -> Result<PathBuf> {
-        let root = if matches!(place.state, TargetState::Empty | TargetState::OccupiedInPlace) {
-            place.path.join(format!("{STAGE}{}", self.stamp))
+    /// Creates and locks a staging directory for `target_dir`, and returns the path to build in.
+    fn create_stage(
+        &mut self,
+        target_dir: TargetDir,
+        template_dir: Option<&Path>,
+        holds_entire_member: bool,
+    ) -> Result<PathBuf> {
+        let root = if matches!(target_dir.state, TargetState::Empty | TargetState::OccupiedInPlace)
+        {
+            target_dir.path.join(format!("{STAGE}{}", self.stamp))
         } else {
-            sibling(&place.path, ".", &format!("{STAGE}{}", self.stamp))
+            sibling(&target_dir.path, ".", &format!("{STAGE}{}", self.stamp))
         };
-        let home = parent(&root).to_owned();
-        self.disk.create_dirs(&home, SHARED, &mut self.made)?;
-        self.clear_stale(&home, &root)?;
+
+        let parent_dir = parent(&root).to_owned();
+        self.disk.create_dirs(&parent_dir, PARENT_DIR_MODE, &mut self.created_dirs)?;
+        self.remove_stale_stages(&parent_dir, &root)?;
         self.disk.create_dir(&root)?;
         let lock = Lock::try_exclusive(&root)?;
         let lock = lock.ok_or(Error::Busy {
-            path: place.path.clone(),
+            path: target_dir.path.clone(),
             by: "another restore is in progress",
         })?;
+
         let content = root.join("content");
         self.dirs.push(StagedDir {
-            place,
-            model: model.map(Path::to_path_buf),
-            whole,
+            target_dir,
+            template_dir: template_dir.map(Path::to_path_buf),
+            holds_entire_member,
             stage: Stage { root, content: content.clone(), _lock: lock },
         });
         Ok(content)
     }
 
-    /// Removes stages of the same target that no living process holds.
-    fn clear_stale(&mut self, home: &Path, root: &Path) -> Result<()> {
+    /// Removes staging directories that interrupted restores of the same target left behind. Fails
+    /// if another process still has one locked.
+    fn remove_stale_stages(&mut self, parent_dir: &Path, root: &Path) -> Result<()> {
         let root = root.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let prefix = root.strip_suffix(&self.stamp).unwrap_or(&root);
-        let io = |source| Error::io("read", home, source);
-        for entry in fs::read_dir(home).map_err(io)? {
-            let entry = entry.map_err(io)?;
+
+        let read_error = |source| Error::io("read", parent_dir, source);
+        for entry in fs::read_dir(parent_dir).map_err(read_error)? {
+            let entry = entry.map_err(read_error)?;
             if !entry.file_name().to_string_lossy().starts_with(prefix) {
                 continue;
             }
@@ -178,10 +203,11 @@ impl Staging {
             if !stale.is_dir() {
                 continue;
             }
+
             let Some(lock) = Lock::try_exclusive(&stale)? else {
                 return Err(Error::Busy { path: stale, by: "another restore is writing to it" });
             };
-            if let Some(built) = staged_dir::misnamed(home, &stale) {
+            if let Some(built) = staged_dir::find_misnamed_dir(parent_dir, &stale) {
                 self.disk.remove_tree(&built)?;
             }
             self.disk.remove_tree(&stale)?;
@@ -194,71 +220,78 @@ impl Staging {
         Ok(())
     }
 
-    /// Makes what is built durable, moves aside what is in the way and renames everything into
-    /// place.
-    pub(super) fn install(mut self, plan: &Plan) -> Result<Installed> {
+    /// Syncs the staged data, moves existing data aside, and renames the staged data into place.
+    pub(super) fn install(mut self, plan: &Plan) -> Result<InstallOutcome> {
         for dir in &self.dirs {
-            self.remarks.add_notices(staged_dir::take_over_owner(&self.disk, &dir.new_tree())?);
-            // Everything is on disk before the first rename: a file system may write a rename back
-            // before the content that it names.
+            self.remarks.add_notices(staged_dir::inherit_attributes(&self.disk, &dir.new_tree())?);
+            // Sync everything before the first rename, because a file system may persist a rename
+            // before the contents of the renamed files.
             sync_tree(&self.disk, &dir.stage.root)?;
             self.disk.sync_dir(parent(&dir.stage.root))?;
         }
-        self.refuse_changes(plan)?;
-        let held = Held::take(&self.found, &plan.targets)?;
-        // Dropped before the locks are: an etcd that waits finds all as it was.
+
+        self.require_unchanged_targets(plan)?;
+        let guard = OldDataGuard::acquire(&self.layouts, &plan.targets)?;
+
+        // Declared after `guard`, so that a rollback completes before a waiting etcd gets the lock.
         let mut renames = RenameLog::new(&self.disk);
         let mut moved_aside = Vec::new();
         let mut exchanges = Vec::new();
         for dir in self.dirs.iter().rev() {
-            // First all targets are cleared, then all are filled: a target that cannot be moved
-            // aside ends the restore before anything new is visible.
-            let Cleared { moved, exchange } = dir.clear(&self.disk, plan, &mut renames)?;
+            // Clear all targets before filling any. If one cannot be moved aside, the restore fails
+            // before any new data is visible.
+            let ClearedTarget { moved, exchange } =
+                dir.clear_target(&self.disk, plan, &mut renames)?;
             moved_aside.extend(moved);
             exchanges.push(exchange);
         }
+
         for (dir, exchange) in self.dirs.iter().zip(exchanges.iter().rev()) {
             match exchange {
                 Some(Exchange { aside, path, built }) => renames.exchange(aside, path, built)?,
                 None => dir.rename_into_place(&mut renames)?,
             }
         }
-        held.refuse_openers()?;
+        guard.require_not_opened()?;
+
         for dir in &self.dirs {
-            // A rename is durable when both directories are synced. The stage lies in the parent of
-            // the target or in the target itself.
-            self.disk.sync_dir(parent(&dir.place.path))?;
-            if dir.place.path.exists() {
-                self.disk.sync_dir(&dir.place.path)?;
+            // A rename is durable once both directories are synced. The staging directory is either
+            // in the target's parent or in the target itself.
+            self.disk.sync_dir(parent(&dir.target_dir.path))?;
+            if dir.target_dir.path.exists() {
+                self.disk.sync_dir(&dir.target_dir.path)?;
             }
         }
-        for dir in &self.made {
+        for dir in &self.created_dirs {
             self.disk.sync_dir(parent(dir))?;
         }
         renames.commit();
-        // From here on the restore has happened. Empty stages are no reason to say otherwise: the
-        // next restore of this target removes them.
+
+        // The restore has succeeded, so ignore failures to remove the empty staging directories.
+        // The next restore of this target removes them.
         for dir in &self.dirs {
             let _ = self.disk.remove_tree(&dir.stage.root);
         }
         self.dirs.clear();
-        self.made.clear();
+        self.created_dirs.clear();
         let notices = std::mem::take(&mut self.notices);
-        Ok(Installed { moved_aside, notices, remarks: std::mem::take(&mut self.remarks) })
+        Ok(InstallOutcome { moved_aside, notices, remarks: std::mem::take(&mut self.remarks) })
     }
 
-    /// A restore may take hours, in which somebody can start etcd or fill the target.
-    fn refuse_changes(&self, plan: &Plan) -> Result<()> {
-        for (target, before) in plan.targets.iter().zip(&self.found) {
-            targets::refuse_running(before, target)?;
+    /// Checks that etcd was not started and the targets did not change during the restore, which
+    /// can take hours.
+    fn require_unchanged_targets(&self, plan: &Plan) -> Result<()> {
+        for (target, before) in plan.targets.iter().zip(&self.layouts) {
+            targets::require_etcd_stopped(before, target)?;
         }
-        if self.found.is_empty() {
+        if self.layouts.is_empty() {
             return Ok(());
         }
-        let (now, _) = examine_targets(plan)?;
-        match now.into_iter().zip(&self.found).find(|(now, before)| now != *before) {
-            Some((now, _)) => Err(Error::Busy {
-                path: now.data_dir,
+
+        let (current, _) = examine_targets(plan)?;
+        match current.into_iter().zip(&self.layouts).find(|(current, before)| current != *before) {
+            Some((current, _)) => Err(Error::Busy {
+                path: current.data_dir,
                 by: "its contents changed during the restore",
             }),
             None => Ok(()),
@@ -269,92 +302,99 @@ impl Staging {
 impl Drop for Staging {
     fn drop(&mut self) {
         for dir in &self.dirs {
-            // What cannot be removed now is removed by the next restore of this target.
+            // Ignore errors: the next restore of this target removes any leftovers.
             let _ = self.disk.remove_tree(&dir.stage.root);
         }
-        for dir in self.made.iter().rev() {
+        for dir in self.created_dirs.iter().rev() {
             let _ = self.disk.remove_empty_dir(dir);
         }
     }
 }
 
-/// The new directory whose new children all targets are.
-fn common_parent(plan: &Plan, found: &[Occupancy]) -> Option<PathBuf> {
-    let fresh =
-        found.iter().all(|occupancy| occupancy.existing().is_none() && occupancy.log.is_some());
-    let first = parent(&plan.targets.first()?.data_dir);
-    let shared = plan.targets.iter().all(|target| parent(&target.data_dir) == first);
-    let absent = first.file_name().is_some() && first.symlink_metadata().is_err();
-    (plan.targets.len() > 1 && fresh && shared && absent).then(|| first.to_owned())
+/// Returns the parent directory of the targets if there are several targets, all have the same
+/// parent, that parent does not exist yet, and no WAL directory is external.
+fn common_parent(plan: &Plan, layouts: &[TargetLayout]) -> Option<PathBuf> {
+    let all_new = layouts
+        .iter()
+        .all(|layout| layout.first_existing_dir().is_none() && layout.relative_wal_dir.is_some());
+    let parent_dir = parent(&plan.targets.first()?.data_dir);
+    let same_parent = plan.targets.iter().all(|target| parent(&target.data_dir) == parent_dir);
+    let parent_is_absent =
+        parent_dir.file_name().is_some() && parent_dir.symlink_metadata().is_err();
+    (plan.targets.len() > 1 && all_new && same_parent && parent_is_absent)
+        .then(|| parent_dir.to_owned())
 }
 
-/// Syncs every directory of a tree; the files in it were synced when they were written.
+/// Syncs every directory in a tree. The files were already synced when they were written.
 fn sync_tree(disk: &Disk, dir: &Path) -> Result<()> {
-    let io = |source| Error::io("read", dir, source);
-    for entry in fs::read_dir(dir).map_err(io)? {
-        let entry = entry.map_err(io)?;
-        if entry.file_type().map_err(io)?.is_dir() {
+    let read_error = |source| Error::io("read", dir, source);
+    for entry in fs::read_dir(dir).map_err(read_error)? {
+        let entry = entry.map_err(read_error)?;
+        if entry.file_type().map_err(read_error)?.is_dir() {
             sync_tree(disk, &entry.path())?;
         }
     }
     disk.sync_dir(dir)
 }
 
-// Keeps etcd off the directories of a target while they are replaced.
+// Keeps etcd away from the target directories while they are replaced.
 //
-// A look before the renames is not enough: an etcd can start right after it. Its database is
-// locked here until all renames are done, so that it waits. But it waits with the old file open:
-// once the lock goes, it would run the old database with the new log. So whoever opened a file of
-// the old member meanwhile is looked for before the lock goes, and the renames are undone then.
+// A check before the renames is not enough, because etcd could start right after it. The old
+// database therefore stays locked until all renames are done, which makes etcd wait. However, etcd
+// waits with the old file open, and would then run the old database with the new WAL. So before the
+// lock is released, the restore checks whether any process opened the old member's files, and
+// undoes the renames if so.
 
-/// Time for a process that was about to open a file when it was moved.
-const SETTLE: Duration = Duration::from_millis(20);
+/// The time to wait for a process that was about to open a file when the file was moved.
+const OPEN_DETECTION_DELAY: Duration = Duration::from_millis(20);
 
-/// The old members' directories, held until this is dropped.
+/// A guard that locks the old members' databases and watches their directories until it is dropped.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct OldDataGuard {
     _locks: Vec<Lock>,
     watch: Watch,
     data_dirs: Vec<PathBuf>,
 }
 
-impl Held {
-    /// Locks the databases of the targets, and looks from now on who opens files of theirs.
+impl OldDataGuard {
+    /// Locks the targets' databases, and starts watching for processes that open their files.
     ///
     /// # Errors
-    /// [`Error::Busy`] when one of them is locked.
-    pub(super) fn take(found: &[Occupancy], targets: &[Target]) -> Result<Self> {
+    /// Returns [`Error::Busy`] if a database is already locked.
+    pub(super) fn acquire(layouts: &[TargetLayout], targets: &[Target]) -> Result<Self> {
         let mut databases = Vec::new();
         let mut dirs = Vec::new();
-        for (occupancy, target) in found.iter().zip(targets) {
-            let snap = occupancy.data_dir.join(SNAP);
+        for (layout, target) in layouts.iter().zip(targets) {
+            let snap = layout.data_dir.join(SNAP_DIR);
             let database = snap.join("db");
             if database.is_file() {
-                let at = |source| Error::io("open", &database, source);
-                databases.push((database.clone(), File::open(&database).map_err(at)?));
+                let open_error = |source| Error::io("open", &database, source);
+                databases.push((database.clone(), File::open(&database).map_err(open_error)?));
             }
-            dirs.extend([snap, occupancy.data_dir.join(WAL)]);
+            dirs.extend([snap, layout.data_dir.join(WAL_DIR)]);
             dirs.extend(target.wal_dir.clone());
         }
-        // Before the lock: who opens the database earlier gets the lock, and who opens it later is
-        // seen.
+
+        // Start watching before locking. A process that opens the database earlier gets the lock,
+        // and one that opens it later is detected.
         let watch = Watch::on(&dirs)?;
         let mut locks = Vec::new();
         for (path, file) in databases {
             let by = "etcd is running and holds a lock on it";
             locks.push(Lock::of(file, &path)?.ok_or(Error::Busy { path, by })?);
         }
-        let data_dirs = found.iter().map(|occupancy| occupancy.data_dir.clone()).collect();
+
+        let data_dirs = layouts.iter().map(|layout| layout.data_dir.clone()).collect();
         Ok(Self { _locks: locks, watch, data_dirs })
     }
 
-    /// Refuses what was opened since, now that the files have other names.
+    /// Checks that no other process opened the old files. Call this after the renames.
     ///
     /// # Errors
-    /// [`Error::Busy`] when somebody opened one.
-    pub(super) fn refuse_openers(&self) -> Result<()> {
+    /// Returns [`Error::Busy`] if a file was opened since the guard was acquired.
+    pub(super) fn require_not_opened(&self) -> Result<()> {
         let Some(path) = self.data_dirs.first().cloned() else { return Ok(()) };
-        std::thread::sleep(SETTLE);
+        std::thread::sleep(OPEN_DETECTION_DELAY);
         if self.watch.saw_an_opener() {
             Err(Error::Busy { path, by: "another process opened its files during the restore" })
         } else {

@@ -1,5 +1,5 @@
-//! The directories that a restore writes to: whether they are free or may be replaced, whether
-//! there is room, and what a person must know about them.
+//! Checks the target directories of a restore for existing data, obstacles and free space, and
+//! collects warnings about them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,201 +19,232 @@ use crate::format::bolt::Db;
 use crate::format::{facts, wal};
 use crate::plan::{Plan, SLACK_PER_MEMBER, Target};
 
-/// Examines all targets, and refuses what must not be touched.
-pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<Occupancy>, Remarks)> {
-    let mut found = Vec::new();
+/// Examines all targets, and fails if one cannot be written or replaced. Returns the layout of each
+/// target, and warnings and notes for the user.
+pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, Remarks)> {
+    let mut layouts = Vec::new();
     let mut remarks = Remarks::default();
     for target in &plan.targets {
-        let occupancy = examine(target)?;
-        let occupied = occupancy.places.iter().find(|place| place.state.is_occupied());
-        if let Some(place) = occupied {
+        let layout = examine_target(target)?;
+        let occupied = layout.dirs.iter().find(|target_dir| target_dir.state.is_occupied());
+        if let Some(target_dir) = occupied {
             if !plan.replace {
-                return Err(Error::Occupied { path: place.path.clone() });
+                return Err(Error::Occupied { path: target_dir.path.clone() });
             }
-            refuse_obstacles(&occupancy, target)?;
+            require_replaceable(&layout, target)?;
         }
-        remark_on_target(&occupancy, target, &mut remarks)?;
-        found.push(occupancy);
+        add_target_notices(&layout, target, &mut remarks)?;
+        layouts.push(layout);
     }
-    remark_on_owner(plan, &found, &mut remarks);
-    Ok((found, remarks))
+
+    add_owner_notice(plan, &layouts, &mut remarks);
+    Ok((layouts, remarks))
 }
 
-// What is at the directories of a target before a restore.
+// The layout of a target's directories before a restore.
 //
-// etcd keeps a database in `member/snap` and a log in `member/wal` or in the directory that
-// `--wal-dir` names. Each of these directories, and those above them, may be a mount point or a
-// symbolic link: such a directory stays where it is, and what it holds is replaced. Everything
-// else moves away and comes back with the directory that it lies in.
+// etcd keeps its database in `member/snap`, and its WAL in `member/wal` or in `--wal-dir`. Any of
+// these directories or their parents may be a mount point or a symbolic link. Such a directory is
+// pinned: it stays in place, and only its contents are replaced. All other entries are moved aside
+// and replaced together with their parent directory.
 
-/// Entries that do not make a directory occupied: what ext file systems put at their root.
-const HARMLESS: &str = "lost+found";
+/// The directory at the root of ext file systems, which does not count as existing data.
+const LOST_AND_FOUND: &str = "lost+found";
 
-/// What is at a directory before the restore.
+/// The state of a target directory before the restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TargetState {
+    /// The directory does not exist.
     Absent,
     /// An empty directory.
     Empty,
-    /// A directory with content, to be moved aside as a whole.
+    /// A non-empty directory that is moved aside as a whole.
     Occupied,
-    /// A directory with content that cannot be renamed: a mount point, one that a link leads to,
-    /// or one with such a directory in it. Its entries are moved aside one by one.
+    /// A non-empty directory that cannot be renamed, for example because it is or contains a mount
+    /// point or a symbolic link. Its entries are moved aside individually.
     OccupiedInPlace,
 }
 
-/// A directory that is replaced, or whose entries are.
+/// A directory that the restore replaces, either as a whole or entry by entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
-    /// Its path below the data directory, which is empty for the data directory itself; `None` for
-    /// a WAL directory outside.
-    pub(super) inside: Option<PathBuf>,
-    /// Its path; symbolic links are followed.
+pub(super) struct TargetDir {
+    /// The path relative to the data directory. This is empty for the data directory itself, and
+    /// `None` for an external WAL directory.
+    pub(super) relative_path: Option<PathBuf>,
+    /// The full path, with symbolic links resolved.
     pub(super) path: PathBuf,
     pub(super) state: TargetState,
-    /// Entries that stay, because they are mount points or symbolic links themselves.
-    pub(super) stay: Vec<OsString>,
+    /// The entries that stay in place because they are or contain mount points or symbolic links.
+    pub(super) pinned_entries: Vec<OsString>,
 }
 
-impl Place {
-    /// Whether only a log is written there.
-    pub(super) fn is_log(&self) -> bool {
-        let inside = self.inside.as_ref();
-        inside.is_none_or(|inside| inside.file_name().is_some_and(|name| name == "wal"))
+impl TargetDir {
+    /// Returns `true` if only the WAL is written to this directory.
+    pub(super) fn is_wal_only(&self) -> bool {
+        let relative_path = self.relative_path.as_ref();
+        relative_path
+            .is_none_or(|relative_path| relative_path.file_name().is_some_and(|name| name == "wal"))
     }
 }
 
-/// What is at the directories of one target.
+/// The directories of one target, and their state before the restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Occupancy {
-    /// The data directory; symbolic links are followed.
+pub(super) struct TargetLayout {
+    /// The data directory, with symbolic links resolved.
     pub(super) data_dir: PathBuf,
-    /// The log's directory below the data directory, or `None` when it is outside.
-    pub(super) log: Option<PathBuf>,
-    /// Directories with something that is to be replaced, the outer ones first.
-    pub(super) places: Vec<Place>,
+    /// The WAL directory relative to the data directory, or `None` if it is external.
+    pub(super) relative_wal_dir: Option<PathBuf>,
+    /// The directories to replace, outermost first.
+    pub(super) dirs: Vec<TargetDir>,
 }
 
-impl Occupancy {
-    /// A directory of the target that is there already.
-    pub(super) fn existing(&self) -> Option<&Path> {
-        let place = self.places.iter().find(|place| place.state != TargetState::Absent);
-        place.map(|place| place.path.as_path())
+impl TargetLayout {
+    /// Returns the first of the target's directories that already exists.
+    pub(super) fn first_existing_dir(&self) -> Option<&Path> {
+        let target_dir =
+            self.dirs.iter().find(|target_dir| target_dir.state != TargetState::Absent);
+        target_dir.map(|target_dir| target_dir.path.as_path())
     }
 
-    /// The place that a path below the data directory, as in `member/snap`, is written to, and the
-    /// rest of that path.
-    pub(super) fn holder<'a>(&self, path: &'a Path) -> Option<(usize, &'a Path)> {
-        let places = self.places.iter().enumerate().rev();
-        places
-            .filter_map(|(number, place)| {
-                Some((number, path.strip_prefix(place.inside.as_ref()?).ok()?))
-            })
-            .next()
+    /// Finds the innermost directory that contains `path`, which is relative to the data directory
+    /// (for example, `member/snap`). Returns that directory's index in `dirs` and the rest of the
+    /// path.
+    pub(super) fn locate<'a>(&self, path: &'a Path) -> Option<(usize, &'a Path)> {
+        self.dirs.iter().enumerate().rev().find_map(|(index, dir)| {
+            let rest = path.strip_prefix(dir.relative_path.as_ref()?).ok()?;
+            Some((index, rest))
+        })
     }
 }
 
 impl TargetState {
-    /// Whether there is content that must be moved aside.
+    /// Returns `true` if the directory has contents that must be moved aside.
     pub(super) const fn is_occupied(self) -> bool {
         matches!(self, Self::Occupied | Self::OccupiedInPlace)
     }
 }
 
-/// Looks at the directories of one target.
-fn examine(target: &Target) -> Result<Occupancy> {
-    let data_dir = followed(&target.data_dir)?;
-    let log = log_inside(&data_dir, target.wal_dir.as_deref());
-    let mut places = places_inside(&data_dir, log.as_deref())?;
-    if let (None, Some(wal)) = (&log, &target.wal_dir) {
-        places.push(place(None, followed(wal)?, Vec::new(), false)?);
+/// Determines the layout of one target's directories.
+fn examine_target(target: &Target) -> Result<TargetLayout> {
+    let data_dir = resolve_symlink(&target.data_dir)?;
+    let relative_wal_dir = find_relative_wal_dir(&data_dir, target.wal_dir.as_deref());
+    let mut dirs = find_dirs_to_replace(&data_dir, relative_wal_dir.as_deref())?;
+    if let (None, Some(wal)) = (&relative_wal_dir, &target.wal_dir) {
+        dirs.push(examine_dir(None, resolve_symlink(wal)?, Vec::new(), false)?);
     }
-    Ok(Occupancy { data_dir, log, places })
+    Ok(TargetLayout { data_dir, relative_wal_dir, dirs })
 }
 
-/// The path with all symbolic links followed. What is not there yet is left as it is.
-fn followed(path: &Path) -> Result<PathBuf> {
-    let io = |source| Error::io("access", path, source);
+/// Returns the canonical path if `path` is a symbolic link, and otherwise `path` itself. Fails if
+/// the path exists but is not a directory.
+fn resolve_symlink(path: &Path) -> Result<PathBuf> {
+    let io_error = |source| Error::io("access", path, source);
     match path.symlink_metadata() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(path.to_owned()),
-        Err(error) => return Err(io(error)),
-        Ok(found) if found.is_symlink() && !path.exists() => return Err(dangling(path)),
+        Err(error) => return Err(io_error(error)),
+        Ok(metadata) if metadata.is_symlink() && !path.exists() => {
+            return Err(dangling_link_error(path));
+        }
         Ok(_) if !path.is_dir() => {
             return Err(Error::request(format!("{} is not a directory", path.display())));
         }
-        Ok(found) if found.is_symlink() => return path.canonicalize().map_err(io),
+        Ok(metadata) if metadata.is_symlink() => return path.canonicalize().map_err(io_error),
         Ok(_) => {}
     }
     Ok(path.to_owned())
 }
 
-fn dangling(path: &Path) -> Error {
+fn dangling_link_error(path: &Path) -> Error {
     Error::Layout { obstacle: Obstacle::DanglingLink { path: path.to_owned() } }
 }
 
-/// Where the log is below the data directory, whatever links lead there; `None` for outside.
-fn log_inside(data_dir: &Path, wal_dir: Option<&Path>) -> Option<PathBuf> {
-    let Some(wal_dir) = wal_dir else { return Some(WAL.into()) };
-    let usual = data_dir.join(WAL);
-    if usual.exists() && real(&usual) == real(wal_dir) {
-        return Some(WAL.into());
+/// Returns the WAL directory relative to the data directory, taking symbolic links into account.
+/// Returns `None` if the WAL directory is external.
+fn find_relative_wal_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Option<PathBuf> {
+    let Some(wal_dir) = wal_dir else { return Some(WAL_DIR.into()) };
+    let default_wal_dir = data_dir.join(WAL_DIR);
+    if default_wal_dir.exists()
+        && canonicalize_existing(&default_wal_dir) == canonicalize_existing(wal_dir)
+    {
+        return Some(WAL_DIR.into());
     }
-    let below = |wal: &Path, data: &Path| wal.strip_prefix(data).map(Path::to_path_buf).ok();
-    let inside = below(&real(wal_dir), &real(data_dir));
-    inside.filter(|path| !path.as_os_str().is_empty()).or_else(|| below(wal_dir, data_dir))
+
+    let relative_to = |wal: &Path, data: &Path| wal.strip_prefix(data).map(Path::to_path_buf).ok();
+    let resolved = relative_to(&canonicalize_existing(wal_dir), &canonicalize_existing(data_dir));
+    resolved.filter(|path| !path.as_os_str().is_empty()).or_else(|| relative_to(wal_dir, data_dir))
 }
 
-/// The path with links followed as far as it exists.
-fn real(path: &Path) -> PathBuf {
-    let there = existing_ancestor(path);
-    let rest = path.strip_prefix(&there).unwrap_or(path).to_owned();
-    there.canonicalize().unwrap_or(there).join(rest)
+/// Resolves symbolic links in the part of `path` that exists, and appends the rest unchanged.
+fn canonicalize_existing(path: &Path) -> PathBuf {
+    let ancestor = existing_ancestor(path);
+    let rest = path.strip_prefix(&ancestor).unwrap_or(path).to_owned();
+    ancestor.canonicalize().unwrap_or(ancestor).join(rest)
 }
 
-/// The directories in which something is replaced: the data directory, or those below it that
-/// cannot be moved with it.
-fn places_inside(data_dir: &Path, log: Option<&Path>) -> Result<Vec<Place>> {
+/// Returns the directories whose contents must be replaced. This is normally just the data
+/// directory, but includes subdirectories that are pinned by a mount point or symbolic link.
+fn find_dirs_to_replace(
+    data_dir: &Path,
+    relative_wal_dir: Option<&Path>,
+) -> Result<Vec<TargetDir>> {
     if !exists(data_dir)? {
-        return Ok(vec![place(Some(PathBuf::new()), data_dir.to_owned(), Vec::new(), false)?]);
+        return Ok(vec![examine_dir(
+            Some(PathBuf::new()),
+            data_dir.to_owned(),
+            Vec::new(),
+            false,
+        )?]);
     }
-    let needed: Vec<&Path> = std::iter::once(Path::new(SNAP)).chain(log).collect();
-    let mut dirs: Vec<&Path> = needed.iter().flat_map(|path| path.ancestors()).collect();
-    dirs.sort_unstable();
-    dirs.dedup();
-    dirs.sort_by_key(|path| path.components().count());
-    let mut fixed: Vec<&Path> = Vec::new();
-    for dir in &dirs {
-        if !dir.as_os_str().is_empty() && is_fixed(&data_dir.join(dir))? {
-            fixed.push(dir);
+
+    // The candidates are the directories that etcd writes to and their ancestors, outermost first.
+    let etcd_dirs: Vec<&Path> =
+        std::iter::once(Path::new(SNAP_DIR)).chain(relative_wal_dir).collect();
+    let mut candidates: Vec<&Path> = etcd_dirs.iter().flat_map(|path| path.ancestors()).collect();
+    candidates.sort_unstable();
+    candidates.dedup();
+    candidates.sort_by_key(|path| path.components().count());
+
+    let mut mounts_and_links: Vec<&Path> = Vec::new();
+    for dir in &candidates {
+        if !dir.as_os_str().is_empty() && is_mount_or_symlink(&data_dir.join(dir))? {
+            mounts_and_links.push(dir);
         }
     }
-    // A directory above a fixed one is fixed too, the data directory included.
-    let with_parents: Vec<&Path> = dirs
+    // The ancestors of a pinned directory are also pinned, including the data directory.
+    let pinned_dirs: Vec<&Path> = candidates
         .iter()
         .copied()
-        .filter(|dir| fixed.iter().any(|fixed| fixed.starts_with(dir)))
+        .filter(|dir| mounts_and_links.iter().any(|pinned| pinned.starts_with(dir)))
         .collect();
-    let holder = |path: &Path| {
-        let holds = |dir: &&&Path| path.starts_with(dir);
-        with_parents.iter().rev().find(holds).map_or(Path::new(""), |dir| *dir)
+    let innermost_pinned = |path: &Path| {
+        let contains_path = |dir: &&&Path| path.starts_with(dir);
+        pinned_dirs.iter().rev().find(contains_path).map_or(Path::new(""), |dir| *dir)
     };
-    let mut places = Vec::new();
-    for dir in &dirs {
-        if !needed.iter().any(|path| holder(path) == *dir) {
+
+    let mut target_dirs = Vec::new();
+    for dir in &candidates {
+        if !etcd_dirs.iter().any(|path| innermost_pinned(path) == *dir) {
             continue;
         }
-        let inner = with_parents.iter().filter(|inner| inner.parent() == Some(*dir));
-        let stay = inner.filter_map(|inner| Some(inner.file_name()?.to_owned())).collect();
+        let pinned_children = pinned_dirs.iter().filter(|child| child.parent() == Some(*dir));
+        let pinned_entries =
+            pinned_children.filter_map(|child| Some(child.file_name()?.to_owned())).collect();
         let path = data_dir.join(dir);
         let path = path.canonicalize().map_err(|e| Error::io("access", &path, e))?;
         let path = if dir.as_os_str().is_empty() { data_dir.to_owned() } else { path };
-        places.push(place(Some(dir.to_path_buf()), path, stay, with_parents.contains(dir))?);
+        target_dirs.push(examine_dir(
+            Some(dir.to_path_buf()),
+            path,
+            pinned_entries,
+            pinned_dirs.contains(dir),
+        )?);
     }
-    Ok(places)
+    Ok(target_dirs)
 }
 
-/// Nothing is there, or a file where a directory of etcd's would be.
-fn is_absence(error: &std::io::Error) -> bool {
+/// Returns `true` if the error means that the path does not exist, or that a file is in the place
+/// of one of its parent directories.
+fn is_not_found(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory)
 }
 
@@ -221,112 +252,119 @@ fn exists(path: &Path) -> Result<bool> {
     path.try_exists().map_err(|source| Error::io("access", path, source))
 }
 
-/// Whether a directory of etcd's is a mount point or a symbolic link.
-fn is_fixed(path: &Path) -> Result<bool> {
-    let io = |source| Error::io("access", path, source);
-    let found = match path.symlink_metadata() {
-        Err(error) if is_absence(&error) => return Ok(false),
-        found => found.map_err(io)?,
+/// Returns `true` if `path` is a mount point or a symbolic link. Fails for a dangling link.
+fn is_mount_or_symlink(path: &Path) -> Result<bool> {
+    let io_error = |source| Error::io("access", path, source);
+    let metadata = match path.symlink_metadata() {
+        Err(error) if is_not_found(&error) => return Ok(false),
+        metadata => metadata.map_err(io_error)?,
     };
-    if found.is_symlink() {
-        return if exists(path)? { Ok(true) } else { Err(dangling(path)) };
+    if metadata.is_symlink() {
+        return if exists(path)? { Ok(true) } else { Err(dangling_link_error(path)) };
     }
-    // The parent may be behind a link.
-    let parent = parent(path).canonicalize().map_err(io)?;
-    Ok(mount_of(path).map_err(io)? != mount_of(&parent).map_err(io)?)
+
+    // Resolve the parent, which may be behind a symbolic link.
+    let parent = parent(path).canonicalize().map_err(io_error)?;
+    Ok(mount_of(path).map_err(io_error)? != mount_of(&parent).map_err(io_error)?)
 }
 
-fn place(
-    inside: Option<PathBuf>,
+/// Determines the state of the directory at `path`. A pinned directory is never renamed.
+fn examine_dir(
+    relative_path: Option<PathBuf>,
     path: PathBuf,
-    stay: Vec<OsString>,
-    fixed: bool,
-) -> Result<Place> {
+    pinned_entries: Vec<OsString>,
+    is_pinned_dir: bool,
+) -> Result<TargetDir> {
     if !exists(&path)? {
-        return Ok(Place { inside, path, state: TargetState::Absent, stay });
+        return Ok(TargetDir { relative_path, path, state: TargetState::Absent, pinned_entries });
     }
     if !path.is_dir() {
         return Err(Error::request(format!("{} is not a directory", path.display())));
     }
-    let occupied = entries(&path)?.iter().any(|entry| !stays(&stay, entry));
+
+    let occupied = data_entries(&path)?.iter().any(|entry| !is_pinned(&pinned_entries, entry));
     let state = match occupied {
         false => TargetState::Empty,
-        true if fixed || !can_be_renamed(&path)? => TargetState::OccupiedInPlace,
+        true if is_pinned_dir || !can_be_renamed(&path)? => TargetState::OccupiedInPlace,
         true => TargetState::Occupied,
     };
-    Ok(Place { inside, path, state, stay })
+    Ok(TargetDir { relative_path, path, state, pinned_entries })
 }
 
-/// Whether an entry is one of those that stay.
-pub(super) fn stays(stay: &[OsString], entry: &Path) -> bool {
-    entry.file_name().is_some_and(|name| stay.iter().any(|stays| stays == name))
+/// Returns `true` if the file name of `entry` is one of `pinned_entries`.
+pub(super) fn is_pinned(pinned_entries: &[OsString], entry: &Path) -> bool {
+    entry.file_name().is_some_and(|name| pinned_entries.iter().any(|pinned| pinned == name))
 }
 
-/// A mount point cannot be renamed, and neither can a directory in one that is not ours.
+/// Returns `true` if `path` is not a mount point and its parent directory is writable.
 fn can_be_renamed(path: &Path) -> Result<bool> {
-    let io = |source| Error::io("access", path, source);
-    let home = parent(path).canonicalize().map_err(io)?;
-    let mounted = mount_of(path).map_err(io)? != mount_of(&home).map_err(io)?;
-    let writable = rustix::fs::access(&home, rustix::fs::Access::WRITE_OK).is_ok();
-    Ok(!mounted && writable)
+    let io_error = |source| Error::io("access", path, source);
+    let parent_dir = parent(path).canonicalize().map_err(io_error)?;
+    let is_mount_point =
+        mount_of(path).map_err(io_error)? != mount_of(&parent_dir).map_err(io_error)?;
+    let is_writable = rustix::fs::access(&parent_dir, rustix::fs::Access::WRITE_OK).is_ok();
+    Ok(!is_mount_point && is_writable)
 }
 
-/// What is in a directory, apart from our own stages, what was moved aside before, and
+/// Returns the sorted entries of `dir`, excluding staging directories, moved-aside data and
 /// `lost+found`.
-pub(super) fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
-    let io = |source| Error::io("read", dir, source);
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).map_err(io)? {
-        let name = entry.map_err(io)?.file_name();
+pub(super) fn data_entries(dir: &Path) -> Result<Vec<PathBuf>> {
+    let io_error = |source| Error::io("read", dir, source);
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).map_err(io_error)? {
+        let name = entry.map_err(io_error)?.file_name();
         let text = name.to_string_lossy();
-        if text != HARMLESS && !text.starts_with(STAGE) && !text.starts_with(MOVED) {
-            found.push(dir.join(&name));
+        if text != LOST_AND_FOUND && !text.starts_with(STAGE) && !text.starts_with(MOVED) {
+            paths.push(dir.join(&name));
         }
     }
-    found.sort();
-    Ok(found)
+    paths.sort();
+    Ok(paths)
 }
 
-// Whether what is in a directory may be moved aside: no etcd runs on it, its log is known, and
-// nothing in it lies on another mount.
+// Checks that existing data can be moved aside: etcd is not running, the location of the WAL is
+// known, and no moved directory contains a mount point.
 
-/// A smaller file never was a database: bbolt begins with four pages, of 4 KiB at least.
-const SMALLEST_DATABASE: u64 = 4 * 4096;
+/// The minimum size of a bbolt database, which starts with four pages of at least 4 KiB.
+const MIN_DATABASE_BYTES: u64 = 4 * 4096;
 
-/// Most entries of an old data directory that are looked at; etcd keeps some dozens.
-const MAX_ENTRIES: usize = 1 << 20;
+/// The maximum number of entries to scan in an old data directory. etcd keeps only a few dozen.
+const MAX_SCANNED_ENTRIES: usize = 1 << 20;
 
-/// Refuses to move aside what a restore cannot carry over.
-fn refuse_obstacles(occupancy: &Occupancy, target: &Target) -> Result<()> {
-    refuse_running(occupancy, target)?;
-    let database = occupancy.data_dir.join(SNAP).join("db");
+/// Checks that the existing data of a target can safely be moved aside.
+fn require_replaceable(layout: &TargetLayout, target: &Target) -> Result<()> {
+    require_etcd_stopped(layout, target)?;
+    let database = layout.data_dir.join(SNAP_DIR).join("db");
     if database.is_symlink() {
-        return Err(layout(Obstacle::Link { path: database }));
+        return Err(layout_error(Obstacle::Link { path: database }));
     }
-    let mut left = MAX_ENTRIES;
-    for place in &occupancy.places {
-        refuse_mounts(place, &mut left)?;
+
+    let mut remaining_entries = MAX_SCANNED_ENTRIES;
+    for target_dir in &layout.dirs {
+        require_no_nested_mounts(target_dir, &mut remaining_entries)?;
     }
     if target.wal_dir.is_none() {
-        refuse_unknown_log(&occupancy.data_dir)?;
+        require_current_wal(&layout.data_dir)?;
     }
     Ok(())
 }
 
-fn layout(obstacle: Obstacle) -> Error {
+fn layout_error(obstacle: Obstacle) -> Error {
     Error::Layout { obstacle }
 }
 
-/// An etcd holds a lock on its database and on its newest log segments for as long as it runs.
-pub(super) fn refuse_running(occupancy: &Occupancy, target: &Target) -> Result<()> {
+/// Fails if etcd is running on the target. A running etcd locks its database and its newest WAL
+/// segments.
+pub(super) fn require_etcd_stopped(layout: &TargetLayout, target: &Target) -> Result<()> {
     let by = "etcd is running and holds a lock on it";
-    let database = occupancy.data_dir.join(SNAP).join("db");
+    let database = layout.data_dir.join(SNAP_DIR).join("db");
     if database.is_file() && Lock::try_exclusive(&database)?.is_none() {
         return Err(Error::Busy { path: database, by });
     }
-    let inside = occupancy.data_dir.join(WAL);
-    for dir in [Some(&inside), target.wal_dir.as_ref()].into_iter().flatten() {
-        for segment in segments(dir) {
+
+    let default_wal_dir = layout.data_dir.join(WAL_DIR);
+    for dir in [Some(&default_wal_dir), target.wal_dir.as_ref()].into_iter().flatten() {
+        for segment in wal_segments(dir) {
             if is_locked_for_writing(&segment)? {
                 return Err(Error::Busy { path: segment, by });
             }
@@ -335,121 +373,137 @@ pub(super) fn refuse_running(occupancy: &Occupancy, target: &Target) -> Result<(
     Ok(())
 }
 
-/// The segments of a log, in order; none when it is not there or cannot be read.
-fn segments(dir: &Path) -> Vec<PathBuf> {
-    let entries = entries(dir).unwrap_or_default();
-    entries.into_iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).collect()
+/// Returns the WAL segments in `dir` in order. The list is empty if `dir` is missing or unreadable.
+fn wal_segments(dir: &Path) -> Vec<PathBuf> {
+    let entries = data_entries(dir).unwrap_or_default();
+    entries
+        .into_iter()
+        .filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
+        .collect()
 }
 
-/// Whether a data directory has a database, by its size: it may be damaged.
+/// Returns `true` if the data directory has a database file of plausible size. The contents are not
+/// checked, because they may be corrupt.
 fn has_database(data_dir: &Path) -> bool {
-    let database = data_dir.join(SNAP).join("db").metadata();
-    database.is_ok_and(|database| database.len() >= SMALLEST_DATABASE)
+    let database = data_dir.join(SNAP_DIR).join("db").metadata();
+    database.is_ok_and(|database| database.len() >= MIN_DATABASE_BYTES)
 }
 
-/// Without --wal-dir, the log of the old database must be inside: etcd would find an old log
-/// elsewhere when it starts as it always did.
-fn refuse_unknown_log(data_dir: &Path) -> Result<()> {
+/// Checks that the old database's current WAL is inside the data directory, as it must be without
+/// `--wal-dir`. Otherwise, etcd would start with its usual flags and find the old WAL elsewhere.
+fn require_current_wal(data_dir: &Path) -> Result<()> {
     if !has_database(data_dir) {
         return Ok(());
     }
-    let log = data_dir.join(WAL);
+
+    let log = data_dir.join(WAL_DIR);
     let data_dir = data_dir.to_owned();
-    if segments(&log).is_empty() {
-        return Err(layout(Obstacle::LogElsewhere { data_dir }));
+    if wal_segments(&log).is_empty() {
+        return Err(layout_error(Obstacle::LogElsewhere { data_dir }));
     }
-    match (last_entry(&log), database_index(&data_dir)) {
+    match (last_wal_index(&log), database_raft_index(&data_dir)) {
         (Some(last), Some(index)) if last < index => {
-            Err(layout(Obstacle::LogOutdated { log, data_dir, last, index }))
+            Err(layout_error(Obstacle::LogOutdated { log, data_dir, last, index }))
         }
         _ => Ok(()),
     }
 }
 
-/// Index of the last entry in a log; `None` for one that is damaged or has no entry, which is no
-/// reason not to replace it.
-fn last_entry(log: &Path) -> Option<u64> {
-    let facts = wal::read_log(log, &mut |_| Ok(())).ok()?;
+/// Returns the index of the last WAL entry. Returns `None` if the WAL is corrupt or empty, which
+/// must not prevent its replacement.
+fn last_wal_index(wal_dir: &Path) -> Option<u64> {
+    let facts = wal::read_log(wal_dir, &mut |_| Ok(())).ok()?;
     match facts.torn {
         None => Some(facts.entries?.1.max(facts.last_snapshot.index)),
         Some(_) => None,
     }
 }
 
-fn database_index(data_dir: &Path) -> Option<u64> {
-    let db = Db::open(LocalFile::open(&data_dir.join(SNAP).join("db")).ok()?).ok()?;
+fn database_raft_index(data_dir: &Path) -> Option<u64> {
+    let db = Db::open(LocalFile::open(&data_dir.join(SNAP_DIR).join("db")).ok()?).ok()?;
     facts::facts(&db).ok()?.raft_index.map(|index| index.0)
 }
 
-/// Refuses a place with a mount point in what is moved.
-fn refuse_mounts(place: &Place, left: &mut usize) -> Result<()> {
-    if !place.state.is_occupied() {
+/// Fails if any entry that would be moved aside is or contains a mount point.
+fn require_no_nested_mounts(target_dir: &TargetDir, remaining_entries: &mut usize) -> Result<()> {
+    if !target_dir.state.is_occupied() {
         return Ok(());
     }
-    let at = |source| Error::io("access", &place.path, source);
-    let mount = mount_of(&place.path).map_err(at)?;
-    for entry in entries(&place.path)? {
-        if !stays(&place.stay, &entry) {
-            walk(&entry, mount, left)?;
+    let io_error = |source| Error::io("access", &target_dir.path, source);
+    let mount = mount_of(&target_dir.path).map_err(io_error)?;
+    for entry in data_entries(&target_dir.path)? {
+        if !is_pinned(&target_dir.pinned_entries, &entry) {
+            require_same_mount(&entry, mount, remaining_entries)?;
         }
     }
     Ok(())
 }
 
-fn walk(path: &Path, mount: Mount, left: &mut usize) -> Result<()> {
-    let at = |source| Error::io("access", path, source);
-    let limit = MAX_ENTRIES as u64;
-    *left = left.checked_sub(1).ok_or(Error::Limit { what: "files in a data directory", limit })?;
-    if mount_of(path).map_err(at)? != mount {
-        return Err(layout(Obstacle::Mount { path: path.to_owned() }));
+/// Checks recursively that `path` is on `mount`, visiting at most `remaining_entries` entries.
+fn require_same_mount(path: &Path, mount: Mount, remaining_entries: &mut usize) -> Result<()> {
+    let io_error = |source| Error::io("access", path, source);
+    let limit = MAX_SCANNED_ENTRIES as u64;
+    *remaining_entries = remaining_entries
+        .checked_sub(1)
+        .ok_or(Error::Limit { what: "files in a data directory", limit })?;
+    if mount_of(path).map_err(io_error)? != mount {
+        return Err(layout_error(Obstacle::Mount { path: path.to_owned() }));
     }
-    if path.symlink_metadata().map_err(at)?.is_dir() {
-        for entry in fs::read_dir(path).map_err(at)? {
-            walk(&entry.map_err(at)?.path(), mount, left)?;
+    if path.symlink_metadata().map_err(io_error)?.is_dir() {
+        for entry in fs::read_dir(path).map_err(io_error)? {
+            require_same_mount(&entry.map_err(io_error)?.path(), mount, remaining_entries)?;
         }
     }
     Ok(())
 }
 
-// Whether there is room, checked before anything is written.
+// The free space check, which runs before anything is written.
 
-/// Where database and log are in a data directory: each may be on a disk of its own.
-pub(super) const SNAP: &str = "member/snap";
-pub(super) const WAL: &str = "member/wal";
+/// The directory of the database and raft snapshots, relative to the data directory. It may be on
+/// its own disk.
+pub(super) const SNAP_DIR: &str = "member/snap";
+/// The default WAL directory, relative to the data directory. It may be on its own disk.
+pub(super) const WAL_DIR: &str = "member/wal";
 
-/// The bytes that one file system must have free.
-struct Need {
+/// The free space that a restore needs on one file system.
+struct SpaceRequirement {
     path: PathBuf,
-    databases: u64,
-    rest: u64,
+    database_bytes: u64,
+    reserve_bytes: u64,
 }
 
-/// Refuses a plan whose directories do not fit. Directories on one file system are counted
-/// together. A database that is written anew needs its room twice while that is done, and before
-/// the others are. A database that is `there` already, where it can be taken from, needs none.
-pub(super) fn require_space(plan: &Plan, there: Option<&Path>) -> Result<()> {
-    let mut needs: BTreeMap<u64, Need> = BTreeMap::new();
+/// Checks that every target file system has enough free space for all directories on it.
+///
+/// A rebuild temporarily needs twice the database size, before the other members' copies are made.
+/// A `source_file` on the first target's file system is moved into place and needs no extra space.
+pub(super) fn require_space(plan: &Plan, source_file: Option<&Path>) -> Result<()> {
+    let mut requirements: BTreeMap<u64, SpaceRequirement> = BTreeMap::new();
     let size = plan.source.facts.db_size;
     for target in &plan.targets {
-        let need = need(&mut needs, &target.data_dir.join(SNAP))?;
-        need.databases = need.databases.saturating_add(size);
-        let inside = target.data_dir.join(WAL);
-        let need = self::need(&mut needs, target.wal_dir.as_ref().unwrap_or(&inside))?;
-        need.rest = need.rest.saturating_add(SLACK_PER_MEMBER);
+        let requirement = requirement_for(&mut requirements, &target.data_dir.join(SNAP_DIR))?;
+        requirement.database_bytes = requirement.database_bytes.saturating_add(size);
+        let default_wal_dir = target.data_dir.join(WAL_DIR);
+        let requirement = requirement_for(
+            &mut requirements,
+            target.wal_dir.as_ref().unwrap_or(&default_wal_dir),
+        )?;
+        requirement.reserve_bytes = requirement.reserve_bytes.saturating_add(SLACK_PER_MEMBER);
     }
-    if let (Some(_), Some(first)) = (plan.rewriting(), plan.targets.first()) {
-        let need = need(&mut needs, &first.data_dir.join(SNAP))?;
-        need.databases = need.databases.max(size.saturating_mul(2));
+
+    if let (Some(_), Some(first)) = (plan.pending_rebuild(), plan.targets.first()) {
+        let requirement = requirement_for(&mut requirements, &first.data_dir.join(SNAP_DIR))?;
+        requirement.database_bytes = requirement.database_bytes.max(size.saturating_mul(2));
     }
-    if let (Some(there), Some(first)) = (there, plan.targets.first()) {
-        let first = first.data_dir.join(SNAP);
-        if device(there)? == device(&first)? {
-            let need = need(&mut needs, &first)?;
-            need.databases = need.databases.saturating_sub(size);
+    if let (Some(source_file), Some(first)) = (source_file, plan.targets.first()) {
+        let first = first.data_dir.join(SNAP_DIR);
+        if device_id(source_file)? == device_id(&first)? {
+            let requirement = requirement_for(&mut requirements, &first)?;
+            requirement.database_bytes = requirement.database_bytes.saturating_sub(size);
         }
     }
-    for Need { path, databases, rest } in needs.into_values() {
-        let needed = databases.saturating_add(rest);
+
+    for SpaceRequirement { path, database_bytes, reserve_bytes } in requirements.into_values() {
+        let needed = database_bytes.saturating_add(reserve_bytes);
         let available = free_space(&path)?;
         if available < needed {
             return Err(Error::NoSpace { path, needed, available });
@@ -458,115 +512,129 @@ pub(super) fn require_space(plan: &Plan, there: Option<&Path>) -> Result<()> {
     Ok(())
 }
 
-/// Bytes that may still be written to the file system of a path that exists.
+/// Returns the number of bytes available on the file system that contains `path`, which must exist.
 ///
 /// # Errors
-/// [`Error::Local`] when it cannot be asked.
+/// Returns [`Error::Local`] if the file system cannot be queried.
 pub fn free_space(path: &Path) -> Result<u64> {
     let stat = rustix::fs::statvfs(path).map_err(|e| Error::io("access", path, e.into()))?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-fn need<'a>(needs: &'a mut BTreeMap<u64, Need>, path: &Path) -> Result<&'a mut Need> {
-    let need = Need { path: existing_ancestor(path), databases: 0, rest: 0 };
-    Ok(needs.entry(device(path)?).or_insert(need))
+/// Returns the requirement for the file system of `path`, inserting an empty one if necessary.
+fn requirement_for<'a>(
+    requirements: &'a mut BTreeMap<u64, SpaceRequirement>,
+    path: &Path,
+) -> Result<&'a mut SpaceRequirement> {
+    let requirement =
+        SpaceRequirement { path: existing_ancestor(path), database_bytes: 0, reserve_bytes: 0 };
+    Ok(requirements.entry(device_id(path)?).or_insert(requirement))
 }
 
-/// The file system that a path is on, or will be.
-fn device(path: &Path) -> Result<u64> {
+/// Returns the ID of the device that contains `path`, or that will contain it once it is created.
+fn device_id(path: &Path) -> Result<u64> {
     let path = existing_ancestor(path);
     Ok(path.metadata().map_err(|e| Error::io("access", &path, e))?.dev())
 }
 
-/// The nearest directory at or above `path` that exists.
+/// Returns the nearest existing directory at or above `path`.
 fn existing_ancestor(path: &Path) -> PathBuf {
     path.ancestors()
         .find(|dir| !dir.as_os_str().is_empty() && dir.exists())
         .map_or_else(|| PathBuf::from("."), Path::to_path_buf)
 }
 
-// What a person must know about the directories that a restore writes: what is carried over from
-// the old ones, and what only etcd's start command can say.
+// Warnings and notes about the target directories: the attributes that are inherited from the old
+// directories, and settings that must match etcd's command line.
 
-/// What a person must know of the directories of a restore.
+/// Warnings and notes about the target directories of a restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Remarks {
-    /// What should be looked at before etcd starts.
+    /// Problems to check before starting etcd.
     pub warnings: Vec<String>,
-    /// What is carried over, and what follows from what was found.
+    /// Notes on inherited attributes and other consequences of the existing layout.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
 }
 
-/// The log inside, when nothing shows that the old one was inside too.
-const LOG_INSIDE: &str = "The WAL is written inside the data directory. If etcd uses --wal-dir or \
-    ETCD_WAL_DIR, restore with the same --wal-dir. Otherwise, etcd will replay the old WAL over \
-    the restored data.";
+/// The note shown when the WAL is restored inside the data directory, but no old WAL was found
+/// there.
+const WAL_INSIDE_NOTE: &str = "The WAL is written inside the data directory. If etcd uses \
+    --wal-dir or ETCD_WAL_DIR, restore with the same --wal-dir. Otherwise, etcd will replay the \
+    old WAL over the restored data.";
 
-fn remark_on_target(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) -> Result<()> {
-    for place in &occupancy.places {
-        remarks.add_notices(stays_in_place(place));
-        remarks.add_notices(kept(place)?);
+fn add_target_notices(layout: &TargetLayout, target: &Target, remarks: &mut Remarks) -> Result<()> {
+    for target_dir in &layout.dirs {
+        remarks.add_notices(in_place_notice(target_dir));
+        remarks.add_notices(kept_attributes_notice(target_dir)?);
     }
-    remark_on_log(occupancy, target, remarks);
+    add_wal_notices(layout, target, remarks);
     remarks.add_notices(v2_keys_warning(&target.data_dir, target.wal_dir.as_deref()));
     Ok(())
 }
 
-/// A directory below the data directory that is filled where it is.
-fn stays_in_place(place: &Place) -> Option<Notice> {
-    let inside = place.inside.as_ref()?;
-    let below = !inside.as_os_str().is_empty() && place.state == TargetState::OccupiedInPlace;
-    below.then(|| {
+/// Returns a notice if `target_dir` is a subdirectory of the data directory that is restored in
+/// place.
+fn in_place_notice(target_dir: &TargetDir) -> Option<Notice> {
+    let relative_path = target_dir.relative_path.as_ref()?;
+    let is_subdir_in_place =
+        !relative_path.as_os_str().is_empty() && target_dir.state == TargetState::OccupiedInPlace;
+    is_subdir_in_place.then(|| {
         NoticeKind::RestoreDirectoryInPlace.with(format!(
             "{} is restored in place, because it is or contains a mount point or symbolic link. \
              Its old contents are moved to a subdirectory.",
-            place.path.display()
+            target_dir.path.display()
         ))
     })
 }
 
-/// Owner, mode and attributes, where they are not those of any new directory.
-fn kept(place: &Place) -> Result<Option<Notice>> {
-    if place.state == TargetState::Absent {
+/// Returns a notice if an existing directory has a non-default owner, mode or extended attributes,
+/// which the restore keeps.
+fn kept_attributes_notice(target_dir: &TargetDir) -> Result<Option<Notice>> {
+    if target_dir.state == TargetState::Absent {
         return Ok(None);
     }
-    let Attributes { owner, mode, extended } = Attributes::read(&place.path)?;
+    let Attributes { owner, mode, extended } = Attributes::read(&target_dir.path)?;
     if owner == Owner::own() && mode == 0o700 && extended.is_empty() {
         return Ok(None);
     }
+
     let names: Vec<_> = extended.iter().map(|(name, _)| name.to_string_lossy()).collect();
     let names = if names.is_empty() { String::new() } else { format!(", {}", names.join(", ")) };
     Ok(Some(NoticeKind::RestoreAttributesKept.with(format!(
         "{} keeps its attributes (owner {owner}, mode {mode:o}{names}). The restored files get the \
          same owner.",
-        place.path.display()
+        target_dir.path.display()
     ))))
 }
 
-fn remark_on_log(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) {
-    let data_dir = &occupancy.data_dir;
-    let inside = data_dir.join(WAL);
-    let was_inside = !segments(&inside).is_empty();
-    let orphan = has_database(data_dir) && !was_inside;
-    match (&target.wal_dir, &occupancy.log) {
-        (None, _) if was_inside => {}
+/// Adds a notice if the new WAL location may differ from the one in etcd's configuration.
+fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut Remarks) {
+    let data_dir = &layout.data_dir;
+    let default_wal_dir = data_dir.join(WAL_DIR);
+    let had_default_wal = !wal_segments(&default_wal_dir).is_empty();
+    let is_wal_elsewhere = has_database(data_dir) && !had_default_wal;
+
+    match (&target.wal_dir, &layout.relative_wal_dir) {
+        (None, _) if had_default_wal => {}
         (None, _) => {
             if !remarks.notices.iter().any(|notice| notice.is(NoticeKind::RestoreWalInside)) {
-                remarks.add_notice(NoticeKind::RestoreWalInside.with(LOG_INSIDE));
+                remarks.add_notice(NoticeKind::RestoreWalInside.with(WAL_INSIDE_NOTE));
             }
         }
-        (Some(_), Some(_)) if orphan => {
+        (Some(_), Some(_)) if is_wal_elsewhere => {
             remarks.add_notice(NoticeKind::RestoreOldWalElsewhere.with(format!(
-                "The old WAL of {} is in another directory, and etcd would replay it over the \
+                    "The old WAL of {} is in another directory, and etcd would replay it over the \
                  restored data. Remove --wal-dir and ETCD_WAL_DIR from etcd's configuration, or \
                  set them to {}.",
-                data_dir.display(),
-                data_dir.join(occupancy.log.as_deref().unwrap_or(Path::new(WAL))).display()
-            )));
+                    data_dir.display(),
+                    data_dir
+                        .join(layout.relative_wal_dir.as_deref().unwrap_or(Path::new(WAL_DIR)))
+                        .display()
+                )));
         }
-        (Some(wal), None) if orphan && segments(wal).is_empty() => {
+        (Some(wal), None) if is_wal_elsewhere && wal_segments(wal).is_empty() => {
             remarks.add_notice(NoticeKind::RestoreOldWalNotFound.with(format!(
                 "The old WAL was not found in {} or {}. If etcd uses a different --wal-dir or \
                  ETCD_WAL_DIR, change that setting. Otherwise, etcd will replay the old WAL over \
@@ -575,11 +643,11 @@ fn remark_on_log(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) 
                 wal.display()
             )));
         }
-        (Some(wal), None) if was_inside => {
+        (Some(wal), None) if had_default_wal => {
             remarks.add_notice(NoticeKind::RestoreWalMoved.with(format!(
                 "The WAL location changes from {} to {}. Start etcd with --wal-dir set to the new \
                  location.",
-                inside.display(),
+                default_wal_dir.display(),
                 wal.display()
             )));
         }
@@ -587,25 +655,31 @@ fn remark_on_log(occupancy: &Occupancy, target: &Target, remarks: &mut Remarks) 
     }
 }
 
-/// Whom the new files belong to, where nothing was there whose owner could be kept.
-fn remark_on_owner(plan: &Plan, found: &[Occupancy], remarks: &mut Remarks) {
-    let fresh = plan.targets.iter().zip(found).filter(|(_, found)| found.existing().is_none());
-    let dirs: Vec<&Path> = fresh
+/// Adds a notice about file ownership for targets that have no existing directory to inherit an
+/// owner from.
+fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut Remarks) {
+    let new_targets = plan
+        .targets
+        .iter()
+        .zip(layouts)
+        .filter(|(_, layout)| layout.first_existing_dir().is_none());
+    let dirs: Vec<&Path> = new_targets
         .flat_map(|(target, _)| std::iter::once(&target.data_dir).chain(&target.wal_dir))
         .map(PathBuf::as_path)
         .collect();
     let Some(first) = dirs.first() else { return };
-    let all: Vec<_> = dirs.iter().map(|dir| quote(&dir.display().to_string())).collect();
-    let all = all.join(" ");
+
+    let quoted_dirs: Vec<_> = dirs.iter().map(|dir| quote(&dir.display().to_string())).collect();
+    let quoted_dirs = quoted_dirs.join(" ");
     let relabel = if has_label(&existing_ancestor(parent(first))) {
-        format!(" and `restorecon -R {all}`")
+        format!(" and `restorecon -R {quoted_dirs}`")
     } else {
         String::new()
     };
     remarks.add_notice(NoticeKind::RestoreOwner.with(format!(
         "The restored files are owned by {} (UID:GID). If etcd runs as another user, change the \
          owner of the files before you start etcd, for example with `chown -R etcd:etcd \
-         {all}`{relabel}.",
+         {quoted_dirs}`{relabel}.",
         Owner::own()
     )));
 }

@@ -1,7 +1,7 @@
-//! Checks that a base and a WAL come from the same history.
+//! Checks that a base database and a WAL belong to the same timeline.
 //!
-//! Indexes and terms start again after a restore, and member and cluster IDs can repeat. So the
-//! newest rows of the base must also be the result of entries before its consistent index.
+//! Raft indexes and terms restart after a restore, and member and cluster IDs can repeat. The
+//! newest records of the base must therefore also match WAL entries up to its consistent index.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -16,25 +16,25 @@ use crate::format::mvcc::{KeyValue, RowKey};
 use crate::format::request::{AuthChange, Operation, Proposal, Request};
 use crate::format::wal::survey::{Survey, Tail};
 
-/// The number of revisions that are compared; one bit each in [`Clue::explains`].
+/// The number of revisions to compare. Each has one bit in [`CandidateEntry::matching_revisions`].
 const COMPARED_REVISIONS: usize = 8;
-const MAX_ROWS_PER_REVISION: i64 = 4;
-/// How far to look back for revisions that a compaction has left.
+const MAX_RECORDS_PER_REVISION: i64 = 4;
+/// The maximum number of revisions to search backward for records that survived compaction.
 const MAX_PROBED_REVISIONS: usize = 256;
-const MAX_CLUES: usize = 1 << 20;
+const MAX_CANDIDATE_ENTRIES: usize = 1 << 20;
 
 /// The result of comparing a base with a WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Agreement {
-    /// The newest rows of the base are the result of entries before its index.
+    /// The newest records of the base match WAL entries up to its consistent index.
     Confirmed,
-    /// Nothing contradicts, but the WAL has no write before the index to compare with.
+    /// No conflict was found, but the WAL has no writes up to the consistent index to compare with.
     NoEvidence,
-    /// Nothing contradicts, but no write before the index explains the newest row.
+    /// No conflict was found, but no write up to the consistent index matches the newest record.
     Unconfirmed,
-    /// The WAL does not contain the position of the base.
+    /// The WAL does not cover the base's consistent index.
     NotCovered,
-    /// They come from different histories, for this reason.
+    /// The base and the WAL belong to different timelines. The string gives the reason.
     Mismatch(String),
 }
 
@@ -50,27 +50,30 @@ pub fn agreement(base: &Base, wal: &Survey) -> Result<Agreement> {
         return Ok(Agreement::Mismatch(reason));
     }
 
-    let newest = NewestRevisions::of(base)?;
-    let clues = Clues::collect(base, &newest, wal, &tail)?;
-    let has_whole_history = first == 1 && wal.starts_at_bootstrap() && !clues.is_truncated;
-    Ok(judge(&newest, &clues, has_whole_history))
+    let newest = NewestRevisions::from_base(base)?;
+    let candidates = CandidateEntries::collect(base, &newest, wal, &tail)?;
+    let has_whole_history = first == 1 && wal.starts_at_bootstrap() && !candidates.is_truncated;
+    Ok(match_revisions(&newest, &candidates, has_whole_history))
 }
 
-/// The member that wrote the WAL must be in the base, unless it joined later.
+/// Describes the mismatch if the member that wrote the WAL is not in the base and did not join
+/// later.
 fn compare_members(base: &Base, wal: &Survey) -> Result<Option<String>> {
     let listed = &base.facts().membership.members;
     let Some(owner) = wal.position().map(|wal| wal.member_id) else { return Ok(None) };
     let joined_later = wal.members().get(&owner).is_some_and(|added| *added > base.index())
         && listed.iter().any(|member| wal.members().contains_key(member));
 
-    let was_removed = row(base, buckets::MEMBERS_REMOVED, owner.to_string().as_bytes())?.is_some();
+    let was_removed =
+        read_record(base, buckets::MEMBERS_REMOVED, owner.to_string().as_bytes())?.is_some();
     let matches = listed.is_empty() || listed.contains(&owner) || was_removed || joined_later;
     Ok((!matches).then(|| format!("member {owner}, which wrote the WAL, is not among its members")))
 }
 
-/// etcd 3.4 does not update the stored term, so it counts only in a cluster of 3.5 or later.
+/// Describes the mismatch if the base and the WAL have different terms at the consistent index.
+/// etcd 3.4 does not update the stored term, so only clusters running 3.5 or later are checked.
 fn compare_terms(base: &Base, wal: &Survey, tail: &Tail) -> Result<Option<String>> {
-    let version = row(base, buckets::CLUSTER, buckets::cluster::VERSION)?;
+    let version = read_record(base, buckets::CLUSTER, buckets::cluster::VERSION)?;
     let version =
         version.and_then(|text| String::from_utf8(text).ok()?.parse::<EtcdVersion>().ok());
     let is_reliable = version.is_some_and(|version| version.minor >= 5);
@@ -82,24 +85,28 @@ fn compare_terms(base: &Base, wal: &Survey, tail: &Tail) -> Result<Option<String
     }))
 }
 
-fn row(base: &Base, bucket: &[u8], key: &[u8]) -> Result<Option<Vec<u8>>> {
+fn read_record(base: &Base, bucket: &[u8], key: &[u8]) -> Result<Option<Vec<u8>>> {
     base.db().bucket(bucket)?.map_or(Ok(None), |bucket| base.db().get(&bucket, key))
 }
 
-/// Matches the revisions, newest first, with the entries, last first. Entries in between may have
-/// had no effect, except for a put that cannot fail.
-fn judge(newest: &NewestRevisions, clues: &Clues, has_whole_history: bool) -> Agreement {
+/// Matches the base's newest revisions against the candidate entries, both from newest to oldest.
+/// Unmatched entries are assumed to have had no effect, except for puts that cannot fail.
+fn match_revisions(
+    newest: &NewestRevisions,
+    candidates: &CandidateEntries,
+    has_whole_history: bool,
+) -> Agreement {
     let mut matched = 0;
-    for clue in clues.list.iter().rev() {
-        if matched < newest.revisions.len() && clue.explains & (1 << matched) != 0 {
+    for candidate in candidates.entries.iter().rev() {
+        if matched < newest.revisions.len() && candidate.matching_revisions & (1 << matched) != 0 {
             matched += 1;
-        } else if clue.explains == 0
-            && clue.index > clues.failures_possible_until
+        } else if candidate.matching_revisions == 0
+            && candidate.index > candidates.failures_possible_until
             && (matched < newest.consecutive || newest.is_complete)
         {
             return Agreement::Mismatch(format!(
                 "the database lacks the write from WAL entry {}",
-                clue.index
+                candidate.index
             ));
         }
     }
@@ -109,40 +116,41 @@ fn judge(newest: &NewestRevisions, clues: &Clues, has_whole_history: bool) -> Ag
         Agreement::Mismatch("the newest records in the database are not in the WAL".to_owned())
     } else if matched > 0 || is_all_matched && newest.is_complete {
         Agreement::Confirmed
-    } else if clues.has_writes {
+    } else if candidates.has_writes {
         Agreement::Unconfirmed
     } else {
         Agreement::NoEvidence
     }
 }
 
-/// The newest revisions of a base that still have rows.
+/// The newest revisions of a base that still have records.
 #[derive(Default)]
 struct NewestRevisions {
-    /// Newest first, each with its first rows.
-    revisions: Vec<Vec<SampledRow>>,
-    /// How many of them follow each other without a gap, from the current revision down.
+    /// The first few records of each revision, newest revision first.
+    revisions: Vec<Vec<SampledRecord>>,
+    /// The number of consecutive revisions, counting down from the current revision.
     consecutive: usize,
-    /// Whether those are all revisions since the cluster was created or restored with a bump.
+    /// Whether `revisions` covers everything since the cluster was created or restored with a bump.
     is_complete: bool,
 }
 
-struct SampledRow {
+/// The key of a record, and a fingerprint of its value.
+struct SampledRecord {
     key: Vec<u8>,
     /// The length and checksum of the value; `None` for a tombstone.
     value: Option<(usize, u32)>,
 }
 
 impl NewestRevisions {
-    fn of(base: &Base) -> Result<Self> {
+    fn from_base(base: &Base) -> Result<Self> {
         let facts = base.facts();
         let mut newest = Self::default();
         let last = facts.last_row.unwrap_or(Revision::FIRST);
         let mut is_consecutive = last == facts.revision;
 
         for main in (1..=last.0).rev().take(MAX_PROBED_REVISIONS) {
-            let rows = sample_rows(base, Revision(main))?;
-            // A restore bumps the revision with a row that has no key.
+            let rows = sample_records(base, Revision(main))?;
+            // A restore bumps the revision by writing a record with an empty key.
             if main == Revision::FIRST.0 || rows.iter().any(|row| row.key.is_empty()) {
                 newest.is_complete = is_consecutive;
                 break;
@@ -159,12 +167,12 @@ impl NewestRevisions {
     }
 }
 
-fn sample_rows(base: &Base, main: Revision) -> Result<Vec<SampledRow>> {
+fn sample_records(base: &Base, main: Revision) -> Result<Vec<SampledRecord>> {
     let mut rows = Vec::new();
-    for sub in 0..MAX_ROWS_PER_REVISION {
+    for sub in 0..MAX_RECORDS_PER_REVISION {
         for tombstone in [false, true] {
-            let message = base.row(RowKey { main, sub, tombstone })?;
-            rows.extend(message.as_deref().and_then(KeyValue::parse).map(|kv| SampledRow {
+            let message = base.get_record(RowKey { main, sub, tombstone })?;
+            rows.extend(message.as_deref().and_then(KeyValue::parse).map(|kv| SampledRecord {
                 key: kv.key.to_vec(),
                 value: (!tombstone).then(|| fingerprint(kv.value)),
             }));
@@ -177,7 +185,7 @@ fn fingerprint(value: &[u8]) -> (usize, u32) {
     (value.len(), crc32c::crc32c(value))
 }
 
-impl SampledRow {
+impl SampledRecord {
     fn can_result_from(&self, request: &Request<'_>) -> bool {
         match request {
             Request::LeaseRevoke { .. } => self.value.is_none(),
@@ -193,38 +201,38 @@ impl SampledRow {
     }
 }
 
-/// The entries up to the consistent index that bear on the newest revisions.
+/// The WAL entries up to the consistent index that are relevant to the base's newest revisions.
 #[derive(Default)]
-struct Clues {
-    list: VecDeque<Clue>,
+struct CandidateEntries {
+    entries: VecDeque<CandidateEntry>,
     is_truncated: bool,
     has_writes: bool,
-    /// Up to this index, an alarm or authentication may have rejected any write.
+    /// The last index at which an alarm or authentication could have rejected a write.
     failures_possible_until: u64,
 }
 
-/// An entry that could have produced some of the revisions, or else an unconditional put.
-struct Clue {
+/// A WAL entry that could have produced one of the newest revisions, or an unconditional put.
+struct CandidateEntry {
     index: u64,
-    /// Bit N is set if it could have produced the Nth newest revision.
-    explains: u8,
+    /// A bit mask in which bit N is set if the entry could have produced the Nth newest revision.
+    matching_revisions: u8,
 }
 
-impl Clues {
+impl CandidateEntries {
     fn collect(base: &Base, newest: &NewestRevisions, wal: &Survey, tail: &Tail) -> Result<Self> {
-        let mut clues = Self::default();
+        let mut candidates = Self::default();
         wal.read(tail, 0..=base.index(), &mut |entry| {
             if let Some(proposal) = Proposal::decode(entry) {
-                clues.add(entry.index, &proposal.request, newest);
+                candidates.add(entry.index, &proposal.request, newest);
             }
             Ok(ControlFlow::Continue(()))
         })?;
 
-        let has_auth = row(base, buckets::AUTH, buckets::auth::ENABLED)? == Some(vec![1]);
+        let has_auth = read_record(base, buckets::AUTH, buckets::auth::ENABLED)? == Some(vec![1]);
         if has_auth || !alarms(base.db())?.is_empty() {
-            clues.failures_possible_until = u64::MAX;
+            candidates.failures_possible_until = u64::MAX;
         }
-        Ok(clues)
+        Ok(candidates)
     }
 
     fn add(&mut self, index: u64, request: &Request<'_>, newest: &NewestRevisions) {
@@ -233,17 +241,18 @@ impl Clues {
         }
         self.has_writes |= matches!(request, Request::Kv(_)) && request.can_change_data();
 
-        let mut explains = 0;
+        let mut matching_revisions = 0;
         for (bit, rows) in newest.revisions.iter().enumerate() {
-            explains |= u8::from(rows.iter().all(|row| row.can_result_from(request))) << bit;
+            matching_revisions |=
+                u8::from(rows.iter().all(|row| row.can_result_from(request))) << bit;
         }
         let is_unconditional = matches!(request, Request::Kv(Operation::Put(put))
             if put.lease == 0 && !put.ignore_value && !put.ignore_lease);
-        if explains != 0 || is_unconditional {
-            self.list.push_back(Clue { index, explains });
+        if matching_revisions != 0 || is_unconditional {
+            self.entries.push_back(CandidateEntry { index, matching_revisions });
         }
-        if self.list.len() > MAX_CLUES {
-            self.list.pop_front();
+        if self.entries.len() > MAX_CANDIDATE_ENTRIES {
+            self.entries.pop_front();
             self.is_truncated = true;
         }
     }

@@ -8,24 +8,26 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::pb::disk;
 use prost::Message;
 
-use super::auth::{self, Access, PlainPasswords};
+use super::auth::{self, CallerAccess, PlainPasswords};
 use super::base::Base;
-use super::halt::{Applied, Halt, Verdict};
-use super::keys::{Keys, Location, Version};
+use super::halt::{ApplyError, ApplyResult, Verdict};
+use super::keys::{KeyVersion, LiveKeys, RecordLocation};
 use super::members;
 use super::spool::Spool;
-use super::tables::Tables;
+use super::tables::SmallBuckets;
 use crate::format::buckets::{ALARM, LEASE};
 use crate::format::mvcc::{KeyValue, RowKey};
 use crate::format::request::{Compare, Operation, Proposal, Put, Relation, Request, Target};
 use crate::replay::lease_row;
 
-/// etcd rejects a longer lease.
+/// The longest lease TTL that etcd accepts.
 const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
+
+// The values of `etcdserverpb.AlarmType`.
 const NOSPACE: u64 = 1;
 const CORRUPT: u64 = 2;
 
-/// A key of bucket `alarm`.
+/// The key of a record in the `alarm` bucket.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct Alarm {
     #[prost(uint64, tag = "1")]
@@ -34,75 +36,78 @@ struct Alarm {
     kind: u64,
 }
 
-/// Everything that a replay has changed in its base.
-pub(super) struct State {
+/// The changes that a replay has made on top of its base.
+pub(super) struct ReplayState {
     pub(super) revision: Revision,
-    /// The compact revision, or -1.
+    /// The compact revision, or -1 if the database was never compacted.
     pub(super) compacted: i64,
-    /// New rows. Those above `revision` belong to a request that was stopped halfway.
+    /// The new records. Any above `revision` belong to a request that was only partly applied.
     pub(super) spool: Spool,
-    pub(super) tables: Tables,
+    pub(super) buckets: SmallBuckets,
     pub(super) passwords: PlainPasswords,
-    /// Whether both kinds of alarm were active at once, and one still is.
+    /// Whether the NOSPACE and CORRUPT alarms were active at the same time, and one is still
+    /// active.
     pub(super) had_both_alarms: bool,
 }
 
-/// Applies the entries of one batch.
+/// The state for applying one batch of WAL entries.
 pub(super) struct Applier<'a> {
     pub(super) base: &'a Base,
-    pub(super) state: &'a mut State,
+    pub(super) state: &'a mut ReplayState,
     /// Every live key that the batch uses.
-    pub(super) keys: Keys,
+    pub(super) keys: LiveKeys,
 }
 
 impl Applier<'_> {
-    pub(super) fn apply(&mut self, proposal: &Proposal<'_>) -> Applied {
+    /// Applies one request. A request that etcd would have rejected has no effect.
+    pub(super) fn apply(&mut self, proposal: &Proposal<'_>) -> ApplyResult {
         let request = &proposal.request;
         if let Request::Kv(operation) = request {
             let mut writes = Vec::new();
-            let validity = self.plan(operation, 0, &mut writes)?;
+            let validity = self.collect_writes(operation, 0, &mut writes)?;
             let has_effect = writes.iter().any(|write| match write {
                 Operation::Delete { range, .. } => self.keys.range(*range).next().is_some(),
                 _ => true,
             });
-            if has_effect && validity.max(self.admit(proposal)?).decide()? {
-                self.write(&writes)?;
+            if has_effect && validity.max(self.check_admission(proposal)?).should_apply()? {
+                self.apply_writes(&writes)?;
             }
             return Ok(());
         }
 
-        let verdict = self.admit(proposal)?;
-        let is_moot = matches!(verdict, Verdict::Unknown(_)) && self.has_no_effect(request)?;
-        if is_moot || !verdict.decide()? {
+        let verdict = self.check_admission(proposal)?;
+        let is_irrelevant =
+            matches!(verdict, Verdict::Unknown(_)) && self.has_no_effect(request)?;
+        if is_irrelevant || !verdict.should_apply()? {
             return Ok(());
         }
 
-        let State { tables, passwords, revision, compacted, .. } = &mut *self.state;
+        let ReplayState { buckets, passwords, revision, compacted, .. } = &mut *self.state;
         match request {
             Request::Nothing | Request::Kv(_) => Ok(()),
-            Request::Compact { revision: at } => {
-                if *at <= revision.0 {
-                    *compacted = (*compacted).max(*at);
+            Request::Compact { revision: requested } => {
+                if *requested <= revision.0 {
+                    *compacted = (*compacted).max(*requested);
                 }
                 Ok(())
             }
-            Request::LeaseGrant { id, ttl } => grant_lease(tables, *id, *ttl),
+            Request::LeaseGrant { id, ttl } => grant_lease(buckets, *id, *ttl),
             Request::LeaseRevoke { id } => self.revoke_lease(*id),
-            Request::LeaseCheckpoint(leases) => {
-                leases.iter().try_for_each(|(id, remaining)| checkpoint(tables, *id, *remaining))
-            }
+            Request::LeaseCheckpoint(leases) => leases
+                .iter()
+                .try_for_each(|(id, remaining)| checkpoint_lease(buckets, *id, *remaining)),
             Request::Alarm { activate, member, kind } => {
                 self.set_alarm(Alarm { member: *member, kind: *kind }, *activate)
             }
-            Request::Auth(change) => auth::Store { tables, passwords }.apply(*change),
-            Request::Cluster(change) => members::apply(tables, change),
+            Request::Auth(change) => auth::AuthStore { buckets, passwords }.apply(*change),
+            Request::Cluster(change) => members::apply(buckets, change),
         }
     }
 
-    /// Returns whether a request is known to change nothing, even if etcd accepted it.
-    fn has_no_effect(&self, request: &Request<'_>) -> Applied<bool> {
+    /// Returns `true` if a request would change nothing, even if etcd accepted it.
+    fn has_no_effect(&self, request: &Request<'_>) -> ApplyResult<bool> {
         Ok(match request {
-            Request::Auth(change) => auth::has_no_effect(&self.state.tables, *change)?,
+            Request::Auth(change) => auth::has_no_effect(&self.state.buckets, *change)?,
             Request::LeaseRevoke { id } => !self.has_lease(*id),
             Request::Compact { revision } => {
                 *revision <= self.state.compacted || *revision > self.state.revision.0
@@ -112,13 +117,13 @@ impl Applier<'_> {
     }
 
     /// Checks the active alarms and the caller's permissions.
-    fn admit(&self, proposal: &Proposal<'_>) -> Applied<Verdict> {
+    fn check_admission(&self, proposal: &Proposal<'_>) -> ApplyResult<Verdict> {
         let request = &proposal.request;
-        let access = || Access::of(&self.state.tables, proposal.caller);
+        let access = || CallerAccess::for_caller(&self.state.buckets, proposal.caller);
         let permission = match request {
-            Request::Kv(operation) => access()?.run(operation, &self.keys),
-            Request::LeaseRevoke { id } => access()?.use_lease(*id, &self.keys),
-            Request::Auth(_) => access()?.administer(),
+            Request::Kv(operation) => access()?.check_operation(operation, &self.keys),
+            Request::LeaseRevoke { id } => access()?.check_lease(*id, &self.keys),
+            Request::Auth(_) => access()?.check_admin(),
             _ => Verdict::Accepted,
         };
 
@@ -129,36 +134,36 @@ impl Applier<'_> {
             .collect();
         let Some(strictest) = alarms.iter().copied().max() else { return Ok(permission) };
 
-        // Up to 3.5, only the alarm that changed last applies, and raising one bypasses auth.
+        // Up to etcd 3.5, only the most recently changed alarm applies, and raising one bypasses
+        // auth.
         let is_certain = !self.state.had_both_alarms || alarms == [Verdict::Rejected; 2];
         let alarm = match strictest {
             _ if is_certain => strictest,
-            _ => strictest.if_checked(
+            _ => strictest.uncertain_if_rejected(
                 "its result depends on the etcd version, because two alarms \
                  were active at once",
             ),
         };
-        Ok(alarm.max(
-            permission
-                .if_checked("some etcd versions skip permission checks while an alarm is active"),
-        ))
+        Ok(alarm.max(permission.uncertain_if_rejected(
+            "some etcd versions skip permission checks while an alarm is active",
+        )))
     }
 
-    /// Collects the writes of the chosen branches, and validates them on the state before the
-    /// request. `depth` is the number of enclosing transactions.
-    fn plan<'r, 'e>(
+    /// Collects the writes of the transaction branches that are taken, and validates them against
+    /// the state before the request. `depth` is the number of enclosing transactions.
+    fn collect_writes<'r, 'e>(
         &self,
         operation: &'r Operation<'e>,
         depth: usize,
         writes: &mut Vec<&'r Operation<'e>>,
-    ) -> Applied<Verdict> {
+    ) -> ApplyResult<Verdict> {
         Ok(match operation {
             Operation::Range { revision, .. } => {
                 let readable = self.state.compacted..=self.state.revision.0;
                 let verdict = Verdict::accepted_if(*revision == 0 || readable.contains(revision));
                 match depth {
-                    // Only the member that answers the client evaluates these reads.
-                    1 => verdict.if_checked(
+                    // Only the member that responds to the client evaluates these reads.
+                    1 => verdict.uncertain_if_rejected(
                         "the request reads a compacted or future revision, and such a read fails \
                          only on some members",
                     ),
@@ -178,32 +183,33 @@ impl Applier<'_> {
             Operation::Txn(txn) => {
                 let mut succeeded = true;
                 for compare in &txn.compares {
-                    succeeded = succeeded && self.holds(compare)?;
+                    succeeded = succeeded && self.evaluate_compare(compare)?;
                 }
                 let mut verdict = Verdict::Accepted;
                 for inner in if succeeded { &txn.success } else { &txn.failure } {
-                    verdict = verdict.max(self.plan(inner, depth + 1, writes)?);
+                    verdict = verdict.max(self.collect_writes(inner, depth + 1, writes)?);
                 }
                 verdict
             }
         })
     }
 
-    /// Evaluates a compare on every key of its range, or on zeros if there is none.
-    fn holds(&self, compare: &Compare<'_>) -> Applied<bool> {
+    /// Returns `true` if a transaction condition holds for every key in its range. If there are no
+    /// keys, it is evaluated against zero values.
+    fn evaluate_compare(&self, compare: &Compare<'_>) -> ApplyResult<bool> {
         let mut versions = self.keys.range(compare.range).map(|(_, version)| *version).peekable();
         let is_absent = versions.peek().is_none();
         if is_absent && matches!(compare.target, Target::Value(_)) {
             return Ok(false);
         }
 
-        for version in versions.chain(is_absent.then(Version::default)) {
+        for version in versions.chain(is_absent.then(KeyVersion::default)) {
             let ordering = match compare.target {
                 Target::Version(other) => version.version.cmp(&other),
                 Target::CreateRevision(other) => version.create_revision.cmp(&other),
                 Target::ModRevision(other) => version.mod_revision.cmp(&other),
                 Target::Lease(other) => version.lease.cmp(&other),
-                Target::Value(other) => self.value(&version)?.as_slice().cmp(other),
+                Target::Value(other) => self.read_value(&version)?.as_slice().cmp(other),
             };
             let holds = match compare.relation {
                 Relation::Equal => ordering == Ordering::Equal,
@@ -219,8 +225,8 @@ impl Applier<'_> {
     }
 
     /// Performs the writes of one request, which together form one revision.
-    fn write(&mut self, writes: &[&Operation<'_>]) -> Applied {
-        let mut next = self.first_row()?;
+    fn apply_writes(&mut self, writes: &[&Operation<'_>]) -> ApplyResult {
+        let mut next = self.next_revision_key()?;
         for write in writes {
             match write {
                 Operation::Put(put) => self.put(put, &mut next)?,
@@ -235,14 +241,17 @@ impl Applier<'_> {
         Ok(())
     }
 
-    fn put(&mut self, put: &Put<'_>, next: &mut RowKey) -> Applied {
+    fn put(&mut self, put: &Put<'_>, next: &mut RowKey) -> ApplyResult {
         let old = self.keys.get(put.key).copied();
         if old.is_none() && (put.ignore_value || put.ignore_lease) {
-            return Err(Halt::Stop("the request deletes a key and then updates the same key"));
+            return Err(ApplyError::NotReproducible(
+                "the request deletes a key and then updates the same key",
+            ));
         }
 
-        let old = old.unwrap_or(Version { create_revision: next.main.0, ..Version::default() });
-        let old_value = put.ignore_value.then(|| self.value(&old)).transpose()?;
+        let old =
+            old.unwrap_or(KeyVersion { create_revision: next.main.0, ..KeyVersion::default() });
+        let old_value = put.ignore_value.then(|| self.read_value(&old)).transpose()?;
         let kv = KeyValue {
             key: put.key,
             create_revision: Revision(old.create_revision),
@@ -254,85 +263,89 @@ impl Applier<'_> {
         self.append(&kv, false, next)
     }
 
-    fn delete(&mut self, keys: Vec<Rc<[u8]>>, next: &mut RowKey) -> Applied {
+    fn delete(&mut self, keys: Vec<Rc<[u8]>>, next: &mut RowKey) -> ApplyResult {
         let mut tombstones = keys.iter().map(|key| KeyValue { key, ..KeyValue::default() });
         tombstones.try_for_each(|kv| self.append(&kv, true, next))
     }
 
-    fn append(&mut self, kv: &KeyValue<'_>, tombstone: bool, next: &mut RowKey) -> Applied {
+    fn append(&mut self, kv: &KeyValue<'_>, tombstone: bool, next: &mut RowKey) -> ApplyResult {
         let row = RowKey { tombstone, ..*next };
-        let offset = self.state.spool.push(row, &encode(kv))?;
-        self.keys.record(row, kv, Location::Spool { offset });
+        let offset = self.state.spool.push(row, &encode_key_value(kv))?;
+        self.keys.record(row, kv, RecordLocation::Spool { offset });
         next.sub += 1;
         Ok(())
     }
 
-    fn first_row(&self) -> Applied<RowKey> {
+    fn next_revision_key(&self) -> ApplyResult<RowKey> {
         let main = self.state.revision.checked_add(1);
-        Ok(RowKey::put(main.ok_or(Halt::Stop("the revision would overflow"))?, 0))
+        Ok(RowKey::put(main.ok_or(ApplyError::NotReproducible("the revision would overflow"))?, 0))
     }
 
-    /// Advances the revision if a row was written.
+    /// Advances the revision if at least one record was written.
     const fn commit(&mut self, next: RowKey) {
         if next.sub > 0 {
             self.state.revision = next.main;
         }
     }
 
-    fn value(&self, version: &Version) -> Applied<Vec<u8>> {
+    fn read_value(&self, version: &KeyVersion) -> ApplyResult<Vec<u8>> {
         let message = match version.location {
-            Location::Spool { offset } => Some(self.state.spool.message(offset)?),
-            Location::Base { sub } => {
-                self.base.row(RowKey::put(Revision(version.mod_revision), sub))?
+            RecordLocation::Spool { offset } => Some(self.state.spool.message(offset)?),
+            RecordLocation::Base { sub } => {
+                self.base.get_record(RowKey::put(Revision(version.mod_revision), sub))?
             }
         };
         let kv = message.as_deref().and_then(KeyValue::parse);
-        Ok(kv.ok_or(Halt::Stop("the request depends on a value that is corrupt"))?.value.to_vec())
+        Ok(kv
+            .ok_or(ApplyError::NotReproducible("the request depends on a value that is corrupt"))?
+            .value
+            .to_vec())
     }
 
     fn has_lease(&self, id: i64) -> bool {
-        self.state.tables.get(LEASE, &id.to_be_bytes()).is_some()
+        self.state.buckets.get(LEASE, &id.to_be_bytes()).is_some()
     }
 
-    fn revoke_lease(&mut self, id: i64) -> Applied {
+    fn revoke_lease(&mut self, id: i64) -> ApplyResult {
         if self.has_lease(id) {
-            let mut next = self.first_row()?;
+            let mut next = self.next_revision_key()?;
             self.delete(self.keys.attached_to(id).cloned().collect(), &mut next)?;
             self.commit(next);
-            self.state.tables.remove(LEASE, &id.to_be_bytes());
+            self.state.buckets.remove(LEASE, &id.to_be_bytes());
         }
         Ok(())
     }
 
     fn has_alarm(&self, kind: u64) -> bool {
-        has_alarm(&self.state.tables, kind)
+        has_alarm(&self.state.buckets, kind)
     }
 
-    fn set_alarm(&mut self, alarm: Alarm, activate: bool) -> Applied {
+    fn set_alarm(&mut self, alarm: Alarm, activate: bool) -> ApplyResult {
         if ![NOSPACE, CORRUPT].contains(&alarm.kind) {
             return Ok(());
         }
         if activate {
-            self.state.tables.put(ALARM, &alarm.encode_to_vec(), Vec::new())?;
+            self.state.buckets.put(ALARM, &alarm.encode_to_vec(), Vec::new())?;
         } else {
-            self.state.tables.remove(ALARM, &alarm.encode_to_vec());
+            self.state.buckets.remove(ALARM, &alarm.encode_to_vec());
         }
 
         let has_any = self.has_alarm(NOSPACE) || self.has_alarm(CORRUPT);
         self.state.had_both_alarms =
-            has_both_alarms(&self.state.tables) || self.state.had_both_alarms && has_any;
+            has_both_alarms(&self.state.buckets) || self.state.had_both_alarms && has_any;
         Ok(())
     }
 }
 
-pub(super) fn has_both_alarms(tables: &Tables) -> bool {
-    has_alarm(tables, NOSPACE) && has_alarm(tables, CORRUPT)
+pub(super) fn has_both_alarms(buckets: &SmallBuckets) -> bool {
+    has_alarm(buckets, NOSPACE) && has_alarm(buckets, CORRUPT)
 }
 
-fn has_alarm(tables: &Tables, kind: u64) -> bool {
-    tables.keys(ALARM).any(|key| Alarm::decode(key).is_ok_and(|alarm| alarm.kind == kind))
+fn has_alarm(buckets: &SmallBuckets, kind: u64) -> bool {
+    buckets.keys(ALARM).any(|key| Alarm::decode(key).is_ok_and(|alarm| alarm.kind == kind))
 }
 
+/// Returns etcd's verdict on `request` while an alarm of type `kind` is active.
 fn verdict_under_alarm(kind: u64, request: &Request<'_>) -> Verdict {
     match (kind, request) {
         (_, Request::LeaseGrant { .. } | Request::Kv(Operation::Put(_)))
@@ -350,38 +363,40 @@ fn verdict_under_alarm(kind: u64, request: &Request<'_>) -> Verdict {
     }
 }
 
-/// etcd raises a short TTL to its own minimum whenever it loads the lease.
-fn grant_lease(tables: &mut Tables, id: i64, ttl: i64) -> Applied {
-    let (key, row) = lease_row(id, ttl.max(1));
-    if id == 0 || ttl > MAX_LEASE_TTL_SECONDS || tables.get(LEASE, &key).is_some() {
+/// Adds a lease, unless etcd would reject it. etcd raises a short TTL to its minimum whenever it
+/// loads the lease.
+fn grant_lease(buckets: &mut SmallBuckets, id: i64, ttl: i64) -> ApplyResult {
+    let (key, record) = lease_row(id, ttl.max(1));
+    if id == 0 || ttl > MAX_LEASE_TTL_SECONDS || buckets.get(LEASE, &key).is_some() {
         return Ok(());
     }
-    tables.put(LEASE, &key, row)
+    buckets.put(LEASE, &key, record)
 }
 
-/// Before 3.6, etcd stores checkpoints only with a flag, which shows in a lease that has one.
-fn checkpoint(tables: &mut Tables, id: i64, remaining: i64) -> Applied {
+/// Stores a lease's remaining TTL. Before 3.6, etcd persists checkpoints only if a flag is set,
+/// which is inferred from the lease already having one.
+fn checkpoint_lease(buckets: &mut SmallBuckets, id: i64, remaining: i64) -> ApplyResult {
     let key = id.to_be_bytes();
-    let Some(Ok(lease)) = tables.get(LEASE, &key).map(disk::Lease::decode) else { return Ok(()) };
-    let always_stores = members::cluster_version(tables).is_some_and(|version| version.minor >= 6);
+    let Some(Ok(lease)) = buckets.get(LEASE, &key).map(disk::Lease::decode) else { return Ok(()) };
+    let always_stores = members::cluster_version(buckets).is_some_and(|version| version.minor >= 6);
     if !always_stores && lease.remaining_ttl.is_none() {
         return Ok(());
     }
     let remaining_ttl = (remaining != 0).then_some(remaining);
-    tables.put(LEASE, &key, disk::Lease { remaining_ttl, ..lease }.encode_to_vec())
+    buckets.put(LEASE, &key, disk::Lease { remaining_ttl, ..lease }.encode_to_vec())
 }
 
-/// Encodes a row's message as etcd does, without zero and empty fields.
-fn encode(kv: &KeyValue<'_>) -> Vec<u8> {
-    let number = |number: i64| (number != 0).then_some(number);
-    let bytes = |bytes: &[u8]| (!bytes.is_empty()).then(|| Bytes::copy_from_slice(bytes));
+/// Encodes a `KeyValue` message as etcd does, omitting zero and empty fields.
+fn encode_key_value(kv: &KeyValue<'_>) -> Vec<u8> {
+    let non_zero = |number: i64| (number != 0).then_some(number);
+    let non_empty = |bytes: &[u8]| (!bytes.is_empty()).then(|| Bytes::copy_from_slice(bytes));
     let message = disk::KeyValue {
-        key: bytes(kv.key),
-        create_revision: number(kv.create_revision.0),
-        mod_revision: number(kv.mod_revision.0),
-        version: number(kv.version),
-        value: bytes(kv.value),
-        lease: number(kv.lease),
+        key: non_empty(kv.key),
+        create_revision: non_zero(kv.create_revision.0),
+        mod_revision: non_zero(kv.mod_revision.0),
+        version: non_zero(kv.version),
+        value: non_empty(kv.value),
+        lease: non_zero(kv.lease),
     };
     message.encode_to_vec()
 }

@@ -21,7 +21,8 @@ use crate::{Error, Result};
 
 /// The page size of a new database, and of one without a valid meta page.
 pub(super) const DEFAULT_PAGE_SIZE: u32 = 4096;
-/// The table is smaller than that of other checks, because a replay runs at the same time.
+/// The resource limits for checking a base. The key table is smaller than in other checks, because
+/// a replay runs at the same time.
 const CHECK_BUDGET: ScanBudget = ScanBudget { workers: 2, answers: 1 << 20, table: 64 << 20 };
 
 /// A database that a WAL can be replayed on.
@@ -30,7 +31,7 @@ pub struct Base {
     db: Db<Box<dyn ReadAt>>,
     facts: ImageFacts,
     key_bucket: Bucket,
-    /// The checksum of its rows, once it has been checked.
+    /// The checksum of the database's records, or `None` until it has been checked.
     sum: Option<RowSum>,
 }
 
@@ -41,15 +42,15 @@ pub enum Condition {
     Intact,
     /// Revisions are missing above the compact revision, as after a restore that excluded keys.
     HasHoles(String),
-    /// Every record is readable, but some contradict each other, or one meta page is invalid.
+    /// Every record is readable, but some are inconsistent, or one meta page is invalid.
     Questionable(String),
     /// Pages or records are unreadable.
     Corrupt(String),
 }
 
 impl Base {
-    /// Opens the file at `path` in the way that `kind` specifies. Returns `None` if the file has no
-    /// such view: it stores no freelist, or has no older meta page.
+    /// Opens the database at `path` as the given `kind` of base. Returns `None` if that kind does
+    /// not apply, because the file has no freelist or no older meta page.
     ///
     /// # Errors
     /// Fails if the file, its meta pages or its root cannot be read.
@@ -58,12 +59,14 @@ impl Base {
         let metas = meta::discover(&file)?;
         let meta = match kind {
             SalvageBase::DatabaseWithoutFreelist => metas.chosen.freelist.map(|_| metas.chosen),
-            SalvageBase::OlderMetaPage => metas.pair.into_iter().flatten().min_by_key(|m| m.txid),
+            SalvageBase::OlderMetaPage => {
+                metas.pair.into_iter().flatten().min_by_key(|meta| meta.txid)
+            }
             _ => return Self::new(kind, Box::new(file), scratch_dir).map(Some),
         };
 
         let Some(meta) = meta else { return Ok(None) };
-        let view = WithMeta { file, meta: Meta { freelist: None, ..meta } };
+        let view = MetaOverride { file, meta: Meta { freelist: None, ..meta } };
         Self::new(kind, Box::new(view), scratch_dir).map(Some)
     }
 
@@ -88,7 +91,7 @@ impl Base {
         Ok(Self { kind, db, facts, key_bucket, sum: None })
     }
 
-    /// Runs the structural and the semantic check.
+    /// Checks the database's structure and records, and returns its condition.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -101,42 +104,42 @@ impl Base {
 
         let mut findings = structure.findings;
         findings.extend(semantic.into_iter().flat_map(|semantic| semantic.findings));
-        let first = |wanted: &dyn Fn(&Finding) -> bool| {
-            let found = findings.iter().find(|finding| wanted(finding));
-            found.map(|found| format!("{} at {}: {}", found.code, found.place, found.message))
+        let describe_first = |predicate: &dyn Fn(&Finding) -> bool| {
+            let finding = findings.iter().find(|finding| predicate(finding))?;
+            Some(format!("{} at {}: {}", finding.code, finding.place, finding.message))
         };
-        let damage = first(&|finding| finding.severity == Severity::Damage);
+        let damage = describe_first(&|finding| finding.severity == Severity::Damage);
         if !is_readable {
             return Ok(Condition::Corrupt(damage.unwrap_or_else(|| "it is unreadable".to_owned())));
         }
 
-        let invalid_meta = first(&|finding| finding.code == Problem::OneMeta.code());
-        let holes = [kinds::REVISION_GAP.code, kinds::ROW_SUB.code];
-        let hole = first(&|finding| holes.contains(&finding.code.as_str()));
+        let invalid_meta = describe_first(&|finding| finding.code == Problem::OneMeta.code());
+        let hole_codes = [kinds::REVISION_GAP.code, kinds::ROW_SUB.code];
+        let hole = describe_first(&|finding| hole_codes.contains(&finding.code.as_str()));
         let questionable = damage.or(invalid_meta).map(Condition::Questionable);
         Ok(questionable.or(hole.map(Condition::HasHoles)).unwrap_or(Condition::Intact))
     }
 
-    /// Returns its kind.
+    /// Returns the kind of this base.
     #[must_use]
     pub const fn kind(&self) -> SalvageBase {
         self.kind
     }
 
-    /// Returns its revision, raft position and members.
+    /// Returns the database's revision, raft position and members.
     #[must_use]
     pub const fn facts(&self) -> &ImageFacts {
         &self.facts
     }
 
-    /// Returns its consistent index, or 0 if it has none.
+    /// Returns the database's consistent index, or 0 if it has none.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.facts.raft_index.unwrap_or_default().0
     }
 
-    /// Returns whether etcdr wrote it and etcd has never opened it. Such a database, for example an
-    /// exported point in time, does not correspond to its consistent index.
+    /// Returns `true` if etcdr wrote this database and etcd has never opened it. The contents of
+    /// such a database, for example an exported point in time, do not match its consistent index.
     #[must_use]
     pub const fn is_rebuilt(&self) -> bool {
         self.db.meta().txid <= FIRST_TXID
@@ -154,7 +157,7 @@ impl Base {
         self.sum
     }
 
-    pub(super) fn row(&self, row: RowKey) -> Result<Option<Vec<u8>>> {
+    pub(super) fn get_record(&self, row: RowKey) -> Result<Option<Vec<u8>>> {
         self.db.get(&self.key_bucket, &row.encode())
     }
 }
@@ -163,20 +166,21 @@ impl Base {
 #[must_use]
 pub fn newest_revision_on_any_page(path: &Path) -> Option<Revision> {
     let file = LocalFile::open(path).ok()?;
-    strays(&file, page_size(&file)).ok()?.newest
+    strays(&file, detect_page_size(&file)).ok()?.newest
 }
 
-pub(super) fn page_size(file: &impl ReadAt) -> u32 {
+/// Returns the page size from the file's meta pages, or the default if neither is valid.
+pub(super) fn detect_page_size(file: &impl ReadAt) -> u32 {
     meta::discover(file).map_or(DEFAULT_PAGE_SIZE, |metas| metas.chosen.page_size)
 }
 
-/// A database file in which both meta pages read as `meta`.
-pub(super) struct WithMeta<R> {
+/// A view of a database file that substitutes `meta` for both meta pages.
+pub(super) struct MetaOverride<R> {
     pub(super) file: R,
     pub(super) meta: Meta,
 }
 
-impl<R: ReadAt> ReadAt for WithMeta<R> {
+impl<R: ReadAt> ReadAt for MetaOverride<R> {
     fn size(&self) -> u64 {
         self.file.size()
     }
@@ -185,8 +189,9 @@ impl<R: ReadAt> ReadAt for WithMeta<R> {
         self.file.read_exact_at(buf, offset)?;
         let page_size = u64::from(self.meta.page_size);
         for page in (0..2).filter(|_| offset < 2 * page_size) {
-            for (at, byte) in (page * page_size..).zip(self.meta.encode(page)) {
-                let position = at.checked_sub(offset).and_then(|at| usize::try_from(at).ok());
+            for (file_offset, byte) in (page * page_size..).zip(self.meta.encode(page)) {
+                let position =
+                    file_offset.checked_sub(offset).and_then(|delta| usize::try_from(delta).ok());
                 if let Some(target) = position.and_then(|position| buf.get_mut(position)) {
                     *target = byte;
                 }
@@ -196,7 +201,7 @@ impl<R: ReadAt> ReadAt for WithMeta<R> {
     }
 }
 
-/// Returns whether an error means that a database file is missing, corrupt or on a bad sector.
+/// Returns `true` if `error` means that a database file is missing, corrupt or on a bad sector.
 #[must_use]
 pub fn is_unusable_database(error: &Error) -> bool {
     match error {

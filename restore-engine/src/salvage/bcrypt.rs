@@ -1,4 +1,4 @@
-//! Hashes the plain-text passwords that etcd 3.4 writes to its WAL, as etcd does on applying them.
+//! Computes the bcrypt hashes of the plain-text passwords that etcd 3.4 writes to its WAL.
 
 use base64::Engine as _;
 use base64::alphabet::BCRYPT;
@@ -7,11 +7,12 @@ use blowfish::Blowfish;
 
 /// The default of etcd's `--bcrypt-cost`.
 pub(super) const DEFAULT_COST: u32 = 10;
+/// The maximum password length that bcrypt supports.
 pub(super) const MAX_PASSWORD_BYTES: usize = 72;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(&BCRYPT, NO_PAD);
 
-/// Returns the hash in the `$2a$` format.
+/// Returns the bcrypt hash of `password` in the `$2a$` format.
 pub(super) fn hash(password: &[u8], salt: &[u8; 16], cost: u32) -> String {
     let key = [password, &[0]].concat();
     let mut cipher = Blowfish::bc_init_state();
@@ -36,7 +37,7 @@ pub(super) fn hash(password: &[u8], salt: &[u8; 16], cost: u32) -> String {
 mod tests {
     use super::*;
 
-    /// Test vectors of Openwall's crypt_blowfish.
+    /// Uses the test vectors from Openwall's crypt_blowfish.
     #[test]
     fn known_passwords_have_their_published_hashes() {
         let salt = BASE64.decode("CCCCCCCCCCCCCCCCCCCCC.").unwrap().try_into().unwrap();

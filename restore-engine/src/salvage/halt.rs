@@ -1,30 +1,34 @@
-//! The two ways in which applying an entry can fail.
+//! Defines the possible outcomes of applying a WAL entry.
 
 use crate::Error;
 
-/// Why an entry was not applied.
+/// The reason why a WAL entry was not applied.
 #[derive(Debug)]
-pub(super) enum Halt {
-    /// Its effect cannot be reproduced exactly. The state before it is still valid.
-    Stop(&'static str),
+pub(super) enum ApplyError {
+    /// The entry's effect cannot be reproduced exactly. The state before the entry is still valid.
+    NotReproducible(&'static str),
     /// A file could not be read or written.
     Failed(Error),
 }
 
-pub(super) type Applied<T = ()> = Result<T, Halt>;
+/// The result of applying all or part of a WAL entry.
+pub(super) type ApplyResult<T = ()> = Result<T, ApplyError>;
 
-impl From<Error> for Halt {
+impl From<Error> for ApplyError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
 }
 
-/// Whether etcd accepted a request. Ordered so that the maximum combines several checks.
+/// The outcome of etcd's checks on a request. The variants are ordered by severity, so `max`
+/// combines several checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Verdict {
+    /// etcd accepted the request.
     Accepted,
-    /// It depends on something that the WAL does not record.
+    /// The outcome depends on something that the WAL does not record, such as the etcd version.
     Unknown(&'static str),
+    /// etcd rejected the request.
     Rejected,
 }
 
@@ -34,19 +38,20 @@ impl Verdict {
     }
 
     /// Turns a rejection into [`Verdict::Unknown`], for a check that not every member performs.
-    pub(super) const fn if_checked(self, reason: &'static str) -> Self {
+    pub(super) const fn uncertain_if_rejected(self, reason: &'static str) -> Self {
         match self {
             Self::Rejected => Self::Unknown(reason),
             other => other,
         }
     }
 
-    /// Returns whether to apply the request.
-    pub(super) const fn decide(self) -> Applied<bool> {
+    /// Returns `true` if the request was accepted, or an error that stops the replay if the verdict
+    /// is unknown.
+    pub(super) const fn should_apply(self) -> ApplyResult<bool> {
         match self {
             Self::Accepted => Ok(true),
             Self::Rejected => Ok(false),
-            Self::Unknown(reason) => Err(Halt::Stop(reason)),
+            Self::Unknown(reason) => Err(ApplyError::NotReproducible(reason)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The current versions of the keys that a batch of entries uses.
+//! Tracks the current versions of the keys that a batch of WAL entries uses.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Bound;
@@ -7,28 +7,29 @@ use std::rc::Rc;
 use crate::format::mvcc::{KeyValue, RowKey};
 use crate::format::request::{KeyRange, Operation, Proposal, Request};
 
-/// The memory that a key takes in [`Keys`], apart from its bytes.
+/// The memory that each key uses in [`LiveKeys`], in addition to the key itself.
 const KEY_OVERHEAD_BYTES: usize = 160;
 
 /// The keys that a batch of entries reads or writes.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct NeededKeys {
     keys: HashSet<Box<[u8]>>,
-    /// Disjoint ranges by their start. An end of `None` is open.
+    /// Disjoint key ranges, as a map from start to end. `None` means that the range has no end.
     ranges: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// The keys that are attached to these leases.
+    /// The leases whose attached keys are needed.
     leases: HashSet<i64>,
     bytes: usize,
 }
 
-impl Wanted {
-    /// Returns the memory that the named keys will take.
+impl NeededKeys {
+    /// Returns the estimated memory for the keys, ranges and leases added so far.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
 
+    /// Adds the keys that applying `proposal` depends on.
     pub(super) fn add(&mut self, proposal: &Proposal<'_>) {
-        // A user needs write permission for every key of a lease to attach another one.
+        // Attaching a key to a lease requires write permission for all of the lease's keys.
         let checks_leases = !matches!(proposal.caller.user, b"" | b"root");
         match &proposal.request {
             Request::LeaseRevoke { id } => self.add_lease(*id),
@@ -92,61 +93,61 @@ impl Wanted {
 
 /// The newest version of a live key, without its value.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Version {
+pub(super) struct KeyVersion {
     pub(super) create_revision: i64,
     pub(super) mod_revision: i64,
     pub(super) version: i64,
     pub(super) lease: i64,
-    pub(super) location: Location,
+    pub(super) location: RecordLocation,
 }
 
-/// Where the row of a version is.
+/// The location of the record that holds a key's value.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Location {
+pub(super) enum RecordLocation {
     Base { sub: i64 },
     Spool { offset: u64 },
 }
 
-impl Default for Location {
+impl Default for RecordLocation {
     fn default() -> Self {
         Self::Base { sub: 0 }
     }
 }
 
-/// Live keys, and the leases that they are attached to.
+/// A set of live keys, indexed by key and by lease.
 #[derive(Debug, Default)]
-pub(super) struct Keys {
-    live: BTreeMap<Rc<[u8]>, Version>,
+pub(super) struct LiveKeys {
+    live: BTreeMap<Rc<[u8]>, KeyVersion>,
     attached: BTreeSet<(i64, Rc<[u8]>)>,
     bytes: usize,
 }
 
-impl Keys {
+impl LiveKeys {
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<&Version> {
+    pub(super) fn get(&self, key: &[u8]) -> Option<&KeyVersion> {
         self.live.get(key)
     }
 
-    /// Returns the keys of a range, in order.
+    /// Returns the live keys in `range`, in order.
     pub(super) fn range<'a>(
         &'a self,
         range: KeyRange<'a>,
-    ) -> impl Iterator<Item = (&'a Rc<[u8]>, &'a Version)> {
+    ) -> impl Iterator<Item = (&'a Rc<[u8]>, &'a KeyVersion)> {
         let from_start = self.live.range::<[u8], _>((Bound::Included(range.key), Bound::Unbounded));
         from_start.take_while(move |(key, _)| range.contains(key))
     }
 
-    /// Returns the keys of a lease, in order.
+    /// Returns the keys attached to `lease`, in order.
     pub(super) fn attached_to(&self, lease: i64) -> impl Iterator<Item = &Rc<[u8]>> {
         let from_lease = self.attached.range((lease, Rc::from([]))..);
         from_lease.take_while(move |(id, _)| *id == lease).map(|(_, key)| key)
     }
 
-    /// Records the next row of a key.
-    pub(super) fn record(&mut self, row: RowKey, kv: &KeyValue<'_>, location: Location) {
+    /// Updates a key from its next record. A tombstone removes the key.
+    pub(super) fn record(&mut self, row: RowKey, kv: &KeyValue<'_>, location: RecordLocation) {
         let old = self.live.remove_entry(kv.key);
         if let Some((key, old)) = &old {
             self.attached.remove(&(old.lease, Rc::clone(key)));
@@ -161,7 +162,7 @@ impl Keys {
             self.attached.insert((kv.lease, Rc::clone(&key)));
         }
         self.bytes += key.len() + KEY_OVERHEAD_BYTES;
-        let version = Version {
+        let version = KeyVersion {
             create_revision: kv.create_revision.0,
             mod_revision: row.main.0,
             version: kv.version,
@@ -186,13 +187,13 @@ mod tests {
             let parts = parts.iter().map(|(key, end)| ([*key], Vec::from_iter(*end)));
             let parts: Vec<_> = parts.collect();
             let ranges: Vec<_> = parts.iter().map(|(key, end)| KeyRange { key, end }).collect();
-            let mut wanted = Wanted::default();
-            ranges.iter().for_each(|range| wanted.add_range(*range));
+            let mut needed = NeededKeys::default();
+            ranges.iter().for_each(|range| needed.add_range(*range));
 
             for key in (0..13).flat_map(|byte| [vec![byte], vec![byte, 0]]) {
                 let expected = ranges.iter().any(|range| range.contains(&key));
                 let kv = KeyValue { key: &key, ..KeyValue::default() };
-                prop_assert_eq!(wanted.contains(&kv), expected);
+                prop_assert_eq!(needed.contains(&kv), expected);
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Copies every readable record of a corrupt database into a new one.
 //!
-//! A row never changes once it is written, so a copy on any page is valid, even on a free one. But
-//! a compaction may have removed it. Pages that the tree does not reach therefore contribute rows
-//! up to the compact revision only where a part of the tree is lost.
+//! A record never changes once it is written, so a copy on any page is valid, even on a free page.
+//! However, a compaction may have deleted the record. Records up to the compact revision are
+//! therefore taken from unreachable pages only where part of the tree is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
@@ -11,7 +11,7 @@ use std::path::Path;
 use etcdr_schemas::report::RevisionRange;
 use etcdr_schemas::{Progress, RaftIndex, ReadAt, Revision, RunningSha256, Sha256Digest};
 
-use super::base::{WithMeta, page_size};
+use super::base::{MetaOverride, detect_page_size};
 use crate::check::inspect::{Tolerant, disk_damage};
 use crate::check::structure::strays;
 use crate::disk::local::LocalFile;
@@ -25,18 +25,20 @@ use crate::format::mvcc::{KeyValue, RowKey};
 use crate::replay::BucketRows;
 use crate::{Error, Result};
 
-/// Enough for a 16 GiB database.
+/// The maximum number of pages to salvage, which is enough for a 16 GiB database.
 const MAX_PAGES: u64 = 4 << 20;
-/// The limit for rows that wait for overlapping pages, and for all small buckets together.
+/// The memory limit for records that wait to be merged with overlapping pages. The same limit
+/// applies to all small buckets together.
 const MAX_BUFFERED_BYTES: usize = 48 << 20;
-const ROW_OVERHEAD_BYTES: usize = 96;
-/// Further ranges are merged into the last one.
+const RECORD_OVERHEAD_BYTES: usize = 96;
+/// The maximum number of lost revision ranges to report. Further ranges are merged into the last
+/// one.
 const MAX_LOST_RANGES: usize = 100;
 
-/// What was copied from a corrupt database.
+/// A summary of the records that were copied from a corrupt database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadableRecords {
-    /// Its consistent index, or 0 if that is lost.
+    /// The database's consistent index, or 0 if it was lost.
     pub index: RaftIndex,
     /// The revision of the copy.
     pub revision: Revision,
@@ -46,7 +48,7 @@ pub struct ReadableRecords {
     pub lost_buckets: Vec<String>,
     /// Whether the end of the tree is lost, so that there may have been later revisions.
     pub is_end_lost: bool,
-    /// Identifies the content of the copy.
+    /// A SHA-256 that identifies the contents of the copy.
     pub content: Sha256Digest,
 }
 
@@ -61,108 +63,117 @@ pub fn write_readable_records<W: Write + Seek>(
 ) -> Result<(W, ReadableRecords)> {
     let file = Tolerant::new(LocalFile::open(path)?, disk_damage);
     let (db, roots) = open_any_root(&file)?;
-    let (small, lost_buckets) = read_small_buckets(&db, &roots)?;
-    let meta_row = |key: &[u8]| small.get(buckets::META)?.get(key);
+    let (small_buckets, lost_buckets) = read_small_buckets(&db, &roots)?;
+    let meta_record = |key: &[u8]| small_buckets.get(buckets::META)?.get(key);
     let markers = [buckets::meta::SCHEDULED_COMPACT, buckets::meta::FINISHED_COMPACT];
-    let compacted = markers.iter().filter_map(|key| RowKey::parse(meta_row(key)?)).max();
+    let compacted = markers.iter().filter_map(|key| RowKey::parse(meta_record(key)?)).max();
     let compacted = compacted.map_or(Revision::FIRST, |marker| marker.main.max(Revision::FIRST));
 
-    let mut copy =
-        Output { writer: Writer::create(out, db.page_size())?, sha: RunningSha256::new() };
-    let mut rows = KeyRows::find(&db, find(&roots, buckets::KEY), compacted)?;
+    let mut output =
+        HashingWriter { writer: Writer::create(out, db.page_size())?, sha: RunningSha256::new() };
+    let mut merger = KeyRecordMerger::scan(&db, find_bucket(&roots, buckets::KEY), compacted)?;
     progress.begin("salvage", Some(db.size()));
     for name in buckets::ALL {
-        copy.writer.bucket(name)?;
+        output.writer.bucket(name)?;
         if name == buckets::KEY {
-            rows.copy(&db, &mut copy, progress)?;
+            merger.copy_records(&db, &mut output, progress)?;
         }
-        small.get(name).into_iter().flatten().try_for_each(|(key, value)| copy.row(key, value))?;
+        small_buckets
+            .get(name)
+            .into_iter()
+            .flatten()
+            .try_for_each(|(key, value)| output.write_record(key, value))?;
     }
     progress.end();
 
     let records = ReadableRecords {
-        index: RaftIndex(consistent_index(&small)),
-        revision: rows.last.main.max(compacted),
-        lost_revisions: rows.lost_revisions(),
+        index: RaftIndex(consistent_index(&small_buckets)),
+        revision: merger.last.main.max(compacted),
+        lost_revisions: merger.lost_revisions(),
         lost_buckets,
-        is_end_lost: rows.damaged.last().is_some_and(|range| range.last.0 == i64::MAX),
-        content: copy.sha.finish(),
+        is_end_lost: merger.damaged.last().is_some_and(|range| range.last.0 == i64::MAX),
+        content: output.sha.finish(),
     };
-    Ok((copy.writer.finish()?, records))
+    Ok((output.writer.finish()?, records))
 }
 
-struct Output<W> {
+/// A database writer that also hashes the records it writes.
+struct HashingWriter<W> {
     writer: Writer<W>,
     sha: RunningSha256,
 }
 
-impl<W: Write + Seek> Output<W> {
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+impl<W: Write + Seek> HashingWriter<W> {
+    fn write_record(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         self.sha.update(key);
         self.sha.update(value);
         self.writer.row(key, value)
     }
 }
 
-type SmallBuckets = BTreeMap<&'static [u8], BucketRows>;
+type RecordsByBucket = BTreeMap<&'static [u8], BucketRows>;
 
-/// Opens the file so that all of its pages can be read, and lists its buckets. They come from the
-/// newest meta page that has a readable root, or else from the newest root on any page.
-fn open_any_root<R: ReadAt>(file: &R) -> Result<(Db<WithMeta<&R>>, Vec<Bucket>)> {
-    let page_size = page_size(file);
+/// Opens the file so that all of its pages can be read, and lists its buckets. The buckets come
+/// from the newest meta page with a readable root, or else from the newest root found on any page.
+fn open_any_root<R: ReadAt>(file: &R) -> Result<(Db<MetaOverride<&R>>, Vec<Bucket>)> {
+    let page_size = detect_page_size(file);
     let high_water_mark = file.size() / u64::from(page_size);
     if high_water_mark > MAX_PAGES {
         return Err(Error::Limit { what: "pages in a corrupt database", limit: MAX_PAGES });
     }
     let open = |root| {
         let meta = Meta { page_size, root, freelist: None, high_water_mark, txid: 0 };
-        Db::open(WithMeta { file, meta })
+        Db::open(MetaOverride { file, meta })
     };
     let with_buckets = |root| {
         let db = open(root).ok()?;
-        let roots = db.buckets().ok().filter(|roots| find(roots, buckets::KEY).is_some())?;
+        let roots = db.buckets().ok().filter(|roots| find_bucket(roots, buckets::KEY).is_some())?;
         Some((db, roots))
     };
 
     let mut metas: Vec<_> =
-        meta::discover(file).into_iter().flat_map(|m| m.pair).flatten().collect();
+        meta::discover(file).into_iter().flat_map(|metas| metas.pair).flatten().collect();
     metas.sort_by_key(|meta| std::cmp::Reverse(meta.txid));
-    if let Some(found) = metas.iter().find_map(|meta| with_buckets(meta.root)) {
-        return Ok(found);
+    if let Some(opened) = metas.iter().find_map(|meta| with_buckets(meta.root)) {
+        return Ok(opened);
     }
 
     let stray_roots = strays(file, page_size)?.roots.into_iter().filter_map(with_buckets);
     let newest = stray_roots.max_by_key(|(db, roots)| {
-        read_small_buckets(db, roots).map_or(0, |(small, _)| consistent_index(&small))
+        read_small_buckets(db, roots)
+            .map_or(0, |(small_buckets, _)| consistent_index(&small_buckets))
     });
     newest.map_or_else(|| Ok((open(2)?, Vec::new())), Ok)
 }
 
-fn find<'a>(roots: &'a [Bucket], name: &[u8]) -> Option<&'a Bucket> {
+fn find_bucket<'a>(roots: &'a [Bucket], name: &[u8]) -> Option<&'a Bucket> {
     roots.iter().find(|bucket| bucket.name == name)
 }
 
-fn consistent_index(small: &SmallBuckets) -> u64 {
-    let row = small.get(buckets::META).and_then(|rows| rows.get(buckets::meta::CONSISTENT_INDEX));
+fn consistent_index(small_buckets: &RecordsByBucket) -> u64 {
+    let row =
+        small_buckets.get(buckets::META).and_then(|rows| rows.get(buckets::meta::CONSISTENT_INDEX));
     row.and_then(|bytes| bytes.as_slice().try_into().ok()).map_or(0, u64::from_be_bytes)
 }
 
-/// Returns the readable rows of every bucket except `key`, and the names of the incomplete ones.
+/// Returns the readable records of every bucket except `key`, and the names of the incomplete
+/// buckets.
 fn read_small_buckets<R: ReadAt>(
     db: &Db<R>,
     roots: &[Bucket],
-) -> Result<(SmallBuckets, Vec<String>)> {
-    let mut small = SmallBuckets::new();
+) -> Result<(RecordsByBucket, Vec<String>)> {
+    let mut small_buckets = RecordsByBucket::new();
     let mut lost = Vec::new();
     let mut bytes = 0;
     for name in buckets::ALL.into_iter().filter(|name| *name != buckets::KEY) {
-        let rows = small.entry(name).or_default();
+        let rows = small_buckets.entry(name).or_default();
         let mut is_complete = !roots.is_empty();
-        walk(db, find(roots, name), &mut |leaf| {
+        walk_leaves(db, find_bucket(roots, name), &mut |leaf| {
             is_complete &= leaf.is_some();
             for row in leaf.into_iter().flat_map(|(_, node)| node.rows()) {
-                bytes += row.map_or(0, |row| row.key.len() + row.value.len() + ROW_OVERHEAD_BYTES);
-                // Rows of bucket `key` show that the page has been reused.
+                bytes +=
+                    row.map_or(0, |row| row.key.len() + row.value.len() + RECORD_OVERHEAD_BYTES);
+                // A record from the `key` bucket shows that the page has been reused.
                 let belongs = |key| name == buckets::META || RowKey::parse(key).is_none();
                 match row.ok().filter(|row| row.flags == 0 && belongs(row.key)) {
                     Some(row) if bytes <= MAX_BUFFERED_BYTES => {
@@ -174,14 +185,19 @@ fn read_small_buckets<R: ReadAt>(
         })?;
         lost.extend((!is_complete).then(|| buckets::display(name)));
     }
-    Ok((small, lost))
+    Ok((small_buckets, lost))
 }
 
-/// Takes a leaf and its page, which an inline bucket lacks, or `None` for a lost part of the tree.
-type VisitLeaf<'a> = dyn FnMut(Option<(Option<u64>, Node<'_>)>) + 'a;
+/// A callback that receives a leaf and its page ID (`None` for an inline bucket), or `None` for a
+/// lost part of the tree.
+type LeafVisitor<'a> = dyn FnMut(Option<(Option<u64>, Node<'_>)>) + 'a;
 
-/// Visits the leaves of a bucket in key order, and continues after damage.
-fn walk<R: ReadAt>(db: &Db<R>, bucket: Option<&Bucket>, visit: &mut VisitLeaf<'_>) -> Result<()> {
+/// Visits the leaves of a bucket in key order, continuing past corrupt pages.
+fn walk_leaves<R: ReadAt>(
+    db: &Db<R>,
+    bucket: Option<&Bucket>,
+    visit: &mut LeafVisitor<'_>,
+) -> Result<()> {
     let mut pending = match bucket.map(|bucket| &bucket.root) {
         None => return Ok(()),
         Some(Root::Inline { image, .. }) => {
@@ -208,11 +224,12 @@ fn walk<R: ReadAt>(db: &Db<R>, bucket: Option<&Bucket>, visit: &mut VisitLeaf<'_
     Ok(())
 }
 
-/// Returns the rows of a leaf that are valid rows of bucket `key`.
-fn key_rows(node: Node<'_>) -> impl Iterator<Item = (RowKey, &[u8])> {
+/// Returns the records of a leaf that are valid records of the `key` bucket.
+fn valid_key_records(node: Node<'_>) -> impl Iterator<Item = (RowKey, &[u8])> {
     node.rows().filter_map(|row| {
         let row = row.ok().filter(|row| row.flags == 0)?;
-        let (key, kv) = (RowKey::parse(row.key)?, KeyValue::parse(row.value)?);
+        let key = RowKey::parse(row.key)?;
+        let kv = KeyValue::parse(row.value)?;
         let is_valid = if key.tombstone {
             kv.is_bare() && !kv.key.is_empty()
         } else {
@@ -222,11 +239,12 @@ fn key_rows(node: Node<'_>) -> impl Iterator<Item = (RowKey, &[u8])> {
     })
 }
 
-/// Merges the rows of all leaves of bucket `key`.
-struct KeyRows {
-    /// The first revision and the page of each leaf, and whether the tree reaches it.
+/// The state for merging the records from all leaves of the `key` bucket into revision order.
+struct KeyRecordMerger {
+    /// The first revision and page ID of each leaf, and whether the leaf is reachable from the
+    /// root.
     leaves: Vec<(Revision, u64, bool)>,
-    /// Rows that may still be preceded by those of a later leaf.
+    /// Records that are held back because a later leaf may contain earlier records.
     pending: BTreeMap<RowKey, Vec<u8>>,
     pending_bytes: usize,
     /// The revisions around each lost part of the tree.
@@ -234,11 +252,13 @@ struct KeyRows {
     /// Missing revisions above the compact revision.
     holes: Vec<RevisionRange>,
     compacted: Revision,
+    /// The last record that was written.
     last: RowKey,
 }
 
-impl KeyRows {
-    fn find<R: ReadAt>(db: &Db<R>, bucket: Option<&Bucket>, compacted: Revision) -> Result<Self> {
+impl KeyRecordMerger {
+    /// Finds every leaf in the file that contains records of the `key` bucket, reachable or not.
+    fn scan<R: ReadAt>(db: &Db<R>, bucket: Option<&Bucket>, compacted: Revision) -> Result<Self> {
         let mut rows = Self {
             leaves: Vec::new(),
             pending: BTreeMap::new(),
@@ -248,97 +268,100 @@ impl KeyRows {
             compacted,
             last: RowKey::put(Revision::FIRST, 0),
         };
-        let reached = rows.walk_tree(db, bucket)?;
+        let reachable = rows.walk_tree(db, bucket)?;
 
         let mut window = Window::default();
         let mut page = 2;
         while page < db.meta().high_water_mark {
             let node = db.try_load(&mut window, page, u64::MAX)?.ok().filter(Node::is_leaf);
-            let first = node.and_then(|node| key_rows(node).map(|(key, _)| key.main).min());
-            rows.leaves.extend(first.map(|first| (first, page, reached.contains(&page))));
+            let first =
+                node.and_then(|node| valid_key_records(node).map(|(key, _)| key.main).min());
+            rows.leaves.extend(first.map(|first| (first, page, reachable.contains(&page))));
             // Only a live leaf is certain to own its overflow pages.
-            let live = node.filter(|_| reached.contains(&page));
+            let live = node.filter(|_| reachable.contains(&page));
             page += live.map_or(1, |node| node.size() / u64::from(db.page_size()));
         }
         rows.leaves.sort_unstable();
         Ok(rows)
     }
 
-    /// Records the lost parts of the tree, and returns the leaves that it reaches.
+    /// Records the lost parts of the tree, and returns the page IDs of the reachable leaves.
     fn walk_tree<R: ReadAt>(
         &mut self,
         db: &Db<R>,
         bucket: Option<&Bucket>,
     ) -> Result<BTreeSet<u64>> {
-        let mut reached = BTreeSet::new();
+        let mut reachable = BTreeSet::new();
         let mut previous = Revision::FIRST;
-        let mut is_in_loss = bucket.is_none();
-        walk(db, bucket, &mut |leaf| {
+        let mut in_lost_range = bucket.is_none();
+        walk_leaves(db, bucket, &mut |leaf| {
             let Some((page, node)) = leaf else {
-                is_in_loss = true;
+                in_lost_range = true;
                 return;
             };
-            let rows: Vec<_> = key_rows(node).collect();
+            let rows: Vec<_> = valid_key_records(node).collect();
             let is_partial = rows.len() < usize::from(node.count());
-            reached.extend(page);
+            reachable.extend(page);
             if let (Some((first, _)), Some((last, _))) = (rows.first(), rows.last()) {
-                if is_in_loss || is_partial {
+                if in_lost_range || is_partial {
                     let end = if is_partial { last.main } else { first.main };
                     add_range(&mut self.damaged, previous, end);
                 }
                 previous = last.main;
-                is_in_loss = false;
+                in_lost_range = false;
             }
-            is_in_loss |= is_partial;
+            in_lost_range |= is_partial;
             if page.is_none() {
                 rows.into_iter().for_each(|(key, message)| self.buffer(key, message, true));
             }
         })?;
 
-        if is_in_loss {
+        if in_lost_range {
             add_range(&mut self.damaged, previous, Revision(i64::MAX));
         }
-        Ok(reached)
+        Ok(reachable)
     }
 
-    fn copy<R: ReadAt, W: Write + Seek>(
+    fn copy_records<R: ReadAt, W: Write + Seek>(
         &mut self,
         db: &Db<R>,
-        out: &mut Output<W>,
+        out: &mut HashingWriter<W>,
         progress: &dyn Progress,
     ) -> Result<()> {
         let mut window = Window::default();
-        for (first, page, is_reached) in std::mem::take(&mut self.leaves) {
+        for (first, page, is_reachable) in std::mem::take(&mut self.leaves) {
             progress.go_on().map_err(|source| Error::Source { source })?;
             self.flush(Some(first), out)?;
 
             let node = db.load(&mut window, page, 0)?;
             progress.advance(node.size());
-            for (key, message) in key_rows(node) {
+            for (key, message) in valid_key_records(node) {
                 let is_lost =
                     |range: &RevisionRange| (range.first..=range.last).contains(&key.main);
-                if is_reached || key.main > self.compacted || self.damaged.iter().any(is_lost) {
-                    self.buffer(key, message, is_reached);
+                if is_reachable || key.main > self.compacted || self.damaged.iter().any(is_lost) {
+                    self.buffer(key, message, is_reachable);
                 }
             }
         }
         self.flush(None, out)
     }
 
-    /// The tree's own copy of a row takes precedence: a free page may be partly overwritten.
-    fn buffer(&mut self, key: RowKey, message: &[u8], is_reached: bool) {
-        if is_reached || !self.pending.contains_key(&key) {
+    /// Buffers a record. A copy from a reachable page takes precedence, because a free page may be
+    /// partly overwritten.
+    fn buffer(&mut self, key: RowKey, message: &[u8], is_reachable: bool) {
+        if is_reachable || !self.pending.contains_key(&key) {
             let old = self.pending.insert(key, message.to_vec());
-            self.pending_bytes += message.len() + ROW_OVERHEAD_BYTES;
-            self.pending_bytes -= old.map_or(0, |old| old.len() + ROW_OVERHEAD_BYTES);
+            self.pending_bytes += message.len() + RECORD_OVERHEAD_BYTES;
+            self.pending_bytes -= old.map_or(0, |old| old.len() + RECORD_OVERHEAD_BYTES);
         }
     }
 
-    /// Writes the pending rows before a revision, and more if they take too much memory.
+    /// Writes the pending records with a revision below `before`, or all of them if it is `None`.
+    /// Writes more if the buffer exceeds its limit.
     fn flush<W: Write + Seek>(
         &mut self,
         before: Option<Revision>,
-        out: &mut Output<W>,
+        out: &mut HashingWriter<W>,
     ) -> Result<()> {
         while let Some(entry) = self.pending.first_entry() {
             let must_wait = before.is_some_and(|before| entry.key().main >= before);
@@ -346,16 +369,17 @@ impl KeyRows {
                 break;
             }
             let (key, message) = entry.remove_entry();
-            self.pending_bytes -= message.len() + ROW_OVERHEAD_BYTES;
+            self.pending_bytes -= message.len() + RECORD_OVERHEAD_BYTES;
             if (key.main, key.sub) > (self.last.main, self.last.sub) {
                 self.record_hole_before(key);
-                out.row(&key.encode(), &message)?;
+                out.write_record(&key.encode(), &message)?;
                 self.last = key;
             }
         }
         Ok(())
     }
 
+    /// Records any revisions that are missing between the last written record and `key`.
     fn record_hole_before(&mut self, key: RowKey) {
         let is_same_revision = key.main == self.last.main;
         let expected_sub = if is_same_revision { self.last.sub + 1 } else { 0 };
@@ -365,7 +389,8 @@ impl KeyRows {
         add_range(&mut self.holes, Revision(first), Revision(last));
     }
 
-    /// Up to the compact revision, holes are normal, so every damaged range counts as lost.
+    /// Returns the revisions that may be lost. Gaps are normal up to the compact revision, so every
+    /// damaged range there counts as lost.
     fn lost_revisions(&self) -> Vec<RevisionRange> {
         let mut lost = Vec::new();
         for range in self.damaged.iter().filter(|_| self.compacted > Revision::FIRST) {

@@ -8,13 +8,13 @@ use std::path::Path;
 use etcdr_schemas::report::{ReplayStop, Salvage, StopReason};
 use etcdr_schemas::{Progress, RaftIndex, ReadAt, Revision, RunningSha256, Sha256Digest};
 
-use super::apply::{Applier, State, has_both_alarms};
+use super::apply::{Applier, ReplayState, has_both_alarms};
 use super::auth::PlainPasswords;
 use super::base::Base;
-use super::halt::{Applied, Halt};
-use super::keys::{Keys, Location, Wanted};
+use super::halt::{ApplyError, ApplyResult};
+use super::keys::{LiveKeys, NeededKeys, RecordLocation};
 use super::spool::Spool;
-use super::tables::Tables;
+use super::tables::SmallBuckets;
 use crate::disk::pipe::Pipe;
 use crate::format::bolt::Db;
 use crate::format::facts::facts_and_key_bucket;
@@ -25,17 +25,18 @@ use crate::replay::{BucketRows, Moment, RowSource, replay};
 use crate::scan::rows::rows;
 use crate::{Error, Result};
 
-/// The number of uncommitted revisions that are compared with a backup.
+/// The maximum number of uncommitted revisions to compare with a backup.
 const MAX_COMPARED_REVISIONS: i64 = 100_000;
 
 /// The memory limits of a replay, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplayLimits {
-    /// A batch ends when the keys that its entries name take this much.
+    /// The memory for the keys that a batch's entries refer to. A batch ends when it reaches this
+    /// limit.
     pub batch: usize,
-    /// The limit for the keys that are loaded for a batch, including those in its ranges.
+    /// The memory for all keys that are loaded for a batch, including keys matched by ranges.
     pub loaded_keys: usize,
-    /// New rows beyond this go to a temporary file.
+    /// The memory for new records. Beyond this limit, they are written to a temporary file.
     pub buffered_rows: usize,
 }
 
@@ -45,10 +46,10 @@ impl Default for ReplayLimits {
     }
 }
 
-/// A base with the effects of the entries after it.
+/// A base database together with the changes from replaying the WAL entries that follow it.
 pub struct Replay {
     base: Base,
-    state: State,
+    state: ReplayState,
     last_index: u64,
     /// The index and the revision up to which entries are known to be committed.
     committed: (u64, Revision),
@@ -57,15 +58,15 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Returns a base without any entries, and the reason why.
+    /// Creates a replay that applies no entries to `base`. `stop` is the reason, if there is one.
     #[must_use]
     pub fn none(base: Base, stop: Option<ReplayStop>) -> Self {
         let facts = base.facts();
-        let state = State {
+        let state = ReplayState {
             revision: facts.revision,
             compacted: facts.compact_revision.map_or(-1, |revision| revision.0),
             spool: Spool::new(Path::new(""), 0),
-            tables: Tables::default(),
+            buckets: SmallBuckets::default(),
             passwords: PlainPasswords::default(),
             had_both_alarms: false,
         };
@@ -90,13 +91,13 @@ impl Replay {
         replay.state.spool = Spool::new(scratch_dir, limits.buffered_rows);
 
         progress.begin("replay WAL", None);
-        let outcome = replay.apply_all(&Job { wal, tail, limits, progress });
+        let outcome = replay.apply_all(&ReplayContext { wal, tail, limits, progress });
         progress.end();
 
         let damage = match outcome {
             Ok(()) => tail.damage.clone(),
-            Err(Halt::Failed(error)) => return Err(error),
-            Err(Halt::Stop(reason)) => Some(Damage {
+            Err(ApplyError::Failed(error)) => return Err(error),
+            Err(ApplyError::NotReproducible(reason)) => Some(Damage {
                 reason: StopReason::NotReproducible,
                 message: format!("entry {} cannot be replayed: {reason}", replay.last_index + 1),
             }),
@@ -105,7 +106,7 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Returns the base.
+    /// Returns the base database.
     #[must_use]
     pub const fn base(&self) -> &Base {
         &self.base
@@ -124,7 +125,7 @@ impl Replay {
         self.base
     }
 
-    /// Returns whether an entry may have changed keys, leases, alarms or auth data.
+    /// Returns `true` if any replayed entry may have changed keys, leases, alarms or auth data.
     #[must_use]
     pub const fn has_changes(&self) -> bool {
         self.has_changes
@@ -136,7 +137,7 @@ impl Replay {
         self.committed.1
     }
 
-    /// Returns the report, without lost revisions and rejected bases.
+    /// Returns the salvage report, leaving `lost_revisions` and `rejected_bases` empty.
     #[must_use]
     pub fn report(&self) -> Salvage {
         Salvage {
@@ -152,7 +153,8 @@ impl Replay {
         }
     }
 
-    /// Returns whether a snapshot of the cluster has other rows for the uncommitted revisions.
+    /// Returns `true` if a snapshot of the cluster has different records for the uncommitted
+    /// revisions.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be read.
@@ -169,7 +171,7 @@ impl Replay {
         Ok(differs)
     }
 
-    /// Returns whether archived changes have other rows for the uncommitted revisions.
+    /// Returns `true` if the archived changes have different records for the uncommitted revisions.
     ///
     /// # Errors
     /// Fails if the changes cannot be read.
@@ -199,9 +201,13 @@ impl Replay {
     ) -> Result<(W, Sha256Digest)> {
         let seed = self.digest();
         let passwords = std::mem::take(&mut self.state.passwords);
-        passwords.store(&mut self.state.tables, seed.as_bytes()).map_err(|halt| match halt {
-            Halt::Failed(error) => error,
-            Halt::Stop(problem) => Error::Rows { bucket: "authUsers".to_owned(), problem },
+        passwords.store_hashes(&mut self.state.buckets, seed.as_bytes()).map_err(|error| {
+            match error {
+                ApplyError::Failed(error) => error,
+                ApplyError::NotReproducible(problem) => {
+                    Error::Rows { bucket: "authUsers".to_owned(), problem }
+                }
+            }
         })?;
 
         let at = self.state.revision;
@@ -209,7 +215,7 @@ impl Replay {
             compacted.0 >= 0 && Some(*compacted) > self.base.facts().compact_revision
         });
         let moment = Moment { at, compacted, snapshot: at, hashed: None };
-        let mut changes = Changes { state: &self.state, no_leases: BTreeMap::new() };
+        let mut changes = ReplayedChanges { state: &self.state, no_leases: BTreeMap::new() };
 
         let (pipe, write) = Pipe::to(out);
         let (replayed, written) = std::thread::scope(|scope| {
@@ -217,24 +223,26 @@ impl Replay {
             let replayed = replay(self.base.db(), &mut changes, moment, pipe, progress).map(drop);
             (replayed, writer.join())
         });
-        // A write error comes first, because it is the cause of a broken pipe.
+        // Report a write error first, because it also breaks the pipe.
         let written = written.map_err(|_| Error::Stopped)?;
         let out = written.map_err(|source| Error::Write { page: 0, source })?;
         replayed?;
         Ok((out, self.digest()))
     }
 
+    /// Returns `true` if the record is uncommitted and within the range that is compared with
+    /// backups.
     fn is_compared(&self, row: RowKey) -> bool {
         let after_commit = row.main.0 - self.committed.1.0;
         (1..=MAX_COMPARED_REVISIONS).contains(&after_commit) && row.main <= self.state.revision
     }
 
     fn digest(&self) -> Sha256Digest {
-        let State { revision, compacted, spool, tables, .. } = &self.state;
+        let ReplayState { revision, compacted, spool, buckets, .. } = &self.state;
         let mut sha = RunningSha256::new();
         let summary = format!("{:?} {:?} {revision} {compacted}", self.base.sum(), spool.sum());
         sha.update(summary.as_bytes());
-        for (bucket, rows) in tables.buckets() {
+        for (bucket, rows) in buckets.buckets() {
             for part in rows.iter().flat_map(|(key, value)| [*bucket, key, value]) {
                 sha.update(&(part.len() as u64).to_le_bytes());
                 sha.update(part);
@@ -244,93 +252,114 @@ impl Replay {
     }
 }
 
-// The batches.
+// Batch processing.
 
-struct Job<'a> {
+/// The inputs that all batches of a replay share.
+struct ReplayContext<'a> {
     wal: &'a Survey,
     tail: &'a Tail,
     limits: ReplayLimits,
     progress: &'a dyn Progress,
 }
 
-impl Job<'_> {
+impl ReplayContext<'_> {
     fn check_interrupt(&self) -> Result<()> {
         self.progress.go_on().map_err(|source| Error::Source { source })
     }
 
-    /// Chooses the entries from `first` to at most `last` whose keys fit into a batch.
-    fn next_batch(&self, first: u64, mut last: u64) -> Result<(Wanted, u64)> {
-        let mut wanted = Wanted::default();
+    /// Chooses a batch that starts at index `first` and ends at or before `last`. Returns the keys
+    /// that it needs and its last index.
+    fn next_batch(&self, first: u64, mut last: u64) -> Result<(NeededKeys, u64)> {
+        let mut needed = NeededKeys::default();
         self.wal.read(self.tail, first..=last, &mut |entry| {
             let proposal = Proposal::decode(entry);
-            proposal.iter().for_each(|proposal| wanted.add(proposal));
-            if proposal.is_some() && wanted.bytes() < self.limits.batch {
+            proposal.iter().for_each(|proposal| needed.add(proposal));
+            if proposal.is_some() && needed.bytes() < self.limits.batch {
                 return Ok(ControlFlow::Continue(()));
             }
             last = entry.index;
             Ok(ControlFlow::Break(()))
         })?;
-        Ok((wanted, last))
+        Ok((needed, last))
     }
 }
 
 impl Replay {
-    fn apply_all(&mut self, job: &Job<'_>) -> Applied {
-        if self.last_index >= job.tail.last {
+    /// Applies all remaining entries in batches, halving a batch whose keys exceed the memory
+    /// limit.
+    fn apply_all(&mut self, context: &ReplayContext<'_>) -> ApplyResult {
+        if self.last_index >= context.tail.last {
             return Ok(());
         }
-        self.state.tables = Tables::load(self.base.db())?;
-        self.state.had_both_alarms = has_both_alarms(&self.state.tables);
+        self.state.buckets = SmallBuckets::load(self.base.db())?;
+        self.state.had_both_alarms = has_both_alarms(&self.state.buckets);
 
-        let mut max_last = job.tail.last;
-        while self.last_index < job.tail.last {
+        let mut max_last = context.tail.last;
+        while self.last_index < context.tail.last {
             let first = self.last_index + 1;
-            let (wanted, last) = job.next_batch(first, max_last)?;
-            match self.load_keys(wanted, job)? {
+            let (needed, last) = context.next_batch(first, max_last)?;
+            match self.load_keys(needed, context)? {
                 Some(keys) => {
-                    self.apply_batch(keys, last, job)?;
-                    max_last = job.tail.last;
+                    self.apply_batch(keys, last, context)?;
+                    max_last = context.tail.last;
                 }
                 None if last > first => max_last = first + (last - first) / 2,
                 None => {
-                    return Err(Halt::Stop("the keys exceed the memory limit for replaying a WAL"));
+                    return Err(ApplyError::NotReproducible(
+                        "the keys exceed the memory limit for replaying a WAL",
+                    ));
                 }
             }
         }
         Ok(())
     }
 
-    /// Returns `None` if the keys exceed the limit.
-    fn load_keys(&self, wanted: Wanted, job: &Job<'_>) -> Result<Option<Keys>> {
-        let mut keys = Keys::default();
-        if wanted.bytes() == 0 {
+    /// Loads the current versions of the needed keys. Returns `None` if they exceed the memory
+    /// limit.
+    fn load_keys(
+        &self,
+        needed: NeededKeys,
+        context: &ReplayContext<'_>,
+    ) -> Result<Option<LiveKeys>> {
+        let mut keys = LiveKeys::default();
+        if needed.bytes() == 0 {
             return Ok(Some(keys));
         }
 
         let mut record = |row: RowKey, kv: &KeyValue<'_>, location| {
-            let fits = keys.bytes() <= job.limits.loaded_keys;
-            if fits && (wanted.contains(kv) || keys.get(kv.key).is_some()) {
+            let fits = keys.bytes() <= context.limits.loaded_keys;
+            if fits && (needed.contains(kv) || keys.get(kv.key).is_some()) {
                 keys.record(row, kv, location);
             }
-            job.check_interrupt()
+            context.check_interrupt()
         };
         rows(self.base.db(), self.base.key_bucket(), &mut |row| {
-            record(row.at, &row.kv, Location::Base { sub: row.at.sub })
+            record(row.at, &row.kv, RecordLocation::Base { sub: row.at.sub })
         })?;
         self.state.spool.scan(&mut |offset, row, message| {
-            record(row, &KeyValue::parse(message).unwrap_or_default(), Location::Spool { offset })
+            record(
+                row,
+                &KeyValue::parse(message).unwrap_or_default(),
+                RecordLocation::Spool { offset },
+            )
         })?;
-        Ok((keys.bytes() <= job.limits.loaded_keys).then_some(keys))
+        Ok((keys.bytes() <= context.limits.loaded_keys).then_some(keys))
     }
 
-    fn apply_batch(&mut self, keys: Keys, last: u64, job: &Job<'_>) -> Applied {
+    fn apply_batch(
+        &mut self,
+        keys: LiveKeys,
+        last: u64,
+        context: &ReplayContext<'_>,
+    ) -> ApplyResult {
         let mut applier = Applier { base: &self.base, state: &mut self.state, keys };
         let mut outcome = Ok(());
-        job.wal.read(job.tail, self.last_index + 1..=last, &mut |entry| {
-            job.check_interrupt()?;
-            job.progress.advance(entry.data.as_ref().map_or(0, |data| data.len() as u64));
+        context.wal.read(context.tail, self.last_index + 1..=last, &mut |entry| {
+            context.check_interrupt()?;
+            context.progress.advance(entry.data.as_ref().map_or(0, |data| data.len() as u64));
             let Some(proposal) = Proposal::decode(entry) else {
-                outcome = Err(Halt::Stop("etcdr does not support this type of request"));
+                outcome =
+                    Err(ApplyError::NotReproducible("etcdr does not support this type of request"));
                 return Ok(ControlFlow::Break(()));
             };
             outcome = applier.apply(&proposal);
@@ -340,7 +369,7 @@ impl Replay {
 
             self.last_index = entry.index;
             self.has_changes |= !matches!(proposal.request, Request::Nothing | Request::Cluster(_));
-            if entry.index <= job.tail.commit {
+            if entry.index <= context.tail.commit {
                 self.committed = (entry.index, applier.state.revision);
             }
             Ok(ControlFlow::Continue(()))
@@ -348,17 +377,17 @@ impl Replay {
         outcome?;
 
         let is_complete = self.last_index == last;
-        if is_complete { Ok(()) } else { Err(Halt::Stop("it is not in the WAL")) }
+        if is_complete { Ok(()) } else { Err(ApplyError::NotReproducible("it is not in the WAL")) }
     }
 }
 
-/// The replayed rows and buckets, as the source of a new database.
-struct Changes<'a> {
-    state: &'a State,
+/// The replayed records and buckets, as a [`RowSource`] for writing the new database.
+struct ReplayedChanges<'a> {
+    state: &'a ReplayState,
     no_leases: BTreeMap<i64, i64>,
 }
 
-impl RowSource for Changes<'_> {
+impl RowSource for ReplayedChanges<'_> {
     fn rows(&mut self, _: Revision, visit: &mut TakeRow<'_>) -> Result<()> {
         self.state.spool.scan(&mut |_, row, message| visit(row, message))
     }
@@ -368,6 +397,6 @@ impl RowSource for Changes<'_> {
     }
 
     fn bucket(&self, name: &[u8]) -> Option<&BucketRows> {
-        self.state.tables.buckets().get(name)
+        self.state.buckets.buckets().get(name)
     }
 }

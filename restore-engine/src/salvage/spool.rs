@@ -1,4 +1,4 @@
-//! Holds the rows that a replay produces: in memory while they are few, then in a temporary file.
+//! Stores the records that a replay produces, spilling from memory to a temporary file.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom, Write as _};
@@ -10,18 +10,20 @@ use crate::disk::outfile::OutFile;
 use crate::format::mvcc::{RowKey, Sum};
 use crate::{Error, Result};
 
-/// The revision, the sub-revision, the tombstone flag and the length of the message.
-const ROW_HEADER_BYTES: usize = 32;
+/// The size of a record header, which holds the revision, sub-revision, tombstone flag and message
+/// length.
+const RECORD_HEADER_BYTES: usize = 32;
 
-/// Takes a row's offset, key and message.
-type VisitRow<'a> = dyn FnMut(u64, RowKey, &[u8]) -> Result<()> + 'a;
+/// A callback that receives a record's offset, key and encoded `KeyValue` message.
+type RecordVisitor<'a> = dyn FnMut(u64, RowKey, &[u8]) -> Result<()> + 'a;
 
+/// An append-only store for the MVCC records that a replay produces.
 #[derive(Debug)]
 pub(super) struct Spool {
     dir: PathBuf,
     file: Option<OutFile>,
     file_bytes: u64,
-    /// The rows after those in the file.
+    /// The newest records, which are not yet written to the file.
     buffer: Vec<u8>,
     max_buffer_bytes: usize,
     sum: Sum,
@@ -39,12 +41,12 @@ impl Spool {
         }
     }
 
-    /// Returns the checksum of all rows.
+    /// Returns the checksum of all records.
     pub(super) const fn sum(&self) -> Sum {
         self.sum
     }
 
-    /// Appends a row and returns its offset.
+    /// Appends a record and returns its offset.
     pub(super) fn push(&mut self, row: RowKey, message: &[u8]) -> Result<u64> {
         let offset = self.len();
         let length = i64::try_from(message.len()).unwrap_or_default();
@@ -59,24 +61,25 @@ impl Spool {
         Ok(offset)
     }
 
-    /// Returns the message of the row at `offset`.
+    /// Returns the encoded `KeyValue` message of the record at `offset`.
     pub(super) fn message(&self, offset: u64) -> Result<Vec<u8>> {
         let mut message = Vec::new();
-        let read = self.reader(offset).and_then(|mut input| read_row(&mut input, &mut message));
-        read.map_err(|source| self.error("read", source))?;
+        let read = self.reader(offset).and_then(|mut input| read_record(&mut input, &mut message));
+        read.map_err(|source| self.io_error("read", source))?;
         Ok(message)
     }
 
-    /// Passes every row to `visit`, in order.
-    pub(super) fn scan(&self, visit: &mut VisitRow<'_>) -> Result<()> {
-        let input = self.reader(0).map_err(|source| self.error("read", source))?;
+    /// Passes every record to `visit`, in order.
+    pub(super) fn scan(&self, visit: &mut RecordVisitor<'_>) -> Result<()> {
+        let input = self.reader(0).map_err(|source| self.io_error("read", source))?;
         let mut input = BufReader::with_capacity(1 << 16, input);
         let mut message = Vec::new();
         let mut offset = 0;
         while offset < self.len() {
-            let row = read_row(&mut input, &mut message).map_err(|e| self.error("read", e))?;
+            let row =
+                read_record(&mut input, &mut message).map_err(|e| self.io_error("read", e))?;
             visit(offset, row, &message)?;
-            offset += (ROW_HEADER_BYTES + message.len()) as u64;
+            offset += (RECORD_HEADER_BYTES + message.len()) as u64;
         }
         Ok(())
     }
@@ -90,7 +93,7 @@ impl Spool {
             Some(file) => file,
             None => OutFile::create(&self.dir.join(".etcdr-replay"))?,
         };
-        file.write_all(&self.buffer).map_err(|source| self.error("write", source))?;
+        file.write_all(&self.buffer).map_err(|source| self.io_error("write", source))?;
 
         self.file = Some(file);
         self.file_bytes += self.buffer.len() as u64;
@@ -98,6 +101,7 @@ impl Spool {
         Ok(())
     }
 
+    /// Returns a reader that starts at `offset` and continues from the file into the buffer.
     fn reader(&self, offset: u64) -> io::Result<Box<dyn Read + '_>> {
         let skipped = usize::try_from(offset.saturating_sub(self.file_bytes)).unwrap_or(usize::MAX);
         let buffered = self.buffer.get(skipped..).unwrap_or_default();
@@ -110,12 +114,12 @@ impl Spool {
         Ok(Box::new(file.chain(buffered)))
     }
 
-    fn error(&self, action: &'static str, source: io::Error) -> Error {
+    fn io_error(&self, action: &'static str, source: io::Error) -> Error {
         Error::io(action, &self.dir.join(".etcdr-replay"), source)
     }
 }
 
-fn read_row(input: &mut impl Read, message: &mut Vec<u8>) -> io::Result<RowKey> {
+fn read_record(input: &mut impl Read, message: &mut Vec<u8>) -> io::Result<RowKey> {
     let mut header = [[0; 8]; 4];
     input.read_exact(header.as_flattened_mut())?;
     let [main, sub, tombstone, length] = header.map(i64::from_le_bytes);

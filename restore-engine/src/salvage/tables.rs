@@ -1,53 +1,56 @@
-//! The small buckets of a database, in memory: leases, alarms, auth data and members.
+//! Holds a database's small buckets in memory: leases, alarms, auth data and members.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use etcdr_schemas::ReadAt;
 
-use super::halt::{Applied, Halt};
+use super::halt::{ApplyError, ApplyResult};
 use crate::format::bolt::Db;
 use crate::format::bolt::page::MAX_KEY;
 use crate::format::buckets;
 use crate::replay::BucketRows;
 
-/// Enough for 400,000 leases.
-const MAX_BYTES: usize = 48 << 20;
-const MAX_ROW_BYTES: usize = 1 << 20;
-const ROW_OVERHEAD_BYTES: usize = 96;
-const TOO_LARGE: Halt =
-    Halt::Stop("the leases and authentication data exceed the memory limit for replaying a WAL");
+/// The memory limit for all small buckets together, which is enough for 400,000 leases.
+const MAX_TOTAL_BYTES: usize = 48 << 20;
+const MAX_VALUE_BYTES: usize = 1 << 20;
+const RECORD_OVERHEAD_BYTES: usize = 96;
+const MEMORY_LIMIT_ERROR: ApplyError = ApplyError::NotReproducible(
+    "the leases and authentication data exceed the memory limit for replaying a WAL",
+);
 
+/// An in-memory copy of every etcd bucket except `key` and `meta`.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct Tables {
+pub(super) struct SmallBuckets {
     buckets: BTreeMap<&'static [u8], BucketRows>,
     bytes: usize,
 }
 
-impl Tables {
-    /// Reads every bucket of etcd except `key` and `meta`.
-    pub(super) fn load<R: ReadAt>(db: &Db<R>) -> Applied<Self> {
-        let mut tables = Self::default();
+impl SmallBuckets {
+    /// Reads the small buckets from `db`.
+    pub(super) fn load<R: ReadAt>(db: &Db<R>) -> ApplyResult<Self> {
+        let mut loaded = Self::default();
         for name in
             buckets::ALL.into_iter().filter(|name| ![buckets::KEY, buckets::META].contains(name))
         {
-            tables.buckets.insert(name, BucketRows::new());
+            loaded.buckets.insert(name, BucketRows::new());
             let Some(bucket) = db.bucket(name)? else { continue };
 
             let mut outcome = Ok(());
             db.scan(&bucket, &mut |key, value| {
-                outcome = tables.put(name, key, value.to_vec());
+                outcome = loaded.put(name, key, value.to_vec());
                 Ok(if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
             })?;
             outcome?;
         }
-        Ok(tables)
+        Ok(loaded)
     }
 
-    /// Returns a copy of the named buckets. The others still count toward its memory limit.
-    pub(super) fn copy_of(&self, names: &[&[u8]]) -> Self {
+    /// Returns a copy of the named buckets. The omitted buckets still count toward the copy's
+    /// memory limit.
+    pub(super) fn clone_buckets(&self, names: &[&[u8]]) -> Self {
         let named = self.buckets.iter().filter(|(name, _)| names.contains(name));
-        let buckets = named.map(|(name, rows)| (*name, rows.clone())).collect();
+        let buckets = named.map(|(name, records)| (*name, records.clone())).collect();
         Self { buckets, bytes: self.bytes }
     }
 
@@ -60,16 +63,17 @@ impl Tables {
     }
 
     pub(super) fn keys(&self, bucket: &[u8]) -> impl Iterator<Item = &[u8]> {
-        self.buckets.get(bucket).into_iter().flat_map(|rows| rows.keys().map(Vec::as_slice))
+        self.buckets.get(bucket).into_iter().flat_map(|records| records.keys().map(Vec::as_slice))
     }
 
-    /// Sets a row. Nothing changes if it fails, and a row can always be replaced by a smaller one.
-    pub(super) fn put(&mut self, bucket: &'static [u8], key: &[u8], value: Vec<u8>) -> Applied {
-        let freed = self.get(bucket, key).map_or(0, |old| size(key, old));
-        let bytes = self.bytes - freed + size(key, &value);
+    /// Inserts or replaces a record. Nothing changes on failure, and replacing a record with a
+    /// smaller one always succeeds.
+    pub(super) fn put(&mut self, bucket: &'static [u8], key: &[u8], value: Vec<u8>) -> ApplyResult {
+        let freed = self.get(bucket, key).map_or(0, |old| record_size(key, old));
+        let bytes = self.bytes - freed + record_size(key, &value);
         let is_valid_key = (1..=MAX_KEY as usize).contains(&key.len());
-        if bytes > MAX_BYTES || value.len() > MAX_ROW_BYTES || !is_valid_key {
-            return Err(TOO_LARGE);
+        if bytes > MAX_TOTAL_BYTES || value.len() > MAX_VALUE_BYTES || !is_valid_key {
+            return Err(MEMORY_LIMIT_ERROR);
         }
 
         self.bytes = bytes;
@@ -77,14 +81,14 @@ impl Tables {
         Ok(())
     }
 
-    /// Removes a row and returns whether it existed.
+    /// Removes a record, and returns `true` if it existed.
     pub(super) fn remove(&mut self, bucket: &[u8], key: &[u8]) -> bool {
-        let old = self.buckets.get_mut(bucket).and_then(|rows| rows.remove(key));
-        self.bytes -= old.as_ref().map_or(0, |old| size(key, old));
+        let old = self.buckets.get_mut(bucket).and_then(|records| records.remove(key));
+        self.bytes -= old.as_ref().map_or(0, |old| record_size(key, old));
         old.is_some()
     }
 }
 
-const fn size(key: &[u8], value: &[u8]) -> usize {
-    key.len() + value.len() + ROW_OVERHEAD_BYTES
+const fn record_size(key: &[u8], value: &[u8]) -> usize {
+    key.len() + value.len() + RECORD_OVERHEAD_BYTES
 }

@@ -1,4 +1,4 @@
-//! Facts about all rows that are needed before the first one is written.
+//! Collects the information about keys and leases that a rebuild needs before it writes any record.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -9,7 +9,7 @@ use etcdr_schemas::pb::disk::Lease;
 use etcdr_schemas::report::{DanglingLeases, History, PlannedExpiry, PlannedRebuild};
 use prost::Message as _;
 
-use super::too_many_keys;
+use super::too_many_keys_error;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, patch};
 use crate::format::buckets;
@@ -18,87 +18,97 @@ use crate::scan::fingerprint::{Fingerprint, Part, thin};
 use crate::scan::hash::Newest;
 use crate::scan::rows::{Row, rows};
 
-/// Keys that expire in one restore: just as many as do not make their set grow past 2^21 slots, 36
-/// MiB.
-const MAX_EXPIRED: usize = (1 << 21) / 8 * 7 - 1;
-/// Leases that were due and are held in memory.
-const MAX_DUE: usize = 1 << 20;
-/// Leases of API servers; each has one or two, renewed every few seconds.
+/// The maximum number of keys with an expired lease. This is the most that fit in a hash set of
+/// 2^21 slots (36 MiB).
+const MAX_EXPIRED_KEYS: usize = (1 << 21) / 8 * 7 - 1;
+/// The maximum number of expired leases, whose IDs are kept in memory.
+const MAX_EXPIRED_LEASES: usize = 1 << 20;
+/// The maximum number of API server leases. Each API server has one or two, which it renews every
+/// few seconds.
 const MAX_SERVER_LEASES: usize = 1 << 16;
 
-/// The facts.
+/// The results of scanning a database before a rebuild.
 #[derive(Default)]
 pub(crate) struct Prescan {
-    /// Which rows are live; only when something is left out.
+    /// The set of live records, or `None` if the plan does not need it.
     newest: Option<Newest>,
-    /// Keys that are attached to leases that were due.
-    expired: HashSet<Fingerprint>,
-    /// Leases that were due, ascending.
-    due: Vec<i64>,
-    /// Leases that API servers registered themselves with.
+    /// The keys that are attached to expired leases.
+    expired_keys: HashSet<Fingerprint>,
+    /// The IDs of the expired leases, in ascending unsigned order.
+    expired_leases: Vec<i64>,
+    /// The leases with which Kubernetes API servers registered themselves.
     server_leases: BTreeSet<i64>,
 }
 
 impl Prescan {
-    /// Reads the rows as often as the plan needs it; not at all for one that takes everything over.
+    /// Scans the database as many times as `plan` requires. A plan that keeps everything needs no
+    /// scan.
     ///
     /// # Errors
-    /// For a database that cannot be read, and more to remember than there is room for.
-    pub(crate) fn of<R: ReadAt>(db: &Db<R>, plan: &PlannedRebuild) -> Result<Self> {
-        let key = db.bucket(buckets::KEY)?;
-        let key =
-            &key.ok_or_else(|| Error::NotEtcd { reason: "the `key` bucket is missing".into() })?;
+    /// Fails if the database cannot be read or a memory limit is exceeded.
+    pub(crate) fn scan<R: ReadAt>(db: &Db<R>, plan: &PlannedRebuild) -> Result<Self> {
+        let key_bucket = db.bucket(buckets::KEY)?;
+        let key_bucket = &key_bucket
+            .ok_or_else(|| Error::NotEtcd { reason: "the `key` bucket is missing".into() })?;
+
         let mut prescan = Self::default();
         if let Some(expiry) = &plan.drop_expired {
-            prescan.due = due(db, expiry)?;
+            prescan.expired_leases = find_expired_leases(db, expiry)?;
         }
-        let counts = !plan.only_prefixes.is_empty()
+
+        let needs_live_records = !plan.only_prefixes.is_empty()
             || !plan.exclude_prefixes.is_empty()
             || plan.history == History::Current
             || plan.kubernetes
-            || !prescan.due.is_empty();
-        if counts {
-            prescan.newest = Some(Newest::of(db, key)?);
+            || !prescan.expired_leases.is_empty();
+        if needs_live_records {
+            prescan.newest = Some(Newest::of(db, key_bucket)?);
         }
-        if plan.kubernetes || !prescan.due.is_empty() {
-            prescan.read(db, key, plan.kubernetes)?;
+        if plan.kubernetes || !prescan.expired_leases.is_empty() {
+            prescan.scan_key_leases(db, key_bucket, plan.kubernetes)?;
         }
         Ok(prescan)
     }
 
-    fn read<R: ReadAt>(&mut self, db: &Db<R>, key: &Bucket, kubernetes: bool) -> Result<()> {
-        let mut attached = Attached::new(TABLE);
+    /// Finds the keys with an expired lease and, if `kubernetes` is set, the API server leases.
+    fn scan_key_leases<R: ReadAt>(
+        &mut self,
+        db: &Db<R>,
+        key_bucket: &Bucket,
+        kubernetes: bool,
+    ) -> Result<()> {
+        let mut tracker = LeaseTracker::new(MAX_TRACKED_KEYS);
         loop {
-            rows(db, key, &mut |row| {
-                if !attached.row(row.kv.key, self.due_lease(&row)) {
-                    return Err(too_many_keys());
+            rows(db, key_bucket, &mut |row| {
+                if !tracker.observe(row.kv.key, self.expired_lease(&row)) {
+                    return Err(too_many_keys_error());
                 }
-                if kubernetes { self.note_server_lease(&row) } else { Ok(()) }
+                if kubernetes { self.record_server_lease(&row) } else { Ok(()) }
             })?;
-            self.expire(&mut attached)?;
-            if !attached.next_pass() {
+            self.collect_expired_keys(&mut tracker)?;
+            if !tracker.next_pass() {
                 return Ok(());
             }
         }
     }
 
-    fn due_lease(&self, row: &Row<'_>) -> Option<i64> {
+    fn expired_lease(&self, row: &Row<'_>) -> Option<i64> {
         let lease = Some(row.kv.lease).filter(|lease| *lease != 0 && !row.at.tombstone);
-        lease.filter(|lease| self.was_due(*lease))
+        lease.filter(|lease| self.is_lease_expired(*lease))
     }
 
-    fn expire(&mut self, attached: &mut Attached) -> Result<()> {
-        for (key, _) in attached.take() {
-            self.expired.insert(key);
-            if self.expired.len() > MAX_EXPIRED {
-                let limit = MAX_EXPIRED as u64;
+    fn collect_expired_keys(&mut self, tracker: &mut LeaseTracker) -> Result<()> {
+        for (key, _) in tracker.drain() {
+            self.expired_keys.insert(key);
+            if self.expired_keys.len() > MAX_EXPIRED_KEYS {
+                let limit = MAX_EXPIRED_KEYS as u64;
                 return Err(Error::Limit { what: "keys with an expired lease", limit });
             }
         }
         Ok(())
     }
 
-    fn note_server_lease(&mut self, row: &Row<'_>) -> Result<()> {
+    fn record_server_lease(&mut self, row: &Row<'_>) -> Result<()> {
         if row.kv.lease != 0 && is_registration(row.kv.key) {
             self.server_leases.insert(row.kv.lease);
             if self.server_leases.len() > MAX_SERVER_LEASES {
@@ -109,18 +119,20 @@ impl Prescan {
         Ok(())
     }
 
-    /// Whether a row is the newest of its key and not a deletion; `None` when the plan does not
-    /// need it.
+    /// Returns whether a record is the newest for its key and not a tombstone, or `None` if the
+    /// plan did not require this information.
     pub(super) fn is_live(&self, row: &Row<'_>) -> Option<bool> {
         self.newest.as_ref().map(|newest| newest.is_newest(row.index))
     }
 
-    pub(super) fn has_expired(&self, key: &[u8]) -> bool {
-        !self.expired.is_empty() && self.expired.contains(&Fingerprint::of(key))
+    pub(super) fn is_key_expired(&self, key: &[u8]) -> bool {
+        !self.expired_keys.is_empty() && self.expired_keys.contains(&Fingerprint::of(key))
     }
 
-    pub(super) fn was_due(&self, lease: i64) -> bool {
-        self.due.binary_search_by_key(&lease.cast_unsigned(), |id| id.cast_unsigned()).is_ok()
+    pub(super) fn is_lease_expired(&self, lease: i64) -> bool {
+        self.expired_leases
+            .binary_search_by_key(&lease.cast_unsigned(), |id| id.cast_unsigned())
+            .is_ok()
     }
 
     pub(super) fn is_server_lease(&self, lease: i64) -> bool {
@@ -128,203 +140,235 @@ impl Prescan {
     }
 }
 
-/// Leases that had run out by now if nobody renewed them after the source was taken. A lease that
-/// was renewed just before had its whole time to live left, so that is what counts.
-fn due<R: ReadAt>(db: &Db<R>, expiry: &PlannedExpiry) -> Result<Vec<i64>> {
-    let mut due = Vec::new();
-    let Some(bucket) = db.bucket(buckets::LEASE)? else { return Ok(due) };
+/// Returns the leases that would have expired by `expiry.now` if they were never renewed after the
+/// snapshot.
+///
+/// Each lease is assumed to have been renewed just before the snapshot, with its whole TTL left.
+fn find_expired_leases<R: ReadAt>(db: &Db<R>, expiry: &PlannedExpiry) -> Result<Vec<i64>> {
+    let mut expired_leases = Vec::new();
+    let Some(bucket) = db.bucket(buckets::LEASE)? else { return Ok(expired_leases) };
+
     db.scan(&bucket, &mut |key, value| {
-        let (Some(id), Ok(lease)) = (id_of(key), Lease::decode(value)) else {
+        let (Some(id), Ok(lease)) = (decode_lease_id(key), Lease::decode(value)) else {
             let key = key.iter().take(32).map(|byte| format!("{byte:02x}")).collect();
             let bucket = buckets::display(buckets::LEASE);
             return Err(Error::Row { bucket, key, problem: "the record is not a valid lease" });
         };
-        if is_due(&lease, expiry) {
-            due.push(id);
-            if due.len() > MAX_DUE {
-                let limit = MAX_DUE as u64;
+        if is_expired(&lease, expiry) {
+            expired_leases.push(id);
+            if expired_leases.len() > MAX_EXPIRED_LEASES {
+                let limit = MAX_EXPIRED_LEASES as u64;
                 return Err(Error::Limit { what: "expired leases", limit });
             }
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(due)
+    Ok(expired_leases)
 }
 
-fn is_due(lease: &Lease, expiry: &PlannedExpiry) -> bool {
+fn is_expired(lease: &Lease, expiry: &PlannedExpiry) -> bool {
     let remaining = lease.remaining_ttl.filter(|seconds| *seconds > 0);
     let seconds = remaining.or(lease.ttl).unwrap_or_default();
-    let until =
-        TimeDelta::try_seconds(seconds).and_then(|left| expiry.taken_at.checked_add_signed(left));
-    until.is_some_and(|until| until <= expiry.now)
+    let expires_at =
+        TimeDelta::try_seconds(seconds).and_then(|ttl| expiry.taken_at.checked_add_signed(ttl));
+    expires_at.is_some_and(|expires_at| expires_at <= expiry.now)
 }
 
-// Leases that keys name and the database does not have.
+// Missing leases: leases that keys refer to but that are not in the database.
 //
-// They come from tools that cut or merge stores. A server boots on them, and then a put that keeps
-// the key's lease panics it, again at every restart, on all members (FORMATS.md 6.3). So
-// no restored database may have them: each such lease gets a row.
+// Tools that filter or merge databases can produce them. etcd starts normally, but a put that keeps
+// the key's lease then panics every member, again after each restart (FORMATS.md 6.3). A restore
+// therefore recreates every missing lease.
 
-/// Time to live of a lease that was missing, in seconds: ten years. Its keys did not expire at the
-/// source either, and a restore must not be what deletes them.
-const SYNTHETIC_TTL: i64 = 10 * 365 * 86_400;
+/// The TTL of a recreated lease: ten years. Its keys did not expire in the source, so the restore
+/// must not cause their deletion.
+const REPLACEMENT_TTL_SECONDS: i64 = 10 * 365 * 86_400;
 
-/// Leases whose ids are held in memory, 8 MiB; more are looked up one by one.
-const MAX_HELD: usize = 1 << 20;
-/// Missing leases that we repair; each takes memory.
-const MAX_DANGLING: usize = 1 << 18;
-/// Ids in a report.
-const MAX_REPORTED: usize = 100;
+/// The maximum number of lease IDs cached in memory (8 MiB). Other leases are looked up in the
+/// database.
+const MAX_CACHED_LEASES: usize = 1 << 20;
+/// The maximum number of missing leases that a restore recreates, which bounds memory use.
+const MAX_MISSING_LEASES: usize = 1 << 18;
+/// The maximum number of lease IDs listed in a report.
+const MAX_REPORTED_LEASE_IDS: usize = 100;
 
-/// Missing leases, and how many live keys name each.
-pub(crate) type Dangling = BTreeMap<i64, u64>;
+/// A map from the ID of each missing lease to the number of live keys that refer to it.
+pub(crate) type MissingLeases = BTreeMap<i64, u64>;
 
-/// The leases of a database.
-pub(super) struct Leases<'a, R> {
+/// An index for checking whether a lease exists in a database.
+pub(super) struct LeaseIndex<'a, R> {
     db: &'a Db<R>,
     bucket: Option<Bucket>,
-    /// Ascending; all of them, or the first ones.
-    held: Vec<i64>,
-    complete: bool,
+    /// The first lease IDs in the bucket, in ascending unsigned order.
+    cached_ids: Vec<i64>,
+    /// Whether `cached_ids` contains every lease in the database.
+    is_complete: bool,
 }
 
-impl<'a, R: ReadAt> Leases<'a, R> {
-    pub(super) fn of(db: &'a Db<R>) -> Result<Self> {
-        Self::up_to(db, MAX_HELD)
+impl<'a, R: ReadAt> LeaseIndex<'a, R> {
+    pub(super) fn load(db: &'a Db<R>) -> Result<Self> {
+        Self::load_with_limit(db, MAX_CACHED_LEASES)
     }
 
-    fn up_to(db: &'a Db<R>, limit: usize) -> Result<Self> {
+    fn load_with_limit(db: &'a Db<R>, limit: usize) -> Result<Self> {
         let bucket = db.bucket(buckets::LEASE)?;
-        let (mut held, mut complete) = (Vec::new(), true);
+        let mut cached_ids = Vec::new();
+        let mut is_complete = true;
         if let Some(bucket) = &bucket {
             db.scan(bucket, &mut |key, _| {
-                if held.len() == limit {
-                    complete = false;
+                if cached_ids.len() == limit {
+                    is_complete = false;
                     return Ok(ControlFlow::Break(()));
                 }
-                held.extend(id_of(key));
+                cached_ids.extend(decode_lease_id(key));
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        Ok(Self { db, bucket, held, complete })
+        Ok(Self { db, bucket, cached_ids, is_complete })
     }
 
-    pub(super) fn holds(&self, id: i64) -> Result<bool> {
-        // Rows are ordered as unsigned numbers.
-        if self.held.binary_search_by_key(&id.cast_unsigned(), |id| id.cast_unsigned()).is_ok() {
+    pub(super) fn contains(&self, id: i64) -> Result<bool> {
+        // The bucket's keys sort as unsigned integers.
+        if self
+            .cached_ids
+            .binary_search_by_key(&id.cast_unsigned(), |id| id.cast_unsigned())
+            .is_ok()
+        {
             return Ok(true);
         }
         match &self.bucket {
-            Some(bucket) if !self.complete => Ok(self.db.get(bucket, &key_of(id))?.is_some()),
+            Some(bucket) if !self.is_complete => {
+                Ok(self.db.get(bucket, &encode_lease_id(id))?.is_some())
+            }
             _ => Ok(false),
         }
     }
 }
 
-/// The id in the key of a row of bucket `lease`.
-pub(super) fn id_of(key: &[u8]) -> Option<i64> {
+/// Decodes the lease ID from a key of the `lease` bucket.
+pub(super) fn decode_lease_id(key: &[u8]) -> Option<i64> {
     key.try_into().ok().map(i64::from_be_bytes)
 }
 
-fn key_of(id: i64) -> [u8; 8] {
+fn encode_lease_id(id: i64) -> [u8; 8] {
     id.to_be_bytes()
 }
 
-/// Finds leases that are missing in a database.
+/// Finds the leases that live keys refer to but that are not in the database.
 ///
 /// # Errors
-/// For a damaged database, and more missing leases than can be repaired.
-pub(crate) fn dangling<R: ReadAt>(db: &Db<R>) -> Result<Dangling> {
-    let leases = Leases::of(db)?;
-    let mut found = Dangling::new();
-    let Some(key) = db.bucket(buckets::KEY)? else { return Ok(found) };
-    let mut attached = Attached::new(TABLE);
+/// Fails if the database is corrupt or has more than [`MAX_MISSING_LEASES`] missing leases.
+pub(crate) fn find_missing_leases<R: ReadAt>(db: &Db<R>) -> Result<MissingLeases> {
+    let leases = LeaseIndex::load(db)?;
+    let mut missing_leases = MissingLeases::new();
+    let Some(key_bucket) = db.bucket(buckets::KEY)? else { return Ok(missing_leases) };
+
+    let mut tracker = LeaseTracker::new(MAX_TRACKED_KEYS);
     loop {
-        rows(db, &key, &mut |row| follow(&mut attached, &row, missing(&leases, &row)?))?;
-        collect(&mut attached, &mut found)?;
-        if !attached.next_pass() {
-            return Ok(found);
+        rows(db, &key_bucket, &mut |row| {
+            track_record(&mut tracker, &row, missing_lease(&leases, &row)?)
+        })?;
+        count_keys_by_lease(&mut tracker, &mut missing_leases)?;
+        if !tracker.next_pass() {
+            return Ok(missing_leases);
         }
     }
 }
 
-/// The lease of a row, when the database does not have it.
-pub(super) fn missing<R: ReadAt>(leases: &Leases<'_, R>, row: &Row<'_>) -> Result<Option<i64>> {
+/// Returns the record's lease ID if that lease is not in the database.
+pub(super) fn missing_lease<R: ReadAt>(
+    leases: &LeaseIndex<'_, R>,
+    row: &Row<'_>,
+) -> Result<Option<i64>> {
     let lease = Some(row.kv.lease).filter(|lease| *lease != 0 && !row.at.tombstone);
     match lease {
-        Some(lease) if !leases.holds(lease)? => Ok(Some(lease)),
+        Some(lease) if !leases.contains(lease)? => Ok(Some(lease)),
         _ => Ok(None),
     }
 }
 
-pub(super) fn follow(attached: &mut Attached, row: &Row<'_>, lease: Option<i64>) -> Result<()> {
-    if attached.row(row.kv.key, lease) { Ok(()) } else { Err(too_many_keys()) }
+/// Passes a record to `tracker`, and fails if there are too many keys to track.
+pub(super) fn track_record(
+    tracker: &mut LeaseTracker,
+    row: &Row<'_>,
+    lease: Option<i64>,
+) -> Result<()> {
+    if tracker.observe(row.kv.key, lease) { Ok(()) } else { Err(too_many_keys_error()) }
 }
 
-/// Adds what a pass found.
-pub(super) fn collect(attached: &mut Attached, found: &mut Dangling) -> Result<()> {
-    for (_, lease) in attached.take() {
-        *found.entry(lease).or_default() += 1;
-        if found.len() > MAX_DANGLING {
+/// Drains the current pass of `tracker`, and adds the number of keys per lease to `key_counts`.
+pub(super) fn count_keys_by_lease(
+    tracker: &mut LeaseTracker,
+    key_counts: &mut MissingLeases,
+) -> Result<()> {
+    for (_, lease) in tracker.drain() {
+        *key_counts.entry(lease).or_default() += 1;
+        if key_counts.len() > MAX_MISSING_LEASES {
             let what = "references to missing leases";
-            return Err(Error::Limit { what, limit: MAX_DANGLING as u64 });
+            return Err(Error::Limit { what, limit: MAX_MISSING_LEASES as u64 });
         }
     }
     Ok(())
 }
 
-/// A row for each missing lease, in order.
-pub(crate) fn repair_rows(dangling: &Dangling) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let row = |id: i64| {
-        let lease = Lease { id: Some(id), ttl: Some(SYNTHETIC_TTL), remaining_ttl: None };
-        let (key, value): patch::Row = (key_of(id).to_vec(), lease.encode_to_vec());
+/// Returns a `lease` bucket record for each missing lease, in key order.
+pub(crate) fn replacement_lease_records(
+    missing_leases: &MissingLeases,
+) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    let lease_record = |id: i64| {
+        let lease = Lease { id: Some(id), ttl: Some(REPLACEMENT_TTL_SECONDS), remaining_ttl: None };
+        let (key, value): patch::Row = (encode_lease_id(id).to_vec(), lease.encode_to_vec());
         (key, value)
     };
-    dangling.keys().copied().map(row).collect()
+    missing_leases.keys().copied().map(lease_record).collect()
 }
 
-/// The report of missing leases; `None` when there are none.
-pub(crate) fn report(dangling: &Dangling) -> Option<DanglingLeases> {
-    let ids = dangling.keys().take(MAX_REPORTED).map(|id| format!("{id:x}")).collect();
-    (!dangling.is_empty()).then(|| DanglingLeases {
-        count: dangling.len() as u64,
-        keys: dangling.values().sum(),
-        ttl_seconds: SYNTHETIC_TTL,
+/// Summarizes the missing leases for the receipt. Returns `None` if there are none.
+pub(crate) fn missing_leases_report(missing_leases: &MissingLeases) -> Option<DanglingLeases> {
+    let ids =
+        missing_leases.keys().take(MAX_REPORTED_LEASE_IDS).map(|id| format!("{id:x}")).collect();
+    (!missing_leases.is_empty()).then(|| DanglingLeases {
+        count: missing_leases.len() as u64,
+        keys: missing_leases.values().sum(),
+        ttl_seconds: REPLACEMENT_TTL_SECONDS,
         ids,
     })
 }
 
-// Which keys end up attached to which leases, in memory that does not grow with the number of
-// keys.
+// Tracks the lease of each key, in memory that does not grow with the number of keys.
 //
-// Only the newest row of a key attaches it: older ones may name leases that no longer exist, and a
-// deletion attaches nothing. The caller decides for each row whether its lease matters. A full
-// table is halved, and the other half of the keys waits for another pass over the rows.
+// Only a key's newest record determines its lease. Older records may refer to leases that no longer
+// exist, and a tombstone has no lease. The caller chooses which leases to track. When the table is
+// full, half of the keys are deferred to another pass over the records.
 
-/// Keys in the table: just as many as do not make it grow past 2^18 slots, 9 MiB.
-pub(crate) const TABLE: usize = (1 << 18) / 8 * 7 - 1;
+/// The capacity of a [`LeaseTracker`]. This is the most keys that fit in a hash map of 2^18 slots
+/// (9 MiB).
+pub(crate) const MAX_TRACKED_KEYS: usize = (1 << 18) / 8 * 7 - 1;
 
-/// Finds the attached keys, pass by pass.
+/// A bounded map from keys to their current leases, filled in one or more passes over the records.
 #[derive(Debug)]
-pub(crate) struct Attached {
+pub(crate) struct LeaseTracker {
     table: HashMap<Fingerprint, i64>,
+    /// The partition of the keys that the current pass covers.
     part: Part,
-    todo: Vec<Part>,
+    /// The partitions that are deferred to later passes.
+    pending_parts: Vec<Part>,
     capacity: usize,
 }
 
-impl Attached {
+impl LeaseTracker {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { table: HashMap::new(), part: Part::ALL, todo: Vec::new(), capacity }
+        Self { table: HashMap::new(), part: Part::ALL, pending_parts: Vec::new(), capacity }
     }
 
-    /// Takes a row, in order: its key, and its lease when that matters. False when there are too
-    /// many keys for the splits that we allow.
+    /// Processes the next record in revision order. `lease` is `None` if the record has no lease to
+    /// track. Returns `false` if there are too many keys to partition further.
     #[must_use]
-    pub(crate) fn row(&mut self, key: &[u8], lease: Option<i64>) -> bool {
+    pub(crate) fn observe(&mut self, key: &[u8], lease: Option<i64>) -> bool {
         if lease.is_none() && self.table.is_empty() {
             return true;
         }
+
         let fingerprint = Fingerprint::of(key);
         let Some(lease) = lease else {
             self.table.remove(&fingerprint);
@@ -333,25 +377,26 @@ impl Attached {
         if !self.part.holds(fingerprint.slot) {
             return true;
         }
+
         self.table.insert(fingerprint, lease);
         while self.table.len() > self.capacity {
             let Some(other) = self.part.halve() else { return false };
-            self.todo.push(other);
+            self.pending_parts.push(other);
             let part = self.part;
             thin(&mut self.table, |fingerprint| part.holds(fingerprint.slot));
         }
         true
     }
 
-    /// Ends a pass and gives what it found, in no particular order.
-    pub(crate) fn take(&mut self) -> impl Iterator<Item = (Fingerprint, i64)> {
+    /// Ends the current pass and returns its keys and leases in arbitrary order.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = (Fingerprint, i64)> {
         std::mem::take(&mut self.table).into_iter()
     }
 
-    /// Begins the next pass; false when none is needed.
+    /// Starts the next pass. Returns `false` if no more passes are needed.
     #[must_use]
     pub(crate) fn next_pass(&mut self) -> bool {
-        match self.todo.pop() {
+        match self.pending_parts.pop() {
             Some(part) => {
                 self.part = part;
                 true
@@ -373,58 +418,64 @@ mod tests {
     use crate::format::bolt::writer::Writer;
 
     #[test]
-    fn a_lease_is_due_when_all_of_its_time_has_passed() {
-        let at = |seconds| DateTime::from_timestamp(seconds, 0).unwrap();
+    fn lease_expires_after_its_remaining_ttl() {
+        let timestamp = |seconds| DateTime::from_timestamp(seconds, 0).unwrap();
         let lease = |ttl, remaining_ttl| Lease { id: Some(1), ttl, remaining_ttl };
         let cases = [
             (lease(Some(100), None), 100, true),
             (lease(Some(100), None), 99, false),
-            // A checkpoint says that less is left.
+            // A lease checkpoint records a shorter remaining TTL.
             (lease(Some(100), Some(30)), 30, true),
             (lease(Some(100), Some(0)), 30, false),
             (lease(Some(i64::MAX), None), 1 << 40, false),
             (lease(Some(100), None), -5, false),
         ];
-        for (lease, later, want) in cases {
-            let expiry = PlannedExpiry { taken_at: at(1000), now: at(1000 + later) };
-            assert_eq!(is_due(&lease, &expiry), want, "{lease:?} after {later}");
+        for (lease, elapsed, expected) in cases {
+            let expiry =
+                PlannedExpiry { taken_at: timestamp(1000), now: timestamp(1000 + elapsed) };
+            assert_eq!(is_expired(&lease, &expiry), expected, "{lease:?} after {elapsed}");
         }
     }
 
     #[test]
-    fn leases_that_are_not_held_in_memory_are_looked_up() {
+    fn uncached_leases_are_looked_up_in_the_database() {
         let mut writer = Writer::create(Cursor::new(Vec::new()), 1024).unwrap();
         writer.bucket(buckets::LEASE).unwrap();
         for id in 0..500i64 {
-            writer.row(&key_of(3 * id), b"lease").unwrap();
+            writer.row(&encode_lease_id(3 * id), b"lease").unwrap();
         }
-        // Ids are random numbers of 63 bits; the highest bit orders them last.
-        writer.row(&key_of(-7), b"lease").unwrap();
+        // Lease IDs are random 63-bit numbers. An ID with the highest bit set sorts last.
+        writer.row(&encode_lease_id(-7), b"lease").unwrap();
         let db = Db::open(writer.finish().unwrap().into_inner()).unwrap();
-        for limit in [0, 1, 100, 501, MAX_HELD] {
-            let leases = Leases::up_to(&db, limit).unwrap();
-            assert_eq!(leases.complete, limit >= 501);
+
+        for limit in [0, 1, 100, 501, MAX_CACHED_LEASES] {
+            let leases = LeaseIndex::load_with_limit(&db, limit).unwrap();
+            assert_eq!(leases.is_complete, limit >= 501);
             for id in 0..1500 {
-                assert_eq!(leases.holds(id).unwrap(), id % 3 == 0, "{id} of {limit}");
+                assert_eq!(leases.contains(id).unwrap(), id % 3 == 0, "{id} of {limit}");
             }
-            assert!(leases.holds(-7).unwrap() && !leases.holds(-8).unwrap());
+            assert!(leases.contains(-7).unwrap() && !leases.contains(-8).unwrap());
         }
     }
 
     #[test]
-    fn a_table_that_is_halved_again_and_again_does_not_grow() {
-        let most = 1024 / 8 * 7;
-        let mut attached = Attached::new(most - 1);
+    fn tracker_capacity_stays_bounded_after_repeated_splits() {
+        let max_capacity = 1024 / 8 * 7;
+        let mut tracker = LeaseTracker::new(max_capacity - 1);
         for key in 0u32..60_000 {
-            assert!(attached.row(&key.to_be_bytes(), Some(1)));
-            assert!(attached.table.capacity() <= most, "{key}: {}", attached.table.capacity());
+            assert!(tracker.observe(&key.to_be_bytes(), Some(1)));
+            assert!(
+                tracker.table.capacity() <= max_capacity,
+                "{key}: {}",
+                tracker.table.capacity()
+            );
         }
-        assert!(attached.part.halvings() > 3, "{}", attached.part.halvings());
+        assert!(tracker.part.halvings() > 3, "{}", tracker.part.halvings());
     }
 
     proptest! {
         #[test]
-        fn passes_find_what_a_plain_map_finds(
+        fn tracker_matches_a_plain_map(
             rows in proptest::collection::vec((0u8..60, proptest::option::of(1i64..9)), 0..300),
             capacity in 1usize..70,
         ) {
@@ -432,24 +483,25 @@ mod tests {
             for (key, lease) in &rows {
                 model.insert(*key, *lease);
             }
-            let mut want = BTreeMap::new();
+            let mut expected = BTreeMap::new();
             for lease in model.values().flatten() {
-                *want.entry(*lease).or_insert(0) += 1;
+                *expected.entry(*lease).or_insert(0) += 1;
             }
-            let mut attached = Attached::new(capacity);
-            let mut got = BTreeMap::new();
+
+            let mut tracker = LeaseTracker::new(capacity);
+            let mut actual = BTreeMap::new();
             loop {
                 for (key, lease) in &rows {
-                    prop_assert!(attached.row(&[*key], *lease));
+                    prop_assert!(tracker.observe(&[*key], *lease));
                 }
-                for (_, lease) in attached.take() {
-                    *got.entry(lease).or_insert(0) += 1;
+                for (_, lease) in tracker.drain() {
+                    *actual.entry(lease).or_insert(0) += 1;
                 }
-                if !attached.next_pass() {
+                if !tracker.next_pass() {
                     break;
                 }
             }
-            prop_assert_eq!(got, want);
+            prop_assert_eq!(actual, expected);
         }
     }
 }
