@@ -1,5 +1,4 @@
-//! The local file system: reading a file at any offset, what it says about a file, durable
-//! writes, and scratch files.
+//! Local file system access: random-access reads, file metadata, durable writes and scratch files.
 
 pub mod durable;
 pub mod local;

@@ -1,9 +1,10 @@
-//! Durable local writes: the only module here that creates, renames or removes files.
+//! Durable local writes. This is the only module in the crate that creates, renames or removes
+//! files.
 //!
-//! A file is on disk when its bytes are synced and the directory that names it is synced too; a
-//! rename is on disk when both directories are. Nothing below relies on the order in which a kernel
-//! writes back by itself. Every operation asks the watcher of its [`Disk`] first, so that a test
-//! can stop between any two of them and examine what is on disk.
+//! A file is durable once both its contents and its parent directory are synced. A rename is
+//! durable once both directories are synced. Nothing here relies on the order in which the kernel
+//! writes data back. Every operation first calls the watcher of its [`Disk`], so that a test can
+//! stop between any two operations and examine the files.
 
 use std::fmt;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -24,34 +25,35 @@ use rustix::io::Errno;
 use super::local::Attributes;
 use crate::error::{Error, Result};
 
-/// One change of the file system, about to happen.
+/// A file system change that is about to be made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step<'a> {
-    /// A directory is made.
+    /// Creating a directory.
     CreateDir(&'a Path),
-    /// A file is made.
+    /// Creating a file.
     Create(&'a Path),
-    /// Bytes are written to a file.
+    /// Writing bytes to a file.
     Write(&'a Path),
-    /// A file's bytes are synced.
+    /// Syncing the contents of a file.
     Sync(&'a Path),
-    /// A directory's names are synced.
+    /// Syncing the entries of a directory.
     SyncDir(&'a Path),
-    /// Something is renamed.
+    /// Renaming the first path to the second.
     Rename(&'a Path, &'a Path),
-    /// Two things get one another's name.
+    /// Atomically swapping two paths.
     Exchange(&'a Path, &'a Path),
-    /// Something of our own is removed.
+    /// Removing a file or directory that etcdr created.
     Remove(&'a Path),
-    /// Owner, mode or extended attributes of something of our own are changed.
+    /// Changing the owner, mode or extended attributes of a path that etcdr created.
     Attributes(&'a Path),
 }
 
-/// Asked before every step; its error is the step's.
+/// A callback that runs before each [`Step`]. If it returns an error, the step fails with that
+/// error.
 pub type Watcher = dyn Fn(Step<'_>) -> io::Result<()> + Send + Sync;
 
-/// The local disk, and who watches it. Cloning shares the watcher.
+/// A handle for changing the local file system. Clones share the same [`Watcher`].
 #[derive(Clone)]
 pub struct Disk(Arc<Watcher>);
 
@@ -68,208 +70,229 @@ impl Default for Disk {
 }
 
 impl Disk {
-    /// A disk whose every change is announced to `watcher` first. An error of the watcher keeps the
-    /// change from happening.
+    /// Creates a handle that calls `watcher` before every change. If the watcher returns an error,
+    /// the change is not made.
     pub fn watched(watcher: impl Fn(Step<'_>) -> io::Result<()> + Send + Sync + 'static) -> Self {
         Self(Arc::new(watcher))
     }
 
-    fn announce(&self, step: Step<'_>) -> io::Result<()> {
+    fn notify_watcher(&self, step: Step<'_>) -> io::Result<()> {
         (self.0)(step)
     }
 
-    /// Makes a directory that only its owner can enter.
+    /// Creates a directory with owner-only permissions.
     pub(crate) fn create_dir(&self, path: &Path) -> Result<()> {
-        self.announce(Step::CreateDir(path))
+        self.notify_watcher(Step::CreateDir(path))
             .and_then(|()| DirBuilder::new().mode(0o700).create(path))
             .map_err(|source| Error::io("create the directory", path, source))
     }
 
-    /// Makes `path` and the directories above it that are missing, and appends them to `made`, the
-    /// topmost first.
+    /// Creates `path` and its missing ancestors, and appends each new directory to `created`,
+    /// outermost first.
     pub(crate) fn create_dirs(
         &self,
         path: &Path,
         mode: u32,
-        made: &mut Vec<PathBuf>,
+        created: &mut Vec<PathBuf>,
     ) -> Result<()> {
         let missing =
             path.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists());
         let missing: Vec<_> = missing.map(Path::to_path_buf).collect();
+
         for dir in missing.into_iter().rev() {
-            self.announce(Step::CreateDir(&dir))
+            self.notify_watcher(Step::CreateDir(&dir))
                 .and_then(|()| DirBuilder::new().mode(mode).create(&dir))
                 .map_err(|source| Error::io("create the directory", &dir, source))?;
-            made.push(dir);
+            created.push(dir);
         }
         Ok(())
     }
 
-    /// A new file, readable by its owner only. It must not exist.
+    /// Creates a file with owner-only permissions. Fails if the file exists.
     pub(crate) fn create(&self, path: &Path) -> Result<NewFile> {
         let file = self
-            .announce(Step::Create(path))
+            .notify_watcher(Step::Create(path))
             .and_then(|()| OpenOptions::new().write(true).create_new(true).mode(0o600).open(path))
             .map_err(|source| Error::io("create", path, source))?;
-        Ok(NewFile { file, path: path.to_owned(), disk: self.clone(), behind: None })
+        Ok(NewFile { file, path: path.to_owned(), disk: self.clone(), background_sync: None })
     }
 
-    /// A file of our own that is there already. Its sync tells of each failed write-back that
-    /// nobody has heard of.
+    /// Opens an existing file for writing. Syncing the result reports any write-back error that has
+    /// not been reported yet.
     fn reopen(&self, path: &Path) -> Result<NewFile> {
         let file = OpenOptions::new().write(true).open(path);
         let file = file.map_err(|source| Error::io("open", path, source))?;
-        Ok(NewFile { file, path: path.to_owned(), disk: self.clone(), behind: None })
+        Ok(NewFile { file, path: path.to_owned(), disk: self.clone(), background_sync: None })
     }
 
-    /// A new small file, synced.
+    /// Creates, writes and syncs a small file.
     pub(crate) fn write_new(&self, path: &Path, bytes: &[u8]) -> Result<()> {
         let mut file = self.create(path)?;
         file.write(bytes)?;
         file.sync()
     }
 
-    /// Replaces or creates a small file of ours. It is written beside and synced before the rename,
-    /// so that a crash leaves the old content or the new one.
+    /// Atomically creates or replaces a small file. The data is written to a temporary file and
+    /// synced before the rename, so a crash leaves either the old or the new contents.
     pub(crate) fn replace(&self, path: &Path, bytes: &[u8]) -> Result<()> {
-        self.replace_by(&sibling(path, ".", ".etcdr-partial"), path, bytes)
+        self.replace_via(&sibling(path, ".", ".etcdr-partial"), path, bytes)
     }
 
-    /// [`Disk::replace`], by way of this name beside it, which nobody else uses meanwhile.
-    pub(crate) fn replace_by(&self, beside: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
-        if beside.exists() {
-            self.remove_file(beside)?;
+    /// Like [`Disk::replace`], but writes to `temp_path`, a sibling of `path` that must not be in
+    /// concurrent use.
+    pub(crate) fn replace_via(&self, temp_path: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
+        if temp_path.exists() {
+            self.remove_file(temp_path)?;
         }
-        self.write_new(beside, bytes)?;
-        self.rename_over(beside, path)?;
+
+        self.write_new(temp_path, bytes)?;
+        self.rename_over(temp_path, path)?;
         self.sync_dir(parent(path))
     }
 
-    /// Gives a file of our own the name of another one, which is gone then. The directory is not
-    /// synced.
+    /// Renames a file, replacing any file at `to`. Does not sync the directory.
     pub(crate) fn rename_over(&self, from: &Path, to: &Path) -> Result<()> {
-        self.announce(Step::Rename(from, to))
+        self.notify_watcher(Step::Rename(from, to))
             .and_then(|()| std::fs::rename(from, to))
             .map_err(|source| Error::io("rename a file or directory to", to, source))
     }
 
-    /// Syncs a directory's names.
+    /// Syncs the entries of a directory.
     pub(crate) fn sync_dir(&self, path: &Path) -> Result<()> {
-        self.announce(Step::SyncDir(path))
+        self.notify_watcher(Step::SyncDir(path))
             .and_then(|()| File::open(path))
             .and_then(|dir| dir.sync_all())
             .map_err(|source| Error::io("sync", path, source))
     }
 
-    /// Renames to a name that must be free. Neither directory is synced.
+    /// Renames `from` to `to`, which must not exist. Does not sync either directory.
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.announce(Step::Rename(from, to))
-            .and_then(|()| rename_to_free(from, to))
+        self.notify_watcher(Step::Rename(from, to))
+            .and_then(|()| rename_no_replace(from, to))
             .map_err(|source| Error::io("rename a file or directory to", to, source))
     }
 
-    /// Gives two things one another's name, in one step. `false` where the file system cannot, and
-    /// nothing was changed. Neither directory is synced.
+    /// Atomically swaps two paths. Does not sync either directory.
+    ///
+    /// Returns `false`, without changing anything, if the file system does not support the swap.
     pub(crate) fn exchange(&self, a: &Path, b: &Path) -> Result<bool> {
         let exchange = |()| Ok(renameat_with(CWD, a, CWD, b, RenameFlags::EXCHANGE)?);
-        match self.announce(Step::Exchange(a, b)).and_then(exchange) {
+        match self.notify_watcher(Step::Exchange(a, b)).and_then(exchange) {
             Ok(()) => Ok(true),
-            // ENOSYS and EOPNOTSUPP; EINVAL.
+            // `Unsupported` covers ENOSYS and EOPNOTSUPP, and `InvalidInput` is EINVAL.
             Err(error) if matches!(error.kind(), Unsupported | InvalidInput) => Ok(false),
             Err(source) => Err(Error::io("swap the restored directory with", b, source)),
         }
     }
 
-    /// Gives something of our own the attributes of something else, and syncs a file; a directory
-    /// is synced with its names. Returns the names of what the system does not permit.
+    /// Sets the owner, mode and extended attributes of `path` to `wanted`.
+    ///
+    /// Returns the names of the attributes that the system did not allow to be set. A file is
+    /// synced here, whereas a directory is synced later, together with its entries.
     pub(crate) fn give(&self, path: &Path, wanted: &Attributes) -> Result<Vec<String>> {
-        let now = Attributes::read(path)?;
-        if now == *wanted {
+        let current = Attributes::read(path)?;
+        if current == *wanted {
             return Ok(Vec::new());
         }
-        let at = |source| Error::io("change the owner or permissions of", path, source);
-        self.announce(Step::Attributes(path)).map_err(at)?;
+
+        let to_error = |source| Error::io("change the owner or permissions of", path, source);
+        self.notify_watcher(Step::Attributes(path)).map_err(to_error)?;
+
         let mut denied = Vec::new();
-        let mut note = |name: &str, done: io::Result<()>| match done {
+        let mut record_result = |name: &str, result: io::Result<()>| match result {
             Ok(()) => Ok(()),
-            Err(error) if is_denial(&error) => {
+            Err(error) if is_denied_or_unsupported(&error) => {
                 denied.push(name.to_owned());
                 Ok(())
             }
-            Err(error) => Err(at(error)),
+            Err(error) => Err(to_error(error)),
         };
-        if now.owner != wanted.owner {
-            let (user, group) = (wanted.owner.user, wanted.owner.group);
-            note("owner", std::os::unix::fs::chown(path, Some(user), Some(group)))?;
+
+        if current.owner != wanted.owner {
+            let user = wanted.owner.user;
+            let group = wanted.owner.group;
+            record_result("owner", std::os::unix::fs::chown(path, Some(user), Some(group)))?;
         }
-        // A new owner may have cost bits of the mode, and an access list comes with its own.
+
+        // Changing the owner can clear mode bits, so set the mode afterward. An ACL includes its
+        // own mode bits.
         let mode = std::fs::Permissions::from_mode(wanted.mode);
-        note("mode", std::fs::set_permissions(path, mode))?;
+        record_result("mode", std::fs::set_permissions(path, mode))?;
+
         for (name, value) in &wanted.extended {
-            if !now.extended.contains(&(name.clone(), value.clone())) {
-                let set = rustix::fs::lsetxattr(path, name.as_os_str(), value, XattrFlags::empty());
-                note(&name.to_string_lossy(), set.map_err(io::Error::from))?;
+            if !current.extended.contains(&(name.clone(), value.clone())) {
+                let result =
+                    rustix::fs::lsetxattr(path, name.as_os_str(), value, XattrFlags::empty());
+                record_result(&name.to_string_lossy(), result.map_err(io::Error::from))?;
             }
         }
+
         if path.is_file() {
-            self.announce(Step::Sync(path))
+            self.notify_watcher(Step::Sync(path))
                 .and_then(|()| File::open(path)?.sync_all())
                 .map_err(|source| Error::io("sync", path, source))?;
         }
         Ok(denied)
     }
 
-    /// Copies a file's bytes to a new file and syncs it. The kernel copies, and shares the blocks
-    /// where the file system can.
+    /// Copies a file to a new path, syncs the copy and returns its size in bytes. The kernel does
+    /// the copying, and shares blocks if the file system supports that.
     pub(crate) fn copy(&self, from: &Path, to: &Path, progress: &dyn Progress) -> Result<u64> {
-        let at = |source| Error::io("copy the database to", to, source);
-        let mut new = self.create(to)?;
+        let to_error = |source| Error::io("copy the database to", to, source);
+        let mut target = self.create(to)?;
         let mut source = File::open(from).map_err(|source| Error::io("open", from, source))?;
+
         let mut copied = 0;
         loop {
-            self.announce(Step::Write(to)).and_then(|()| progress.go_on()).map_err(at)?;
-            let slice = io::copy(&mut (&mut source).take(COPY), &mut new.file).map_err(at)?;
-            copied += slice;
-            progress.advance(slice);
-            if slice < COPY {
+            self.notify_watcher(Step::Write(to))
+                .and_then(|()| progress.go_on())
+                .map_err(to_error)?;
+            let step_bytes = io::copy(&mut (&mut source).take(COPY_STEP_BYTES), &mut target.file)
+                .map_err(to_error)?;
+            copied += step_bytes;
+            progress.advance(step_bytes);
+            if step_bytes < COPY_STEP_BYTES {
                 break;
             }
         }
-        new.sync()?;
+
+        target.sync()?;
         Ok(copied)
     }
 
-    /// Removes a directory of our own with all that is in it.
+    /// Recursively removes a directory that etcdr created.
     pub(crate) fn remove_tree(&self, path: &Path) -> Result<()> {
-        self.announce(Step::Remove(path))
+        self.notify_watcher(Step::Remove(path))
             .and_then(|()| std::fs::remove_dir_all(path))
             .map_err(|source| Error::io("remove", path, source))
     }
 
-    /// Removes a directory of our own that must be empty.
+    /// Removes an empty directory that etcdr created.
     pub(crate) fn remove_empty_dir(&self, path: &Path) -> Result<()> {
-        self.announce(Step::Remove(path))
+        self.notify_watcher(Step::Remove(path))
             .and_then(|()| std::fs::remove_dir(path))
             .map_err(|source| Error::io("remove", path, source))
     }
 
-    /// Removes a file of our own.
+    /// Removes a file that etcdr created.
     pub(crate) fn remove_file(&self, path: &Path) -> Result<()> {
-        self.announce(Step::Remove(path))
+        self.notify_watcher(Step::Remove(path))
             .and_then(|()| std::fs::remove_file(path))
             .map_err(|source| Error::io("remove", path, source))
     }
 }
 
-/// Whether the system does not permit a change, or the file system cannot hold it.
-fn is_denial(error: &io::Error) -> bool {
-    // EINVAL: an id that this user namespace does not have.
+/// Returns `true` if the system denied a change, or the file system does not support it.
+fn is_denied_or_unsupported(error: &io::Error) -> bool {
+    // chown returns EINVAL for an ID that is not mapped in this user namespace.
     matches!(error.kind(), PermissionDenied | Unsupported | InvalidInput)
 }
 
-/// Renames only to a free name. The kernel refuses atomically where the file system supports it.
-/// Elsewhere the name is checked beforehand, which leaves a short race.
-fn rename_to_free(from: &Path, to: &Path) -> io::Result<()> {
+/// Renames `from` to `to`, and fails if `to` exists.
+///
+/// The check is atomic if the file system supports `RENAME_NOREPLACE`. Otherwise it runs before the
+/// rename, which leaves a short race.
+fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         Err(Errno::INVAL | Errno::NOSYS) => {
             if to.symlink_metadata().is_ok() {
@@ -277,7 +300,7 @@ fn rename_to_free(from: &Path, to: &Path) -> io::Result<()> {
             }
             std::fs::rename(from, to)
         }
-        done => Ok(done?),
+        result => Ok(result?),
     }
 }
 
@@ -287,56 +310,67 @@ pub(crate) struct NewFile {
     file: File,
     path: PathBuf,
     disk: Disk,
-    behind: Option<WriteBehind>,
+    /// The background sync thread, if one has been started.
+    background_sync: Option<WriteBehind>,
 }
 
 impl NewFile {
-    /// Appends bytes.
+    /// Writes all of `bytes` at the current position.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.disk
-            .announce(Step::Write(&self.path))
-            .and_then(|()| bytes.chunks(WRITE).try_for_each(|piece| self.file.write_all(piece)))
+            .notify_watcher(Step::Write(&self.path))
+            .and_then(|()| {
+                bytes.chunks(MAX_WRITE_BYTES).try_for_each(|chunk| self.file.write_all(chunk))
+            })
             .map_err(|source| Error::io("write", &self.path, source))?;
-        if let Some(behind) = &mut self.behind {
-            behind.advance(bytes.len() as u64);
+        if let Some(syncer) = &mut self.background_sync {
+            syncer.advance(bytes.len() as u64);
         }
         Ok(())
     }
 
-    /// Syncs the bytes. The name is safe only after [`Disk::sync_dir`].
+    /// Syncs the contents of the file. Its directory entry is durable only after
+    /// [`Disk::sync_dir`].
     pub(crate) fn sync(&self) -> Result<()> {
         self.disk
-            .announce(Step::Sync(&self.path))
+            .notify_watcher(Step::Sync(&self.path))
             .and_then(|()| self.file.sync_all())
             .map_err(|source| Error::io("sync", &self.path, source))
     }
 
-    /// From now on a second thread syncs what was written while more is, so that the final sync
-    /// finds little left to do.
+    /// Starts syncing written data on a background thread, so that the final sync is fast.
     pub(crate) fn write_behind(&mut self) -> Result<()> {
-        self.write_behind_at(&self.path.clone())
+        self.start_write_behind_at(&self.path.clone())
     }
 
-    /// [`NewFile::write_behind`] for a file that `path` leads to.
-    pub(crate) fn write_behind_at(&mut self, path: &Path) -> Result<()> {
-        // Opened anew and not cloned: Linux reports a failed write-back once to each open file
-        // description, and a clone would share ours and swallow what the final sync must see.
-        let file = File::open(path).map_err(|e| Error::io("open", &self.path, e))?;
-        let (nudge, nudges) = sync_channel::<()>(1);
-        let worker = std::thread::spawn(move || nudges.iter().try_for_each(|()| file.sync_data()));
-        self.behind = Some(WriteBehind { nudge: Some(nudge), worker: Some(worker), unsynced: 0 });
+    /// Like [`NewFile::write_behind`], but opens the file through `path`.
+    pub(crate) fn start_write_behind_at(&mut self, path: &Path) -> Result<()> {
+        // Reopen the file instead of cloning the handle. Linux reports a write-back error once per
+        // open file description, so a clone would consume the error that the final sync must see.
+        let file = File::open(path).map_err(|source| Error::io("open", &self.path, source))?;
+
+        let (request_sender, request_receiver) = sync_channel::<()>(1);
+        let worker =
+            std::thread::spawn(move || request_receiver.iter().try_for_each(|()| file.sync_data()));
+        self.background_sync = Some(WriteBehind {
+            request_sender: Some(request_sender),
+            worker: Some(worker),
+            unsynced_bytes: 0,
+        });
         Ok(())
     }
 
-    /// Ends that thread, and returns its error. [`NewFile::sync`] reports the error too, but the
-    /// sync of whoever opens the file later does not.
+    /// Stops the background sync thread and returns its error, if any.
+    ///
+    /// [`NewFile::sync`] also reports that error, but a sync through a handle that is opened later
+    /// does not.
     pub(crate) fn end_write_behind(&mut self) -> Result<()> {
-        let ended = self.behind.take().map_or(Ok(()), |mut behind| behind.end());
-        ended.map_err(|source| Error::io("sync", &self.path, source))
+        let result = self.background_sync.take().map_or(Ok(()), |mut syncer| syncer.stop());
+        result.map_err(|source| Error::io("sync", &self.path, source))
     }
 }
 
-/// For writers that go back: pages are written in order, and the first two last.
+/// Together with [`Seek`], supports the database writer, which writes the two meta pages last.
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         Self::write(self, bytes).map_err(carry)?;
@@ -354,40 +388,47 @@ impl Seek for NewFile {
     }
 }
 
-/// Largest single write. A write of megabytes gets page-cache memory in blocks of megabytes, and in
-/// a virtual machine those are the ones whose memory the host has taken back: touching them costs
-/// five times what the copy does. Small ones come from what was freed last.
-const WRITE: usize = 128 << 10;
+/// The maximum size of a single write call.
+///
+/// For a write of several megabytes, the kernel allocates page cache in equally large blocks. In a
+/// virtual machine, the hypervisor has usually reclaimed such blocks, and faulting them in costs
+/// five times as much as the copy. Small writes reuse recently freed memory.
+const MAX_WRITE_BYTES: usize = 128 << 10;
 
-/// Bytes that the kernel copies at once: between two such steps, a copy can be stopped.
-const COPY: u64 = 64 << 20;
+/// The number of bytes that the kernel copies per step. A copy can be canceled between steps.
+const COPY_STEP_BYTES: u64 = 64 << 20;
 
-/// Bytes between two requests to write back.
-const WRITE_BEHIND: u64 = 64 << 20;
+/// The number of bytes written between two background syncs.
+const WRITE_BEHIND_INTERVAL_BYTES: u64 = 64 << 20;
 
-/// A thread that syncs a file while it grows.
+/// A background thread that syncs a file while it is being written.
 #[derive(Debug)]
 struct WriteBehind {
-    nudge: Option<SyncSender<()>>,
+    /// Requests a sync from the thread. Dropping the sender stops the thread.
+    request_sender: Option<SyncSender<()>>,
     worker: Option<JoinHandle<io::Result<()>>>,
-    unsynced: u64,
+    /// The number of bytes written since the last sync request.
+    unsynced_bytes: u64,
 }
 
 impl WriteBehind {
-    /// Asks for a sync after every [`WRITE_BEHIND`] bytes, unless one is already waiting.
+    /// Counts written bytes and requests a sync every [`WRITE_BEHIND_INTERVAL_BYTES`], unless a
+    /// request is already pending.
     fn advance(&mut self, bytes: u64) {
-        self.unsynced += bytes;
-        if self.unsynced < WRITE_BEHIND {
+        self.unsynced_bytes += bytes;
+        if self.unsynced_bytes < WRITE_BEHIND_INTERVAL_BYTES {
             return;
         }
-        self.unsynced = 0;
-        if let Some(nudge) = &self.nudge {
-            let _ = nudge.try_send(());
+
+        self.unsynced_bytes = 0;
+        if let Some(request_sender) = &self.request_sender {
+            let _ = request_sender.try_send(());
         }
     }
 
-    fn end(&mut self) -> io::Result<()> {
-        self.nudge = None;
+    /// Waits for the thread to finish and returns its result.
+    fn stop(&mut self) -> io::Result<()> {
+        self.request_sender = None;
         let Some(worker) = self.worker.take() else { return Ok(()) };
         worker
             .join()
@@ -397,14 +438,14 @@ impl WriteBehind {
 
 impl Drop for WriteBehind {
     fn drop(&mut self) {
-        // The file's own sync has reported the error, or the file is given up.
-        let _ = self.end();
+        // Either the file's own sync has reported the error, or the file is being abandoned.
+        let _ = self.stop();
     }
 }
 
-// Names beside a path: of what is on its way, and of what is moved aside.
+// Paths for incomplete files and for data that is moved aside.
 
-/// The directory that holds `path`; `.` for a bare name.
+/// Returns the directory that contains `path`, or `.` if `path` is a bare file name.
 pub(crate) fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
@@ -412,81 +453,90 @@ pub(crate) fn parent(path: &Path) -> &Path {
     }
 }
 
-/// `path` with something before and after its last part.
-pub(crate) fn sibling(path: &Path, before: &str, after: &str) -> PathBuf {
-    let mut name = std::ffi::OsString::from(before);
+/// Returns `path` with `prefix` and `suffix` added to its last component.
+pub(crate) fn sibling(path: &Path, prefix: &str, suffix: &str) -> PathBuf {
+    let mut name = std::ffi::OsString::from(prefix);
     name.push(path.file_name().unwrap_or_default());
-    name.push(after);
+    name.push(suffix);
     path.with_file_name(name)
 }
 
-/// Part of a stage's name. A directory with it that is not locked was left by a restore that was
-/// killed.
+/// The marker in the name of a staging directory. An unlocked directory with this marker was left
+/// by a killed restore.
 pub(crate) const STAGE: &str = ".etcdr-partial-";
 
-/// Part of the name of what was moved aside.
+/// The marker in the name of a file or directory that a restore moved aside.
 pub(crate) const MOVED: &str = ".etcdr-moved-";
 
-/// Most things that are moved aside in one second.
-const MAX_MOVED: u32 = 100;
+/// The maximum number of names to try for data that is moved aside within the same second.
+const MAX_ASIDE_NAMES: u32 = 100;
 
-/// A free name beside `path` to move it to. When all that are tried are taken the first is
-/// returned, and the rename, which never overwrites, fails.
+/// Returns an unused path next to `path`, to which `path` can be moved aside.
+///
+/// If every candidate exists, returns the first one. The rename then fails, because it never
+/// overwrites.
 pub(crate) fn aside_name(path: &Path, stamp: &str) -> PathBuf {
-    free(stamp, |ending| sibling(path, "", ending))
+    find_unused_aside_path(stamp, |suffix| sibling(path, "", suffix))
 }
 
-/// A free name inside `dir` to move its entries to.
+/// Returns an unused path inside `dir`, to which the entries of `dir` can be moved aside.
 pub(crate) fn aside_name_in(dir: &Path, stamp: &str) -> PathBuf {
-    free(stamp, |ending| dir.join(ending))
+    find_unused_aside_path(stamp, |suffix| dir.join(suffix))
 }
 
-fn free(stamp: &str, name: impl Fn(&str) -> PathBuf) -> PathBuf {
-    let first = name(&format!("{MOVED}{stamp}"));
-    let others = (2..=MAX_MOVED).map(|n| name(&format!("{MOVED}{stamp}-{n}")));
-    let mut names = std::iter::once(first.clone()).chain(others);
-    names.find(|name| name.symlink_metadata().is_err()).unwrap_or(first)
+fn find_unused_aside_path(stamp: &str, path_with_suffix: impl Fn(&str) -> PathBuf) -> PathBuf {
+    let first = path_with_suffix(&format!("{MOVED}{stamp}"));
+    let others = (2..=MAX_ASIDE_NAMES).map(|n| path_with_suffix(&format!("{MOVED}{stamp}-{n}")));
+    let mut candidates = std::iter::once(first.clone()).chain(others);
+    candidates.find(|path| path.symlink_metadata().is_err()).unwrap_or(first)
 }
 
-// Files that get their name when they are whole: nothing is left of them when the process is
-// killed.
+// Unnamed files, which are linked into place when complete and vanish if the process is killed.
 
 impl Disk {
-    /// A new file that has no name yet, in the directory that `path` will be in, readable by its
-    /// owner only: nothing is left of it when this process is killed. `None` where the file system
-    /// has no such files, or where nothing leads to them: a rescue shell may have no /proc.
+    /// Creates an unnamed file with owner-only permissions in the parent directory of `path`.
+    ///
+    /// The file vanishes if this process is killed. Returns `None` if the file system does not
+    /// support unnamed files, or if /proc is not available to refer to them, as in some rescue
+    /// shells.
     pub(crate) fn create_unnamed(&self, path: &Path) -> Result<Option<NewFile>> {
         if !Path::new("/proc/self/fd").is_dir() {
             return Ok(None);
         }
-        let at = |source| Error::io("create", path, source);
-        self.announce(Step::Create(path)).map_err(at)?;
+
+        let to_error = |source| Error::io("create", path, source);
+        self.notify_watcher(Step::Create(path)).map_err(to_error)?;
+
         match open_unnamed(parent(path)) {
-            Ok(file) => {
-                Ok(Some(NewFile { file, path: path.to_owned(), disk: self.clone(), behind: None }))
-            }
-            // EISDIR: a kernel that does not know them.
+            Ok(file) => Ok(Some(NewFile {
+                file,
+                path: path.to_owned(),
+                disk: self.clone(),
+                background_sync: None,
+            })),
+            // Kernels without `O_TMPFILE` return EISDIR.
             Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::INVAL | Errno::NOSYS) => Ok(None),
-            Err(error) => Err(at(error.into())),
+            Err(error) => Err(to_error(error.into())),
         }
     }
 
-    /// Gives a file without a name this one, which must be free.
+    /// Links an unnamed file to `path`, which must not exist.
     pub(crate) fn link(&self, file: &NewFile, path: &Path) -> Result<()> {
-        self.link_path(&file.descriptor(), path).map_err(|source| Error::io("create", path, source))
+        self.link_path(&file.proc_fd_path(), path)
+            .map_err(|source| Error::io("create", path, source))
     }
 
     fn link_path(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.announce(Step::Rename(from, to))?;
+        self.notify_watcher(Step::Rename(from, to))?;
         Ok(linkat(CWD, from, CWD, to, AtFlags::SYMLINK_FOLLOW)?)
     }
 
-    /// Gives a file of our own one more name, which must be free. A file on another file system is
-    /// copied.
+    /// Hard-links `from` to `to`, which must not exist, and opens the result. Copies the file if it
+    /// cannot be linked, for example because it is on another file system.
     pub(crate) fn take(&self, from: &Path, to: &Path, progress: &dyn Progress) -> Result<NewFile> {
         match self.link_path(from, to) {
             Ok(()) => {}
-            Err(error) if error.kind() == CrossesDevices || is_denial(&error) => {
+            Err(error) if error.kind() == CrossesDevices || is_denied_or_unsupported(&error) => {
                 self.copy(from, to, progress)?;
             }
             Err(source) => return Err(Error::io("create", to, source)),
@@ -495,19 +545,19 @@ impl Disk {
     }
 }
 
-/// A new file in `dir` that has no name, readable by its owner only.
+/// Creates an unnamed file with owner-only permissions in `dir`.
 pub(super) fn open_unnamed(dir: &Path) -> rustix::io::Result<File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     rustix::fs::open(dir, flags, 0o600.into()).map(File::from)
 }
 
 impl NewFile {
-    /// A path that leads to it as long as it is open, whatever its name.
-    pub(crate) fn descriptor(&self) -> PathBuf {
+    /// Returns the /proc path that refers to this file while it is open, even if it has no name.
+    pub(crate) fn proc_fd_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
 
-    /// Sets its mode.
+    /// Sets the file's permission bits.
     pub(crate) fn set_mode(&self, mode: u32) -> Result<()> {
         self.file
             .set_permissions(std::fs::Permissions::from_mode(mode))
@@ -520,7 +570,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_moved_aside_in_the_same_second_gets_names_of_its_own() {
+    fn aside_names_with_the_same_timestamp_are_unique() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("m");
         let names: Vec<_> = (0..3)
@@ -534,50 +584,54 @@ mod tests {
         assert_eq!(aside_name_in(dir.path(), "now"), dir.path().join(".etcdr-moved-now"));
     }
 
-    /// Linux tells of a failed write-back once, so whoever hears of it must pass it on.
+    /// Linux reports a write-back error only once, so the background thread must pass it on.
     #[test]
-    fn a_sync_that_fails_behind_the_writer_is_reported() {
+    fn background_sync_failure_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
         let mut file = Disk::default().create(&path).unwrap();
+
         // A device cannot be synced.
         for (synced, fails) in [(path.as_path(), false), (Path::new("/dev/null"), true)] {
-            file.write_behind_at(synced).unwrap();
-            file.behind.as_mut().unwrap().advance(WRITE_BEHIND);
+            file.start_write_behind_at(synced).unwrap();
+            file.background_sync.as_mut().unwrap().advance(WRITE_BEHIND_INTERVAL_BYTES);
             assert_eq!(file.end_write_behind().is_err(), fails);
         }
     }
 
     #[test]
-    fn a_rename_never_overwrites() {
+    fn rename_never_overwrites() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let path_to = |name: &str| dir.path().join(name);
         let disk = Disk::default();
-        disk.write_new(&at("a"), b"a").unwrap();
-        disk.write_new(&at("b"), b"b").unwrap();
-        assert!(disk.rename(&at("a"), &at("b")).is_err());
-        assert_eq!(std::fs::read(at("b")).unwrap(), b"b");
-        disk.create_dir(&at("empty")).unwrap();
-        assert!(disk.rename(&at("a"), &at("empty")).is_err());
-        assert!(disk.create(&at("b")).is_err());
+        disk.write_new(&path_to("a"), b"a").unwrap();
+        disk.write_new(&path_to("b"), b"b").unwrap();
+
+        assert!(disk.rename(&path_to("a"), &path_to("b")).is_err());
+        assert_eq!(std::fs::read(path_to("b")).unwrap(), b"b");
+        disk.create_dir(&path_to("empty")).unwrap();
+        assert!(disk.rename(&path_to("a"), &path_to("empty")).is_err());
+        assert!(disk.create(&path_to("b")).is_err());
     }
 
     #[test]
-    fn a_replaced_file_is_old_or_new_at_every_step() {
-        for stop in 0.. {
+    fn replace_is_atomic_at_every_step() {
+        for failing_step in 0.. {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("receipt");
             Disk::default().replace(&path, b"old").unwrap();
+
             let steps = std::sync::atomic::AtomicUsize::new(0);
             let disk = Disk::watched(move |_| {
                 let step = steps.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
-                if step >= stop { Err(io::Error::other("stopped")) } else { Ok(()) }
+                if step >= failing_step { Err(io::Error::other("stopped")) } else { Ok(()) }
             });
-            let done = disk.replace(&path, b"new");
-            let now = std::fs::read(&path).unwrap();
-            assert!(now == b"old" || now == b"new");
-            if done.is_ok() {
-                assert_eq!(now, b"new");
+
+            let result = disk.replace(&path, b"new");
+            let contents = std::fs::read(&path).unwrap();
+            assert!(contents == b"old" || contents == b"new");
+            if result.is_ok() {
+                assert_eq!(contents, b"new");
                 return;
             }
         }

@@ -1,5 +1,5 @@
-//! Local files: reading them at any offset, and what the system says about them: owner, mount,
-//! locks, and who has them open.
+//! Random-access reads of local files, and queries about their owners, mounts, locks and use by
+//! other processes.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -18,7 +18,7 @@ use rustix::io::Errno;
 
 use crate::{Error, Result};
 
-/// A local file of a fixed size, read at any offset.
+/// A local file with a fixed size that supports random-access reads.
 #[derive(Debug)]
 pub struct LocalFile {
     file: File,
@@ -26,22 +26,22 @@ pub struct LocalFile {
 }
 
 impl LocalFile {
-    /// Opens a file for reading. Its size is taken now and does not follow later growth.
+    /// Opens a file for reading. The size is recorded once, so later growth is ignored.
     ///
     /// # Errors
-    /// [`Error::Local`] when it cannot be opened.
+    /// Returns [`Error::Local`] if the file cannot be opened.
     pub fn open(path: &Path) -> Result<Self> {
-        let at = |source| Error::Local { action: "open", path: PathBuf::from(path), source };
-        let file = File::open(path).map_err(at)?;
-        let size = file.metadata().map_err(at)?.len();
+        let to_error = |source| Error::Local { action: "open", path: PathBuf::from(path), source };
+        let file = File::open(path).map_err(to_error)?;
+        let size = file.metadata().map_err(to_error)?.len();
         Ok(Self { file, size })
     }
 }
 
-/// The number by which the system knows the file system that a path is on.
+/// Returns the ID of the file system that contains `path`.
 ///
 /// # Errors
-/// When there is no such path, or it may not be looked at.
+/// Fails if `path` does not exist or is not accessible.
 pub fn file_system_id(path: &Path) -> io::Result<u64> {
     Ok(rustix::fs::statvfs(path)?.f_fsid)
 }
@@ -58,30 +58,32 @@ impl ReadAt for LocalFile {
 
 // Owner, mode and extended attributes of a file or directory.
 
-/// Longest list of names and longest value that Linux stores (XATTR_LIST_MAX, XATTR_SIZE_MAX).
-const MAX_EXTENDED: usize = 64 << 10;
+/// Linux's limit on the size of an extended attribute's value (XATTR_SIZE_MAX) and of the list of
+/// names (XATTR_LIST_MAX).
+const MAX_XATTR_BYTES: usize = 64 << 10;
 
-/// Where SELinux keeps its label.
+/// The extended attribute that stores a file's SELinux label.
 pub(crate) const SELINUX: &str = "security.selinux";
 
-/// Where an access list is kept.
-const ACCESS_LIST: &str = "system.posix_acl_access";
+/// The extended attribute that stores a file's POSIX access control list (ACL).
+const ACL_XATTR: &str = "system.posix_acl_access";
 
-/// Extended attributes that belong to the content of the file that has them, or to the file system
-/// below, and must not be copied.
-const BOUND: [&str; 4] =
+/// Name prefixes of extended attributes that must not be copied, because they are tied to a file's
+/// contents or to the underlying file system.
+const UNCOPYABLE_XATTRS: [&str; 4] =
     ["security.capability", "security.evm", "security.ima", "trusted.overlay."];
 
-/// Owner, mode and extended attributes.
+/// The owner, mode and extended attributes of a file or directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Attributes {
     pub(crate) owner: Owner,
-    /// Permission bits.
+    /// The permission bits.
     pub(crate) mode: u32,
+    /// The name and value of each extended attribute.
     pub(crate) extended: Vec<(OsString, Vec<u8>)>,
 }
 
-/// Ids of a user and a group.
+/// A user ID and a group ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) user: u32,
@@ -89,7 +91,7 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    /// Whom new files of this process belong to.
+    /// Returns the effective user and group of this process, which own the files that it creates.
     pub(crate) fn own() -> Self {
         Self {
             user: rustix::process::geteuid().as_raw(),
@@ -98,7 +100,7 @@ impl Owner {
     }
 }
 
-/// As `chown` takes it.
+/// Formats the owner as `user:group`, the syntax of `chown`.
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.user, self.group)
@@ -106,84 +108,91 @@ impl fmt::Display for Owner {
 }
 
 impl Attributes {
-    /// Reads them; a symbolic link is not followed.
+    /// Reads the attributes of `path` without following a symbolic link.
     pub(crate) fn read(path: &Path) -> Result<Self> {
-        let at = |source| Error::io("access", path, source);
-        let meta = path.symlink_metadata().map_err(at)?;
+        let to_error = |source| Error::io("access", path, source);
+        let metadata = path.symlink_metadata().map_err(to_error)?;
+
         let mut extended = Vec::new();
-        for name in names(path).map_err(at)? {
+        for name in list_xattrs(path).map_err(to_error)? {
             let text = name.to_string_lossy();
-            if BOUND.iter().any(|bound| text.starts_with(bound)) {
+            if UNCOPYABLE_XATTRS.iter().any(|prefix| text.starts_with(prefix)) {
                 continue;
             }
-            if let Some(value) = value(path, &name).map_err(at)? {
+            if let Some(value) = read_xattr(path, &name).map_err(to_error)? {
                 extended.push((name, value));
             }
         }
+
         Ok(Self {
-            owner: Owner { user: meta.uid(), group: meta.gid() },
-            mode: meta.permissions().mode() & 0o7777,
+            owner: Owner { user: metadata.uid(), group: metadata.gid() },
+            mode: metadata.permissions().mode() & 0o7777,
             extended,
         })
     }
 
-    /// What a new file takes over from an old one: the other attributes may describe the content.
+    /// Keeps the attributes that a new file inherits from the file that it replaces. Other extended
+    /// attributes are dropped, because they may describe the old contents.
     pub(crate) fn of_file(mut self) -> Self {
-        self.extended.retain(|(name, _)| name == SELINUX || name == ACCESS_LIST);
+        self.extended.retain(|(name, _)| name == SELINUX || name == ACL_XATTR);
         self
     }
 
-    /// What a new file or directory takes over from the directory that it lies in.
+    /// Keeps the attributes that a new file or directory inherits from its parent, and sets `mode`.
     pub(crate) fn of_child(mut self, mode: u32) -> Self {
         self.extended.retain(|(name, _)| name == SELINUX);
         Self { mode, ..self }
     }
 }
 
-/// The SELinux label of a file, if it has one.
+/// Returns `true` if `path` has an SELinux label.
 pub(crate) fn has_label(path: &Path) -> bool {
-    value(path, OsStr::new(SELINUX)).is_ok_and(|label| label.is_some())
+    read_xattr(path, OsStr::new(SELINUX)).is_ok_and(|label| label.is_some())
 }
 
-fn names(path: &Path) -> io::Result<Vec<OsString>> {
-    let mut list = vec![0_u8; MAX_EXTENDED];
+/// Returns the names of the extended attributes of `path`, without following a symbolic link.
+fn list_xattrs(path: &Path) -> io::Result<Vec<OsString>> {
+    let mut list = vec![0_u8; MAX_XATTR_BYTES];
     let length = match rustix::fs::llistxattr(path, &mut list) {
         Ok(length) => length,
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => 0,
         Err(error) => return Err(error.into()),
     };
+
     let names = list.get(..length).unwrap_or_default().split(|byte| *byte == 0);
     Ok(names.filter(|name| !name.is_empty()).map(|name| OsStr::from_bytes(name).into()).collect())
 }
 
-fn value(path: &Path, name: &OsStr) -> io::Result<Option<Vec<u8>>> {
-    let mut value = vec![0_u8; MAX_EXTENDED];
+/// Returns the value of an extended attribute, or `None` if it is absent or not readable.
+fn read_xattr(path: &Path, name: &OsStr) -> io::Result<Option<Vec<u8>>> {
+    let mut value = vec![0_u8; MAX_XATTR_BYTES];
     match rustix::fs::lgetxattr(path, name, &mut value) {
         Ok(length) => {
             value.truncate(length);
             Ok(Some(value))
         }
-        // Gone since it was listed, or only for others to read.
+        // The attribute was removed after it was listed, or this process cannot read it.
         Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::ACCESS | Errno::PERM) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-// Which mount a file lies on.
+// Identifying the mount that contains a file.
 //
-// Two directories of one device may lie on different mounts (a bind mount), and two devices may be
-// one mount (files of overlayfs). The kernel's mount id tells them apart.
+// Device numbers are not enough: two directories on one device can be on different mounts (a bind
+// mount), and one mount can span two devices (files on overlayfs). The kernel's mount ID is
+// unambiguous.
 
-/// A mount of this machine.
+/// The identity of a mount on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mount {
-    /// Its id, as in the first column of /proc/self/mountinfo.
+    /// The mount ID, as in the first column of /proc/self/mountinfo.
     Id(u64),
-    /// The device that is mounted: kernels before 5.8 do not say the id.
+    /// The device number. Used on kernels before 5.8, which do not report the mount ID.
     Device(u64),
 }
 
-/// The mount that a path lies on; a symbolic link is not followed.
+/// Returns the mount that contains `path`, without following a symbolic link.
 pub(crate) fn mount_of(path: &Path) -> io::Result<Mount> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     match rustix::fs::statx(CWD, path, flags, StatxFlags::MNT_ID) {
@@ -195,7 +204,7 @@ pub(crate) fn mount_of(path: &Path) -> io::Result<Mount> {
     }
 }
 
-// Locks on files and directories, ours and etcd's.
+// Taking locks on files and directories, and detecting etcd's locks.
 
 /// An advisory lock, held until it is dropped or the process ends.
 #[derive(Debug)]
@@ -204,118 +213,132 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    /// Locks a file or directory, or returns `None` when another process holds it.
+    /// Locks a file or directory. Returns `None` if another process holds the lock.
     pub(crate) fn try_exclusive(path: &Path) -> Result<Option<Self>> {
         let file = File::open(path).map_err(|source| Error::io("lock", path, source))?;
         Self::of(file, path)
     }
 
-    /// Locks a file that is open, or returns `None` when another process holds it.
+    /// Locks an open file. Returns `None` if another process holds the lock.
     pub(crate) fn of(file: File, path: &Path) -> Result<Option<Self>> {
-        let at = |source| Error::io("lock", path, source);
+        let to_error = |source| Error::io("lock", path, source);
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(Self { _file: file })),
             Err(Errno::WOULDBLOCK) => Ok(None),
             // On a file system without locks no other process can hold one either.
             Err(Errno::OPNOTSUPP | Errno::NOLCK) => Ok(Some(Self { _file: file })),
-            Err(error) => Err(at(error.into())),
+            Err(error) => Err(to_error(error.into())),
         }
     }
 }
 
-/// Whether another process has locked this file for writing, as etcd locks the segments of its log.
+/// Returns `true` if another process holds a write lock on the file, as etcd does on its WAL
+/// segments.
 pub(crate) fn is_locked_for_writing(path: &Path) -> Result<bool> {
-    let at = |source| Error::io("lock", path, source);
-    let file = File::open(path).map_err(at)?;
-    // Unlike its databases, which it locks with flock, etcd locks segments with fcntl. The lock
-    // that is taken here ends with the file.
+    let to_error = |source| Error::io("lock", path, source);
+    let file = File::open(path).map_err(to_error)?;
+
+    // etcd locks its database with flock, but its WAL segments with fcntl. The lock taken here is
+    // released when `file` is closed.
     match rustix::fs::fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOLCK) => Ok(false),
         Err(Errno::AGAIN | Errno::ACCESS) => Ok(true),
-        Err(error) => Err(at(error.into())),
+        Err(error) => Err(to_error(error.into())),
     }
 }
 
-// Who opens files of etcd's: a lock that is held keeps an etcd waiting, but does not show that one
-// waits with the file already open.
+// Detecting other processes that open etcd's files.
+//
+// Holding a lock blocks etcd, but does not reveal that etcd has already opened the file and is
+// waiting for the lock.
 
-/// Device and inode of a file.
+/// The device and inode numbers that identify a file.
 type FileId = (u64, u64);
 
-/// Whether a file is a database, a segment of a log or a raft snapshot.
-fn is_etcds(name: &Path) -> bool {
-    let ends = |end| name.extension() == Some(OsStr::new(end));
-    name.file_name() == Some(OsStr::new("db")) || ends("wal") || ends("snap")
+/// Returns `true` if `path` is named like an etcd database, a WAL segment or a raft snapshot.
+fn is_etcd_data_file(path: &Path) -> bool {
+    let has_extension = |extension| path.extension() == Some(OsStr::new(extension));
+    path.file_name() == Some(OsStr::new("db")) || has_extension("wal") || has_extension("snap")
 }
 
-/// Sees who opens files of etcd's in some directories. The kernel tells of every process that
-/// shares it, also in other containers and of other users; /proc tells only of those that this
-/// process may look at, but also of what was open before.
+/// Detects processes that open etcd's data files in a set of directories.
+///
+/// Two sources are combined. inotify reports new opens by any process on the same kernel, including
+/// those of other containers and users. /proc covers only the processes that this process may
+/// inspect, but also shows files that were opened earlier.
 #[derive(Debug)]
 pub(crate) struct Watch {
-    /// `None` where the system has no more of them.
+    /// The inotify instance. `None` if the system cannot provide another one.
     events: Option<OwnedFd>,
+    /// The etcd data files that existed when monitoring started.
     files: BTreeSet<FileId>,
 }
 
 impl Watch {
-    /// Begins to look at these directories, those that are there.
+    /// Starts monitoring `dirs`, skipping those that do not exist.
     ///
     /// # Errors
-    /// When one of them cannot be read.
+    /// Fails if a directory cannot be read.
     pub(crate) fn on(dirs: &[PathBuf]) -> Result<Self> {
         let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
         let mut files = BTreeSet::new();
+
         for dir in dirs.iter().filter(|dir| dir.is_dir()) {
-            let io = |source| Error::io("read", dir, source);
-            for entry in fs::read_dir(dir).map_err(io)? {
-                let path = entry.map_err(io)?.path();
-                if is_etcds(&path)
-                    && let Ok(meta) = path.metadata()
+            let to_error = |source| Error::io("read", dir, source);
+            for entry in fs::read_dir(dir).map_err(to_error)? {
+                let path = entry.map_err(to_error)?.path();
+                if is_etcd_data_file(&path)
+                    && let Ok(metadata) = path.metadata()
                 {
-                    files.insert((meta.dev(), meta.ino()));
+                    files.insert((metadata.dev(), metadata.ino()));
                 }
             }
+
             if let Some(events) = &events {
-                // What cannot be watched is looked up in /proc all the same.
+                // If inotify cannot watch the directory, its files are still found through /proc.
                 let _ = inotify::add_watch(events, dir, WatchFlags::OPEN | WatchFlags::ONLYDIR);
             }
         }
         Ok(Self { events, files })
     }
 
-    /// Whether one of the files was opened since, or is open in another process.
+    /// Returns `true` if an etcd data file was opened after monitoring started, or is open in
+    /// another process.
     pub(crate) fn saw_an_opener(&self) -> bool {
-        self.was_told() || self.is_open_elsewhere()
+        self.has_open_event() || self.is_open_elsewhere()
     }
 
-    fn was_told(&self) -> bool {
+    /// Returns `true` if inotify reported an open of an etcd data file, or has dropped events.
+    fn has_open_event(&self) -> bool {
         let Some(events) = &self.events else { return false };
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut events = inotify::Reader::new(events, &mut buffer);
+
         while let Ok(event) = events.next() {
             let name = event.file_name().map(|name| name.to_string_lossy().into_owned());
-            let etcds = name.is_some_and(|name| is_etcds(Path::new(&name)));
-            if etcds || event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+            let is_etcd_file = name.is_some_and(|name| is_etcd_data_file(Path::new(&name)));
+            if is_etcd_file || event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
                 return true;
             }
         }
         false
     }
 
-    /// Asks every process that this one may look at.
+    /// Returns `true` if /proc shows that another process has one of the monitored files open.
     fn is_open_elsewhere(&self) -> bool {
-        let own = std::process::id().to_string();
-        let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-        let pids = entries(Path::new("/proc")).filter(|entry| {
+        let own_pid = std::process::id().to_string();
+        let list_dir = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
+        let processes = list_dir(Path::new("/proc")).filter(|entry| {
             let name = entry.file_name();
-            name != *own && name.as_encoded_bytes().iter().all(u8::is_ascii_digit)
+            name != *own_pid && name.as_encoded_bytes().iter().all(u8::is_ascii_digit)
         });
-        pids.flat_map(|pid| entries(&pid.path().join("fd"))).any(|fd| {
-            // By its name first: to look at any file of anybody's can wait for a dead disk.
-            let named = fs::read_link(fd.path()).is_ok_and(|path| is_etcds(&path));
-            let meta = named.then(|| fs::metadata(fd.path()).ok()).flatten();
-            meta.is_some_and(|meta| self.files.contains(&(meta.dev(), meta.ino())))
+
+        processes.flat_map(|process| list_dir(&process.path().join("fd"))).any(|fd| {
+            // Check the name first, because calling stat on an arbitrary file can hang on a dead
+            // disk.
+            let has_etcd_name = fs::read_link(fd.path()).is_ok_and(|path| is_etcd_data_file(&path));
+            let metadata = has_etcd_name.then(|| fs::metadata(fd.path()).ok()).flatten();
+            metadata.is_some_and(|metadata| self.files.contains(&(metadata.dev(), metadata.ino())))
         })
     }
 }
@@ -325,45 +348,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_keeps_others_out() {
+    fn exclusive_lock_blocks_a_second_lock_until_dropped() {
         let dir = tempfile::tempdir().unwrap();
-        let held = Lock::try_exclusive(dir.path()).unwrap().unwrap();
+        let lock = Lock::try_exclusive(dir.path()).unwrap().unwrap();
         assert!(Lock::try_exclusive(dir.path()).unwrap().is_none());
-        drop(held);
+        drop(lock);
         assert!(Lock::try_exclusive(dir.path()).unwrap().is_some());
     }
 
     #[test]
-    fn an_open_is_seen_and_others_are_not() {
+    fn only_opens_of_etcd_files_are_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let path_to = |name: &str| dir.path().join(name);
         for name in ["db", "0.wal", "1.snap", "other"] {
-            fs::write(at(name), "").unwrap();
+            fs::write(path_to(name), "").unwrap();
         }
-        for (name, seen) in [("db", true), ("0.wal", true), ("1.snap", true), ("other", false)] {
-            let watch = Watch::on(&[dir.path().to_owned(), at("absent")]).unwrap();
+
+        for (name, is_detected) in
+            [("db", true), ("0.wal", true), ("1.snap", true), ("other", false)]
+        {
+            let watch = Watch::on(&[dir.path().to_owned(), path_to("absent")]).unwrap();
             assert!(!watch.saw_an_opener(), "{name}");
-            drop(File::open(at(name)).unwrap());
-            assert_eq!(watch.saw_an_opener(), seen, "{name}");
+            drop(File::open(path_to(name)).unwrap());
+            assert_eq!(watch.saw_an_opener(), is_detected, "{name}");
         }
     }
 
-    /// Opened before the watch, in a process of its own, and moved since.
+    /// Another process opens the file before monitoring starts, and the file is then moved.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "only another process has files of its own")]
-    fn what_is_open_elsewhere_is_found_under_its_new_name() {
+    fn file_open_in_another_process_is_detected_after_a_rename() {
         let dir = tempfile::tempdir().unwrap();
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
         fs::create_dir(&old).unwrap();
         fs::write(old.join("db"), "").unwrap();
-        let open = File::open(old.join("db")).unwrap();
+        let open_file = File::open(old.join("db")).unwrap();
         let mut sleep = std::process::Command::new("sleep");
-        let mut other = sleep.arg("60").stdin(open).spawn().unwrap();
+        let mut child = sleep.arg("60").stdin(open_file).spawn().unwrap();
+
         let watch = Watch::on(std::slice::from_ref(&old)).unwrap();
         fs::rename(&old, &new).unwrap();
         assert!(watch.saw_an_opener());
-        other.kill().unwrap();
-        other.wait().unwrap();
+
+        child.kill().unwrap();
+        child.wait().unwrap();
         assert!(!watch.saw_an_opener());
     }
 }

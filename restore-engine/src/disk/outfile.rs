@@ -1,4 +1,4 @@
-//! Files that a person asked for: there whole, or not there.
+//! Atomic output files, which appear at their path either complete or not at all.
 
 use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use etcdr_schemas::diagnose::carry;
 use crate::disk::durable::{Disk, NewFile, parent, sibling};
 use crate::error::{Error, Result};
 
-/// Writes a small new file with the given mode, synced. An existing one is never overwritten.
+/// Writes and syncs a small new file with the given mode. Never overwrites an existing file.
 ///
 /// # Errors
-/// [`Error::Local`], also when there is a file of that name.
+/// Returns [`Error::Local`] if the file cannot be written or already exists.
 pub fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     let mut out = OutFile::create(path)?;
     out.file.write(bytes)?;
@@ -20,165 +20,207 @@ pub fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     out.commit()
 }
 
-/// Writes a small file in the place of an earlier one, readable by its owner only: whoever reads it
-/// finds the old content or the new one. Folders that are missing are made, for their owner only.
+/// Atomically creates or replaces a small file, so that readers see either the old or the new
+/// contents.
+///
+/// The file and any missing parent directories are created with owner-only permissions.
 ///
 /// # Errors
-/// [`Error::Local`]; the earlier content is still there.
+/// Returns [`Error::Local`] if the file cannot be written. The old contents are then preserved.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
-    /// Keeps two threads apart, as the process id does with two processes.
-    static NUMBER: AtomicU32 = AtomicU32::new(0);
+    /// Makes temporary names unique between threads, as the process ID does between processes.
+    static NEXT_SEQUENCE: AtomicU32 = AtomicU32::new(0);
+
     let disk = Disk::default();
     disk.create_dirs(parent(path), 0o700, &mut Vec::new())?;
-    let (process, number) = (std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
-    let beside = sibling(path, ".", &format!(".{process}-{number}.etcdr-partial"));
-    let replaced = disk.replace_by(&beside, path, bytes);
-    if replaced.is_err() {
-        // What was not renamed is of no use.
-        let _ = disk.remove_file(&beside);
+
+    let process_id = std::process::id();
+    let sequence = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
+    let temp_path = sibling(path, ".", &format!(".{process_id}-{sequence}.etcdr-partial"));
+
+    let result = disk.replace_via(&temp_path, path, bytes);
+    if result.is_err() {
+        // Clean up the temporary file, which was not renamed.
+        let _ = disk.remove_file(&temp_path);
     }
-    replaced
+    result
 }
 
-/// A large file on its way, readable by its owner only: it gets its name when it is whole. Until
-/// then it has none, and a process that is killed leaves nothing; where the file system cannot do
-/// that, it has a name of its own beside, and the next run for the same name removes what a killed
-/// one left. Dropping it removes what was written.
+/// A large output file that appears at its final path only when it is committed.
+///
+/// The file is readable only by its owner, and dropping it without a commit deletes it. Until the
+/// commit the file has no name, so a killed process leaves nothing behind. If the file system does
+/// not support unnamed files, the file has a temporary name next to its final path. The next
+/// `OutFile` for the same path then removes the leftovers of killed processes.
 #[derive(Debug)]
 pub struct OutFile {
     disk: Disk,
     file: NewFile,
-    /// Its name until it is whole, where it has one.
-    beside: Option<PathBuf>,
+    /// The temporary path of the file until the commit. `None` if the file is unnamed.
+    temp_path: Option<PathBuf>,
     path: PathBuf,
-    /// Whether it takes the place of an earlier file of its name.
-    replaces: bool,
+    /// Whether the commit may replace an existing file at `path`.
+    replaces_existing: bool,
     committed: bool,
 }
 
-/// The end of the name of a file that is not whole.
-const PARTIAL: &str = ".etcdr-partial";
+/// The file name suffix of an incomplete file.
+const PARTIAL_SUFFIX: &str = ".etcdr-partial";
 
 impl OutFile {
-    /// Begins a file that must not exist.
+    /// Starts a new file at `path`, which must not exist.
     ///
     /// # Errors
-    /// [`Error::Local`].
+    /// Returns [`Error::Local`] if `path` exists or the file cannot be created.
     pub fn create(path: &Path) -> Result<Self> {
         if path.symlink_metadata().is_ok() {
             return Err(Error::io("create", path, io::ErrorKind::AlreadyExists.into()));
         }
-        remove_left(path);
-        if let Some(unseen) = Self::unseen(path)? {
-            return Ok(unseen);
+
+        remove_stale_partial_files(path);
+        if let Some(unnamed) = Self::unseen(path)? {
+            return Ok(unnamed);
         }
-        let (disk, beside) = (Disk::default(), beside(path));
-        let file = disk.create(&beside)?;
-        let (path, beside) = (path.to_owned(), Some(beside));
-        Ok(Self { disk, file, beside, path, replaces: false, committed: false })
+
+        let disk = Disk::default();
+        let temp_path = partial_path(path);
+        let file = disk.create(&temp_path)?;
+        Ok(Self {
+            disk,
+            file,
+            temp_path: Some(temp_path),
+            path: path.to_owned(),
+            replaces_existing: false,
+            committed: false,
+        })
     }
 
-    /// Begins a file that must not exist, if nothing is seen of it until it is whole: `None` where
-    /// the file system needs a name for it.
+    /// Starts a new file that has no name until it is committed to `path`, which must not exist.
+    ///
+    /// Returns `None` if the file system does not support unnamed files.
     ///
     /// # Errors
-    /// [`Error::Local`].
+    /// Returns [`Error::Local`] if the file cannot be created.
     pub fn unseen(path: &Path) -> Result<Option<Self>> {
         let disk = Disk::default();
-        let (file, path) = (disk.create_unnamed(path)?, path.to_owned());
-        let out = |file| Self { disk, file, beside: None, path, replaces: false, committed: false };
-        Ok(file.map(out))
+        let Some(file) = disk.create_unnamed(path)? else { return Ok(None) };
+        Ok(Some(Self {
+            disk,
+            file,
+            temp_path: None,
+            path: path.to_owned(),
+            replaces_existing: false,
+            committed: false,
+        }))
     }
 
-    /// Where its bytes can be read as long as this exists, and before it has its name.
+    /// Returns a path at which the uncommitted file can be opened while this `OutFile` exists.
     #[must_use]
     pub fn now_at(&self) -> PathBuf {
-        self.beside.clone().unwrap_or_else(|| self.file.descriptor())
+        self.temp_path.clone().unwrap_or_else(|| self.file.proc_fd_path())
     }
 
-    /// The directory that it is in.
+    /// Returns the directory that contains the file.
     #[must_use]
     pub fn dir(&self) -> &Path {
         parent(&self.path)
     }
 
-    /// Begins a file that takes the place of one of its name, if there is one: that stays as it is
-    /// until the new one is whole.
+    /// Starts a file that replaces any existing file at `path`. The existing file is unchanged
+    /// until the commit.
     ///
     /// # Errors
-    /// [`Error::Local`], also when what has the name is no plain file.
+    /// Returns [`Error::Local`] if `path` exists but is not a regular file, or if the new file
+    /// cannot be created.
     pub fn in_place_of(path: &Path) -> Result<Self> {
-        if path.symlink_metadata().is_ok_and(|there| !there.is_file()) {
+        if path.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
             return Err(Error::io("replace", path, io::ErrorKind::AlreadyExists.into()));
         }
-        remove_left(path);
-        // A file without a name can only get a free one.
-        let (disk, beside) = (Disk::default(), beside(path));
-        let file = disk.create(&beside)?;
-        let (path, beside) = (path.to_owned(), Some(beside));
-        Ok(Self { disk, file, beside, path, replaces: true, committed: false })
+
+        remove_stale_partial_files(path);
+
+        // An unnamed file can only be linked to an unused path, so use a temporary name.
+        let disk = Disk::default();
+        let temp_path = partial_path(path);
+        let file = disk.create(&temp_path)?;
+        Ok(Self {
+            disk,
+            file,
+            temp_path: Some(temp_path),
+            path: path.to_owned(),
+            replaces_existing: true,
+            committed: false,
+        })
     }
 
-    /// Has the disk take its bytes while more are written, so that a later sync finds little to do.
+    /// Starts syncing written data on a background thread, so that the final sync is fast.
     ///
     /// # Errors
-    /// [`Error::Local`].
+    /// Returns [`Error::Local`] if the file cannot be opened for syncing.
     pub fn with_write_behind(mut self) -> Result<Self> {
-        self.file.write_behind_at(&self.now_at())?;
+        self.file.start_write_behind_at(&self.now_at())?;
         Ok(self)
     }
 
-    /// Ends that. Call it before somebody else opens the file to sync it.
+    /// Stops the background syncing. Call this before other code opens the file to sync it.
     ///
     /// # Errors
-    /// [`Error::Local`] when the disk did not take some bytes.
+    /// Returns [`Error::Local`] if a background sync failed.
     pub fn end_write_behind(&mut self) -> Result<()> {
         self.file.end_write_behind()
     }
 
-    /// Gives it another mode than its owner's alone.
+    /// Sets the file's permission bits. By default, only the owner has access.
     ///
     /// # Errors
-    /// [`Error::Local`].
+    /// Returns [`Error::Local`] if the permissions cannot be changed.
     pub fn set_mode(&self, mode: u32) -> Result<()> {
         self.file.set_mode(mode)
     }
 
-    /// Syncs and gives the file its name.
+    /// Syncs the file and moves it to its final path.
     ///
     /// # Errors
-    /// [`Error::Local`]; a file that has appeared under the name meanwhile is overwritten only by
-    /// one that was begun to do so.
+    /// Returns [`Error::Local`] if syncing or renaming fails. Also fails if another file has
+    /// appeared at the path, unless this file was started with [`Self::in_place_of`].
     pub fn commit(mut self) -> Result<()> {
         self.file.sync()?;
-        match &self.beside {
-            Some(beside) if self.replaces => self.disk.rename_over(beside, &self.path)?,
-            Some(beside) => self.disk.rename(beside, &self.path)?,
+
+        match &self.temp_path {
+            Some(temp_path) if self.replaces_existing => {
+                self.disk.rename_over(temp_path, &self.path)?;
+            }
+            Some(temp_path) => self.disk.rename(temp_path, &self.path)?,
             None => self.disk.link(&self.file, &self.path)?,
         }
         self.committed = true;
+
         self.disk.sync_dir(parent(&self.path))
     }
 }
 
-/// The name of the file until it is whole. The process id keeps two exports to one name apart.
-fn beside(path: &Path) -> PathBuf {
+/// Returns the temporary path for an incomplete file. The path includes the process ID, so that
+/// concurrent exports to the same path do not collide.
+fn partial_path(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    path.with_file_name(format!(".{name}.{}{PARTIAL}", std::process::id()))
+    path.with_file_name(format!(".{name}.{}{PARTIAL_SUFFIX}", std::process::id()))
 }
 
-/// Removes what processes that are gone have left of a file of this name: it may be the plain text
-/// of a snapshot. What cannot be removed is in nobody's way.
-fn remove_left(path: &Path) {
-    let start = format!(".{}.", path.file_name().unwrap_or_default().to_string_lossy());
+/// Removes the incomplete files for `path` that were left by processes that have exited.
+///
+/// Such a file may contain an unencrypted snapshot. Failures are ignored, because a leftover does
+/// not block the new file.
+fn remove_stale_partial_files(path: &Path) {
+    let prefix = format!(".{}.", path.file_name().unwrap_or_default().to_string_lossy());
     let Ok(entries) = std::fs::read_dir(parent(path)) else { return };
+
     for entry in entries.flatten() {
         let name = entry.file_name();
-        let process = name
-            .to_str()
-            .and_then(|name| name.strip_prefix(&start)?.strip_suffix(PARTIAL)?.parse::<u32>().ok());
-        let gone = |id: u32| !Path::new("/proc").join(id.to_string()).exists();
-        if Path::new("/proc/self").exists() && process.is_some_and(gone) {
+        let process_id = name.to_str().and_then(|name| {
+            name.strip_prefix(&prefix)?.strip_suffix(PARTIAL_SUFFIX)?.parse::<u32>().ok()
+        });
+        let has_exited = |id: u32| !Path::new("/proc").join(id.to_string()).exists();
+        if Path::new("/proc/self").exists() && process_id.is_some_and(has_exited) {
             let _ = std::fs::remove_file(entry.path());
         }
     }
@@ -203,9 +245,9 @@ impl Seek for OutFile {
 
 impl Drop for OutFile {
     fn drop(&mut self) {
-        if let Some(beside) = self.beside.as_ref().filter(|_| !self.committed) {
-            // It is ours, and nothing depends on its going.
-            let _ = std::fs::remove_file(beside);
+        if let Some(temp_path) = self.temp_path.as_ref().filter(|_| !self.committed) {
+            // This process created the file, and a failure to remove it is harmless.
+            let _ = std::fs::remove_file(temp_path);
         }
     }
 }
@@ -217,26 +259,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_there_whole_or_not_at_all() {
+    fn file_appears_only_after_commit() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out");
-        let names = || std::fs::read_dir(dir.path()).unwrap().count();
+        let file_count = || std::fs::read_dir(dir.path()).unwrap().count();
         let mut out = OutFile::create(&path).unwrap();
         out.write_all(b"half").unwrap();
         assert!(!path.exists());
         drop(out);
-        assert_eq!(names(), 0);
+        assert_eq!(file_count(), 0);
+
         let mut out = OutFile::create(&path).unwrap();
         out.write_all(b"whole").unwrap();
         out.commit().unwrap();
-        assert_eq!((std::fs::read(&path).unwrap().as_slice(), names()), (b"whole".as_slice(), 1));
+        assert_eq!(
+            (std::fs::read(&path).unwrap().as_slice(), file_count()),
+            (b"whole".as_slice(), 1)
+        );
+
         assert!(OutFile::create(&path).is_err());
         assert!(write_new(&path, b"other", 0o600).is_err());
         assert_eq!(std::fs::read(&path).unwrap(), b"whole");
     }
 
     #[test]
-    fn an_earlier_file_stays_until_the_new_one_is_whole() {
+    fn existing_file_is_kept_until_the_replacement_is_committed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out");
         let content = || std::fs::read(&path).unwrap();
@@ -254,19 +301,24 @@ mod tests {
         assert!(OutFile::in_place_of(dir.path()).is_err(), "a directory is no earlier file");
     }
 
-    /// What a process leaves that is killed has no name, or is removed by the next one.
+    /// The partial file of a killed process is either unnamed or removed by the next process.
     #[test]
-    fn a_killed_process_leaves_nothing() {
+    fn killed_process_leaves_no_partial_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out");
         let mut out = OutFile::create(&path).unwrap();
         out.write_all(b"half of a secret").unwrap();
         std::mem::forget(out);
-        let left = || std::fs::read_dir(dir.path()).unwrap().flatten().map(|one| one.file_name());
-        // A file system without such files names it after this process, which is not gone.
-        let named = |name: std::ffi::OsString| name.to_string_lossy().ends_with(PARTIAL);
-        assert!(left().all(named) && left().count() <= 1);
-        for (name, stays) in [
+
+        let leftovers =
+            || std::fs::read_dir(dir.path()).unwrap().flatten().map(|entry| entry.file_name());
+        // Without unnamed files, the partial file has the ID of this process, which is still
+        // running.
+        let is_partial =
+            |name: std::ffi::OsString| name.to_string_lossy().ends_with(PARTIAL_SUFFIX);
+        assert!(leftovers().all(is_partial) && leftovers().count() <= 1);
+
+        for (name, is_kept) in [
             (".out.4294967295.etcdr-partial", false),
             (".out.x.etcdr-partial", true),
             (".other.4294967295.etcdr-partial", true),
@@ -274,12 +326,12 @@ mod tests {
         ] {
             std::fs::write(dir.path().join(name), b"x").unwrap();
             drop(OutFile::create(&path).unwrap());
-            assert_eq!(dir.path().join(name).exists(), stays, "{name}");
+            assert_eq!(dir.path().join(name).exists(), is_kept, "{name}");
         }
     }
 
     #[test]
-    fn the_mode_is_what_was_asked_for() {
+    fn write_new_sets_the_requested_mode() {
         let dir = tempfile::tempdir().unwrap();
         for mode in [0o600, 0o644] {
             let path = dir.path().join(mode.to_string());

@@ -9,28 +9,33 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// A buffered writer that sends its buffers to another thread.
 pub(crate) struct Pipe {
     buffer: Vec<u8>,
-    /// Where `buffer` belongs in the file.
+    /// The file offset at which `buffer` will be written.
     offset: u64,
-    full: SyncSender<(u64, Vec<u8>)>,
-    empty: Receiver<Vec<u8>>,
+    /// Sends each filled buffer and its file offset to the writing thread.
+    full_buffers: SyncSender<(u64, Vec<u8>)>,
+    /// Receives the buffers that the writing thread has finished with, for reuse.
+    empty_buffers: Receiver<Vec<u8>>,
 }
 
 impl Pipe {
-    /// Also returns the work of the writing thread, which ends when the pipe is dropped. Flush the
-    /// pipe first.
+    /// Creates a pipe to `file`, and a closure to run on the writing thread.
+    ///
+    /// The closure returns when the pipe is dropped. Flush the pipe before dropping it.
     pub(crate) fn to<W: Write + Seek>(mut file: W) -> (Self, impl FnOnce() -> io::Result<W>) {
-        let (full, to_write) = sync_channel::<(u64, Vec<u8>)>(2);
-        let (written, empty) = sync_channel(4);
-        let write = move || {
-            for (offset, mut buffer) in to_write {
+        let (full_buffers, write_queue) = sync_channel::<(u64, Vec<u8>)>(2);
+        let (recycle_queue, empty_buffers) = sync_channel(4);
+
+        let write_buffers = move || {
+            for (offset, mut buffer) in write_queue {
                 file.seek(SeekFrom::Start(offset))?;
                 file.write_all(&buffer)?;
                 buffer.clear();
-                let _ = written.try_send(buffer);
+                let _ = recycle_queue.try_send(buffer);
             }
             Ok(file)
         };
-        (Self { buffer: Vec::new(), offset: 0, full, empty }, write)
+
+        (Self { buffer: Vec::new(), offset: 0, full_buffers, empty_buffers }, write_buffers)
     }
 }
 
@@ -38,6 +43,7 @@ impl Write for Pipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let bytes = bytes.get(..BUFFER_BYTES - self.buffer.len()).unwrap_or(bytes);
         self.buffer.extend_from_slice(bytes);
+
         if self.buffer.len() == BUFFER_BYTES {
             self.flush()?;
         }
@@ -51,15 +57,17 @@ impl Write for Pipe {
         let offset = self.offset;
         self.offset += self.buffer.len() as u64;
 
-        let next = self.empty.try_recv().unwrap_or_default();
-        let buffer = std::mem::replace(&mut self.buffer, next);
-        self.full.send((offset, buffer)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let next_buffer = self.empty_buffers.try_recv().unwrap_or_default();
+        let buffer = std::mem::replace(&mut self.buffer, next_buffer);
+        self.full_buffers.send((offset, buffer)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
 impl Seek for Pipe {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let SeekFrom::Start(offset) = to else { return Err(io::ErrorKind::Unsupported.into()) };
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        let SeekFrom::Start(offset) = position else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
         self.flush()?;
         self.offset = offset;
         Ok(offset)

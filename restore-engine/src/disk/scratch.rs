@@ -1,7 +1,7 @@
-//! A temporary file for what a check cannot keep in memory.
+//! A temporary file for scan data that does not fit in memory.
 //!
-//! It never has a name, so nothing is left of it however the process ends. It only saves time:
-//! whoever cannot have one, or more room in it, reads the database again instead.
+//! The file has no name, so it disappears however the process exits. It is only an optimization: if
+//! the file is unavailable or full, the caller reads the database again instead.
 
 use std::fs::File;
 use std::io;
@@ -15,60 +15,68 @@ use etcdr_schemas::ReadAt;
 use super::durable::open_unnamed;
 use crate::Error;
 
-/// Most bytes of one file: enough for 70 million rows.
-const LIMIT: u64 = 2 << 30;
-/// Bytes of the file system that are left to others.
-const RESERVE: u64 = 256 << 20;
+/// The maximum size of a scratch file, which is enough for 70 million records.
+const MAX_FILE_BYTES: u64 = 2 << 30;
+/// The free space that a scratch file always leaves on its file system.
+const MIN_FREE_BYTES: u64 = 256 << 20;
 
-/// tmpfs and ramfs, as statfs(2) names them: a file there is memory, too.
-const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+/// The statfs(2) types of tmpfs and ramfs. A scratch file there would still use memory.
+const IN_MEMORY_FS_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// An append-only file that is made when it is first needed.
+/// An append-only temporary file that is created on first use.
 #[derive(Debug)]
 pub(crate) struct Scratch {
     dir: Option<PathBuf>,
     file: OnceLock<Option<File>>,
     size: AtomicU64,
-    limit: u64,
+    max_bytes: u64,
 }
 
 impl Scratch {
-    /// A file in `dir`; without a directory, one that takes nothing.
+    /// Prepares a scratch file in `dir`. Without a directory, every append returns `None`.
     pub(crate) fn new(dir: Option<&Path>) -> Self {
-        Self { dir: dir.map(Path::to_owned), file: OnceLock::new(), size: 0.into(), limit: LIMIT }
+        Self {
+            dir: dir.map(Path::to_owned),
+            file: OnceLock::new(),
+            size: 0.into(),
+            max_bytes: MAX_FILE_BYTES,
+        }
     }
 
-    /// Whether there is a file, or one can be made.
+    /// Returns `true` if the file exists or can be created.
     pub(crate) fn is_available(&self) -> bool {
         self.file().is_some()
     }
 
-    /// Appends bytes and returns their offset; `None` when there is no room for them.
+    /// Appends `bytes` and returns their offset, or `None` if they cannot be stored.
     pub(crate) fn append(&self, bytes: &[u8]) -> Option<u64> {
-        let (file, len) = (self.file()?, bytes.len() as u64);
+        let file = self.file()?;
+        let len = bytes.len() as u64;
         let stat = rustix::fs::fstatvfs(file).ok()?;
-        stat.f_bavail.saturating_mul(stat.f_frsize).checked_sub(RESERVE + len)?;
-        let grow = |size: u64| Some(size + len).filter(|size| *size <= self.limit);
+        stat.f_bavail.saturating_mul(stat.f_frsize).checked_sub(MIN_FREE_BYTES + len)?;
+
+        let grow = |size: u64| Some(size + len).filter(|size| *size <= self.max_bytes);
         let offset = self.size.fetch_update(Relaxed, Relaxed, grow).ok()?;
         file.write_all_at(bytes, offset).ok().map(|()| offset)
     }
 
-    /// Gives the room back.
+    /// Discards the contents of the file and frees its disk space.
     pub(crate) fn clear(&mut self) {
         (self.file, self.size) = Default::default();
     }
 
-    /// The error for bytes that do not come back.
+    /// Returns the error for a failed read of the scratch file.
     pub(crate) fn unreadable(&self, source: io::Error) -> Error {
         let dir = self.dir.as_deref().unwrap_or(Path::new(""));
         Error::io("read a temporary file in", dir, source)
     }
 
+    /// Returns the file, creating it on first use, or `None` if no disk-backed file is available.
     fn file(&self) -> Option<&File> {
         let create = || {
             let file = open_unnamed(self.dir.as_ref()?).ok()?;
-            let kind = i128::from(rustix::fs::fstatfs(&file).ok()?.f_type);
-            (!IN_MEMORY.map(i128::from).contains(&kind)).then_some(file)
+            let fs_type = i128::from(rustix::fs::fstatfs(&file).ok()?.f_type);
+            (!IN_MEMORY_FS_TYPES.map(i128::from).contains(&fs_type)).then_some(file)
         };
         self.file.get_or_init(create).as_ref()
     }
@@ -89,32 +97,32 @@ pub(crate) mod tests {
     use super::*;
 
     impl Scratch {
-        pub(crate) fn with_room(dir: &Path, limit: u64) -> Self {
-            Self { limit, ..Self::new(Some(dir)) }
+        pub(crate) fn with_room(dir: &Path, max_bytes: u64) -> Self {
+            Self { max_bytes, ..Self::new(Some(dir)) }
         }
     }
 
-    /// A directory on a disk: that for temporary files may be in memory.
+    /// Creates a temporary directory on a real disk, because the default one may be in memory.
     pub(crate) fn on_disk() -> tempfile::TempDir {
         tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
     }
 
     #[test]
-    fn it_gives_back_what_was_appended_and_has_no_name() {
+    fn appended_bytes_are_read_back_from_an_unnamed_file() {
         let dir = on_disk();
         let mut scratch = Scratch::new(Some(dir.path()));
         assert_eq!([b"one", b"two"].map(|bytes| scratch.append(bytes)), [Some(0), Some(3)]);
-        let mut read = [0; 4];
-        scratch.read_exact_at(&mut read, 2).unwrap();
-        assert_eq!(&read, b"etwo");
+        let mut buffer = [0; 4];
+        scratch.read_exact_at(&mut buffer, 2).unwrap();
+        assert_eq!(&buffer, b"etwo");
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
         scratch.clear();
-        assert!(scratch.read_exact_at(&mut read, 0).is_err());
+        assert!(scratch.read_exact_at(&mut buffer, 0).is_err());
         assert_eq!(scratch.append(b"three"), Some(0));
     }
 
     #[test]
-    fn there_is_none_without_a_directory_on_a_disk() {
+    fn scratch_is_unavailable_without_a_disk_backed_directory() {
         for dir in [None, Some("/no/such/directory"), Some("/proc"), Some("/dev/shm")] {
             let scratch = Scratch::new(dir.map(Path::new));
             assert!(!scratch.is_available() && scratch.append(b"x").is_none(), "{dir:?}");
