@@ -1,7 +1,7 @@
-//! An image that streams by from its first to its last byte: split, bounded and hashed.
+//! Sequential processing of snapshot data: splitting it, limiting its size and hashing it.
 //!
-//! One [`Splitter`](intake::Splitter) serves all callers; what a caller does with the bytes of the
-//! database is its `Sink`.
+//! All callers share the [`Splitter`](intake::Splitter). Each caller provides a `Sink` that
+//! consumes the bytes of the database.
 
 use std::io;
 
@@ -22,35 +22,36 @@ mod scanner;
 pub use intake::{Checked, Expected, Form};
 pub use scanner::{ScannedSnapshot, SnapshotScanner};
 
-// The source of a restore and its facts.
+// The source of a restore.
 
-/// What is restored.
+/// A description of the snapshot or database that is being restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
-    /// A snapshot's id or a file's path, for people.
+    /// The snapshot ID or file path to show to the user.
     pub label: String,
-    /// What the image says of itself.
+    /// The revision, raft position and size read from the database.
     pub facts: ImageFacts,
-    /// Whether it ends with etcd's digest.
+    /// The file format, which determines whether the file ends with etcd's checksum.
     pub form: Form,
-    /// SHA-256 of the file without etcd's digest at its end. What tells it from others, where
-    /// nothing is hashed ([`crate::stream::intake::Checked::ByWriter`]).
+    /// The SHA-256 of the file, excluding etcd's trailing checksum. With [`Checked::ByWriter`], the
+    /// file is not hashed and this value only identifies it.
     pub sha256: Sha256Digest,
-    /// Alarms in the image: `NOSPACE`, `CORRUPT`.
+    /// The active alarms in the database, such as `NOSPACE` or `CORRUPT`.
     pub alarms: Vec<String>,
-    /// The members of the cluster that it was taken from.
+    /// The members of the cluster that the snapshot was taken from.
     pub members: Vec<FormerMember>,
-    /// What the manifest says, for a snapshot of a repository.
+    /// The size and checksum from the manifest, for a snapshot in a repository.
     pub expected: Option<Expected>,
 }
 
 impl Source {
-    /// Reads what a plan must know from an image that can be read at random. Only a few pages are
-    /// read and nothing is verified: the restore does that. A file is read as a whole where no
-    /// digest ends it, or where that is not to be believed.
+    /// Reads the facts that a restore plan needs from a file that supports random access.
+    ///
+    /// This normally reads only a few pages and verifies nothing, because the restore does the
+    /// verification. The whole file is hashed if its trailing checksum is missing or not trusted.
     ///
     /// # Errors
-    /// The error of the first damaged page.
+    /// Returns the error for the first corrupt page.
     pub fn inspect<R: ReadAt>(
         label: String,
         image: R,
@@ -61,22 +62,26 @@ impl Source {
         let db = Db::open(image)?;
         let facts = facts::facts(&db)?;
         let members = facts::members(&db);
-        // What a manifest vouches for has the digest that it ends with.
-        let believed = form == Form::Snapshot && (expected.is_some() || !skip_hash_check);
+
+        // If there is a manifest, the trailing checksum was verified when the snapshot was saved.
+        let trust_trailer = form == Form::Snapshot && (expected.is_some() || !skip_hash_check);
         let sha256 = match expected {
             Some(Expected { sha256, checked: Checked::ByWriter(_), .. }) => sha256,
-            _ if believed => trailer(db.source())?,
-            _ => hashed(db.source(), form)?,
+            _ if trust_trailer => read_trailer(db.source())?,
+            _ => hash_without_trailer(db.source(), form)?,
         };
+
         Ok(Self { label, facts, form, sha256, alarms: alarms(&db)?, members, expected })
     }
 
-    /// Reads what a plan must know from an image that can only be read from end to end, such as an
-    /// archive. It is read twice, here and by the restore; alarms and members are not found this
-    /// way.
+    /// Reads the facts that a restore plan needs from a sequential source, such as a tarball.
+    ///
+    /// The source is read twice: once here and once by the restore. The result has no alarms and no
+    /// members.
     ///
     /// # Errors
-    /// [`Error::Source`] when the stream fails, and what [`crate::restore`] says of a damaged one.
+    /// Returns [`Error::Source`] if reading fails, and the same errors as [`crate::restore`] if the
+    /// data is corrupt.
     pub fn inspect_stream(
         label: String,
         chunks: impl Iterator<Item = io::Result<Bytes>>,
@@ -86,6 +91,7 @@ impl Source {
         for chunk in chunks {
             intake.push(chunk.map_err(|source| Error::Source { source })?, &mut sink)?;
         }
+
         let received = intake.finish(&mut sink)?;
         Ok(Self {
             label,
@@ -99,75 +105,82 @@ impl Source {
     }
 }
 
-/// Bytes that are hashed at once.
-const PIECE: usize = 1 << 20;
+/// The size of each read while a file is hashed.
+const HASH_BUFFER_BYTES: usize = 1 << 20;
 
-/// The digest at the end of a snapshot file.
-fn trailer<R: ReadAt>(file: &R) -> Result<Sha256Digest> {
+/// Reads the checksum at the end of a snapshot file.
+fn read_trailer<R: ReadAt>(file: &R) -> Result<Sha256Digest> {
     let mut digest = [0; Sha256Digest::LEN];
-    let at = file.size().saturating_sub(digest.len() as u64);
-    read(file, &mut digest, at)?;
+    let offset = file.size().saturating_sub(digest.len() as u64);
+    read_at(file, &mut digest, offset)?;
     Ok(Sha256Digest::from_bytes(digest))
 }
 
-/// SHA-256 of a file without the digest at its end, if it has one.
-fn hashed<R: ReadAt>(file: &R, form: Form) -> Result<Sha256Digest> {
+/// Computes the SHA-256 of a file, excluding its trailing checksum if it has one.
+fn hash_without_trailer<R: ReadAt>(file: &R, form: Form) -> Result<Sha256Digest> {
     let end = match form {
         Form::Snapshot => file.size().saturating_sub(Sha256Digest::LEN as u64),
         Form::RawDatabase => file.size(),
     };
+
     let mut sha = RunningSha256::new();
-    let mut piece = vec![0; PIECE];
-    let mut at = 0;
-    while at < end {
-        let length = usize::try_from((end - at).min(PIECE as u64)).unwrap_or(0);
-        let part = piece.get_mut(..length).unwrap_or_default();
-        read(file, part, at)?;
-        sha.update(part);
-        at += length as u64;
+    let mut buffer = vec![0; HASH_BUFFER_BYTES];
+    let mut offset = 0;
+    while offset < end {
+        let length = usize::try_from((end - offset).min(HASH_BUFFER_BYTES as u64)).unwrap_or(0);
+        let chunk = buffer.get_mut(..length).unwrap_or_default();
+        read_at(file, chunk, offset)?;
+        sha.update(chunk);
+        offset += length as u64;
     }
     Ok(sha.finish())
 }
 
-fn read<R: ReadAt>(file: &R, part: &mut [u8], offset: u64) -> Result<()> {
-    file.read_exact_at(part, offset).map_err(|source| Error::Read { offset, source })
+fn read_at<R: ReadAt>(file: &R, buffer: &mut [u8], offset: u64) -> Result<()> {
+    file.read_exact_at(buffer, offset).map_err(|source| Error::Read { offset, source })
 }
 
-// Any source as the bytes of a snapshot file.
+// Converting any source to a snapshot file.
 //
-// A repository keeps one form only: the database to its high-water mark, then its digest. A file
-// of `etcdctl snapshot save` is that already; a raw copy of `member/snap/db` loses what it has
-// grown ahead and gains the digest.
+// A repository stores only one format: the database up to its high-water mark, followed by its
+// checksum. `etcdctl snapshot save` already writes this format. For a raw copy of `member/snap/db`,
+// the preallocated space is dropped and the checksum is appended.
 
-/// Gives `out` the bytes of a snapshot file, made from `chunks`. The caller must drop what it got
-/// when this fails: a wrong digest shows at the end only.
+/// Converts `chunks` to a snapshot file, passes its bytes to `out`, and returns the format of the
+/// input.
+///
+/// If this fails, the caller must discard the output, because a checksum mismatch is detected only
+/// at the end.
 ///
 /// # Errors
-/// Those of a damaged, truncated or foreign source; [`Error::Source`] when it cannot be read or
-/// `out` does not take the bytes.
+/// Fails if the input is corrupt, truncated or not a database. Returns [`Error::Source`] if the
+/// input cannot be read or `out` fails.
 pub fn as_snapshot_file(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     out: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> Result<Form> {
-    let mut sink = Refile { sha: RunningSha256::new(), out };
+    let mut sink = ForwardingSink { sha: RunningSha256::new(), out };
     let mut intake = Intake::new(None);
     for chunk in chunks {
         intake.push(chunk.map_err(|source| Error::Source { source })?, &mut sink)?;
     }
+
     let received = intake.finish(&mut sink)?;
     received.check(None, false)?;
-    let Refile { sha, out } = sink;
+
+    let ForwardingSink { sha, out } = sink;
     let digest = sha.finish();
     out(Bytes::copy_from_slice(digest.as_bytes())).map_err(|source| Error::Source { source })?;
     Ok(received.form())
 }
 
-struct Refile<'a> {
+/// A sink that hashes the database while forwarding it to a callback.
+struct ForwardingSink<'a> {
     sha: RunningSha256,
     out: &'a mut dyn FnMut(Bytes) -> io::Result<()>,
 }
 
-impl Sink for Refile<'_> {
+impl Sink for ForwardingSink<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.sha.update(bytes);
         (self.out)(Bytes::copy_from_slice(bytes)).map_err(|source| Error::Source { source })

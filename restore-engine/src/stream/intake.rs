@@ -1,5 +1,5 @@
-//! Receives a source of a restore or of a check: it is split, and hashed on a second thread while
-//! the first one writes.
+//! Receives the input of a restore or a check. The calling thread splits and writes the data while
+//! a second thread hashes it.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
@@ -12,103 +12,111 @@ use crate::error::{Error, Result};
 use crate::format::bolt::meta::{self, Meta};
 use crate::format::bolt::page::MAX_PAGE_SIZE;
 
-/// A stream that was received.
+/// The size and checksums of a file that has been received completely.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Received {
-    /// Bytes of the whole file.
+pub(crate) struct ReceivedFile {
+    /// The size of the whole file in bytes.
     pub(crate) size: u64,
-    /// SHA-256 of the whole file.
+    /// The SHA-256 of the whole file.
     pub(crate) sha256: Sha256Digest,
-    /// The last 32 bytes, and SHA-256 of all before them; absent when others answer for both.
+    /// The last 32 bytes of the file, and the SHA-256 of the bytes before them. `None` if the file
+    /// was not hashed here.
     trailer: Option<(Sha256Digest, Sha256Digest)>,
     shape: Shape,
 }
 
-/// A stream that is being taken in.
+/// Splits and hashes a file as its chunks arrive.
 #[derive(Debug)]
 pub(crate) struct Intake {
     splitter: Splitter,
-    digest: Digest,
+    digest: DigestSource,
 }
 
-/// Who knows the stream's digest.
+/// The origin of a file's SHA-256.
 #[derive(Debug)]
-enum Digest {
-    /// It is computed here.
-    Here(Hasher),
-    /// This one is known, and others answer for it.
-    Elsewhere(Sha256Digest),
+enum DigestSource {
+    /// The SHA-256 is computed from the received chunks.
+    Computed(HashingThread),
+    /// The SHA-256 is provided by the caller, who is responsible for verifying it.
+    Provided(Sha256Digest),
 }
 
 impl Intake {
-    /// A stream of `expected` length, or of unknown length.
+    /// Prepares to receive a file. If `expected` is given, the file must not exceed its size.
     pub(crate) fn new(expected: Option<Expected>) -> Self {
-        let limit = expected.map_or(u64::MAX, |expected| expected.size);
+        let max_bytes = expected.map_or(u64::MAX, |expected| expected.size);
         let digest = match expected {
-            None | Some(Expected { checked: Checked::Here, .. }) => Digest::Here(Hasher::start()),
-            Some(Expected { sha256, .. }) => Digest::Elsewhere(sha256),
+            None | Some(Expected { checked: Checked::Here, .. }) => {
+                DigestSource::Computed(HashingThread::start())
+            }
+            Some(Expected { sha256, .. }) => DigestSource::Provided(sha256),
         };
-        Self { splitter: Splitter::any_form(limit), digest }
+        Self { splitter: Splitter::for_any_format(max_bytes), digest }
     }
 
-    /// Takes a chunk.
+    /// Processes the next chunk, and passes its database bytes to `sink`.
     ///
     /// # Errors
-    /// For a stream that is no database or too long, and whatever the sink says.
+    /// Fails if the file is not a database or is too long, or if `sink` fails.
     pub(crate) fn push(&mut self, chunk: Bytes, sink: &mut dyn Sink) -> Result<()> {
-        if let Digest::Here(hasher) = &self.digest {
+        if let DigestSource::Computed(hasher) = &self.digest {
             hasher.feed(chunk.clone())?;
         }
         self.splitter.push(&chunk, sink)
     }
 
-    /// The stream is over.
+    /// Ends the input and returns the file's size and checksums.
     ///
     /// # Errors
-    /// For a stream that is no database, or that is cut short.
-    pub(crate) fn finish(self, sink: &mut dyn Sink) -> Result<Received> {
+    /// Fails if the file is not a database or is truncated.
+    pub(crate) fn finish(self, sink: &mut dyn Sink) -> Result<ReceivedFile> {
         let (size, shape) = self.splitter.finish(sink)?;
         Ok(match self.digest {
-            Digest::Elsewhere(sha256) => Received { size, sha256, trailer: None, shape },
-            Digest::Here(hasher) => Received::hashed(size, shape, hasher.finish()?),
+            DigestSource::Provided(sha256) => ReceivedFile { size, sha256, trailer: None, shape },
+            DigestSource::Computed(hasher) => {
+                ReceivedFile::from_digests(size, shape, hasher.finish()?)
+            }
         })
     }
 }
 
-impl Received {
-    /// A whole stream and its digests.
-    pub(crate) fn hashed(size: u64, shape: Shape, digests: Digests) -> Self {
-        let Digests { whole, but_trailer, trailer } = digests;
-        Self { size, sha256: whole, trailer: Some((trailer, but_trailer)), shape }
+impl ReceivedFile {
+    /// Creates the description of a complete file that was hashed while it was received.
+    pub(crate) fn from_digests(size: u64, shape: Shape, digests: Digests) -> Self {
+        let Digests { whole, without_trailer, trailer } = digests;
+        Self { size, sha256: whole, trailer: Some((trailer, without_trailer)), shape }
     }
 
-    /// Whether the file ends with etcd's digest.
+    /// Returns the file format, which determines whether the file ends with etcd's checksum.
     pub(crate) const fn form(&self) -> Form {
         Form::of_size(self.size)
     }
 
-    /// SHA-256 of all but etcd's digest; absent when others answer for the whole.
+    /// Returns the SHA-256 of the file without etcd's checksum, or `None` if the file was not
+    /// hashed here.
     pub(crate) fn content(&self) -> Option<Sha256Digest> {
-        let (_, but_trailer) = self.trailer?;
+        let (_, without_trailer) = self.trailer?;
         Some(match self.form() {
-            Form::Snapshot => but_trailer,
+            Form::Snapshot => without_trailer,
             Form::RawDatabase => self.sha256,
         })
     }
 
-    /// Compares the stream with the manifest, with etcd's digest, or only with its length.
+    /// Verifies the file against `expected` and against etcd's trailing checksum. A raw database
+    /// has no checksum, so only its size is checked.
     ///
     /// # Errors
-    /// [`Error::NotAsPlanned`], [`Error::Digest`], [`Error::NoDigest`].
+    /// Returns [`Error::NotAsPlanned`], [`Error::Digest`] or [`Error::NoDigest`] on a mismatch.
     pub(crate) fn check(&self, expected: Option<Expected>, skip_hash_check: bool) -> Result<()> {
         if let Some(expected) = expected {
-            let differs = |what, expected: String, actual: String| {
-                let same = expected == actual;
-                if same { Ok(()) } else { Err(Error::NotAsPlanned { what, expected, actual }) }
+            let ensure_equal = |what, expected: String, actual: String| {
+                let is_equal = expected == actual;
+                if is_equal { Ok(()) } else { Err(Error::NotAsPlanned { what, expected, actual }) }
             };
-            differs("the size", expected.size.to_string(), self.size.to_string())?;
-            differs("the SHA-256", expected.sha256.to_string(), self.sha256.to_string())?;
+            ensure_equal("the size", expected.size.to_string(), self.size.to_string())?;
+            ensure_equal("the SHA-256", expected.sha256.to_string(), self.sha256.to_string())?;
         }
+
         let Some((expected, actual)) = self.trailer.filter(|_| !skip_hash_check) else {
             return Ok(());
         };
@@ -123,240 +131,260 @@ impl Received {
     }
 }
 
-// What is known of a file before it is read: whether it ends with a digest, and what a manifest
-// says.
+// The properties of a file that are known before it is read.
 
-/// Whether a file ends with etcd's digest.
+/// The format of a database file: with or without etcd's trailing checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// A file as `etcdctl snapshot save` writes it: database and digest.
+    /// A database followed by its checksum, as written by `etcdctl snapshot save`.
     Snapshot,
-    /// A copy of `member/snap/db`: whole pages, nothing that covers them.
+    /// A copy of `member/snap/db`, which consists of whole pages and has no checksum.
     RawDatabase,
 }
 
 impl Form {
-    /// The form of a file of `size` bytes, by etcd's own rule: a digest is there when 32 bytes are
-    /// left after the last whole sector.
+    /// Determines the format from the file size. As in etcd, a file has a checksum if its size is
+    /// 32 bytes more than a multiple of 512.
     #[must_use]
     pub const fn of_size(size: u64) -> Self {
         if size % 512 == Sha256Digest::LEN as u64 { Self::Snapshot } else { Self::RawDatabase }
     }
 }
 
-/// What is known of the file before it is read: mostly what a manifest says.
+/// The expected size and checksum of a file, usually taken from its manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expected {
-    /// Bytes of the snapshot file.
+    /// The size of the snapshot file in bytes.
     pub size: u64,
-    /// SHA-256 of the snapshot file.
+    /// The SHA-256 of the snapshot file.
     pub sha256: Sha256Digest,
-    /// Who compares the bytes with it.
+    /// The component that verifies the file against `sha256`.
     pub checked: Checked,
 }
 
-/// Who compares the bytes of a source with its digest. Hashing is most of the work of a restore.
+/// The component that verifies a source against its checksum. Hashing is most of the work of a
+/// restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Checked {
-    /// The restore hashes them as they come.
+    /// The restore hashes the data as it arrives.
     Here,
-    /// Their reader compares them itself and ends in an error before the last of them when they
-    /// differ. The manifest was written only after etcd's own digest, which is part of them, had
-    /// matched.
+    /// The reader that supplies the data verifies it, and on a mismatch fails before returning the
+    /// last bytes. etcd's own checksum is part of the data, and was verified before the manifest
+    /// was written.
     ByReader,
-    /// Nobody: this process has just written the file, from rows that it had compared with their
-    /// sums. The digest is not that of the file, and only tells it from others. The writer has
-    /// left out what this history does not have.
+    /// The file is not hashed, because this process has just written it from verified records. The
+    /// checksum only identifies the file and is not a hash of its contents. The writer has already
+    /// omitted the revisions that the given [`History`] excludes.
     ByWriter(History),
 }
 
-// A snapshot file or a raw database as it streams by, split into what it is made of.
+// Separating the database from the rest of a snapshot file or raw copy.
 //
-// The first pages say how long the database is. A file of zeroes, of noise or of nothing is
-// refused after them; an archive that decompresses to more than its database can be is refused
-// soon after. Only the database itself reaches the sink: behind the high-water mark a raw copy has
-// garbage, and a snapshot its digest.
+// The meta pages at the start give the size of the database. An empty, zero-filled or random file
+// is rejected as soon as they have been read. A compressed file that expands beyond the possible
+// size of its database is rejected soon after. Only the database reaches the sink: past the
+// high-water mark, a raw copy contains garbage and a snapshot contains its checksum.
 
-/// Bytes that hold both meta pages at any page size.
-const HEAD: usize = 2 * MAX_PAGE_SIZE as usize;
+/// The number of bytes at the start of a file that contain both meta pages at any page size.
+const HEAD_BYTES: usize = 2 * MAX_PAGE_SIZE as usize;
 
-/// Bytes that may follow the database in a raw copy, besides as many as it has: bbolt grows files
-/// ahead.
-const GROWTH: u64 = 64 << 20;
+/// The allowance for space that bbolt preallocates. A raw copy may be this much larger than twice
+/// its database.
+const MAX_PREALLOCATED_BYTES: u64 = 64 << 20;
 
-/// What the meta pages say of the file.
+/// The layout of a database, as recorded in its meta pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shape {
     /// The newest meta page.
     pub(crate) meta: Meta,
-    /// Bytes of the database.
+    /// The size of the database in bytes.
     pub(crate) db_size: u64,
 }
 
 impl Shape {
-    /// Bytes of a snapshot file: the database and its digest.
+    /// Returns the size in bytes of a snapshot file: the database plus its checksum.
     pub(crate) const fn snapshot_size(&self) -> u64 {
         self.db_size.saturating_add(Sha256Digest::LEN as u64)
     }
 }
 
-/// Takes the bytes of the database.
+/// A consumer of the bytes of a database.
 pub(crate) trait Sink {
-    /// The meta pages are there; nothing is written yet.
+    /// Called once the meta pages have been parsed, before the first write.
     fn begin(&mut self, _: &Shape) -> Result<()> {
         Ok(())
     }
 
-    /// The next bytes of the database.
+    /// Consumes the next bytes of the database.
     fn write(&mut self, bytes: &[u8]) -> Result<()>;
 }
 
-/// How long a file may be.
+/// The rule for the allowed size of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Length {
-    /// At most this many bytes; at least the database.
-    Within(u64),
-    /// The database and its digest.
-    OfSnapshot,
+enum SizeRule {
+    /// The file must contain the whole database, and at most this many bytes.
+    AtMost(u64),
+    /// The file must consist of exactly the database and its checksum.
+    ExactSnapshot,
 }
 
-/// A stream that is being split.
+/// Checks the size of an incoming file, and forwards only its database bytes to a [`Sink`].
 #[derive(Debug)]
 pub(crate) struct Splitter {
-    length: Length,
-    limit: u64,
+    size_rule: SizeRule,
+    max_bytes: u64,
+    /// The start of the file, buffered until both meta pages have arrived.
     head: Vec<u8>,
     shape: Option<Shape>,
-    taken: u64,
-    handed_on: u64,
+    received_bytes: u64,
+    forwarded_bytes: u64,
 }
 
 impl Splitter {
-    /// For a file of at most `limit` bytes, in either form.
-    pub(crate) const fn any_form(limit: u64) -> Self {
-        Self::new(Length::Within(limit), limit)
+    /// Creates a splitter for a snapshot file or a raw database of at most `max_bytes`.
+    pub(crate) const fn for_any_format(max_bytes: u64) -> Self {
+        Self::new(SizeRule::AtMost(max_bytes), max_bytes)
     }
 
-    /// For a snapshot file and nothing else.
-    pub(crate) const fn snapshot_file() -> Self {
-        Self::new(Length::OfSnapshot, u64::MAX)
+    /// Creates a splitter that accepts only a snapshot file.
+    pub(crate) const fn for_snapshot_file() -> Self {
+        Self::new(SizeRule::ExactSnapshot, u64::MAX)
     }
 
-    const fn new(length: Length, limit: u64) -> Self {
-        Self { length, limit, head: Vec::new(), shape: None, taken: 0, handed_on: 0 }
+    const fn new(size_rule: SizeRule, max_bytes: u64) -> Self {
+        Self {
+            size_rule,
+            max_bytes,
+            head: Vec::new(),
+            shape: None,
+            received_bytes: 0,
+            forwarded_bytes: 0,
+        }
     }
 
-    /// What the meta pages say, once they have come.
+    /// Returns the layout of the database, or `None` until the meta pages have been parsed.
     pub(crate) const fn shape(&self) -> Option<&Shape> {
         self.shape.as_ref()
     }
 
-    /// Bytes that have come.
-    pub(crate) const fn taken(&self) -> u64 {
-        self.taken
+    /// Returns the number of bytes received so far.
+    pub(crate) const fn received_bytes(&self) -> u64 {
+        self.received_bytes
     }
 
-    /// Takes the next bytes of the file.
+    /// Processes the next bytes of the file.
     ///
     /// # Errors
-    /// [`Error::NotBolt`] for a stream that is no database, [`Error::Length`] for one that is too
-    /// long, and whatever the sink says.
+    /// Returns [`Error::NotBolt`] if the file is not a database, [`Error::Length`] if it is too
+    /// long, and any error from `sink`.
     pub(crate) fn push(&mut self, mut chunk: &[u8], sink: &mut dyn Sink) -> Result<()> {
-        self.taken = self.taken.saturating_add(chunk.len() as u64);
+        self.received_bytes = self.received_bytes.saturating_add(chunk.len() as u64);
         self.check_limit()?;
+
         if self.shape.is_none() {
-            let (part, rest) = chunk.split_at(chunk.len().min(HEAD - self.head.len()));
+            let (part, rest) = chunk.split_at(chunk.len().min(HEAD_BYTES - self.head.len()));
             self.head.extend_from_slice(part);
-            if self.head.len() < HEAD {
+            if self.head.len() < HEAD_BYTES {
                 return Ok(());
             }
             chunk = rest;
-            self.recognise(sink)?;
+            self.process_head(sink)?;
         }
-        self.hand_on(chunk, sink)
+
+        self.forward_to_sink(chunk, sink)
     }
 
     fn check_limit(&self) -> Result<()> {
-        if self.taken > self.limit {
-            Err(Error::Length { expected: self.limit, actual: self.taken })
+        if self.received_bytes > self.max_bytes {
+            Err(Error::Length { expected: self.max_bytes, actual: self.received_bytes })
         } else {
             Ok(())
         }
     }
 
-    /// Reads the meta pages from the head and gives the head to the sink.
-    fn recognise(&mut self, sink: &mut dyn Sink) -> Result<()> {
+    /// Parses the meta pages in the buffered head, sets the size limit, and forwards the head to
+    /// `sink`.
+    fn process_head(&mut self, sink: &mut dyn Sink) -> Result<()> {
         let head = std::mem::take(&mut self.head);
         let meta = meta::discover(&head[..])?.chosen;
         meta.check(None).map_err(|problem| Error::NotBolt { problem })?;
         let shape = Shape { meta, db_size: meta.database_size().unwrap_or(u64::MAX) };
-        self.limit = match self.length {
-            Length::Within(limit) => {
-                limit.min(shape.db_size.saturating_mul(2).saturating_add(GROWTH))
-            }
-            Length::OfSnapshot => shape.snapshot_size(),
+
+        self.max_bytes = match self.size_rule {
+            SizeRule::AtMost(max_bytes) => max_bytes
+                .min(shape.db_size.saturating_mul(2).saturating_add(MAX_PREALLOCATED_BYTES)),
+            SizeRule::ExactSnapshot => shape.snapshot_size(),
         };
         self.shape = Some(shape);
         self.check_limit()?;
+
         sink.begin(&shape)?;
-        self.hand_on(&head, sink)
+        self.forward_to_sink(&head, sink)
     }
 
-    fn hand_on(&mut self, bytes: &[u8], sink: &mut dyn Sink) -> Result<()> {
-        let left = self.shape.map_or(0, |shape| shape.db_size.saturating_sub(self.handed_on));
-        let part = bytes.get(..usize::try_from(left).unwrap_or(usize::MAX)).unwrap_or(bytes);
-        self.handed_on += part.len() as u64;
+    /// Writes `bytes` to `sink`, dropping any bytes past the end of the database.
+    fn forward_to_sink(&mut self, bytes: &[u8], sink: &mut dyn Sink) -> Result<()> {
+        let remaining =
+            self.shape.map_or(0, |shape| shape.db_size.saturating_sub(self.forwarded_bytes));
+        let part = bytes.get(..usize::try_from(remaining).unwrap_or(usize::MAX)).unwrap_or(bytes);
+        self.forwarded_bytes += part.len() as u64;
         if part.is_empty() { Ok(()) } else { sink.write(part) }
     }
 
-    /// The stream is over. Gives its size and what it is.
+    /// Ends the input, and returns the file's size in bytes and the layout of its database.
     ///
     /// # Errors
-    /// For a stream that is no database, or that is cut short.
+    /// Fails if the file is not a database or is truncated.
     pub(crate) fn finish(mut self, sink: &mut dyn Sink) -> Result<(u64, Shape)> {
         if self.shape.is_none() {
-            self.recognise(sink)?;
+            self.process_head(sink)?;
         }
-        let size = self.taken;
-        let cut = |expected| Error::Length { expected, actual: size };
-        let shape = self.shape.ok_or_else(|| cut(Sha256Digest::LEN as u64))?;
-        let least = match self.length {
-            Length::Within(_) => shape.db_size,
-            Length::OfSnapshot => shape.snapshot_size(),
+
+        let size = self.received_bytes;
+        let truncated_error = |expected| Error::Length { expected, actual: size };
+        let shape = self.shape.ok_or_else(|| truncated_error(Sha256Digest::LEN as u64))?;
+        let min_bytes = match self.size_rule {
+            SizeRule::AtMost(_) => shape.db_size,
+            SizeRule::ExactSnapshot => shape.snapshot_size(),
         };
-        if size < least { Err(cut(shape.snapshot_size())) } else { Ok((size, shape)) }
+        if size < min_bytes {
+            Err(truncated_error(shape.snapshot_size()))
+        } else {
+            Ok((size, shape))
+        }
     }
 }
 
-// SHA-256 of a stream whose last 32 bytes may be a digest of the rest.
+// Hashing a file whose last 32 bytes may be a checksum of the rest.
 
-/// Chunks on their way to the hashing thread. A chunk is at most a few MiB.
-const QUEUE: usize = 2;
+/// The capacity of the hashing thread's queue. A chunk is at most a few MiB.
+const MAX_QUEUED_CHUNKS: usize = 2;
 
-const TRAILER: usize = Sha256Digest::LEN;
+/// The size of the checksum at the end of a snapshot file.
+const TRAILER_BYTES: usize = Sha256Digest::LEN;
 
-/// The digests of a stream that is over.
+/// The checksums of a complete file.
 pub(crate) struct Digests {
-    /// Of all of it.
+    /// The SHA-256 of the whole file.
     pub(super) whole: Sha256Digest,
-    /// Of all but the last 32 bytes.
-    pub(super) but_trailer: Sha256Digest,
-    /// The last 32 bytes, which are a digest in a snapshot file.
+    /// The SHA-256 of the file without its last 32 bytes.
+    pub(super) without_trailer: Sha256Digest,
+    /// The last 32 bytes of the file. In a snapshot file, these are etcd's checksum.
     pub(super) trailer: Sha256Digest,
 }
 
-/// The hashing thread and the queue before it.
+/// A background thread that hashes the chunks sent to its queue.
 #[derive(Debug)]
-pub(super) struct Hasher {
+pub(super) struct HashingThread {
     queue: Option<SyncSender<Bytes>>,
-    worker: Option<JoinHandle<TailedSha256>>,
+    worker: Option<JoinHandle<TrailerHasher>>,
 }
 
-impl Hasher {
+impl HashingThread {
     pub(super) fn start() -> Self {
-        let (queue, chunks) = sync_channel::<Bytes>(QUEUE);
+        let (queue, chunks) = sync_channel::<Bytes>(MAX_QUEUED_CHUNKS);
         let worker = std::thread::spawn(move || {
-            let mut sha = TailedSha256::default();
+            let mut sha = TrailerHasher::default();
             chunks.iter().for_each(|chunk| sha.update(&chunk));
             sha
         });
@@ -365,47 +393,48 @@ impl Hasher {
 
     pub(super) fn feed(&self, chunk: Bytes) -> Result<()> {
         let sent = self.queue.as_ref().is_some_and(|queue| queue.send(chunk).is_ok());
-        if sent { Ok(()) } else { Err(gone()) }
+        if sent { Ok(()) } else { Err(hasher_stopped_error()) }
     }
 
     pub(super) fn finish(mut self) -> Result<Digests> {
         self.queue = None;
-        let worker = self.worker.take().ok_or_else(gone)?;
-        worker.join().map(TailedSha256::finish).map_err(|_| gone())
+        let worker = self.worker.take().ok_or_else(hasher_stopped_error)?;
+        worker.join().map(TrailerHasher::finish).map_err(|_| hasher_stopped_error())
     }
 }
 
-fn gone() -> Error {
+fn hasher_stopped_error() -> Error {
     Error::Source { source: std::io::Error::other("the checksum thread stopped unexpectedly") }
 }
 
-/// SHA-256 of a stream, and of the stream without its last 32 bytes, in one pass.
+/// Computes the SHA-256 of a file both with and without its last 32 bytes, in one pass.
 #[derive(Debug, Default)]
-pub(super) struct TailedSha256 {
+pub(super) struct TrailerHasher {
     sha: RunningSha256,
+    /// The last 32 bytes received, which have not been hashed yet.
     tail: Vec<u8>,
 }
 
-impl TailedSha256 {
+impl TrailerHasher {
     pub(super) fn update(&mut self, chunk: &[u8]) {
-        match chunk.len().checked_sub(TRAILER) {
-            Some(body) => {
+        match chunk.len().checked_sub(TRAILER_BYTES) {
+            Some(body_len) => {
                 self.sha.update(&self.tail);
-                let (body, tail) = chunk.split_at(body);
+                let (body, tail) = chunk.split_at(body_len);
                 self.sha.update(body);
                 self.tail.clear();
                 self.tail.extend_from_slice(tail);
             }
             None => {
                 self.tail.extend_from_slice(chunk);
-                let excess = self.tail.len().saturating_sub(TRAILER);
+                let excess = self.tail.len().saturating_sub(TRAILER_BYTES);
                 self.sha.update(self.tail.get(..excess).unwrap_or_default());
                 self.tail.drain(..excess);
             }
         }
     }
 
-    /// The state of the SHA-256 of all of it, after whole blocks.
+    /// Returns the SHA-256 state for all bytes so far, or `None` if they are not whole blocks.
     pub(super) fn state(&self) -> Option<Sha256State> {
         let mut whole = self.sha.clone();
         whole.update(&self.tail);
@@ -413,13 +442,18 @@ impl TailedSha256 {
     }
 
     pub(super) fn finish(self) -> Digests {
-        let but_trailer = self.sha.clone().finish();
+        let without_trailer = self.sha.clone().finish();
         let mut whole = self.sha;
         whole.update(&self.tail);
-        let mut trailer = [0; TRAILER];
-        // Shorter only when the stream is, and then no trailer is asked for.
+
+        let mut trailer = [0; TRAILER_BYTES];
+        // `tail` is shorter only if the whole file is, and the trailer is then never used.
         trailer.iter_mut().zip(&self.tail).for_each(|(to, from)| *to = *from);
-        Digests { whole: whole.finish(), but_trailer, trailer: Sha256Digest::from_bytes(trailer) }
+        Digests {
+            whole: whole.finish(),
+            without_trailer,
+            trailer: Sha256Digest::from_bytes(trailer),
+        }
     }
 }
 
@@ -429,9 +463,9 @@ mod tests {
     use crate::format::bolt::{Meta, Problem};
 
     #[derive(Default)]
-    struct Collect(Vec<u8>, Option<Shape>);
+    struct CollectingSink(Vec<u8>, Option<Shape>);
 
-    impl Sink for Collect {
+    impl Sink for CollectingSink {
         fn begin(&mut self, shape: &Shape) -> Result<()> {
             self.1 = Some(*shape);
             Ok(())
@@ -442,10 +476,10 @@ mod tests {
         }
     }
 
-    fn database(pages: u64) -> Vec<u8> {
+    fn database_bytes(pages: u64) -> Vec<u8> {
         let mut db = vec![7; usize::try_from(pages).unwrap() * 4096];
         for id in [0, 1] {
-            let at = usize::try_from(id).unwrap() * 4096;
+            let offset = usize::try_from(id).unwrap() * 4096;
             let meta = Meta {
                 page_size: 4096,
                 root: 2,
@@ -454,41 +488,46 @@ mod tests {
                 txid: 5 + id,
             };
             let bytes = meta.encode(id);
-            db[at..at + bytes.len()].copy_from_slice(&bytes);
+            db[offset..offset + bytes.len()].copy_from_slice(&bytes);
         }
         db
     }
 
-    fn snapshot(pages: u64) -> Vec<u8> {
-        let mut file = database(pages);
+    fn snapshot_bytes(pages: u64) -> Vec<u8> {
+        let mut file = database_bytes(pages);
         let digest = Sha256Digest::of(&file);
         file.extend_from_slice(digest.as_bytes());
         file
     }
 
-    fn take(file: &[u8], chunk: usize, skip: bool) -> Result<(Received, Vec<u8>)> {
-        let mut sink = Collect::default();
+    fn receive(
+        file: &[u8],
+        chunk_size: usize,
+        skip_hash_check: bool,
+    ) -> Result<(ReceivedFile, Vec<u8>)> {
+        let mut sink = CollectingSink::default();
         let mut intake = Intake::new(None);
-        for chunk in file.chunks(chunk) {
+        for chunk in file.chunks(chunk_size) {
             intake.push(Bytes::copy_from_slice(chunk), &mut sink)?;
         }
         let received = intake.finish(&mut sink)?;
-        received.check(None, skip)?;
+        received.check(None, skip_hash_check)?;
         Ok((received, sink.0))
     }
 
     #[test]
-    fn snapshots_and_raw_copies_give_the_database_however_they_are_cut() {
+    fn snapshots_and_raw_copies_yield_the_database_at_any_chunk_size() {
         for pages in [3, 31, 40, 100] {
-            let db = database(pages);
+            let db = database_bytes(pages);
             let mut grown = db.clone();
             grown.resize(db.len() + 8192, 0);
             let mut grown_snapshot = grown.clone();
             grown_snapshot.extend_from_slice(Sha256Digest::of(&grown).as_bytes());
-            for file in [&db, &snapshot(pages), &grown, &grown_snapshot] {
-                for chunk in [1000, 4096, 131_073, 1 << 20] {
-                    let (received, got) = take(file, chunk, false).unwrap();
-                    assert!(got == db);
+
+            for file in [&db, &snapshot_bytes(pages), &grown, &grown_snapshot] {
+                for chunk_size in [1000, 4096, 131_073, 1 << 20] {
+                    let (received, forwarded) = receive(file, chunk_size, false).unwrap();
+                    assert!(forwarded == db);
                     assert_eq!(received.sha256, Sha256Digest::of(file));
                     assert_eq!(received.size, file.len() as u64);
                 }
@@ -498,53 +537,59 @@ mod tests {
 
     #[test]
     #[ignore = "extended: exhaustive loop"]
-    fn every_truncation_is_refused() {
-        let file = snapshot(5);
+    fn every_truncation_is_rejected() {
+        let file = snapshot_bytes(5);
         for length in (0..file.len()).filter(|length| *length != 5 * 4096) {
-            assert!(take(&file[..length], 4096, false).is_err(), "{length}");
+            assert!(receive(&file[..length], 4096, false).is_err(), "{length}");
         }
-        // Without its digest it is what a raw copy looks like; the structural check then decides.
-        assert!(take(&file[..5 * 4096], 4096, false).is_ok());
+        // Without its checksum the file looks like a raw copy, so only the structural check
+        // applies.
+        assert!(receive(&file[..5 * 4096], 4096, false).is_ok());
     }
 
     #[test]
-    fn a_flipped_bit_is_a_wrong_digest_unless_skipped() {
-        let mut file = snapshot(5);
+    fn flipped_bit_fails_the_hash_check_unless_it_is_skipped() {
+        let mut file = snapshot_bytes(5);
         file[9000] ^= 1;
-        assert!(matches!(take(&file, 999, false), Err(Error::Digest { .. })));
-        assert_eq!(take(&file, 999, true).unwrap().1.len(), 5 * 4096);
+        assert!(matches!(receive(&file, 999, false), Err(Error::Digest { .. })));
+        assert_eq!(receive(&file, 999, true).unwrap().1.len(), 5 * 4096);
     }
 
     #[test]
-    fn noise_and_bombs_are_refused_early() {
+    fn garbage_and_oversized_input_are_rejected_early() {
         for file in [&[][..], &[0; 10], &[0; 300_000], &[0x55; 300_000]] {
-            assert!(matches!(take(file, 4096, true), Err(Error::NotBolt { .. })));
+            assert!(matches!(receive(file, 4096, true), Err(Error::NotBolt { .. })));
         }
-        let mut sink = Collect::default();
+
+        let mut sink = CollectingSink::default();
         let mut intake = Intake::new(None);
-        intake.push(Bytes::from(database(40)), &mut sink).unwrap();
+        intake.push(Bytes::from(database_bytes(40)), &mut sink).unwrap();
         let zeroes = Bytes::from(vec![0; 1 << 20]);
-        let fed = (0..1000).take_while(|_| intake.push(zeroes.clone(), &mut sink).is_ok()).count();
-        assert!(fed < 70, "{fed} MiB");
+        let accepted =
+            (0..1000).take_while(|_| intake.push(zeroes.clone(), &mut sink).is_ok()).count();
+        assert!(accepted < 70, "{accepted} MiB");
         assert_eq!(sink.0.len(), 40 * 4096);
     }
 
     #[test]
-    fn a_stream_that_is_not_the_one_of_the_manifest_is_refused() {
-        let file = snapshot(40);
-        let good = Expected {
+    fn input_that_differs_from_the_manifest_is_rejected() {
+        let file = snapshot_bytes(40);
+        let expected = Expected {
             size: file.len() as u64,
             sha256: Sha256Digest::of(&file),
             checked: Checked::Here,
         };
-        let (received, _) = take(&file, 4096, false).unwrap();
-        received.check(Some(good), false).unwrap();
-        let other = Expected { sha256: Sha256Digest::of(b""), ..good };
+
+        let (received, _) = receive(&file, 4096, false).unwrap();
+        received.check(Some(expected), false).unwrap();
+        let other = Expected { sha256: Sha256Digest::of(b""), ..expected };
         assert!(received.check(Some(other), true).is_err());
-        let mut intake = Intake::new(Some(Expected { size: 100, ..good }));
-        let long = intake.push(Bytes::from(file), &mut Collect::default());
-        assert!(matches!(long, Err(Error::Length { expected: 100, .. })));
-        let nothing = Intake::new(None).finish(&mut Collect::default());
-        assert!(matches!(nothing, Err(Error::NotBolt { problem: Problem::TooShort { .. } })));
+
+        let mut intake = Intake::new(Some(Expected { size: 100, ..expected }));
+        let too_long = intake.push(Bytes::from(file), &mut CollectingSink::default());
+        assert!(matches!(too_long, Err(Error::Length { expected: 100, .. })));
+
+        let empty = Intake::new(None).finish(&mut CollectingSink::default());
+        assert!(matches!(empty, Err(Error::NotBolt { problem: Problem::TooShort { .. } })));
     }
 }

@@ -1,30 +1,33 @@
-//! The leaves of revisions in a database whose bytes pass once.
+//! Finds the leaf pages of the `key` bucket in a single sequential pass over a database.
 //!
-//! Only the tree says which pages are used, and it is known at the end. So every page counts that
-//! has its own number and looks like such a leaf: free ones too, and what a value imitates.
+//! Only the B+ tree determines which pages are in use, and the tree is not known until the end. The
+//! scanner therefore visits every page that has the correct ID and looks like such a leaf. This
+//! includes free pages, and stored values that imitate a page.
 
 use crate::format::bolt::page::{ELEMENT, HEADER, Header, LEAF, MAX_LOGICAL_PAGE, Node, u32_at};
 use crate::format::mvcc::RowKey;
 
-/// Leaves that may reach over the end of a chunk: one that is used, and some that are free.
-const MAX_OPEN: usize = 16;
-/// Bytes of them.
-const MAX_OPEN_BYTES: usize = 64 << 20;
+/// The maximum number of leaves that may extend past the end of a chunk. At most one of them is in
+/// use, and the rest are free pages.
+const MAX_PARTIAL_LEAVES: usize = 16;
+/// The maximum number of buffered bytes across all partial leaves.
+const MAX_PARTIAL_BYTES: usize = 64 << 20;
 
-/// Takes a leaf with all its pages.
+/// A callback that receives a complete leaf, including its overflow pages.
 pub(crate) type VisitLeaf<'a> = dyn FnMut(Header, &Node<'_>) + 'a;
 
-/// Finds the leaves.
+/// A streaming scanner for pages that look like leaves of the `key` bucket.
 #[derive(Debug, Default)]
 pub(crate) struct LeafScanner {
     page_size: usize,
     next_page: u64,
-    /// Leaves of which only a part has passed, with their lengths.
-    open: Vec<(Vec<u8>, usize)>,
-    /// Rows and bytes of all leaves: overlapping ones must not cost much more than the file is
-    /// long.
-    rows: u64,
-    bytes: u64,
+    /// The bytes received so far and the full length of each incomplete leaf.
+    partial_leaves: Vec<(Vec<u8>, usize)>,
+    /// The number of records in all leaves so far. This total and `total_bytes` are limited, so
+    /// that overlapping leaves cannot cause much more work than the file size justifies.
+    total_rows: u64,
+    /// The combined size of all leaves so far.
+    total_bytes: u64,
 }
 
 impl LeafScanner {
@@ -32,53 +35,63 @@ impl LeafScanner {
         Self { page_size, ..Self::default() }
     }
 
-    /// Takes whole pages. `None` when it gives up: not every leaf is visited then.
+    /// Scans the next whole pages, and calls `visit` for each leaf that is complete.
+    ///
+    /// Returns `None` if `bytes` is not a whole number of pages or a limit is exceeded. Some leaves
+    /// are then not visited.
     pub(crate) fn push(&mut self, bytes: &[u8], visit: &mut VisitLeaf<'_>) -> Option<()> {
-        bytes.len().checked_rem(self.page_size).filter(|rest| *rest == 0)?;
+        bytes.len().checked_rem(self.page_size).filter(|remainder| *remainder == 0)?;
         let mut visit = |leaf: &[u8]| {
             if let (Some(header), Ok(node)) = (Header::parse(leaf), Node::parse(leaf)) {
                 visit(header, &node);
             }
         };
-        for (mut part, len) in std::mem::take(&mut self.open) {
-            part.extend_from_slice(bytes.get(..len - part.len()).unwrap_or(bytes));
-            if part.len() < len {
-                self.open.push((part, len));
+
+        for (mut partial, len) in std::mem::take(&mut self.partial_leaves) {
+            partial.extend_from_slice(bytes.get(..len - partial.len()).unwrap_or(bytes));
+            if partial.len() < len {
+                self.partial_leaves.push((partial, len));
             } else {
-                visit(&part);
+                visit(&partial);
             }
         }
-        for at in (0..bytes.len()).step_by(self.page_size) {
-            let (rest, id) = (bytes.get(at..)?, self.next_page);
+
+        for offset in (0..bytes.len()).step_by(self.page_size) {
+            let rest = bytes.get(offset..)?;
+            let id = self.next_page;
             self.next_page += 1;
             let header = Header::parse(rest).filter(|header| header.id == id);
             let Some(header) = header.filter(|header| has_revisions(header, rest)) else {
                 continue;
             };
-            let len = self.charge(&header)?;
+
+            let len = self.count_leaf(&header)?;
             match rest.get(..len) {
                 Some(leaf) => visit(leaf),
-                None => self.open.push((rest.to_vec(), len)),
+                None => self.partial_leaves.push((rest.to_vec(), len)),
             }
         }
-        (self.open.iter().map(|(part, _)| part.len()).sum::<usize>() <= MAX_OPEN_BYTES)
-            .then_some(())
+
+        let buffered_bytes: usize =
+            self.partial_leaves.iter().map(|(partial, _)| partial.len()).sum();
+        (buffered_bytes <= MAX_PARTIAL_BYTES).then_some(())
     }
 
-    /// Returns the bytes of a leaf, as long as the limits hold.
-    fn charge(&mut self, header: &Header) -> Option<usize> {
+    /// Adds a leaf to the totals and returns its size in bytes, or `None` if a limit is exceeded.
+    fn count_leaf(&mut self, header: &Header) -> Option<usize> {
         let len = (u64::from(header.overflow) + 1) * self.page_size as u64;
-        let passed = self.next_page * self.page_size as u64;
-        self.rows += u64::from(header.count);
-        self.bytes += len;
-        let fits = self.open.len() < MAX_OPEN
-            && self.rows <= passed / ELEMENT as u64 + u64::from(u16::MAX)
-            && self.bytes <= 4 * passed + MAX_LOGICAL_PAGE;
-        usize::try_from(len).ok().filter(|_| fits)
+        let scanned_bytes = self.next_page * self.page_size as u64;
+        self.total_rows += u64::from(header.count);
+        self.total_bytes += len;
+
+        let is_within_limits = self.partial_leaves.len() < MAX_PARTIAL_LEAVES
+            && self.total_rows <= scanned_bytes / ELEMENT as u64 + u64::from(u16::MAX)
+            && self.total_bytes <= 4 * scanned_bytes + MAX_LOGICAL_PAGE;
+        usize::try_from(len).ok().filter(|_| is_within_limits)
     }
 }
 
-/// Whether the first key of a page has the length of a revision.
+/// Returns `true` if the page is a leaf whose first key has the length of a revision.
 pub(crate) fn has_revisions(header: &Header, page: &[u8]) -> bool {
     let key_size = u32_at(page, HEADER + 8).unwrap_or_default() as usize;
     header.flags == LEAF && header.count > 0 && (RowKey::LEN..=RowKey::LEN + 1).contains(&key_size)

@@ -1,10 +1,10 @@
-//! Keeps a few bytes of each page that streams by, so that the tree can be walked at the end.
+//! Summarizes each page of a streamed database, so that its B+ tree can be walked at the end.
 //!
-//! The pages on the way from the root to the last revision may stream by in any order, and free
-//! pages cannot be distinguished from used ones. So each page that claims its own number leaves one
-//! word: a branch its last child, a leaf of revisions its last one. Only the walk at the end shows
-//! which of them count. Overflow pages are parsed like others, because the head that claims them
-//! may itself be a free page; the walk never reaches their words.
+//! The pages on the path from the root to the last revision can arrive in any order, and free pages
+//! look like used ones. The tracker therefore keeps a summary of every page whose header has the
+//! correct ID: the last child of a branch, or the last revision of a leaf. Only the final walk
+//! shows which summaries matter. Overflow pages are parsed like any other page, because the page
+//! that claims them may itself be free. The walk never reaches their summaries.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,59 +14,73 @@ use crate::format::bolt::page::{self, BRANCH, ELEMENT, HEADER, Header, LEAF, MAX
 use crate::format::bolt::{Meta, Problem};
 use crate::format::buckets;
 use crate::format::facts::{
-    self, BucketRoots, ImageFacts, KeyRoot, Markers, MembersRoot, Membership, MetaRoot, member_id,
-    no_key, read_markers, read_members,
+    self, BucketRoots, ImageFacts, KeyRoot, Markers, MembersRoot, Membership, MetaRoot, no_key,
+    parse_member_id, read_markers, read_members,
 };
 use crate::format::mvcc::RowKey;
 use crate::{Error, Result};
 
-/// Leaves of bucket names or of markers that are remembered. Only old copies of them make it more
-/// than two.
+/// The maximum number of candidate leaves to keep. More than two occur only because free pages hold
+/// old copies.
 const MAX_CANDIDATES: usize = 16 * 1024;
-/// Keys and elements behind the first page of their leaf that are waited for.
-const MAX_AWAITED: usize = 64 * 1024;
-/// Largest root page, with its overflow, that is kept whole. etcd's has less than 4 KiB.
-const MAX_ROOT: u64 = 1 << 20;
+/// The maximum number of keys and elements in overflow pages that can be pending at once.
+const MAX_PENDING_READS: usize = 64 * 1024;
+/// The maximum size of the buffered root page, including its overflow pages. etcd's root page is
+/// smaller than 4 KiB.
+const MAX_ROOT_BYTES: u64 = 1 << 20;
 
-/// A leaf that may turn out to be the one that is wanted.
+/// The parsed contents of a leaf that the final walk may need.
 #[derive(Debug, Clone)]
-enum Candidate {
-    /// It holds buckets: the roots of `key` and `meta`.
+enum CandidateLeaf {
+    /// A leaf of the root bucket, with the roots of buckets such as `key` and `meta`.
     Buckets(BucketRoots),
-    /// It holds markers; none when they cannot be read.
+    /// A leaf of the `meta` bucket. `None` if its records are invalid.
     Markers(Option<Markers>),
-    /// It holds members.
+    /// A leaf of the `members` bucket.
     Members(Vec<MemberId>),
 }
 
-/// Bytes of a leaf or branch that lie behind its first page.
+/// A read of part of a leaf or branch that lies in an overflow page, which has not arrived yet.
 #[derive(Debug)]
-struct Awaited {
+struct PendingRead {
+    /// The ID of the leaf or branch.
     page: u64,
-    what: AwaitedPart,
+    part: PendingPart,
+    /// The bytes collected so far.
     bytes: Vec<u8>,
-    need: usize,
+    /// The total number of bytes to collect.
+    len: usize,
 }
 
+/// The part of a page that a [`PendingRead`] collects.
 #[derive(Debug, Clone, Copy)]
-enum AwaitedPart {
+enum PendingPart {
+    /// The child page ID in the last element of a branch.
     BranchElement,
-    LeafElement { at: u64, end: u64 },
+    /// The last element of a leaf. `page_len` includes the overflow pages.
+    LeafElement { element_offset: u64, page_len: u64 },
+    /// The last key of a leaf.
     Key,
 }
 
-/// Collects words, page by page.
+/// Collects page summaries from a streamed database, and derives its [`ImageFacts`] from them.
 #[derive(Debug)]
 pub(super) struct PageTracker {
     page_size: usize,
     high_water_mark: u64,
+    /// The ID of the root bucket's root page.
     root: u64,
+    /// The number of bytes received so far.
     position: u64,
-    partial: Vec<u8>,
-    words: Words,
-    awaited: BTreeMap<(u64, u64), Awaited>,
-    candidates: HashMap<u64, Candidate>,
+    /// The start of a page that was split across chunks.
+    partial_page: Vec<u8>,
+    summaries: SummaryTable,
+    /// The pending reads, keyed by the file offset of their next byte and by their page ID.
+    pending_reads: BTreeMap<(u64, u64), PendingRead>,
+    candidates: HashMap<u64, CandidateLeaf>,
+    /// The bytes of the root page and its overflow pages.
     root_bytes: Vec<u8>,
+    /// The number of bytes to collect in `root_bytes`.
     root_size: usize,
 }
 
@@ -77,382 +91,442 @@ impl PageTracker {
             high_water_mark: meta.high_water_mark,
             root: meta.root,
             position: 0,
-            partial: Vec::new(),
-            words: Words::default(),
-            awaited: BTreeMap::new(),
+            partial_page: Vec::new(),
+            summaries: SummaryTable::default(),
+            pending_reads: BTreeMap::new(),
             candidates: HashMap::new(),
             root_bytes: Vec::new(),
             root_size: 0,
         }
     }
 
+    /// Processes the next bytes of the database, which need not end at a page boundary.
     pub(super) fn push(&mut self, mut data: &[u8]) {
-        let mut page = self.position / self.page_size as u64;
+        let mut page_id = self.position / self.page_size as u64;
         self.position += data.len() as u64;
-        if !self.partial.is_empty() {
-            let (head, rest) = data.split_at(data.len().min(self.page_size - self.partial.len()));
-            self.partial.extend_from_slice(head);
+
+        if !self.partial_page.is_empty() {
+            let (head, rest) =
+                data.split_at(data.len().min(self.page_size - self.partial_page.len()));
+            self.partial_page.extend_from_slice(head);
             data = rest;
-            if self.partial.len() < self.page_size {
+            if self.partial_page.len() < self.page_size {
                 return;
             }
-            let mut partial = std::mem::take(&mut self.partial);
-            self.page(page, &partial);
-            partial.clear();
-            self.partial = partial;
-            page += 1;
+            let mut partial_page = std::mem::take(&mut self.partial_page);
+            self.process_page(page_id, &partial_page);
+            partial_page.clear();
+            self.partial_page = partial_page;
+            page_id += 1;
         }
+
         let mut pages = data.chunks_exact(self.page_size);
         for bytes in &mut pages {
-            self.page(page, bytes);
-            page += 1;
+            self.process_page(page_id, bytes);
+            page_id += 1;
         }
-        self.partial.extend_from_slice(pages.remainder());
+        self.partial_page.extend_from_slice(pages.remainder());
     }
 
-    /// Takes one page: `bytes` are all of it, but none of its overflow.
-    fn page(&mut self, id: u64, bytes: &[u8]) {
-        if !self.awaited.is_empty() {
-            self.deliver(id, bytes);
+    /// Summarizes a single page. `bytes` does not include its overflow pages.
+    fn process_page(&mut self, id: u64, bytes: &[u8]) {
+        if !self.pending_reads.is_empty() {
+            self.fill_pending_reads(id, bytes);
         }
         let Some(header) = Header::parse(bytes) else { return };
+
         if id == self.root {
             let size = (u64::from(header.overflow) + 1) * self.page_size as u64;
-            self.root_size = usize::try_from(size.min(MAX_ROOT)).unwrap_or_default();
+            self.root_size = usize::try_from(size.min(MAX_ROOT_BYTES)).unwrap_or_default();
         }
         if self.root_bytes.len() < self.root_size {
             self.root_bytes.extend_from_slice(bytes);
         }
+
         if header.id != id {
             return;
         }
         match (header.flags, header.count.checked_sub(1)) {
-            (LEAF, None) => self.words.set(id, Word::Empty),
+            (LEAF, None) => self.summaries.set(id, PageSummary::Empty),
             (LEAF, Some(last)) => {
-                self.leaf(id, &header, last, bytes);
+                self.process_leaf(id, &header, last, bytes);
                 if header.overflow == 0 && self.candidates.len() < MAX_CANDIDATES {
-                    self.candidate(id, bytes);
+                    self.record_candidate(id, bytes);
                 }
             }
             (BRANCH, Some(last)) => {
-                let at = HEADER + usize::from(last) * ELEMENT + 8;
-                match page::u64_at(bytes, at) {
-                    Some(child) => self.words.set(id, Word::Branch(child)),
-                    None => self.wait(id, at as u64, 8, &header, AwaitedPart::BranchElement),
+                let offset = HEADER + usize::from(last) * ELEMENT + 8;
+                match page::u64_at(bytes, offset) {
+                    Some(child) => self.summaries.set(id, PageSummary::Branch(child)),
+                    None => self.defer_if_within_page(
+                        id,
+                        offset as u64,
+                        8,
+                        &header,
+                        PendingPart::BranchElement,
+                    ),
                 }
             }
             _ => {}
         }
     }
 
-    fn leaf(&mut self, id: u64, header: &Header, last: u16, bytes: &[u8]) {
-        let at = HEADER + usize::from(last) * ELEMENT;
-        let end = (u64::from(header.overflow) + 1) * self.page_size as u64;
-        match bytes.get(at..at + ELEMENT) {
-            Some(element) => self.leaf_element(id, at as u64, end, element, Some((header, bytes))),
+    /// Reads the last element of a leaf, or defers the read if the element is in an overflow page.
+    fn process_leaf(&mut self, id: u64, header: &Header, last: u16, bytes: &[u8]) {
+        let element_offset = HEADER + usize::from(last) * ELEMENT;
+        let page_len = (u64::from(header.overflow) + 1) * self.page_size as u64;
+        match bytes.get(element_offset..element_offset + ELEMENT) {
+            Some(element) => self.process_leaf_element(
+                id,
+                element_offset as u64,
+                page_len,
+                element,
+                Some((header, bytes)),
+            ),
             None => {
-                let at = at as u64;
-                self.wait(id, at, ELEMENT, header, AwaitedPart::LeafElement { at, end });
+                let element_offset = element_offset as u64;
+                let part = PendingPart::LeafElement { element_offset, page_len };
+                self.defer_if_within_page(id, element_offset, ELEMENT, header, part);
             }
         }
     }
 
-    /// Follows the last element of a leaf to its key, in `page` if it is there, or waits for it.
-    fn leaf_element(
+    /// Reads the key of a leaf's last element from `page`, or defers the read if the key is in an
+    /// overflow page.
+    fn process_leaf_element(
         &mut self,
         id: u64,
-        at: u64,
-        end: u64,
+        element_offset: u64,
+        page_len: u64,
         element: &[u8],
         page: Option<(&Header, &[u8])>,
     ) {
         let field = |offset| page::u32_at(element, offset);
-        let (Some(flags), Some(pos), Some(ksize)) = (field(0), field(4), field(8)) else { return };
-        let Ok(len) = usize::try_from(ksize) else { return };
+        let (Some(flags), Some(pos), Some(key_size)) = (field(0), field(4), field(8)) else {
+            return;
+        };
+        let Ok(len) = usize::try_from(key_size) else { return };
         if flags != 0 || !(RowKey::LEN..=RowKey::LEN + 1).contains(&len) {
             return;
         }
-        let start = at + u64::from(pos);
-        if start + u64::from(ksize) > end {
+
+        let start = element_offset + u64::from(pos);
+        if start + u64::from(key_size) > page_len {
             return;
         }
-        let here = page.and_then(|(_, bytes)| {
+
+        let key_in_page = page.and_then(|(_, bytes)| {
             let start = usize::try_from(start).ok()?;
             bytes.get(start..start + len)
         });
-        match here {
-            Some(key) => self.key(id, key),
-            None => self.await_at(id, start, len, AwaitedPart::Key),
+        match key_in_page {
+            Some(key) => self.record_last_key(id, key),
+            None => self.add_pending_read(id, start, len, PendingPart::Key),
         }
     }
 
-    fn key(&mut self, id: u64, key: &[u8]) {
-        if let Some(row) = RowKey::parse(key) {
-            self.words.set(id, Word::Leaf(u64::try_from(row.main.0).unwrap_or_default()));
+    /// Records the revision in `key` as the summary of leaf `id`.
+    fn record_last_key(&mut self, id: u64, key: &[u8]) {
+        if let Some(row_key) = RowKey::parse(key) {
+            self.summaries
+                .set(id, PageSummary::Leaf(u64::try_from(row_key.main.0).unwrap_or_default()));
         }
     }
 
-    fn wait(&mut self, id: u64, at: u64, need: usize, header: &Header, what: AwaitedPart) {
-        let end = (u64::from(header.overflow) + 1) * self.page_size as u64;
-        if at + need as u64 <= end {
-            self.await_at(id, at, need, what);
+    /// Adds a pending read, unless the range extends past the overflow pages of page `id`.
+    fn defer_if_within_page(
+        &mut self,
+        id: u64,
+        offset: u64,
+        len: usize,
+        header: &Header,
+        part: PendingPart,
+    ) {
+        let page_len = (u64::from(header.overflow) + 1) * self.page_size as u64;
+        if offset + len as u64 <= page_len {
+            self.add_pending_read(id, offset, len, part);
         }
     }
 
-    /// Waits for bytes `at` of the logical page `id`.
-    fn await_at(&mut self, id: u64, at: u64, need: usize, what: AwaitedPart) {
-        let offset = id * self.page_size as u64 + at;
-        if self.awaited.len() < MAX_AWAITED {
-            let bytes = Vec::with_capacity(need);
-            self.awaited.insert((offset, id), Awaited { page: id, what, bytes, need });
+    /// Adds a pending read of `len` bytes, starting at `offset_in_page` in the logical page `id`.
+    fn add_pending_read(&mut self, id: u64, offset_in_page: u64, len: usize, part: PendingPart) {
+        let offset = id * self.page_size as u64 + offset_in_page;
+        if self.pending_reads.len() < MAX_PENDING_READS {
+            let bytes = Vec::with_capacity(len);
+            self.pending_reads.insert((offset, id), PendingRead { page: id, part, bytes, len });
         }
     }
 
-    /// Gives the awaited bytes of page `id` to those that wait for them.
-    fn deliver(&mut self, id: u64, bytes: &[u8]) {
+    /// Copies bytes from page `id` into the pending reads that cover it.
+    fn fill_pending_reads(&mut self, id: u64, bytes: &[u8]) {
         let start = id * self.page_size as u64;
         let end = start + bytes.len() as u64;
-        while let Some(entry) = self.awaited.first_entry() {
+        while let Some(entry) = self.pending_reads.first_entry() {
             if entry.key().0 >= end {
                 return;
             }
-            let ((offset, _), mut awaited) = entry.remove_entry();
-            let at = usize::try_from(offset.saturating_sub(start)).unwrap_or_default();
-            let rest = bytes.get(at..).unwrap_or_default();
-            let part = rest.len().min(awaited.need - awaited.bytes.len());
-            awaited.bytes.extend_from_slice(rest.get(..part).unwrap_or_default());
-            if awaited.bytes.len() < awaited.need {
-                self.awaited.insert((end, awaited.page), awaited);
+
+            let ((offset, _), mut pending) = entry.remove_entry();
+            let offset_in_page = usize::try_from(offset.saturating_sub(start)).unwrap_or_default();
+            let rest = bytes.get(offset_in_page..).unwrap_or_default();
+            let copy_len = rest.len().min(pending.len - pending.bytes.len());
+            pending.bytes.extend_from_slice(rest.get(..copy_len).unwrap_or_default());
+
+            if pending.bytes.len() < pending.len {
+                self.pending_reads.insert((end, pending.page), pending);
             } else {
-                self.arrived(&awaited);
+                self.complete_pending_read(&pending);
             }
         }
     }
 
-    fn arrived(&mut self, awaited: &Awaited) {
-        match awaited.what {
-            AwaitedPart::Key => self.key(awaited.page, &awaited.bytes),
-            AwaitedPart::LeafElement { at, end } => {
-                self.leaf_element(awaited.page, at, end, &awaited.bytes, None);
+    /// Updates the page summary after all bytes of a pending read have arrived.
+    fn complete_pending_read(&mut self, pending: &PendingRead) {
+        match pending.part {
+            PendingPart::Key => self.record_last_key(pending.page, &pending.bytes),
+            PendingPart::LeafElement { element_offset, page_len } => {
+                self.process_leaf_element(
+                    pending.page,
+                    element_offset,
+                    page_len,
+                    &pending.bytes,
+                    None,
+                );
             }
-            AwaitedPart::BranchElement => {
-                if let Some(child) = page::u64_at(&awaited.bytes, 0) {
-                    self.words.set(awaited.page, Word::Branch(child));
+            PendingPart::BranchElement => {
+                if let Some(child) = page::u64_at(&pending.bytes, 0) {
+                    self.summaries.set(pending.page, PageSummary::Branch(child));
                 }
             }
         }
     }
 
-    /// Keeps what a leaf says that holds buckets or markers.
-    fn candidate(&mut self, id: u64, bytes: &[u8]) {
+    /// Saves the contents of a leaf that appears to belong to the root, `meta` or `members` bucket.
+    fn record_candidate(&mut self, id: u64, bytes: &[u8]) {
         let Ok(node) = Node::parse(bytes) else { return };
         let Ok(first) = node.row(0) else { return };
+
         if first.flags == page::BUCKET_FLAG {
             let mut roots = BucketRoots::default();
             if roots.add(id, node).is_ok() {
-                self.candidates.insert(id, Candidate::Buckets(roots));
+                self.candidates.insert(id, CandidateLeaf::Buckets(roots));
             }
         } else if facts::MARKER_NAMES.contains(&first.key) || first.key == buckets::meta::CONF_STATE
         {
-            self.candidates.insert(id, Candidate::Markers(read_markers(node).ok()));
-        } else if first.value.first() == Some(&b'{') && member_id(first.key).is_some() {
-            self.candidates.insert(id, Candidate::Members(read_members(node)));
+            self.candidates.insert(id, CandidateLeaf::Markers(read_markers(node).ok()));
+        } else if first.value.first() == Some(&b'{') && parse_member_id(first.key).is_some() {
+            self.candidates.insert(id, CandidateLeaf::Members(read_members(node)));
         }
     }
 
-    /// Walks from the root to the last revision and the markers, when all pages have been seen.
+    /// Walks the tree to find the last revision, the markers and the members. Call this after all
+    /// pages have been pushed.
     pub(super) fn facts(&self, meta: &Meta, db_size: u64) -> Result<ImageFacts> {
         let roots = self.bucket_roots()?;
         let last_row = match roots.key.ok_or_else(no_key)? {
             KeyRoot::Inline(revision) => revision,
             KeyRoot::Page(root) => self.last_revision(root)?,
         };
-        let facts = match roots.meta {
+
+        let markers = match roots.meta {
             None => Markers::default(),
-            Some(MetaRoot::Inline(facts)) => facts,
-            Some(MetaRoot::Page(id)) => match (self.candidates.get(&id), self.words.get(id)) {
-                (Some(Candidate::Markers(Some(facts))), _) => facts.clone(),
-                (None, Word::Empty) => Markers::default(),
-                _ => return Err(self.lost(id)),
+            Some(MetaRoot::Inline(markers)) => markers,
+            Some(MetaRoot::Page(id)) => match (self.candidates.get(&id), self.summaries.get(id)) {
+                (Some(CandidateLeaf::Markers(Some(markers))), _) => markers.clone(),
+                (None, PageSummary::Empty) => Markers::default(),
+                _ => return Err(self.missing_page_error(id)),
             },
         };
+
         let members = match roots.members {
             Some(MembersRoot::Inline(members)) => members,
             Some(MembersRoot::Page(id)) => match self.candidates.get(&id) {
-                Some(Candidate::Members(members)) => members.clone(),
+                Some(CandidateLeaf::Members(members)) => members.clone(),
                 _ => Vec::new(),
             },
             None => Vec::new(),
         };
+
         let membership = Membership { members, removed: roots.removed };
-        Ok(ImageFacts::new(meta.page_size, db_size, last_row, facts, membership))
+        Ok(ImageFacts::new(meta.page_size, db_size, last_row, markers, membership))
     }
 
+    /// Reads the bucket roots from the root page or, if it is a branch, from its children.
     fn bucket_roots(&self) -> Result<BucketRoots> {
-        let damaged = |problem| self.error(self.root, problem);
-        let header = Header::parse(&self.root_bytes).ok_or_else(|| self.lost(self.root))?;
+        let to_error = |problem| self.page_error(self.root, problem);
+        let header =
+            Header::parse(&self.root_bytes).ok_or_else(|| self.missing_page_error(self.root))?;
         if header.id != self.root {
-            return Err(damaged(Problem::WrongId(header.id)));
+            return Err(to_error(Problem::WrongId(header.id)));
         }
-        let node = Node::parse(&self.root_bytes).map_err(damaged)?;
+
+        let node = Node::parse(&self.root_bytes).map_err(to_error)?;
         let mut roots = BucketRoots::default();
         if node.is_leaf() {
             roots.add(self.root, node)?;
             return Ok(roots);
         }
+
         for child in node.children() {
-            let id = child.map_err(damaged)?.child;
+            let id = child.map_err(to_error)?.child;
             match self.candidates.get(&id) {
-                Some(Candidate::Buckets(more)) => {
-                    roots.key = roots.key.or_else(|| more.key.clone());
-                    roots.meta = roots.meta.or_else(|| more.meta.clone());
-                    roots.members = roots.members.or_else(|| more.members.clone());
-                    roots.removed |= more.removed;
+                Some(CandidateLeaf::Buckets(leaf_roots)) => {
+                    roots.key = roots.key.or_else(|| leaf_roots.key.clone());
+                    roots.meta = roots.meta.or_else(|| leaf_roots.meta.clone());
+                    roots.members = roots.members.or_else(|| leaf_roots.members.clone());
+                    roots.removed |= leaf_roots.removed;
                 }
-                _ => return Err(self.lost(id)),
+                _ => return Err(self.missing_page_error(id)),
             }
         }
         Ok(roots)
     }
 
+    /// Follows the last child of each branch to the last revision. Returns `None` for an empty
+    /// tree.
     fn last_revision(&self, root: u64) -> Result<Option<Revision>> {
         let mut id = root;
         for _ in 0..MAX_DEPTH {
             if !(2..self.high_water_mark).contains(&id) {
-                return Err(self.error(id, Problem::Range(self.high_water_mark)));
+                return Err(self.page_error(id, Problem::Range(self.high_water_mark)));
             }
-            match self.words.get(id) {
-                Word::Branch(child) => id = child,
-                Word::Leaf(main) => return Ok(i64::try_from(main).ok().map(Revision)),
-                Word::Empty if id == root => return Ok(None),
-                Word::Empty => return Err(self.error(id, Problem::Empty)),
-                Word::Nothing => return Err(self.lost(id)),
+            match self.summaries.get(id) {
+                PageSummary::Branch(child) => id = child,
+                PageSummary::Leaf(main) => return Ok(i64::try_from(main).ok().map(Revision)),
+                PageSummary::Empty if id == root => return Ok(None),
+                PageSummary::Empty => return Err(self.page_error(id, Problem::Empty)),
+                PageSummary::Unknown => return Err(self.missing_page_error(id)),
             }
         }
-        Err(self.error(id, Problem::Depth(MAX_DEPTH)))
+        Err(self.page_error(id, Problem::Depth(MAX_DEPTH)))
     }
 
-    fn lost(&self, page: u64) -> Error {
-        self.error(page, Problem::Lost)
+    fn missing_page_error(&self, page: u64) -> Error {
+        self.page_error(page, Problem::Lost)
     }
 
-    fn error(&self, page: u64, problem: Problem) -> Error {
+    fn page_error(&self, page: u64, problem: Problem) -> Error {
         Error::Page { page, offset: page.saturating_mul(self.page_size as u64), problem }
     }
 }
 
-// One word for each page that streamed by, in four bytes.
+// Compact storage for the page summaries.
 //
-// This is the only memory that grows with the database, so each page gets four bytes: 8 GiB of an
-// ordinary database, two million pages, take 8 MiB.
+// This is the only memory that grows with the database, so each page normally takes four bytes. A
+// typical 8 GiB database has two million pages and needs 8 MiB.
 
-/// Words that are allocated together.
-const CHUNK: usize = 8192;
+/// The number of page summaries that are allocated together.
+const PAGES_PER_CHUNK: usize = 8192;
 
-/// What is kept of one page.
+/// The information about one page that the final walk needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Word {
-    Nothing,
-    /// A branch with this last child.
+pub(super) enum PageSummary {
+    /// The page is not a recognized branch or leaf, or has not been seen.
+    Unknown,
+    /// A branch, with the ID of its last child.
     Branch(u64),
-    /// A leaf with this last revision.
+    /// A leaf, with the main revision of its last record.
     Leaf(u64),
-    /// A leaf without rows.
+    /// A leaf without records.
     Empty,
 }
 
-/// Words by number of page.
+/// The page summaries, indexed by page ID.
 #[derive(Debug, Default)]
-pub(super) struct Words(Vec<Option<Chunk>>);
+pub(super) struct SummaryTable(Vec<Option<SummaryChunk>>);
 
-/// Revisions of pages that lie together are mostly near each other.
+/// The packed summaries of consecutive pages. Neighboring pages usually have similar revisions, so
+/// small offsets suffice.
 #[derive(Debug)]
-enum Chunk {
-    /// Revisions count from `base`.
-    Near { base: Option<u64>, words: Box<[u32]> },
-    /// For whatever does not fit.
-    Far(Box<[u64]>),
+enum SummaryChunk {
+    /// 32-bit summaries, with revisions stored relative to `base`.
+    Narrow { base: Option<u64>, summaries: Box<[u32]> },
+    /// 64-bit summaries, used once a value does not fit in 32 bits.
+    Wide(Box<[u64]>),
 }
 
-/// A word of `bits` bits: two for its kind, the others for the number.
-fn pack(word: Word, bits: u32, base: u64) -> Option<u64> {
-    let (tag, value) = match word {
-        Word::Nothing => (0, 0),
-        Word::Branch(child) => (1, child),
-        Word::Leaf(main) => (2, main.checked_sub(base)?),
-        Word::Empty => (3, 0),
+/// Packs a summary into `bits` bits: two for its kind and the rest for its value. Returns `None` if
+/// the value does not fit.
+fn pack(summary: PageSummary, bits: u32, base: u64) -> Option<u64> {
+    let (tag, value) = match summary {
+        PageSummary::Unknown => (0, 0),
+        PageSummary::Branch(child) => (1, child),
+        PageSummary::Leaf(main) => (2, main.checked_sub(base)?),
+        PageSummary::Empty => (3, 0),
     };
     (value >> (bits - 2) == 0).then_some(tag << (bits - 2) | value)
 }
 
-fn unpack(packed: u64, bits: u32, base: u64) -> Word {
+fn unpack(packed: u64, bits: u32, base: u64) -> PageSummary {
     let value = packed & ((1 << (bits - 2)) - 1);
     match packed >> (bits - 2) {
-        1 => Word::Branch(value),
-        2 => Word::Leaf(value.saturating_add(base)),
-        3 => Word::Empty,
-        _ => Word::Nothing,
+        1 => PageSummary::Branch(value),
+        2 => PageSummary::Leaf(value.saturating_add(base)),
+        3 => PageSummary::Empty,
+        _ => PageSummary::Unknown,
     }
 }
 
-impl Chunk {
+impl SummaryChunk {
     fn new() -> Self {
-        Self::Near { base: None, words: vec![0; CHUNK].into() }
+        Self::Narrow { base: None, summaries: vec![0; PAGES_PER_CHUNK].into() }
     }
 
-    fn get(&self, index: usize) -> Option<Word> {
+    fn get(&self, index: usize) -> Option<PageSummary> {
         match self {
-            Self::Near { base, words } => {
-                words.get(index).map(|word| unpack((*word).into(), 32, base.unwrap_or_default()))
-            }
-            Self::Far(words) => words.get(index).map(|word| unpack(*word, 64, 0)),
+            Self::Narrow { base, summaries } => summaries
+                .get(index)
+                .map(|packed| unpack((*packed).into(), 32, base.unwrap_or_default())),
+            Self::Wide(summaries) => summaries.get(index).map(|packed| unpack(*packed, 64, 0)),
         }
     }
 
-    fn set(&mut self, index: usize, word: Word) {
-        if let Self::Near { base, words } = self {
-            if let Word::Leaf(main) = word {
-                // Half of the range lies below the first one.
+    fn set(&mut self, index: usize, summary: PageSummary) {
+        if let Self::Narrow { base, summaries } = self {
+            if let PageSummary::Leaf(main) = summary {
+                // Center the 30-bit range on the first revision in the chunk.
                 base.get_or_insert(main.saturating_sub(1 << 29));
             }
-            let packed = pack(word, 32, base.unwrap_or_default());
+            let packed = pack(summary, 32, base.unwrap_or_default());
             if let Some(packed) = packed.and_then(|packed| u32::try_from(packed).ok()) {
-                if let Some(slot) = words.get_mut(index) {
+                if let Some(slot) = summaries.get_mut(index) {
                     *slot = packed;
                 }
                 return;
             }
-            let far = (0..CHUNK).map(|index| {
-                let word = self.get(index).unwrap_or(Word::Nothing);
-                pack(word, 64, 0).unwrap_or_default()
+
+            let widened = (0..PAGES_PER_CHUNK).map(|index| {
+                let summary = self.get(index).unwrap_or(PageSummary::Unknown);
+                pack(summary, 64, 0).unwrap_or_default()
             });
-            *self = Self::Far(far.collect());
+            *self = Self::Wide(widened.collect());
         }
-        if let Self::Far(words) = self
-            && let Some(slot) = words.get_mut(index)
+
+        if let Self::Wide(summaries) = self
+            && let Some(slot) = summaries.get_mut(index)
         {
-            // No page has such a number, and no row: what cannot be is not reached.
-            *slot = pack(word, 64, 0).unwrap_or_default();
+            // No valid page ID or revision is too large to pack, so such a value becomes `Unknown`.
+            *slot = pack(summary, 64, 0).unwrap_or_default();
         }
     }
 }
 
-impl Words {
-    pub(super) fn set(&mut self, page: u64, word: Word) {
+impl SummaryTable {
+    pub(super) fn set(&mut self, page: u64, summary: PageSummary) {
         let Ok(index) = usize::try_from(page) else { return };
-        let number = index / CHUNK;
-        if self.0.len() <= number {
-            self.0.resize_with(number + 1, || None);
+        let chunk_index = index / PAGES_PER_CHUNK;
+        if self.0.len() <= chunk_index {
+            self.0.resize_with(chunk_index + 1, || None);
         }
-        if let Some(chunk) = self.0.get_mut(number) {
-            chunk.get_or_insert_with(Chunk::new).set(index % CHUNK, word);
+        if let Some(chunk) = self.0.get_mut(chunk_index) {
+            chunk.get_or_insert_with(SummaryChunk::new).set(index % PAGES_PER_CHUNK, summary);
         }
     }
 
-    pub(super) fn get(&self, page: u64) -> Word {
-        let Ok(index) = usize::try_from(page) else { return Word::Nothing };
-        let chunk = self.0.get(index / CHUNK).and_then(Option::as_ref);
-        chunk.and_then(|chunk| chunk.get(index % CHUNK)).unwrap_or(Word::Nothing)
+    pub(super) fn get(&self, page: u64) -> PageSummary {
+        let Ok(index) = usize::try_from(page) else { return PageSummary::Unknown };
+        let chunk = self.0.get(index / PAGES_PER_CHUNK).and_then(Option::as_ref);
+        chunk.and_then(|chunk| chunk.get(index % PAGES_PER_CHUNK)).unwrap_or(PageSummary::Unknown)
     }
 }
 
@@ -464,41 +538,46 @@ mod tests {
 
     use super::*;
 
-    fn word() -> impl Strategy<Value = Word> {
+    fn any_summary() -> impl Strategy<Value = PageSummary> {
         let number = || prop_oneof![0u64..100, (1u64 << 30) - 2..(1 << 30) + 2, 0u64..1 << 62];
         prop_oneof![
-            Just(Word::Nothing),
-            Just(Word::Empty),
-            number().prop_map(Word::Branch),
-            number().prop_map(Word::Leaf),
+            Just(PageSummary::Unknown),
+            Just(PageSummary::Empty),
+            number().prop_map(PageSummary::Branch),
+            number().prop_map(PageSummary::Leaf),
         ]
     }
 
     proptest! {
         #[test]
-        fn words_come_back(puts in proptest::collection::vec((0u64..20_000, word()), 0..60)) {
-            let (mut words, mut model) = (Words::default(), HashMap::new());
-            for (page, word) in puts {
-                words.set(page, word);
-                model.insert(page, word);
+        fn summaries_round_trip(
+            writes in proptest::collection::vec((0u64..20_000, any_summary()), 0..60),
+        ) {
+            let mut summaries = SummaryTable::default();
+            let mut model = HashMap::new();
+            for (page, summary) in writes {
+                summaries.set(page, summary);
+                model.insert(page, summary);
             }
-            for (page, word) in &model {
-                prop_assert_eq!(words.get(*page), *word);
+
+            for (page, summary) in &model {
+                prop_assert_eq!(summaries.get(*page), *summary);
             }
-            prop_assert_eq!(words.get(20_000), Word::Nothing);
-            prop_assert_eq!(words.get(u64::MAX), Word::Nothing);
+            prop_assert_eq!(summaries.get(20_000), PageSummary::Unknown);
+            prop_assert_eq!(summaries.get(u64::MAX), PageSummary::Unknown);
         }
     }
 
     #[test]
-    fn usual_pages_take_four_bytes_each_and_no_word_is_no_number_that_cannot_be() {
-        let mut words = Words::default();
-        for page in 0..CHUNK as u64 {
-            words.set(page, Word::Leaf(1_000_000_000_000 + page * 50_000));
+    fn typical_pages_take_four_bytes_and_oversized_values_become_unknown() {
+        let mut summaries = SummaryTable::default();
+        for page in 0..PAGES_PER_CHUNK as u64 {
+            summaries.set(page, PageSummary::Leaf(1_000_000_000_000 + page * 50_000));
         }
-        assert!(matches!(words.0.as_slice(), [Some(Chunk::Near { .. })]));
-        words.set(1, Word::Leaf(1 << 62));
-        assert_eq!(words.get(1), Word::Nothing);
-        assert_eq!(words.get(2), Word::Leaf(1_000_000_100_000));
+        assert!(matches!(summaries.0.as_slice(), [Some(SummaryChunk::Narrow { .. })]));
+
+        summaries.set(1, PageSummary::Leaf(1 << 62));
+        assert_eq!(summaries.get(1), PageSummary::Unknown);
+        assert_eq!(summaries.get(2), PageSummary::Leaf(1_000_000_100_000));
     }
 }

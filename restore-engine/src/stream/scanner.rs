@@ -1,33 +1,32 @@
-//! One pass over a snapshot file: its digests, its length and its facts.
+//! Extracts the checksums, size and metadata of a snapshot file in a single pass.
 
 use std::fmt;
 
 use etcdr_schemas::{Sha256Digest, Sha256State};
 
-use super::intake::{Received, Shape, Sink, Splitter, TailedSha256};
+use super::intake::{ReceivedFile, Shape, Sink, Splitter, TrailerHasher};
 use super::pages::PageTracker;
 use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
 
-/// What a pass over a whole and undamaged snapshot file found.
+/// The result of scanning a complete, intact snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScannedSnapshot {
-    /// Bytes of the file: the database and its digest.
+    /// The size of the file in bytes: the database plus its checksum.
     pub plain_size: u64,
-    /// SHA-256 of the file.
+    /// The SHA-256 of the whole file.
     pub plain_sha256: Sha256Digest,
-    /// What the database says about itself.
+    /// The revision, raft position and size read from the database.
     pub facts: ImageFacts,
 }
 
-/// Takes a snapshot file in pieces of any size, as it streams by, and hashes it on the caller's
-/// thread.
+/// Scans a snapshot file that arrives in chunks of any size, and hashes it on the caller's thread.
 ///
-/// Its memory is 4 bytes a page. Only [`finish`](Self::finish) decides: before it, nothing is known
-/// about the file.
+/// The scanner uses 4 bytes of memory per database page. The file is not verified until
+/// [`finish`](Self::finish) succeeds.
 pub struct SnapshotScanner {
     splitter: Splitter,
-    sha: TailedSha256,
+    sha: TrailerHasher,
     facts: FactsSink,
 }
 
@@ -39,58 +38,60 @@ impl Default for SnapshotScanner {
 
 impl fmt::Debug for SnapshotScanner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let taken = self.splitter.taken();
-        f.debug_struct("SnapshotScanner").field("taken", &taken).finish_non_exhaustive()
+        let received_bytes = self.splitter.received_bytes();
+        f.debug_struct("SnapshotScanner").field("taken", &received_bytes).finish_non_exhaustive()
     }
 }
 
 impl SnapshotScanner {
-    /// A scanner that has seen nothing.
+    /// Creates a scanner that is positioned at the start of a file.
     #[must_use]
     pub fn new() -> Self {
-        let splitter = Splitter::snapshot_file();
-        Self { splitter, sha: TailedSha256::default(), facts: FactsSink::default() }
+        let splitter = Splitter::for_snapshot_file();
+        Self { splitter, sha: TrailerHasher::default(), facts: FactsSink::default() }
     }
 
-    /// Bytes that the whole file must have; known once the first 128 KiB have been pushed.
+    /// Returns the expected size of the file in bytes, or `None` until 128 KiB have been pushed.
     #[must_use]
     pub fn expected_size(&self) -> Option<u64> {
         self.splitter.shape().map(Shape::snapshot_size)
     }
 
-    /// Takes the next bytes of the file.
+    /// Processes the next bytes of the file.
     ///
     /// # Errors
-    /// [`Error::NotBolt`] when the file cannot be a snapshot, [`Error::Length`] when it is longer
-    /// than its meta page says. Further pushes are of no use then.
+    /// Returns [`Error::NotBolt`] if the file is not a database, and [`Error::Length`] if it is
+    /// longer than its meta page allows. The scanner is unusable after an error.
     pub fn push(&mut self, chunk: &[u8]) -> Result<()> {
         self.splitter.push(chunk, &mut self.facts)?;
         self.sha.update(chunk);
         Ok(())
     }
 
-    /// The state of the file's SHA-256, when whole blocks of 64 bytes were pushed.
+    /// Returns the state of the file's SHA-256, or `None` unless a multiple of 64 bytes has been
+    /// pushed.
     #[must_use]
     pub fn sha256_state(&self) -> Option<Sha256State> {
         self.sha.state()
     }
 
-    /// Judges the file.
+    /// Verifies the file and returns its size, checksum and metadata.
     ///
     /// # Errors
-    /// [`Error::Length`] when it was cut, [`Error::Digest`] when its content is not what etcd sent,
-    /// others when its pages do not lead to a revision.
+    /// Returns [`Error::Length`] if the file is truncated, and [`Error::Digest`] if it does not
+    /// match etcd's checksum. Returns other errors if the revision cannot be read from its pages.
     pub fn finish(self) -> Result<ScannedSnapshot> {
         let Self { splitter, sha, mut facts } = self;
         let (size, shape) = splitter.finish(&mut facts)?;
-        let received = Received::hashed(size, shape, sha.finish());
+        let received = ReceivedFile::from_digests(size, shape, sha.finish());
         received.check(None, false)?;
+
         let facts = facts.finish()?;
         Ok(ScannedSnapshot { plain_size: size, plain_sha256: received.sha256, facts })
     }
 }
 
-/// Looks at the pages of a database as they come.
+/// A sink that extracts [`ImageFacts`] from the pages of a database as they arrive.
 #[derive(Debug, Default)]
 pub(super) struct FactsSink(Option<(Shape, Box<PageTracker>)>);
 
@@ -101,21 +102,21 @@ impl Sink for FactsSink {
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        if let Some((_, pages)) = &mut self.0 {
-            pages.push(bytes);
+        if let Some((_, tracker)) = &mut self.0 {
+            tracker.push(bytes);
         }
         Ok(())
     }
 }
 
 impl FactsSink {
-    /// What the database says of itself, when all of it has come.
+    /// Returns the facts of the database. Call this after all pages have been written.
     ///
     /// # Errors
-    /// When its pages do not lead to a revision.
+    /// Fails if the revision cannot be read from the pages.
     pub(super) fn finish(&self) -> Result<ImageFacts> {
-        let nothing = || Error::Length { expected: Sha256Digest::LEN as u64, actual: 0 };
-        let (shape, pages) = self.0.as_ref().ok_or_else(nothing)?;
-        pages.facts(&shape.meta, shape.db_size)
+        let empty_file_error = || Error::Length { expected: Sha256Digest::LEN as u64, actual: 0 };
+        let (shape, tracker) = self.0.as_ref().ok_or_else(empty_file_error)?;
+        tracker.facts(&shape.meta, shape.db_size)
     }
 }
