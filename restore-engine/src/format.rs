@@ -1,4 +1,4 @@
-//! etcd's files and what is in them: each module knows one format, and decides nothing.
+//! Encoding and decoding of etcd's files. Each module handles one format and contains no policy.
 
 pub mod bolt;
 pub mod buckets;

@@ -1,9 +1,10 @@
-//! bbolt files: the format of `member/snap/db` and of the body of a snapshot file.
+//! The bbolt file format, which `member/snap/db` and the body of a snapshot file both use.
 //!
-//! A file is an array of pages. Two meta pages at its start name the root of a B+ tree of buckets,
-//! and each bucket is a B+ tree of rows, or a small page inside the root's. Data pages carry no
-//! checksum in this format: what can be checked is structure, and [`crate::check::structure`] does
-//! that. Everything is parsed from slices with explicit little-endian reads.
+//! A file is an array of pages. The two meta pages at its start point to the root bucket, a B+ tree
+//! that lists all other buckets. Each of those is either a B+ tree of records, or a small page
+//! stored inline in the root bucket. Data pages have no checksum, so only their structure can be
+//! verified; see [`crate::check::structure`]. All parsing uses explicit little-endian reads from
+//! slices.
 
 use etcdr_schemas::ReadAt;
 
@@ -23,7 +24,7 @@ pub use meta::Meta;
 pub use page_reader::ScanBudget;
 pub use problem::Problem;
 
-/// Reads from the medium, with the offset in the error.
+/// Fills `buf` from `source` at `offset`, and includes the offset in any error.
 pub(crate) fn read<R: ReadAt + ?Sized>(source: &R, buf: &mut [u8], offset: u64) -> Result<()> {
     source.read_exact_at(buf, offset).map_err(|source| Error::Read { offset, source })
 }

@@ -1,8 +1,8 @@
-//! Facts about an image: what its bytes say about revision, raft position and size.
+//! Reads the basic facts of a database: its revision, raft position, size and members.
 //!
-//! A snapshot file is a database followed by the SHA-256 of it. [`facts`] reads them at random from
-//! any database; [`SnapshotScanner`](crate::stream::SnapshotScanner) takes the same facts out of
-//! the bytes as they stream by.
+//! [`facts`] reads them from any database with random access.
+//! [`SnapshotScanner`](crate::stream::SnapshotScanner) extracts the same facts from a streamed
+//! snapshot file, which is a database followed by its SHA-256.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -17,49 +17,52 @@ use crate::format::mvcc::RowKey;
 use crate::format::{buckets, membership};
 use crate::{Error, Result};
 
-/// What an image says about itself.
+/// The basic facts that are recorded in an etcd database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageFacts {
-    /// Bytes of a page.
+    /// The page size in bytes.
     pub page_size: u32,
-    /// Bytes of the database, up to its high-water mark; the digest behind it is not counted.
+    /// The size of the database in bytes, up to its high-water mark and excluding any checksum.
     pub db_size: u64,
-    /// Current revision: the highest of the last row and the compaction markers, at least 1.
+    /// The current revision: the maximum of 1, the last record's revision and the compact revision.
     pub revision: Revision,
-    /// The highest compaction that was accepted, finished or not.
+    /// The revision of the latest accepted compaction, whether or not it has finished. `None` if
+    /// the database was never compacted.
     pub compact_revision: Option<Revision>,
-    /// The compaction that was accepted last.
+    /// The revision of the most recently accepted compaction.
     pub scheduled_compact: Option<Revision>,
-    /// The compaction that was carried out last.
+    /// The revision of the most recently finished compaction.
     pub finished_compact: Option<Revision>,
-    /// Revision of the last row.
+    /// The revision of the last record in the `key` bucket. `None` if the bucket is empty.
     pub last_row: Option<Revision>,
-    /// Raft index that the image reflects.
+    /// The raft index of the last entry applied to the database.
     pub raft_index: Option<RaftIndex>,
-    /// Raft term of that index; etcd 3.5 and newer.
+    /// The raft term of the last applied entry. Recorded by etcd 3.5 and later.
     pub raft_term: Option<Term>,
-    /// Version of the storage schema; etcd 3.6 and newer.
+    /// The storage schema version. Recorded by etcd 3.6 and later.
     pub storage_version: Option<String>,
-    /// The members that it lists; none where they cannot be read.
+    /// The members listed in the database. The list is empty if it cannot be read.
     pub membership: Membership,
 }
 
-/// The members in an image.
+/// The cluster membership that is recorded in a database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Their ids, ascending.
+    /// The member IDs in ascending order.
     pub members: Vec<MemberId>,
     /// Whether a member was ever removed.
     pub removed: bool,
 }
 
 impl Membership {
-    /// The id that etcd gave the cluster, if these were its first members. It is written down in
-    /// the log only; where members were removed, the image does not show it.
+    /// Computes the ID that etcd gave the cluster, assuming that these are its original members.
+    ///
+    /// etcd records the cluster ID only in the WAL. Returns `None` if there are no members or a
+    /// member was ever removed, because the ID then cannot be derived from the database.
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        let known = !self.removed && !self.members.is_empty();
-        known.then(|| membership::cluster_id(&self.members))
+        let is_derivable = !self.removed && !self.members.is_empty();
+        is_derivable.then(|| membership::cluster_id(&self.members))
     }
 }
 
@@ -104,67 +107,76 @@ pub fn no_keys_note() -> Notice {
     )
 }
 
-/// Reads the facts of a database, at random.
+/// Reads the facts of a database that supports random access.
 ///
 /// # Errors
-/// When a page on the way is damaged or cannot be read, or bucket `key` is missing.
+/// Fails if a required page is corrupt or unreadable, or if the `key` bucket is missing.
 pub fn facts<R: ReadAt>(db: &Db<R>) -> Result<ImageFacts> {
     facts_and_key_bucket(db).map(|(facts, _)| facts)
 }
 
+/// Like [`facts`], but also returns the `key` bucket.
 pub(crate) fn facts_and_key_bucket<R: ReadAt>(db: &Db<R>) -> Result<(ImageFacts, Bucket)> {
-    let all = db.buckets()?;
+    let all_buckets = db.buckets()?;
     let mut markers = Markers::default();
-    if let Some(meta) = all.iter().find(|bucket| bucket.name == buckets::META) {
+    if let Some(meta) = all_buckets.iter().find(|bucket| bucket.name == buckets::META) {
         for name in MARKER_NAMES {
             if let Some(value) = db.get(meta, name)? {
-                markers.row(name, &value)?;
+                markers.add_row(name, &value)?;
             }
         }
     }
-    let membership = membership_of(db, &all);
-    let key = all.into_iter().find(|bucket| bucket.name == buckets::KEY).ok_or_else(no_key)?;
-    let last = match db.last(&key)? {
-        Some((raw, _)) => Some(RowKey::parse(&raw).ok_or_else(not_a_revision)?.main),
+
+    let membership = read_membership(db, &all_buckets);
+    let key_bucket =
+        all_buckets.into_iter().find(|bucket| bucket.name == buckets::KEY).ok_or_else(no_key)?;
+    let last_revision = match db.last(&key_bucket)? {
+        Some((last_key, _)) => {
+            Some(RowKey::parse(&last_key).ok_or_else(invalid_last_key_error)?.main)
+        }
         None => None,
     };
-    Ok((ImageFacts::new(db.page_size(), db.size(), last, markers, membership), key))
+    Ok((ImageFacts::new(db.page_size(), db.size(), last_revision, markers, membership), key_bucket))
 }
 
-/// Members say whose the image is, and nothing depends on them: what cannot be read is left out.
-fn membership_of<R: ReadAt>(db: &Db<R>, all: &[Bucket]) -> Membership {
-    let named = |name: &[u8]| all.iter().find(|bucket| bucket.name == name);
-    let members = match named(buckets::MEMBERS).and_then(members_root) {
+/// Reads the membership, omitting anything unreadable. The members only identify the cluster, and
+/// nothing depends on them.
+fn read_membership<R: ReadAt>(db: &Db<R>, all_buckets: &[Bucket]) -> Membership {
+    let find_bucket = |name: &[u8]| all_buckets.iter().find(|bucket| bucket.name == name);
+    let members = match find_bucket(buckets::MEMBERS).and_then(read_members_root) {
         Some(MembersRoot::Inline(members)) => members,
         Some(MembersRoot::Page(root)) => {
             let mut members = Vec::new();
-            let bucket = named(buckets::MEMBERS);
-            // One leaf holds the members of any cluster.
-            let mut leaf = |id, node: &Node<'_>| {
+            let bucket = find_bucket(buckets::MEMBERS);
+            // A single leaf is large enough for the members of any cluster.
+            let mut visit_leaf = |id, node: &Node<'_>| {
                 if id == root {
                     members = read_members(*node);
                 }
                 Ok(ControlFlow::Break(()))
             };
-            let _ = bucket.map(|bucket| db.walk_bucket(bucket, &mut leaf));
+            if let Some(bucket) = bucket {
+                let _ = db.walk_bucket(bucket, &mut visit_leaf);
+            }
             members
         }
         None => Vec::new(),
     };
-    Membership { members, removed: named(buckets::MEMBERS_REMOVED).is_some_and(has_rows) }
+    Membership { members, removed: find_bucket(buckets::MEMBERS_REMOVED).is_some_and(has_rows) }
 }
 
+/// Returns the error for a database without a `key` bucket.
 pub(crate) fn no_key() -> Error {
     Error::NotEtcd { reason: "the `key` bucket is missing".into() }
 }
 
-fn not_a_revision() -> Error {
+fn invalid_last_key_error() -> Error {
     Error::NotEtcd { reason: "the last key in the `key` bucket is not a valid revision".into() }
 }
 
-// Reads the roots of the buckets that facts come from, from a leaf of the bucket of buckets.
+// Reading bucket roots from a leaf of the root bucket.
 
-/// The roots of the buckets that facts come from, as far as they are known.
+/// The roots of the buckets that the facts come from. `None` if a bucket has not been found.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BucketRoots {
     pub(crate) key: Option<KeyRoot>,
@@ -174,42 +186,46 @@ pub(crate) struct BucketRoots {
     pub(crate) removed: bool,
 }
 
+/// The root page ID of the `key` bucket or, if the bucket is inline, its last revision.
 #[derive(Debug, Clone)]
 pub(crate) enum KeyRoot {
     Page(u64),
     Inline(Option<Revision>),
 }
 
+/// The root page ID of the `meta` bucket or, if the bucket is inline, its markers.
 #[derive(Debug, Clone)]
 pub(crate) enum MetaRoot {
     Page(u64),
     Inline(Markers),
 }
 
+/// The root page ID of the `members` bucket or, if the bucket is inline, its member IDs.
 #[derive(Debug, Clone)]
 pub(crate) enum MembersRoot {
     Page(u64),
     Inline(Vec<MemberId>),
 }
 
-/// The buckets whose roots are read.
-const WANTED: [&[u8]; 4] =
+/// The buckets whose roots [`BucketRoots`] collects.
+const FACT_BUCKETS: [&[u8]; 4] =
     [buckets::KEY, buckets::META, buckets::MEMBERS, buckets::MEMBERS_REMOVED];
 
 impl BucketRoots {
-    /// Reads a leaf of the bucket of buckets.
+    /// Adds the bucket roots that a leaf of the root bucket contains.
     pub(crate) fn add(&mut self, page: u64, node: Node<'_>) -> Result<()> {
-        let damaged = |problem| Error::Page { page, offset: 0, problem };
+        let to_error = |problem| Error::Page { page, offset: 0, problem };
         for (index, row) in (0..).zip(node.rows()) {
-            let row = row.map_err(damaged)?;
-            if !WANTED.contains(&row.key) {
+            let row = row.map_err(to_error)?;
+            if !FACT_BUCKETS.contains(&row.key) {
                 continue;
             }
-            let bucket = bucket_of(page, index, row).map_err(damaged)?;
+
+            let bucket = bucket_of(page, index, row).map_err(to_error)?;
             match row.key {
-                buckets::KEY => self.key = Some(key_root(&bucket).map_err(damaged)?),
-                buckets::META => self.meta = Some(meta_root(&bucket)?),
-                buckets::MEMBERS => self.members = members_root(&bucket),
+                buckets::KEY => self.key = Some(read_key_root(&bucket).map_err(to_error)?),
+                buckets::META => self.meta = Some(read_meta_root(&bucket)?),
+                buckets::MEMBERS => self.members = read_members_root(&bucket),
                 _ => self.removed = has_rows(&bucket),
             }
         }
@@ -217,8 +233,9 @@ impl BucketRoots {
     }
 }
 
-/// Members say whose the image is, and nothing depends on them: damage is not looked for here.
-fn members_root(bucket: &Bucket) -> Option<MembersRoot> {
+/// Returns the root of the `members` bucket, or `None` if it is corrupt. Corruption is not an error
+/// here, because nothing depends on the members.
+fn read_members_root(bucket: &Bucket) -> Option<MembersRoot> {
     match &bucket.root {
         Root::Page(id) => Some(MembersRoot::Page(*id)),
         Root::Inline { image, .. } => {
@@ -227,7 +244,7 @@ fn members_root(bucket: &Bucket) -> Option<MembersRoot> {
     }
 }
 
-/// Whether a bucket holds anything. etcd keeps empty ones inside the page of buckets.
+/// Returns `true` if a bucket has any records. etcd always stores an empty bucket inline.
 fn has_rows(bucket: &Bucket) -> bool {
     match &bucket.root {
         Root::Page(_) => true,
@@ -235,55 +252,58 @@ fn has_rows(bucket: &Bucket) -> bool {
     }
 }
 
-/// Ids of the members in a leaf, ascending; none when it is no leaf of members.
+/// Returns the member IDs in a leaf in ascending order, or an empty list if any key is not a member
+/// ID.
 pub(crate) fn read_members(node: Node<'_>) -> Vec<MemberId> {
-    let ids = node.rows().map(|row| member_id(row.ok()?.key));
+    let ids = node.rows().map(|row| parse_member_id(row.ok()?.key));
     let mut ids: Vec<_> = ids.collect::<Option<_>>().unwrap_or_default();
     ids.sort_unstable();
     ids
 }
 
-/// The id in a key of bucket `members`.
-pub(crate) fn member_id(key: &[u8]) -> Option<MemberId> {
+/// Parses a key of the `members` bucket as a member ID.
+pub(crate) fn parse_member_id(key: &[u8]) -> Option<MemberId> {
     std::str::from_utf8(key).ok().filter(|text| text.len() <= 16)?.parse().ok()
 }
 
-fn key_root(bucket: &Bucket) -> Result<KeyRoot, Problem> {
-    let image = match &bucket.root {
+fn read_key_root(bucket: &Bucket) -> Result<KeyRoot, Problem> {
+    let leaf = match &bucket.root {
         Root::Page(id) => return Ok(KeyRoot::Page(*id)),
         Root::Inline { image, .. } => inline_node(image)?,
     };
-    let Some(last) = image.count().checked_sub(1) else { return Ok(KeyRoot::Inline(None)) };
-    let row = RowKey::parse(image.row(last)?.key).ok_or(Problem::Revision(last))?;
+
+    let Some(last) = leaf.count().checked_sub(1) else { return Ok(KeyRoot::Inline(None)) };
+    let row = RowKey::parse(leaf.row(last)?.key).ok_or(Problem::Revision(last))?;
     Ok(KeyRoot::Inline(Some(row.main)))
 }
 
-fn meta_root(bucket: &Bucket) -> Result<MetaRoot> {
+fn read_meta_root(bucket: &Bucket) -> Result<MetaRoot> {
     match &bucket.root {
         Root::Page(id) => Ok(MetaRoot::Page(*id)),
         Root::Inline { page, image } => {
-            let damaged = |problem| Error::Page { page: *page, offset: 0, problem };
-            let node = inline_node(image).map_err(damaged)?;
+            let to_error = |problem| Error::Page { page: *page, offset: 0, problem };
+            let node = inline_node(image).map_err(to_error)?;
             read_markers(node).map(MetaRoot::Inline)
         }
     }
 }
 
+/// Reads the markers from a leaf of the `meta` bucket.
 pub(crate) fn read_markers(node: Node<'_>) -> Result<Markers> {
     let mut markers = Markers::default();
     for row in node.rows() {
         let row = row.map_err(|problem| Error::Page { page: 0, offset: 0, problem })?;
-        markers.row(row.key, row.value)?;
+        markers.add_row(row.key, row.value)?;
     }
     Ok(markers)
 }
 
-// The rows of bucket `meta`: raft position, compaction and storage version of an image.
+// Markers: the records of the `meta` bucket.
 
-/// Longest version text that we take, in bytes.
-const MAX_VERSION: usize = 64;
+/// The maximum accepted length of the storage version.
+const MAX_VERSION_BYTES: usize = 64;
 
-/// The rows that [`crate::format::facts::Markers::row`] understands.
+/// The keys that [`Markers::add_row`] recognizes.
 pub(crate) const MARKER_NAMES: [&[u8]; 5] = [
     meta::CONSISTENT_INDEX,
     meta::FINISHED_COMPACT,
@@ -292,78 +312,90 @@ pub(crate) const MARKER_NAMES: [&[u8]; 5] = [
     meta::TERM,
 ];
 
-/// The values of these rows.
+/// The raft position, storage version and compaction state from the `meta` bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Markers {
     pub(crate) raft_index: Option<RaftIndex>,
     pub(crate) raft_term: Option<Term>,
     pub(crate) storage_version: Option<String>,
+    /// The revision of the most recently accepted compaction.
     pub(crate) scheduled: Option<Revision>,
+    /// The revision of the most recently finished compaction.
     pub(crate) finished: Option<Revision>,
 }
 
 impl Markers {
-    /// Takes one row. Rows that are not in [`NAMES`] are passed over.
-    pub(crate) fn row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+    /// Parses one record of the `meta` bucket. Keys that are not in [`MARKER_NAMES`] are ignored.
+    pub(crate) fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         match key {
-            meta::CONSISTENT_INDEX => self.raft_index = Some(RaftIndex(number(key, value)?)),
-            meta::TERM => self.raft_term = Some(Term(number(key, value)?)),
-            meta::STORAGE_VERSION => self.storage_version = Some(version(key, value)?),
-            meta::SCHEDULED_COMPACT => self.scheduled = Some(revision(key, value)?),
-            meta::FINISHED_COMPACT => self.finished = Some(revision(key, value)?),
+            meta::CONSISTENT_INDEX => self.raft_index = Some(RaftIndex(parse_u64(key, value)?)),
+            meta::TERM => self.raft_term = Some(Term(parse_u64(key, value)?)),
+            meta::STORAGE_VERSION => self.storage_version = Some(parse_version(key, value)?),
+            meta::SCHEDULED_COMPACT => self.scheduled = Some(parse_revision(key, value)?),
+            meta::FINISHED_COMPACT => self.finished = Some(parse_revision(key, value)?),
             _ => {}
         }
         Ok(())
     }
 
-    /// The highest compaction, finished or not: the server refuses anything below it.
+    /// Returns the latest compaction, whether or not it has finished. etcd rejects reads below this
+    /// revision.
     pub(crate) fn compact_revision(&self) -> Option<Revision> {
         self.scheduled.max(self.finished)
     }
 }
 
-fn bad(key: &[u8], problem: &'static str) -> Error {
-    let (bucket, key) = (buckets::display(buckets::META), buckets::display(key));
+fn invalid_marker_error(key: &[u8], problem: &'static str) -> Error {
+    let bucket = buckets::display(buckets::META);
+    let key = buckets::display(key);
     Error::Row { bucket, key, problem }
 }
 
-fn number(key: &[u8], value: &[u8]) -> Result<u64> {
-    let raw = value.try_into().map_err(|_| bad(key, "the value is not 8 bytes long"))?;
+fn parse_u64(key: &[u8], value: &[u8]) -> Result<u64> {
+    let raw =
+        value.try_into().map_err(|_| invalid_marker_error(key, "the value is not 8 bytes long"))?;
     Ok(u64::from_be_bytes(raw))
 }
 
-fn revision(key: &[u8], value: &[u8]) -> Result<Revision> {
-    RowKey::parse(value).map(|row| row.main).ok_or(bad(key, "the value is not a valid revision"))
+fn parse_revision(key: &[u8], value: &[u8]) -> Result<Revision> {
+    RowKey::parse(value)
+        .map(|row| row.main)
+        .ok_or(invalid_marker_error(key, "the value is not a valid revision"))
 }
 
-fn version(key: &[u8], value: &[u8]) -> Result<String> {
-    let text = std::str::from_utf8(value).ok().filter(|text| text.len() <= MAX_VERSION);
-    text.map(String::from).ok_or(bad(key, "the value is not a valid version"))
+fn parse_version(key: &[u8], value: &[u8]) -> Result<String> {
+    let text = std::str::from_utf8(value).ok().filter(|text| text.len() <= MAX_VERSION_BYTES);
+    text.map(String::from).ok_or(invalid_marker_error(key, "the value is not a valid version"))
 }
 
-// Alarms that are raised in a database.
+// Active alarms.
 
-/// Most alarms that are read; etcd has two kinds a member.
+/// The maximum number of alarms to read. etcd has two kinds of alarm per member.
 const MAX_ALARMS: usize = 1000;
 
-/// Kinds of the alarms in a database, each once.
+/// Returns the distinct kinds of the active alarms in a database.
 ///
 /// # Errors
-/// The error of the first damaged page.
+/// Returns the error for the first corrupt page.
 pub(crate) fn alarms<R: ReadAt>(db: &Db<R>) -> Result<Vec<String>> {
     let Some(bucket) = db.bucket(buckets::ALARM)? else { return Ok(Vec::new()) };
     let mut kinds = BTreeSet::new();
-    let mut rows = 0;
+    let mut alarm_count = 0;
     db.scan(&bucket, &mut |key, _| {
-        rows += 1;
-        kinds.insert(kind(key));
-        Ok(if rows < MAX_ALARMS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        alarm_count += 1;
+        kinds.insert(alarm_kind(key));
+        Ok(if alarm_count < MAX_ALARMS {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        })
     })?;
     Ok(kinds.into_iter().collect())
 }
 
-/// An alarm's row has the member and the kind in its key, and no value (FORMATS.md 2.4).
-fn kind(key: &[u8]) -> String {
+/// Returns the kind of an alarm from its key, which encodes the member and the kind (FORMATS.md
+/// 2.4).
+fn alarm_kind(key: &[u8]) -> String {
     use etcdr_schemas::pb::etcd::AlarmMember;
     match <AlarmMember as prost::Message>::decode(key).map(|alarm| alarm.alarm) {
         Ok(1) => "NOSPACE".to_owned(),
@@ -373,35 +405,35 @@ fn kind(key: &[u8]) -> String {
     }
 }
 
-// The members of the cluster that an image was taken from, as the image lists them.
+// The members of the cluster that a snapshot was taken from.
 
-/// Most members that are read: etcd is run with seven at most.
+/// The maximum number of members to read. In practice, a cluster has at most seven.
 const MAX_MEMBERS: usize = 100;
 
-/// A member of the cluster that an image was taken from.
+/// A member of the cluster that a snapshot was taken from.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct FormerMember {
-    /// Its name.
+    /// The name of the member.
     #[serde(default)]
     pub name: String,
-    /// Its peer URLs.
+    /// The URLs at which other members reached this member.
     #[serde(rename = "peerURLs", default)]
     pub peer_urls: Vec<String>,
-    /// Its client URLs.
+    /// The URLs at which clients reached this member.
     #[serde(rename = "clientURLs", default)]
     pub client_urls: Vec<String>,
 }
 
-/// The members that an image lists; none where they cannot be read, because a restore does not
-/// depend on them.
+/// Returns the members listed in a database. Unreadable members are omitted, because a restore does
+/// not depend on them.
 pub(crate) fn members<R: ReadAt>(db: &Db<R>) -> Vec<FormerMember> {
-    let mut found = Vec::new();
+    let mut members = Vec::new();
     if let Ok(Some(bucket)) = db.bucket(buckets::MEMBERS) {
         let _ = db.scan(&bucket, &mut |_, value| {
-            found.extend(serde_json::from_slice(value).ok());
-            let full = found.len() >= MAX_MEMBERS;
-            Ok(if full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            members.extend(serde_json::from_slice(value).ok());
+            let is_full = members.len() >= MAX_MEMBERS;
+            Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
     }
-    found
+    members
 }

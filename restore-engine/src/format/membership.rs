@@ -1,9 +1,10 @@
-//! Membership of a new cluster: names and peer URLs in, ids and rows out.
+//! Computes the member IDs, cluster ID and membership records of a restored cluster.
 //!
-//! etcd does not choose ids at random. A member's id is a digest of its peer URLs and the cluster
-//! token, a cluster's id a digest of its members' ids: members that hold other data, but had the
-//! same flags, are taken for peers. Here the digest of what is restored follows the token, so that
-//! members that were restored from something else have other ids, and no etcd lets them in.
+//! etcd's IDs are deterministic. A member ID is a hash of the peer URLs and the cluster token, and
+//! the cluster ID is a hash of the member IDs. Members with the same flags therefore accept each
+//! other as peers, even if they hold different data. To prevent this, etcdr appends a checksum of
+//! the restored data to the token. Members that were restored from other data get different IDs,
+//! and etcd rejects them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,63 +16,66 @@ use sha1::{Digest, Sha1};
 
 use crate::error::{Error, Result};
 
-/// More members than any raft group that works; a bound on hostile input.
+/// The maximum number of members in a cluster. No working raft group is this large.
 pub const MAX_MEMBERS: usize = 64;
 
-/// More addresses than a member has; a bound on hostile input.
+/// The maximum number of peer URLs per member. No real member has this many.
 pub const MAX_URLS_PER_MEMBER: usize = 16;
 
-/// Longest name, token or URL in bytes: a name is also a directory's name.
-const MAX_TEXT: usize = 255;
+/// The maximum length of a member name, token or URL. A member name is also used as a directory
+/// name.
+const MAX_TEXT_BYTES: usize = 255;
 
-/// A peer URL as etcd accepts one: `http`, `https`, `unix` or `unixs`, `host:port`, nothing behind
-/// it.
+/// A peer URL in the form that etcd accepts: `http`, `https`, `unix` or `unixs`, and then
+/// `host:port`.
 ///
-/// The text is kept as it was given (scheme in lower case), because ids are digests of it: a parser
-/// that drops a default port would compute another id than etcd.
+/// The text is preserved, except that the scheme is lowercased, because member IDs are hashes of
+/// it. A parser that drops a default port would compute a different ID than etcd does.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerUrl(String);
 
 impl PeerUrl {
-    /// Parses one URL.
+    /// Parses and validates a peer URL.
     ///
     /// # Errors
-    /// [`Error::Request`] with the rule that the text breaks.
+    /// Returns [`Error::Request`], naming the rule that `text` breaks.
     pub fn parse(text: &str) -> Result<Self> {
-        let refuse =
-            |rule: &str| Error::request(format!("invalid peer URL {:?}: {rule}", shorten(text)));
-        if text.len() > MAX_TEXT {
-            return Err(refuse("the URL is longer than 255 bytes"));
+        let invalid = |rule: &str| {
+            Error::request(format!("invalid peer URL {:?}: {rule}", truncate_for_message(text)))
+        };
+        if text.len() > MAX_TEXT_BYTES {
+            return Err(invalid("the URL is longer than 255 bytes"));
         }
+
         let text = text.trim();
         let (scheme, rest) = text
             .split_once("://")
-            .ok_or_else(|| refuse("the scheme (such as https://) is missing"))?;
+            .ok_or_else(|| invalid("the scheme (such as https://) is missing"))?;
         let scheme = scheme.to_ascii_lowercase();
         match scheme.as_str() {
-            "http" | "https" => check_host_port(rest).map_err(refuse)?,
-            "unix" | "unixs" => check_socket(rest).map_err(refuse)?,
-            _ => return Err(refuse("the scheme must be http, https, unix or unixs")),
+            "http" | "https" => check_host_port(rest).map_err(invalid)?,
+            "unix" | "unixs" => check_socket_path(rest).map_err(invalid)?,
+            _ => return Err(invalid("the scheme must be http, https, unix or unixs")),
         }
         Ok(Self(format!("{scheme}://{rest}")))
     }
 
-    /// The URL as text.
+    /// Returns the URL as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// What `--listen-peer-urls` takes: etcd binds to addresses only, so a host name becomes the
-    /// wildcard address with the same port.
+    /// Returns the matching value for `--listen-peer-urls`. etcd binds only to IP addresses, so a
+    /// host name is replaced with the wildcard address on the same port.
     #[must_use]
     pub fn listen(&self) -> String {
         let Some((scheme, rest)) = self.0.split_once("://") else { return self.0.clone() };
         let Some((host, port)) = rest.rsplit_once(':') else { return self.0.clone() };
-        let address = host.starts_with('[')
+        let is_bindable = host.starts_with('[')
             || host == "localhost"
             || host.parse::<std::net::Ipv4Addr>().is_ok();
-        if scheme.starts_with("unix") || address {
+        if scheme.starts_with("unix") || is_bindable {
             return self.0.clone();
         }
         format!("{scheme}://0.0.0.0:{port}")
@@ -84,38 +88,43 @@ impl fmt::Display for PeerUrl {
     }
 }
 
-fn check_host_port(rest: &str) -> Result<(), &'static str> {
-    if rest.contains(['/', '\\']) {
+/// Validates the `host:port` part of an HTTP or HTTPS URL.
+fn check_host_port(authority: &str) -> Result<(), &'static str> {
+    if authority.contains(['/', '\\']) {
         return Err("it must not have a path or a trailing slash");
     }
-    if rest.contains(['?', '#', '@']) {
+    if authority.contains(['?', '#', '@']) {
         return Err("it must not have a user, query or fragment");
     }
-    let (host, port) = rest.rsplit_once(':').ok_or("the port is missing")?;
-    let inner = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-    let ok = match inner {
-        Some(v6) => {
-            !v6.is_empty() && v6.bytes().all(|b| b.is_ascii_alphanumeric() || b":.%-_".contains(&b))
+
+    let (host, port) = authority.rsplit_once(':').ok_or("the port is missing")?;
+    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let is_valid_host = match bracketed {
+        Some(ipv6) => {
+            !ipv6.is_empty()
+                && ipv6.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":.%-_".contains(&byte))
         }
         None => {
             !host.is_empty()
-                && host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b))
+                && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
         }
     };
-    if !ok {
+    if !is_valid_host {
         return Err("the host must be a host name, an IPv4 address or an IPv6 address in brackets");
     }
-    let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
+
+    let is_numeric = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
     match port.parse::<u16>() {
-        Ok(1..) if digits => Ok(()),
+        Ok(1..) if is_numeric => Ok(()),
         _ => Err("the port must be between 1 and 65535"),
     }
 }
 
-fn check_socket(rest: &str) -> Result<(), &'static str> {
-    let ok =
-        !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_graphic() && !b"?#,=".contains(&b));
-    if ok { Ok(()) } else { Err("the socket path is missing or invalid") }
+/// Validates the part of a Unix socket URL that follows the scheme.
+fn check_socket_path(path: &str) -> Result<(), &'static str> {
+    let is_valid = !path.is_empty()
+        && path.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#,=".contains(&byte));
+    if is_valid { Ok(()) } else { Err("the socket path is missing or invalid") }
 }
 
 /// The value of `--initial-cluster`: member names and their peer URLs.
@@ -123,38 +132,43 @@ fn check_socket(rest: &str) -> Result<(), &'static str> {
 pub struct InitialCluster(BTreeMap<String, Vec<PeerUrl>>);
 
 impl InitialCluster {
-    /// Parses `a=URL,a=URL2,b=URL`. A name that is repeated at once gives its member another URL,
-    /// as in etcd; a name that comes back later is taken for a mistake and refused.
+    /// Parses a list such as `a=URL,a=URL2,b=URL`.
+    ///
+    /// As in etcd, repeating a name in the next entry gives that member another URL. A name that
+    /// reappears later is rejected as a likely mistake.
     ///
     /// # Errors
-    /// [`Error::Request`] for an empty list, a malformed or repeated name or URL, and too many of
-    /// them.
+    /// Returns [`Error::Request`] if the list is empty or too long, or if a name or URL is
+    /// malformed or duplicated.
     pub fn parse(text: &str) -> Result<Self> {
         let mut members: BTreeMap<String, Vec<PeerUrl>> = BTreeMap::new();
-        let mut seen = BTreeSet::new();
-        let mut previous = None;
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let (name, url) = part.split_once('=').ok_or_else(|| {
+        let mut seen_urls = BTreeSet::new();
+        let mut previous_name = None;
+
+        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+            let (name, url) = entry.split_once('=').ok_or_else(|| {
                 Error::request(format!(
                     "invalid --initial-cluster entry {:?}: expected NAME=URL",
-                    shorten(part)
+                    truncate_for_message(entry)
                 ))
             })?;
             check_name(name)?;
             let url = PeerUrl::parse(url)?;
-            if !seen.insert(url.clone()) {
+
+            if !seen_urls.insert(url.clone()) {
                 return Err(Error::request(format!(
                     "invalid --initial-cluster: URL {url} is listed twice"
                 )));
             }
-            if previous != Some(name) && members.contains_key(name) {
+            if previous_name != Some(name) && members.contains_key(name) {
                 return Err(Error::request(format!(
                     "invalid --initial-cluster: member {name} is listed twice"
                 )));
             }
+
             let urls = members.entry(name.to_owned()).or_default();
             urls.push(url);
-            previous = Some(name);
+            previous_name = Some(name);
             if urls.len() > MAX_URLS_PER_MEMBER || members.len() > MAX_MEMBERS {
                 return Err(Error::request(format!(
                     "invalid --initial-cluster: it can list at most {MAX_MEMBERS} members, with at \
@@ -162,6 +176,7 @@ impl InitialCluster {
                 )));
             }
         }
+
         if members.is_empty() {
             return Err(Error::request(
                 "invalid --initial-cluster: no members are listed".to_owned(),
@@ -170,7 +185,7 @@ impl InitialCluster {
         Ok(Self(members))
     }
 
-    /// The members' names, sorted.
+    /// Returns the member names in sorted order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
@@ -186,24 +201,25 @@ impl fmt::Display for InitialCluster {
     }
 }
 
-/// A name is one path segment, because a restore of all members makes a directory of it.
+/// Validates a member name. It must be a single path component, because restoring all members
+/// creates a directory with each name.
 fn check_name(name: &str) -> Result<()> {
-    let ok = (1..=MAX_TEXT).contains(&name.len())
+    let is_valid = (1..=MAX_TEXT_BYTES).contains(&name.len())
         && !matches!(name, "." | "..")
         && !name.chars().any(|c| c.is_control() || c.is_whitespace() || matches!(c, '/' | '\\'));
-    if ok {
+    if is_valid {
         return Ok(());
     }
     Err(Error::request(format!(
         "invalid --initial-cluster: {:?} is not a valid member name",
-        shorten(name)
+        truncate_for_message(name)
     )))
 }
 
-/// Parses a comma-separated list as `--initial-advertise-peer-urls` takes it, sorted.
+/// Parses and sorts a comma-separated list of URLs, as in `--initial-advertise-peer-urls`.
 ///
 /// # Errors
-/// [`Error::Request`] as for [`PeerUrl::parse`].
+/// Fails if [`PeerUrl::parse`] rejects any of the URLs.
 pub fn parse_urls(text: &str) -> Result<Vec<PeerUrl>> {
     let mut urls = text.split(',').map(PeerUrl::parse).collect::<Result<Vec<_>>>()?;
     urls.sort();
@@ -213,49 +229,50 @@ pub fn parse_urls(text: &str) -> Result<Vec<PeerUrl>> {
 /// One member of a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its id, a digest of peer URLs, token and what is restored.
+    /// The member ID, which is a hash of the peer URLs, the token and the restored data.
     pub id: MemberId,
-    /// Its name.
+    /// The member name, as in etcd's `--name`.
     pub name: String,
-    /// Its peer URLs, sorted.
+    /// The peer URLs in sorted order.
     pub peer_urls: Vec<PeerUrl>,
 }
 
-/// JSON of one member in bucket `members` and in the log (FORMATS.md 2.5).
+/// The JSON form of a member, as stored in the `members` bucket and the WAL (FORMATS.md 2.5).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRow {
-    /// Id as a bare integer of up to 64 bits.
+    /// The member ID, encoded as a JSON integer of up to 64 bits.
     pub id: u64,
-    /// Peer URLs.
+    /// The URLs at which other members reach this member.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// Name; absent for a member that has not started yet.
+    /// The member name. Empty for a member that has not started yet.
     #[serde(default)]
     pub name: String,
-    /// Whether it does not vote.
+    /// Whether the member is a learner, which does not vote.
     #[serde(rename = "isLearner", default, skip_serializing_if = "std::ops::Not::not")]
     pub learner: bool,
 }
 
 impl Member {
-    /// `token` is what etcd would hash as the cluster's token.
+    /// Creates a member, and derives its ID from `urls` and the cluster `token` as etcd does.
     fn new(name: &str, urls: &[PeerUrl], token: &str) -> Self {
         let mut peer_urls = urls.to_vec();
         peer_urls.sort();
-        // etcd's rule: the URLs sorted as text and without a separator, then the token.
+
+        // etcd hashes the sorted URLs without a separator, followed by the token.
         let mut sha = Sha1::new();
         peer_urls.iter().for_each(|url| sha.update(url.as_str()));
         sha.update(token);
-        Self { id: MemberId(first_u64(sha)), name: name.to_owned(), peer_urls }
+        Self { id: MemberId(id_from_sha1(sha)), name: name.to_owned(), peer_urls }
     }
 
-    /// The peer URLs as text.
+    /// Returns the peer URLs as strings.
     #[must_use]
     pub fn url_texts(&self) -> Vec<String> {
         self.peer_urls.iter().map(PeerUrl::to_string).collect()
     }
 
-    /// The member's JSON.
+    /// Encodes the member as JSON, in the form of [`MemberRow`].
     #[must_use]
     pub fn json(&self) -> Vec<u8> {
         let row = MemberRow {
@@ -264,13 +281,13 @@ impl Member {
             name: self.name.clone(),
             learner: false,
         };
-        // A struct of integers and strings always serialises; an empty value would fail the check
-        // that every restore makes of its own output.
+        // Serializing integers and strings cannot fail. If it did, the restore's check of its own
+        // output would reject the empty value.
         serde_json::to_vec(&row).unwrap_or_default()
     }
 }
 
-/// A new cluster: its token and its members, ids ascending.
+/// The identity of a restored cluster: its token, its ID and its members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCluster {
     initial: InitialCluster,
@@ -280,97 +297,108 @@ pub struct NewCluster {
 }
 
 impl NewCluster {
-    /// Computes the ids of a cluster that begins with `content`.
+    /// Computes the member and cluster IDs for a cluster whose initial data has the checksum
+    /// `content`.
     ///
     /// # Errors
-    /// [`Error::Request`] for a token that is empty, long or not printable, and for colliding ids.
+    /// Returns [`Error::Request`] if the token is empty, too long or not printable, or if two IDs
+    /// collide.
     pub fn new(initial: InitialCluster, token: &str, content: &Sha256Digest) -> Result<Self> {
-        // etcd reads the token only where it has no log yet: a restored member never compares.
-        Self::hashing(initial, token, &format!("{token}/{content}"))
+        // etcd uses the token only when it has no WAL, so a restored member never checks its ID
+        // against the token.
+        Self::with_hashed_token(initial, token, &format!("{token}/{content}"))
     }
 
-    /// The ids that etcd itself gives to a new cluster.
+    /// Computes the IDs that etcd itself would give a new cluster.
     #[cfg(test)]
-    pub(crate) fn stock(initial: InitialCluster, token: &str) -> Result<Self> {
-        Self::hashing(initial, token, token)
+    pub(crate) fn with_etcd_ids(initial: InitialCluster, token: &str) -> Result<Self> {
+        Self::with_hashed_token(initial, token, token)
     }
 
-    /// `hashed` is what the members' ids take in as the token.
-    fn hashing(initial: InitialCluster, token: &str, hashed: &str) -> Result<Self> {
-        let plain = token.chars().all(|c| !c.is_control() && !c.is_whitespace());
-        if !(1..=MAX_TEXT).contains(&token.len()) || !plain {
+    /// Validates `token`, and derives the IDs using `hashed_token` in its place.
+    fn with_hashed_token(initial: InitialCluster, token: &str, hashed_token: &str) -> Result<Self> {
+        let is_printable = token.chars().all(|c| !c.is_control() && !c.is_whitespace());
+        if !(1..=MAX_TEXT_BYTES).contains(&token.len()) || !is_printable {
             return Err(Error::request(format!(
                 "invalid cluster token {:?}: expected 1 to 255 printable characters without spaces",
-                shorten(token)
+                truncate_for_message(token)
             )));
         }
+
         let mut members: Vec<_> =
-            initial.0.iter().map(|(name, urls)| Member::new(name, urls, hashed)).collect();
+            initial.0.iter().map(|(name, urls)| Member::new(name, urls, hashed_token)).collect();
         members.sort_by_key(|member| member.id);
         let mut ids: Vec<_> = members.iter().map(|member| member.id).collect();
         ids.dedup();
-        // Raft identifies members by id and takes 0 for "none".
+        // Raft identifies members by ID, and reserves 0 for "none".
         if ids.len() != members.len() || ids.contains(&MemberId(0)) {
             return Err(Error::request(
                 "two members would get the same ID; use a different --initial-cluster-token"
                     .to_owned(),
             ));
         }
+
         let id = cluster_id(&ids);
         Ok(Self { initial, token: token.to_owned(), id, members })
     }
 
-    /// The members, ids ascending; at least one.
+    /// Returns the members, sorted by ID. There is at least one.
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// The member of that name.
+    /// Returns the member called `name`, if there is one.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// The cluster's id.
+    /// Returns the cluster ID.
     #[must_use]
     pub const fn id(&self) -> ClusterId {
         self.id
     }
 
-    /// The cluster's token.
+    /// Returns the cluster token.
     #[must_use]
     pub fn token(&self) -> &str {
         &self.token
     }
 
-    /// The value of `--initial-cluster`, sorted by name.
+    /// Returns the value of `--initial-cluster`, sorted by name.
     #[must_use]
     pub const fn initial(&self) -> &InitialCluster {
         &self.initial
     }
 
-    /// Raft's view of it: every member votes. Restored clusters have no learners.
+    /// Returns the raft configuration. Every member is a voter, because a restored cluster has no
+    /// learners.
     #[must_use]
     pub fn conf_state(&self) -> ConfState {
-        ConfState { voters: self.members.iter().map(|m| m.id.0).collect(), ..Default::default() }
+        ConfState {
+            voters: self.members.iter().map(|member| member.id.0).collect(),
+            ..Default::default()
+        }
     }
 
-    /// The raft configuration as the JSON of `meta/confState`.
+    /// Returns the raft configuration as JSON, in the format of `meta/confState`.
     #[must_use]
     pub fn conf_state_json(&self) -> Vec<u8> {
         let ids: Vec<_> = self.members.iter().map(|member| member.id.0.to_string()).collect();
         format!(r#"{{"voters":[{}],"auto_leave":false}}"#, ids.join(",")).into_bytes()
     }
 
-    /// The rows of bucket `members`: unpadded hex id and JSON, in key order.
+    /// Returns the records of the `members` bucket in key order. Each maps an unpadded hex ID to
+    /// the member's JSON.
     #[must_use]
     pub fn rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let rows = self.members.iter().map(|m| (m.id.to_string().into_bytes(), m.json()));
+        let rows =
+            self.members.iter().map(|member| (member.id.to_string().into_bytes(), member.json()));
         rows.collect::<BTreeMap<_, _>>().into_iter().collect()
     }
 
-    /// Warnings about what is allowed but looks like a mistake.
+    /// Returns warnings about a membership that is valid but looks like a mistake.
     #[must_use]
     pub fn notices(&self) -> Vec<Notice> {
         let mut warnings = Vec::new();
@@ -401,21 +429,24 @@ impl NewCluster {
     }
 }
 
-/// The id of a cluster that began with these members, ids ascending (FORMATS.md 4.2).
+/// Computes the ID of a cluster from its original member IDs, which must be in ascending order
+/// (FORMATS.md 4.2).
 pub(crate) fn cluster_id(first_members: &[MemberId]) -> ClusterId {
     let mut sha = Sha1::new();
-    // Ids as big-endian numbers in ascending order, whatever order the flags had.
+    // etcd hashes the IDs as big-endian numbers in ascending order, regardless of the order in the
+    // flags.
     first_members.iter().for_each(|id| sha.update(id.0.to_be_bytes()));
-    ClusterId(first_u64(sha))
+    ClusterId(id_from_sha1(sha))
 }
 
-fn first_u64(sha: Sha1) -> u64 {
+/// Returns the first 8 bytes of the SHA-1 as a big-endian number.
+fn id_from_sha1(sha: Sha1) -> u64 {
     let digest: [u8; 20] = sha.finalize().into();
     digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
-/// Hostile text may be long; a sentence about it need not be.
-fn shorten(text: &str) -> String {
+/// Truncates untrusted text to 80 characters for use in an error message.
+fn truncate_for_message(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
@@ -429,12 +460,12 @@ mod tests {
     }
 
     #[test]
-    fn ids_follow_the_rule_of_etcd() {
+    fn ids_match_those_of_etcd() {
         let id = |urls: &str, token| Member::new("m", &parse_urls(urls).unwrap(), token).id;
-        let three = [1, 2, 3].map(|n| id(&format!("http://10.0.0.{n}:2380"), "tok-xyz"));
-        let texts = three.map(|id| id.to_string());
+        let three_ids = [1, 2, 3].map(|n| id(&format!("http://10.0.0.{n}:2380"), "tok-xyz"));
+        let texts = three_ids.map(|id| id.to_string());
         assert_eq!(texts, ["614222aa6b90f72", "654860979e321125", "176678df30ca0773"]);
-        let mut ascending = three;
+        let mut ascending = three_ids;
         ascending.sort();
         assert_eq!(cluster_id(&ascending).to_string(), "bad29c003648adfb");
         let two_urls = id("http://10.0.0.9:2380,http://10.0.0.1:2380", "T");
@@ -442,41 +473,50 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_bound_to_what_is_restored() {
+    fn ids_depend_on_the_restored_data() {
         let initial = || InitialCluster::parse("b=http://b:1,a=http://a:1").unwrap();
         let content = |byte| Sha256Digest::of(&[byte]);
-        let one = NewCluster::new(initial(), "t", &content(1)).unwrap();
-        assert_eq!(one, NewCluster::new(initial(), "t", &content(1)).unwrap());
+        let restored = NewCluster::new(initial(), "t", &content(1)).unwrap();
+        assert_eq!(restored, NewCluster::new(initial(), "t", &content(1)).unwrap());
+
         let other = NewCluster::new(initial(), "t", &content(2)).unwrap();
-        assert_ne!(one.id(), other.id());
-        assert!(one.members().iter().all(|m| other.member(&m.name).unwrap().id != m.id));
-        // etcd itself, on a directory that nobody restored, takes the bare token.
+        assert_ne!(restored.id(), other.id());
+        assert!(
+            restored
+                .members()
+                .iter()
+                .all(|member| other.member(&member.name).unwrap().id != member.id)
+        );
+
+        // Without a restore, etcd hashes the token alone.
         let bare = Member::new("a", &parse_urls("http://a:1").unwrap(), "t");
-        assert_ne!(one.member("a").unwrap().id, bare.id);
-        let ids: Vec<_> = one.members().iter().map(|m| m.id).collect();
+        assert_ne!(restored.member("a").unwrap().id, bare.id);
+
+        let ids: Vec<_> = restored.members().iter().map(|member| member.id).collect();
         assert!(ids.is_sorted());
-        assert_eq!(one.id(), cluster_id(&ids), "an image shows it, as with any cluster");
+        assert_eq!(restored.id(), cluster_id(&ids), "an image shows it, as with any cluster");
     }
 
     #[test]
-    fn the_member_row_is_what_etcd_writes() {
-        let one = cluster("default=http://127.0.0.1:23201", "tag");
-        let json = String::from_utf8(one.members()[0].json()).unwrap();
-        let id = one.members()[0].id.0;
+    fn member_json_matches_etcd() {
+        let restored = cluster("default=http://127.0.0.1:23201", "tag");
+        let json = String::from_utf8(restored.members()[0].json()).unwrap();
+        let id = restored.members()[0].id.0;
         assert_eq!(
             json,
             format!(r#"{{"id":{id},"peerURLs":["http://127.0.0.1:23201"],"name":"default"}}"#)
         );
         assert_eq!(
-            String::from_utf8(one.conf_state_json()).unwrap(),
+            String::from_utf8(restored.conf_state_json()).unwrap(),
             format!(r#"{{"voters":[{id}],"auto_leave":false}}"#)
         );
     }
 
     #[test]
-    fn mistakes_are_refused_with_their_rule() {
-        let many: Vec<_> = (0..65).map(|i| format!("m{i}=http://h:{}", i + 1)).collect();
-        let many = many.join(",");
+    fn invalid_input_is_rejected_with_the_broken_rule() {
+        let too_many_members: Vec<_> =
+            (0..65).map(|i| format!("m{i}=http://h:{}", i + 1)).collect();
+        let too_many_members = too_many_members.join(",");
         let cases = [
             ("", "no member"),
             (",,", "no member"),
@@ -497,12 +537,13 @@ mod tests {
             ("a=http://u@a:1", "user"),
             ("a=http://a:1,b=http://a:1", "twice"),
             ("a=http://a:1,b=http://b:1,a=http://c:1", "member a is listed twice"),
-            (many.as_str(), "64 members"),
+            (too_many_members.as_str(), "64 members"),
         ];
         for (text, rule) in cases {
             let error = InitialCluster::parse(text).unwrap_err().to_string();
             assert!(error.contains(rule), "{text:?}: {error}");
         }
+
         for token in ["", "a b", "a\n"] {
             let initial = InitialCluster::parse("a=http://a:1").unwrap();
             let content = Sha256Digest::of(b"");
@@ -511,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_but_legal_membership_is_warned_about() {
+    fn unusual_membership_produces_warnings() {
         assert!(cluster("a=http://a:1", "t").notices().is_empty());
         assert!(
             cluster("a=http://a:1,b=http://b:1", "t").notices()[0]
@@ -523,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn listening_needs_an_address() {
+    fn listen_url_replaces_a_host_name_with_the_wildcard_address() {
         let listen = |url: &str| PeerUrl::parse(url).unwrap().listen();
         assert_eq!(listen("https://etcd-0.etcd:2380"), "https://0.0.0.0:2380");
         assert_eq!(listen("HTTP://10.0.0.1:2380"), "http://10.0.0.1:2380");

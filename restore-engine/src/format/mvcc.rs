@@ -1,4 +1,4 @@
-//! The rows of bucket `key`: what a row's key and its value say, and their checksum.
+//! The MVCC records of the `key` bucket: their keys, their values and their checksum.
 
 use std::borrow::Cow;
 
@@ -7,36 +7,36 @@ use etcdr_schemas::stream::RowSum;
 
 use super::fields::{Fields, Value};
 
-/// Takes a row of bucket `key`: its key, and the message under it.
+/// A callback that receives a record of the `key` bucket: its revision and its encoded `KeyValue`.
 pub type TakeRow<'a> = dyn FnMut(RowKey, &[u8]) -> crate::Result<()> + 'a;
 
-// Keys of bucket `key`, and the user's key inside a row.
+// Record keys, and the etcd key inside a record.
 
-/// Key of a row: a revision, and whether the row deletes its key.
+/// The key of an MVCC record: a revision, and whether the record is a deletion.
 ///
-/// Stored as `u64be main`, `_`, `u64be sub`, and `t` for a deletion (FORMATS.md 2.1), so
-/// that bytes order like revisions.
+/// The encoding is `u64be main`, `_`, `u64be sub`, and `t` for a deletion (FORMATS.md 2.1), so that
+/// byte order equals revision order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowKey {
-    /// Revision of the transaction.
+    /// The revision of the transaction.
     pub main: Revision,
-    /// Number of the change inside it, from 0.
+    /// The position of the change within its transaction, starting at 0.
     pub sub: i64,
-    /// Whether it is a deletion.
+    /// Whether the record is a deletion.
     pub tombstone: bool,
 }
 
 impl RowKey {
-    /// Bytes of the key of a row that puts; one more for one that deletes.
+    /// The encoded length in bytes of the key of a put. A deletion's key is one byte longer.
     pub const LEN: usize = 17;
 
-    /// The key of a row that puts.
+    /// Creates the key of a put record.
     #[must_use]
     pub const fn put(main: Revision, sub: i64) -> Self {
         Self { main, sub, tombstone: false }
     }
 
-    /// Reads a key; `None` when these bytes are not a revision.
+    /// Parses an encoded key. Returns `None` if the bytes are not a valid revision.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let tombstone = match bytes.get(Self::LEN..)? {
@@ -44,34 +44,35 @@ impl RowKey {
             [b't'] => true,
             _ => return None,
         };
-        let number = |at: usize| {
-            let raw = bytes.get(at..at + 8)?.try_into().ok()?;
+
+        let read_number = |offset: usize| {
+            let raw = bytes.get(offset..offset + 8)?.try_into().ok()?;
             i64::try_from(u64::from_be_bytes(raw)).ok()
         };
         if bytes.get(8) != Some(&b'_') {
             return None;
         }
-        Some(Self { main: Revision(number(0)?), sub: number(9)?, tombstone })
+        Some(Self { main: Revision(read_number(0)?), sub: read_number(9)?, tombstone })
     }
 
-    /// The bytes of the key. A negative number, which is not a revision, becomes 0.
+    /// Encodes the key. A negative number is not a valid revision, and is encoded as 0.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.with_bytes(<[u8]>::to_vec)
     }
 
-    /// Lends the bytes of [`Self::encode`], for loops that must not allocate.
-    pub(crate) fn with_bytes<T>(self, take: impl FnOnce(&[u8]) -> T) -> T {
-        let number = |n: i64| u64::try_from(n).unwrap_or_default().to_be_bytes();
+    /// Calls `f` with the encoded key. Unlike [`Self::encode`], this does not allocate.
+    pub(crate) fn with_bytes<T>(self, f: impl FnOnce(&[u8]) -> T) -> T {
+        let encode_number = |n: i64| u64::try_from(n).unwrap_or_default().to_be_bytes();
         let mut bytes = *b"........_........t";
-        bytes[..8].copy_from_slice(&number(self.main.0));
-        bytes[9..Self::LEN].copy_from_slice(&number(self.sub));
-        take(if self.tombstone { &bytes } else { &bytes[..Self::LEN] })
+        bytes[..8].copy_from_slice(&encode_number(self.main.0));
+        bytes[9..Self::LEN].copy_from_slice(&encode_number(self.sub));
+        f(if self.tombstone { &bytes } else { &bytes[..Self::LEN] })
     }
 }
 
-/// The user's key in the value of a row (`mvccpb.KeyValue`, field 1), without decoding the rest; an
-/// absent field is the empty key. `None` when the bytes are not protobuf.
+/// Extracts the etcd key (field 1) from an encoded `mvccpb.KeyValue` without decoding the rest. An
+/// absent field yields an empty key. Returns `None` if the bytes are not valid protobuf.
 #[must_use]
 pub fn key_of(message: &[u8]) -> Option<&[u8]> {
     let mut key: &[u8] = &[];
@@ -83,28 +84,29 @@ pub fn key_of(message: &[u8]) -> Option<&[u8]> {
     Some(key)
 }
 
-// The value of a row: one version of one key.
+// Record values, each of which is one version of one etcd key.
 
-/// `mvccpb.KeyValue`, borrowed from a page. Absent fields are zero, as etcd leaves them out.
+/// An `mvccpb.KeyValue` that borrows from a page. etcd omits zero fields, so absent fields are
+/// zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KeyValue<'a> {
-    /// The user's key.
+    /// The etcd key.
     pub key: &'a [u8],
-    /// Revision at which this generation of the key began.
+    /// The revision at which the key was most recently created.
     pub create_revision: Revision,
-    /// Revision of this change.
+    /// The revision of this change.
     pub mod_revision: Revision,
-    /// Number of this change in its generation, from 1.
+    /// The number of puts since the key was created, starting at 1.
     pub version: i64,
-    /// The user's value.
+    /// The value stored under the key.
     pub value: &'a [u8],
-    /// Lease that the key is attached to; 0 for none.
+    /// The ID of the lease that the key is attached to, or 0 if there is none.
     pub lease: i64,
 }
 
 impl<'a> KeyValue<'a> {
-    /// Reads a value of bucket `key`. Unknown fields are passed over; `None` when the bytes are not
-    /// protobuf or one of the six fields has another type.
+    /// Parses a value of the `key` bucket, skipping unknown fields. Returns `None` if the bytes are
+    /// not valid protobuf or a known field has the wrong type.
     #[must_use]
     pub fn parse(message: &'a [u8]) -> Option<Self> {
         let mut parsed = Self::default();
@@ -123,51 +125,55 @@ impl<'a> KeyValue<'a> {
         Some(parsed)
     }
 
-    /// Whether only the key is there: what the row of a deletion holds.
+    /// Returns `true` if only the key is set, as in the record of a deletion.
     #[must_use]
     pub fn is_bare(&self) -> bool {
         *self == Self { key: self.key, ..Self::default() }
     }
 }
 
-// Removes the lease from the value of a row.
+// Removing the lease from a record.
 
-/// Field number of the lease in `mvccpb.KeyValue`.
-const LEASE: u64 = 6;
+/// The field number of the lease in `mvccpb.KeyValue`.
+const LEASE_FIELD: u64 = 6;
 
-/// The value without its lease; every other byte stays. `None` when the bytes are not protobuf.
+/// Returns `message` without its lease field, preserving all other bytes. Returns `None` if the
+/// bytes are not valid protobuf.
 pub(crate) fn without_lease(message: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let mut kept: Option<Vec<u8>> = None;
+    // Allocated only once a lease field is found.
+    let mut stripped: Option<Vec<u8>> = None;
     let mut fields = Fields::of(message);
     loop {
-        let before = fields.left();
+        let field_start = fields.remaining();
         let Some(field) = fields.next() else { break };
         let (number, _) = field?;
-        let used = before.len() - fields.left().len();
-        if number == LEASE {
-            let so_far = message.len() - before.len();
-            kept.get_or_insert(message.get(..so_far)?.to_vec());
-        } else if let Some(kept) = &mut kept {
-            kept.extend_from_slice(before.get(..used)?);
+
+        let field_len = field_start.len() - fields.remaining().len();
+        if number == LEASE_FIELD {
+            let field_offset = message.len() - field_start.len();
+            stripped.get_or_insert(message.get(..field_offset)?.to_vec());
+        } else if let Some(stripped) = &mut stripped {
+            stripped.extend_from_slice(field_start.get(..field_len)?);
         }
     }
-    Some(kept.map_or(Cow::Borrowed(message), Cow::Owned))
+    Some(stripped.map_or(Cow::Borrowed(message), Cow::Owned))
 }
 
-// CRC-32C of bytes that were summed in pieces, on several threads.
+// Combining CRC-32C values that were computed separately, for example on several threads.
 //
-// A CRC is linear: that of A and B together is that of A, advanced by as many zero bytes as B has,
-// and that of B, added without carry. Advancing is a multiplication by x to the power of B's bits,
-// modulo the polynomial; pieces are mostly pages, so the powers up to a few KiB are in a table.
+// A CRC is linear: the CRC of A followed by B is the CRC of A, advanced by one zero byte for each
+// byte of B, XORed with the CRC of B. Advancing multiplies by x to the power of B's length in bits,
+// modulo the polynomial. Most parts are single pages, so the powers for lengths up to a few KiB are
+// precomputed.
 
-/// Castagnoli's polynomial, bits reversed.
+/// The CRC-32C (Castagnoli) polynomial in bit-reversed form.
 const POLYNOMIAL: u32 = 0x82F6_3B78;
-/// 1, bits reversed.
+/// The polynomial 1 in bit-reversed form.
 const ONE: u32 = 1 << 31;
-/// Lengths whose power is in the table.
-const SHORT: usize = 8192;
+/// The number of byte lengths, starting at 0, for which the power of x is precomputed.
+const LOOKUP_TABLE_LEN: usize = 8192;
 
-/// The sum of some bytes, and how many they are.
+/// A running CRC-32C, together with the number of bytes that it covers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Sum {
     crc: u32,
@@ -175,12 +181,13 @@ pub(crate) struct Sum {
 }
 
 impl Sum {
+    /// Adds `bytes` to the checksum.
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.crc = crc32c::crc32c_append(self.crc, bytes);
         self.len = self.len.saturating_add(bytes.len() as u64);
     }
 
-    /// Feeds the key of a row, then its value.
+    /// Adds a record to the checksum: first its encoded key, then its value.
     pub(crate) fn feed_row(&mut self, key: RowKey, message: &[u8]) {
         key.with_bytes(|key| self.feed(key));
         self.feed(message);
@@ -194,7 +201,7 @@ impl Sum {
         self.crc
     }
 
-    /// Bytes.
+    /// Returns the number of bytes that the checksum covers.
     pub(crate) const fn len(self) -> u64 {
         self.len
     }
@@ -206,37 +213,40 @@ impl From<Sum> for RowSum {
     }
 }
 
-/// Joins sums of adjacent bytes.
+/// Precomputed tables for combining the checksums of adjacent byte ranges.
 #[derive(Debug)]
 pub(crate) struct Combine {
-    /// x^(8n) for n below [`SHORT`].
-    short: Vec<u32>,
-    /// x^(8 * 2^n).
+    /// x^(8n) for each n below [`LOOKUP_TABLE_LEN`].
+    small_powers: Vec<u32>,
+    /// x^(8 * 2^n) for each n below 64.
     powers: [u32; 64],
 }
 
 impl Combine {
     pub(crate) fn new() -> Self {
-        // x^8, from x by squaring three times.
-        let byte = (0..3).fold(ONE >> 1, |power, _| multiply(power, power));
-        let mut powers = [byte; 64];
-        let mut power = byte;
+        // Compute x^8 by squaring x three times.
+        let byte_power = (0..3).fold(ONE >> 1, |power, _| multiply(power, power));
+        let mut powers = [byte_power; 64];
+        let mut power = byte_power;
         for slot in powers.iter_mut().skip(1) {
             power = multiply(power, power);
             *slot = power;
         }
-        let short = std::iter::successors(Some(ONE), |power| Some(multiply(*power, byte)));
-        Self { short: short.take(SHORT).collect(), powers }
+
+        let small_powers =
+            std::iter::successors(Some(ONE), |power| Some(multiply(*power, byte_power)));
+        Self { small_powers: small_powers.take(LOOKUP_TABLE_LEN).collect(), powers }
     }
 
-    /// The sum of the bytes of `a` followed by those of `b`.
-    pub(crate) fn join(&self, a: Sum, b: Sum) -> Sum {
-        let crc = multiply(self.power(b.len), a.crc) ^ b.crc;
-        Sum { crc, len: a.len.saturating_add(b.len) }
+    /// Returns the checksum of the bytes of `first` followed by the bytes of `second`.
+    pub(crate) fn join(&self, first: Sum, second: Sum) -> Sum {
+        let crc = multiply(self.power(second.len), first.crc) ^ second.crc;
+        Sum { crc, len: first.len.saturating_add(second.len) }
     }
 
+    /// Returns x^(8 * `len`), the factor that advances a CRC by `len` zero bytes.
     fn power(&self, len: u64) -> u32 {
-        if let Some(power) = usize::try_from(len).ok().and_then(|len| self.short.get(len)) {
+        if let Some(power) = usize::try_from(len).ok().and_then(|len| self.small_powers.get(len)) {
             return *power;
         }
         let bits = (0..64).zip(self.powers).filter(|(bit, _)| len >> bit & 1 == 1);
@@ -244,11 +254,11 @@ impl Combine {
     }
 }
 
-/// The product of two polynomials, modulo Castagnoli's.
+/// Multiplies two polynomials modulo the CRC-32C polynomial.
 fn multiply(a: u32, mut b: u32) -> u32 {
     let mut product = 0;
     for bit in (0..32).rev() {
-        // Without branches: which bits are set is as good as random.
+        // Use masks instead of branches, because the bits are unpredictable.
         product ^= b & 0u32.wrapping_sub(a >> bit & 1);
         b = (b >> 1) ^ (POLYNOMIAL & 0u32.wrapping_sub(b & 1));
     }
@@ -264,13 +274,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_are_no_revision_are_refused() {
-        let good = RowKey { main: Revision(6), sub: 0, tombstone: true }.encode();
-        assert_eq!(RowKey::parse(&good).unwrap().encode(), good);
-        let mut cases = vec![vec![], good[..16].to_vec(), [good.clone(), vec![b't']].concat()];
-        for (at, byte) in [(0, 0x80), (8, b'-'), (9, 0xff), (17, b'x')] {
-            let mut bytes = good.clone();
-            bytes[at] = byte;
+    fn invalid_revisions_are_rejected() {
+        let valid = RowKey { main: Revision(6), sub: 0, tombstone: true }.encode();
+        assert_eq!(RowKey::parse(&valid).unwrap().encode(), valid);
+        let mut cases = vec![vec![], valid[..16].to_vec(), [valid.clone(), vec![b't']].concat()];
+        for (offset, byte) in [(0, 0x80), (8, b'-'), (9, 0xff), (17, b'x')] {
+            let mut bytes = valid.clone();
+            bytes[offset] = byte;
             cases.push(bytes);
         }
         for bytes in cases {
@@ -279,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_found_wherever_it_is() {
+    fn key_is_found_at_any_field_position() {
         assert_eq!(key_of(b"\x0a\x02/a\x10\x02\x18\x02\x20\x01\x2a\x011"), Some(&b"/a"[..]));
         assert_eq!(key_of(b"\x10\x02\x0a\x01k"), Some(&b"k"[..]));
         assert_eq!(key_of(b""), Some(&b""[..]));
@@ -289,7 +299,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bytes_order_like_revisions(a: (u32, u16, bool), b: (u32, u16, bool)) {
+        fn encoded_keys_sort_in_revision_order(a: (u32, u16, bool), b: (u32, u16, bool)) {
             let key = |(main, sub, tombstone): (u32, u16, bool)| RowKey {
                 main: Revision(main.into()), sub: sub.into(), tombstone,
             };
@@ -299,7 +309,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_no_trouble(bytes: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
             let _ = key_of(&bytes);
             let _ = RowKey::parse(&bytes);
             let _ = KeyValue::parse(&bytes);
@@ -308,10 +318,10 @@ mod tests {
     }
 
     #[test]
-    fn a_real_row_is_read() {
+    fn real_record_is_parsed() {
         let row = b"\x0a\x02/b\x10\x07\x18\x07\x20\x01\x2a\x04bee2";
-        let got = KeyValue::parse(row).unwrap();
-        let want = KeyValue {
+        let parsed = KeyValue::parse(row).unwrap();
+        let expected = KeyValue {
             key: b"/b",
             create_revision: Revision(7),
             mod_revision: Revision(7),
@@ -319,17 +329,17 @@ mod tests {
             value: b"bee2",
             lease: 0,
         };
-        assert_eq!(got, want);
-        assert!(!got.is_bare() && KeyValue::parse(b"\x0a\x02/b").unwrap().is_bare());
+        assert_eq!(parsed, expected);
+        assert!(!parsed.is_bare() && KeyValue::parse(b"\x0a\x02/b").unwrap().is_bare());
         assert_eq!(KeyValue::parse(b""), Some(KeyValue::default()));
-        for bad in [&b"\x0a\x05/b"[..], b"\x08\x01", b"\x12\x01x", &[0xff; 11]] {
-            assert_eq!(KeyValue::parse(bad), None, "{bad:02x?}");
+        for malformed in [&b"\x0a\x05/b"[..], b"\x08\x01", b"\x12\x01x", &[0xff; 11]] {
+            assert_eq!(KeyValue::parse(malformed), None, "{malformed:02x?}");
         }
     }
 
     proptest! {
         #[test]
-        fn it_reads_what_prost_writes(
+        fn messages_encoded_by_prost_are_parsed(
             key: Option<Vec<u8>>, create: Option<i64>, modified: Option<i64>,
             version: Option<i64>, value: Option<Vec<u8>>, lease: Option<i64>,
         ) {
@@ -342,8 +352,9 @@ mod tests {
                 lease,
             };
             let bytes = message.encode_to_vec();
-            let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
-            let want = KeyValue {
+            let key = key.unwrap_or_default();
+            let value = value.unwrap_or_default();
+            let expected = KeyValue {
                 key: &key,
                 create_revision: Revision(create.unwrap_or_default()),
                 mod_revision: Revision(modified.unwrap_or_default()),
@@ -351,14 +362,14 @@ mod tests {
                 value: &value,
                 lease: lease.unwrap_or_default(),
             };
-            prop_assert_eq!(KeyValue::parse(&bytes), Some(want));
+            prop_assert_eq!(KeyValue::parse(&bytes), Some(expected));
             prop_assert_eq!(key_of(&bytes), Some(key.as_slice()));
         }
     }
 
     proptest! {
         #[test]
-        fn only_the_lease_goes(
+        fn without_lease_removes_only_the_lease(
             key: Vec<u8>, value: Vec<u8>, numbers: (i64, i64, i64), lease: i64,
         ) {
             let message = etcd::KeyValue {
@@ -370,10 +381,10 @@ mod tests {
             let unleased = etcd::KeyValue { lease: 0, ..message.clone() };
             prop_assert_eq!(&*without, unleased.encode_to_vec());
             prop_assert_eq!(matches!(without, Cow::Borrowed(_)), lease == 0);
-            // A lease before the other fields, and one behind an unknown field.
-            let odd = [&[0x30, 5][..], &bytes, &[0x38, 1], &[0x30, 7]].concat();
-            let kept = without_lease(&odd).unwrap();
-            prop_assert_eq!(&*kept, [&*without, &[0x38, 1][..]].concat());
+            // One lease before all other fields, and another after an unknown field.
+            let reordered = [&[0x30, 5][..], &bytes, &[0x38, 1], &[0x30, 7]].concat();
+            let stripped = without_lease(&reordered).unwrap();
+            prop_assert_eq!(&*stripped, [&*without, &[0x38, 1][..]].concat());
         }
     }
 
@@ -384,10 +395,11 @@ mod tests {
     }
 
     #[test]
-    fn lengths_of_all_sizes_are_advanced() {
+    fn checksums_are_combined_at_all_lengths() {
         let combine = Combine::new();
         for len in [0, 1, 2, 8191, 8192, 8193, 1 << 20, (1 << 22) + 12345] {
-            let (a, b) = (b"revision".as_slice(), vec![0xa5; len]);
+            let a = b"revision".as_slice();
+            let b = vec![0xa5; len];
             let joined = combine.join(sum(a), sum(&b));
             assert_eq!(joined, sum(&[a, &b].concat()), "{len}");
             assert_eq!(joined.crc(), crc32c::crc32c_combine(sum(a).crc, sum(&b).crc, len), "{len}");
@@ -396,11 +408,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_give_the_sum_of_the_whole(pieces: Vec<Vec<u8>>) {
+        fn combined_chunks_equal_the_checksum_of_the_whole(chunks: Vec<Vec<u8>>) {
             let combine = Combine::new();
-            let join = |all, piece: &Vec<u8>| combine.join(all, sum(piece));
-            let all = pieces.iter().fold(Sum::default(), join);
-            prop_assert_eq!(all, sum(&pieces.concat()));
+            let join = |total, chunk: &Vec<u8>| combine.join(total, sum(chunk));
+            let total = chunks.iter().fold(Sum::default(), join);
+            prop_assert_eq!(total, sum(&chunks.concat()));
         }
     }
 }

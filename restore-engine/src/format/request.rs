@@ -5,28 +5,32 @@ use etcdr_schemas::pb::disk::Entry;
 use super::fields::{Fields, Value};
 use super::wal::ENTRY_CONF_CHANGE;
 
-/// The most compares and operations in one request. etcd's default limit is 128 for each list.
+/// The maximum number of compares and operations in one request. etcd's default limit is 128 per
+/// list.
 const MAX_OPERATIONS: usize = 100_000;
+/// The maximum nesting depth of transactions.
 const MAX_TXN_DEPTH: usize = 64;
+/// The field number of the request header in an `InternalRaftRequest`.
 const HEADER_FIELD: u64 = 100;
 
-/// A decoded entry.
+/// A decoded raft entry: a request and the user who sent it.
 #[derive(Debug)]
 pub(crate) struct Proposal<'a> {
     pub(crate) caller: Caller<'a>,
     pub(crate) request: Request<'a>,
 }
 
-/// The authenticated user of a request; empty without authentication.
+/// The authenticated user who sent a request. Empty if authentication is disabled.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Caller<'a> {
     pub(crate) user: &'a [u8],
     pub(crate) auth_revision: u64,
 }
 
+/// The change that a raft entry proposes.
 #[derive(Debug)]
 pub(crate) enum Request<'a> {
-    /// A read, a leader's empty entry, or anything else that a restore does not carry over.
+    /// A read, a leader's empty entry, or another request whose effect a restore does not keep.
     Nothing,
     Kv(Operation<'a>),
     Compact {
@@ -50,6 +54,7 @@ pub(crate) enum Request<'a> {
     Cluster(ClusterChange<'a>),
 }
 
+/// A key-value operation, either on its own or as part of a transaction.
 #[derive(Debug)]
 pub(crate) enum Operation<'a> {
     Range { range: KeyRange<'a>, revision: i64 },
@@ -58,13 +63,15 @@ pub(crate) enum Operation<'a> {
     Txn(Txn<'a>),
 }
 
-/// One key if `end` is empty, all keys from `key` on if it is a zero byte, else `key..end`.
+/// A range of etcd keys. It is the single key `key` if `end` is empty, all keys from `key` onward
+/// if `end` is a zero byte, and `key..end` otherwise.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeyRange<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) end: &'a [u8],
 }
 
+/// The fields of etcd's `PutRequest`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Put<'a> {
     pub(crate) key: &'a [u8],
@@ -75,6 +82,7 @@ pub(crate) struct Put<'a> {
     pub(crate) ignore_lease: bool,
 }
 
+/// A transaction, which runs `success` if all `compares` hold, and `failure` otherwise.
 #[derive(Debug)]
 pub(crate) struct Txn<'a> {
     pub(crate) compares: Vec<Compare<'a>>,
@@ -82,6 +90,7 @@ pub(crate) struct Txn<'a> {
     pub(crate) failure: Vec<Operation<'a>>,
 }
 
+/// A condition of a transaction.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Compare<'a> {
     pub(crate) range: KeyRange<'a>,
@@ -89,6 +98,7 @@ pub(crate) struct Compare<'a> {
     pub(crate) target: Target<'a>,
 }
 
+/// The comparison operator of a [`Compare`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Relation {
     Equal,
@@ -97,6 +107,7 @@ pub(crate) enum Relation {
     NotEqual,
 }
 
+/// The property of a key that a [`Compare`] tests, and the value to compare it with.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Target<'a> {
     Version(i64),
@@ -106,6 +117,7 @@ pub(crate) enum Target<'a> {
     Lease(i64),
 }
 
+/// A change to users, roles or the authentication setting.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum AuthChange<'a> {
     Enable,
@@ -121,7 +133,8 @@ pub(crate) enum AuthChange<'a> {
     RevokePermission { role: &'a [u8], range: KeyRange<'a> },
 }
 
-/// etcd 3.4 logs the plain text. Later versions log the bcrypt hash, in base64.
+/// A password in a WAL entry. etcd 3.4 logs the plain text, and later versions log the bcrypt hash
+/// in base64.
 #[derive(Clone, Copy)]
 pub(crate) struct Password<'a> {
     pub(crate) plain: &'a [u8],
@@ -134,10 +147,11 @@ impl std::fmt::Debug for Password<'_> {
     }
 }
 
+/// A change to the cluster's version or members.
 #[derive(Debug)]
 pub(crate) enum ClusterChange<'a> {
     Version(&'a [u8]),
-    /// A `raftpb.ConfChangeType`, and the member as JSON.
+    /// A membership change: its `raftpb.ConfChangeType`, the member ID and the member as JSON.
     Membership {
         kind: u64,
         member: u64,
@@ -167,9 +181,10 @@ impl<'a> Proposal<'a> {
             _ => return None,
         }
 
-        // A v2 request is not wrapped. Unlike a v3 request, it has numbers other than its ID.
+        // A v2 request has no wrapper message. Unlike a v3 request, it has integer fields other
+        // than its ID.
         if message.fields().any(|(number, value)| number != 1 && value.number().is_some()) {
-            return anonymous(v2_request(message));
+            return anonymous(decode_v2_request(message));
         }
 
         let mut bodies = message.fields().filter(|(number, _)| ![1, HEADER_FIELD].contains(number));
@@ -180,13 +195,13 @@ impl<'a> Proposal<'a> {
         let header = message.child(HEADER_FIELD)?;
         Some(Self {
             caller: Caller { user: header.bytes(2), auth_revision: header.number(3) },
-            request: v3_request(number, Message::parse(body.bytes()?)?)?,
+            request: decode_v3_request(number, Message::parse(body.bytes()?)?)?,
         })
     }
 }
 
 impl Request<'_> {
-    /// Returns whether it can change keys, leases or auth data.
+    /// Returns `true` if the request can change keys, leases or auth data.
     pub(crate) fn can_change_data(&self) -> bool {
         match self {
             Self::Nothing | Self::Cluster(_) | Self::Alarm { .. } => false,
@@ -197,7 +212,8 @@ impl Request<'_> {
 }
 
 impl<'a> Operation<'a> {
-    /// Passes this operation to `visit`, and those in both branches of every transaction in it.
+    /// Calls `visit` for this operation and, recursively, for the operations in both branches of a
+    /// transaction.
     pub(crate) fn for_each(&self, visit: &mut dyn FnMut(&Self)) {
         visit(self);
         if let Self::Txn(txn) = self {
@@ -205,11 +221,11 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Returns whether any operation that [`Operation::for_each`] visits satisfies `predicate`.
+    /// Returns `true` if this operation or any nested operation satisfies `predicate`.
     pub(crate) fn any(&self, predicate: &dyn Fn(&Self) -> bool) -> bool {
-        let mut found = false;
-        self.for_each(&mut |operation| found = found || predicate(operation));
-        found
+        let mut is_satisfied = false;
+        self.for_each(&mut |operation| is_satisfied = is_satisfied || predicate(operation));
+        is_satisfied
     }
 
     pub(crate) const fn is_put(&self) -> bool {
@@ -220,19 +236,21 @@ impl<'a> Operation<'a> {
         matches!(self, Self::Put(_) | Self::Delete { .. })
     }
 
+    /// Decodes a `RequestOp`. `budget` is the number of compares and operations that are still
+    /// allowed.
     fn decode(message: Message<'a>, depth: usize, budget: &mut usize) -> Option<Self> {
         let (number, body) = message.fields().last()?;
         let body = Message::parse(body.bytes()?)?;
         match number {
             1 => Some(Self::Range { range: body.key_range(1, 2)?, revision: body.signed(4) }),
-            2 => Self::put(body),
-            3 => Self::delete(body),
-            4 => Self::txn(body, depth + 1, budget),
+            2 => Self::decode_put(body),
+            3 => Self::decode_delete(body),
+            4 => Self::decode_txn(body, depth + 1, budget),
             _ => None,
         }
     }
 
-    fn put(body: Message<'a>) -> Option<Self> {
+    fn decode_put(body: Message<'a>) -> Option<Self> {
         let put = Put {
             key: body.bytes(1),
             value: body.bytes(2),
@@ -244,14 +262,15 @@ impl<'a> Operation<'a> {
         (!put.key.is_empty()).then_some(Self::Put(put))
     }
 
-    fn delete(body: Message<'a>) -> Option<Self> {
+    fn decode_delete(body: Message<'a>) -> Option<Self> {
         Some(Self::Delete { range: body.key_range(1, 2)?, prev_kv: body.number(3) != 0 })
     }
 
-    fn txn(body: Message<'a>, depth: usize, budget: &mut usize) -> Option<Self> {
+    fn decode_txn(body: Message<'a>, depth: usize, budget: &mut usize) -> Option<Self> {
         if depth > MAX_TXN_DEPTH {
             return None;
         }
+
         let mut txn = Txn { compares: Vec::new(), success: Vec::new(), failure: Vec::new() };
         for (number, value) in body.fields().filter(|(number, _)| *number <= 3) {
             *budget = budget.checked_sub(1)?;
@@ -310,7 +329,7 @@ impl<'a> KeyRange<'a> {
         }
     }
 
-    /// Returns whether it ends at or before its start.
+    /// Returns `true` if the range ends at or before its start.
     pub(crate) fn is_inverted(&self) -> bool {
         !matches!(self.end, [] | [0]) && self.end <= self.key
     }
@@ -325,12 +344,12 @@ impl<'a> KeyRange<'a> {
 }
 
 /// Decodes the body in field `number` of an `InternalRaftRequest`.
-fn v3_request(number: u64, body: Message<'_>) -> Option<Request<'_>> {
+fn decode_v3_request(number: u64, body: Message<'_>) -> Option<Request<'_>> {
     Some(match number {
-        2 => v2_request(body),
-        4 => Request::Kv(Operation::put(body)?),
-        5 => Request::Kv(Operation::delete(body)?),
-        6 => Request::Kv(Operation::txn(body, 0, &mut { MAX_OPERATIONS })?),
+        2 => decode_v2_request(body),
+        4 => Request::Kv(Operation::decode_put(body)?),
+        5 => Request::Kv(Operation::decode_delete(body)?),
+        6 => Request::Kv(Operation::decode_txn(body, 0, &mut { MAX_OPERATIONS })?),
         7 => Request::Compact { revision: body.signed(1) },
         8 => Request::LeaseGrant { id: body.signed(2), ttl: body.signed(1) },
         9 => Request::LeaseRevoke { id: body.signed(1) },
@@ -359,13 +378,14 @@ fn v3_request(number: u64, body: Message<'_>) -> Option<Request<'_>> {
         }
         // Reads, logins, and the state of a downgrade, which a restore drops.
         3 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1302 | 9900 => Request::Nothing,
-        _ => Request::Auth(auth_change(number, body)?),
+        _ => Request::Auth(decode_auth_change(number, body)?),
     })
 }
 
-fn auth_change(number: u64, body: Message<'_>) -> Option<AuthChange<'_>> {
+/// Decodes the auth request in field `number` of an `InternalRaftRequest`.
+fn decode_auth_change(number: u64, body: Message<'_>) -> Option<AuthChange<'_>> {
     let name = body.bytes(1);
-    let password = |hashed| Password { plain: body.bytes(2), hashed: body.bytes(hashed) };
+    let password = |hash_field| Password { plain: body.bytes(2), hashed: body.bytes(hash_field) };
     Some(match number {
         1000 => AuthChange::Enable,
         1011 => AuthChange::Disable,
@@ -392,10 +412,12 @@ fn auth_change(number: u64, body: Message<'_>) -> Option<AuthChange<'_>> {
     })
 }
 
-/// Before 3.6, the cluster version and the members' attributes are writes to the v2 store.
-fn v2_request(message: Message<'_>) -> Request<'_> {
-    /// Far more than any member's name and URLs.
+/// Decodes a v2 request. Before etcd 3.6, the cluster version and member attributes are set by
+/// writes to the v2 store.
+fn decode_v2_request(message: Message<'_>) -> Request<'_> {
+    /// The maximum size of a member's attributes, far above any real name and URLs.
     const MAX_ATTRIBUTES_BYTES: usize = 1 << 16;
+
     let path = std::str::from_utf8(message.bytes(3)).unwrap_or_default();
     let value = message.bytes(4);
     let change = || {
@@ -449,7 +471,8 @@ impl<'a> Message<'a> {
         Self::parse(self.bytes(field))
     }
 
-    /// etcd rejects an empty key before a request reaches the log.
+    /// Reads a key range from two fields. Returns `None` for an empty key, which etcd rejects
+    /// before a request reaches the WAL.
     fn key_range(self, key: u64, end: u64) -> Option<KeyRange<'a>> {
         let range = KeyRange { key: self.bytes(key), end: self.bytes(end) };
         (!range.key.is_empty()).then_some(range)

@@ -1,7 +1,8 @@
-//! The blocks of a segment of the archive (docs/format.md, "The stream"): rows of bucket `key` of a
-//! range of revisions, packed closer than in a database, with an index of keys and times.
+//! Encodes and decodes the blocks of a change archive segment (docs/format.md, "Segment body").
 //!
-//! A block is one byte of kind and a payload. Numbers are unsigned LEB128.
+//! A segment holds the MVCC records for a range of revisions, packed more tightly than in a
+//! database, along with a key index and timestamps. A block consists of one byte for its kind and a
+//! payload. Numbers are encoded as unsigned LEB128.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,332 +12,383 @@ use etcdr_schemas::stream::{MAX_BLOCK_BYTES, RowSum};
 use crate::error::{Error, Result};
 use crate::format::mvcc::{KeyValue, RowKey, Sum};
 
-/// Plain bytes of a block. A row that is larger has one of its own: earlier versions read blocks of
-/// up to 16 MiB.
-const BLOCK: usize = 4 << 20;
-/// Most bytes that a row takes besides its message, and the first one of a block.
-const PLACE: usize = 40;
-/// Most bytes of the index of keys: it is left out where it would have more, for example after the
-/// deletion of some 100,000 keys.
-const MAX_INDEX: usize = 8 << 20;
+/// The maximum uncompressed size of a normal block. A larger record gets a block of its own.
+/// Earlier versions of etcdr read blocks of up to 16 MiB.
+const TARGET_BLOCK_BYTES: usize = 4 << 20;
+/// The maximum number of bytes that a record adds to its message, including the start of a new
+/// block.
+const MAX_RECORD_OVERHEAD_BYTES: usize = 40;
+/// The maximum size of the key index. A larger index is omitted, for example after about 100,000
+/// keys are deleted.
+const MAX_KEY_INDEX_BYTES: usize = 8 << 20;
 
-/// When a revision was received, in milliseconds since 1970.
+/// The time at which a revision was received from etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Received {
-    /// The revision; the time is that of all after it up to the next entry, too.
+    /// The first revision with this time. The time also applies to later revisions, up to the next
+    /// entry.
     pub revision: Revision,
-    /// The time.
+    /// The time in milliseconds since the Unix epoch.
     pub millis: u64,
-    /// Whether it was received late: the time is an upper bound.
+    /// Whether the revision was received late, so that the time is only an upper bound.
     pub late: bool,
 }
 
-/// Packs rows into blocks.
+/// Packs MVCC records into the blocks of a segment.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    done: Vec<Vec<u8>>,
-    block: Vec<u8>,
-    /// First revision and number of rows of each block.
-    parts: Vec<(Revision, u64)>,
+    finished_blocks: Vec<Vec<u8>>,
+    current_block: Vec<u8>,
+    /// The first revision and the number of records of each record block.
+    block_summaries: Vec<(Revision, u64)>,
     last: Option<RowKey>,
-    first: Revision,
+    first_revision: Revision,
     rows: u64,
     sum: Sum,
-    keys: BTreeMap<Vec<u8>, InSegment>,
+    keys: BTreeMap<Vec<u8>, KeyLocation>,
 }
 
-/// Where a key has rows, and its last one.
+/// The key index entry for one etcd key.
 #[derive(Debug, Default)]
-struct InSegment {
+struct KeyLocation {
+    /// The numbers of the blocks that contain records of the key.
     blocks: Vec<u64>,
+    /// The most recent record of the key.
     last: Option<RowKey>,
 }
 
-/// A segment, packed.
+/// The encoded body of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encoded {
-    /// Its blocks in order.
+    /// The uncompressed blocks, in order.
     pub blocks: Vec<Vec<u8>>,
-    /// Rows in it.
+    /// The number of records in the segment.
     pub rows: u64,
-    /// Sum over them.
+    /// The checksum of all records in the segment.
     pub sum: RowSum,
 }
 
 impl Encoder {
-    /// Adds the next row.
+    /// Adds the next record.
     ///
     /// # Errors
-    /// [`Error::Stream`] for one that cannot follow the one before it, or that no block can hold.
-    pub fn row(&mut self, at: RowKey, message: &[u8]) -> Result<()> {
-        check(self.last, at, message)?;
-        if message.len().saturating_add(PLACE) > MAX_BLOCK_BYTES {
+    /// Returns [`Error::Stream`] if the record is invalid, out of sequence or too large for a
+    /// block.
+    pub fn row(&mut self, row_key: RowKey, message: &[u8]) -> Result<()> {
+        check_next_record(self.last, row_key, message)?;
+        if message.len().saturating_add(MAX_RECORD_OVERHEAD_BYTES) > MAX_BLOCK_BYTES {
             return Err(Error::Stream { problem: "a change is too large to fit in a segment" });
         }
+
         if self.last.is_none() {
-            self.first = at.main;
+            self.first_revision = row_key.main;
         }
-        let full = self.block.len().saturating_add(message.len() + PLACE) > BLOCK;
-        if full && !self.block.is_empty() {
-            self.done.push(std::mem::take(&mut self.block));
+        let is_full =
+            self.current_block.len().saturating_add(message.len() + MAX_RECORD_OVERHEAD_BYTES)
+                > TARGET_BLOCK_BYTES;
+        if is_full && !self.current_block.is_empty() {
+            self.finished_blocks.push(std::mem::take(&mut self.current_block));
         }
-        let before = if self.block.is_empty() {
-            self.block.push(b'R');
-            put(&mut self.block, number(at.main.0));
-            self.parts.push((at.main, 0));
-            at.main
+
+        let previous_revision = if self.current_block.is_empty() {
+            self.current_block.push(b'R');
+            write_varint(&mut self.current_block, to_unsigned(row_key.main.0));
+            self.block_summaries.push((row_key.main, 0));
+            row_key.main
         } else {
-            self.last.map_or(at.main, |last| last.main)
+            self.last.map_or(row_key.main, |last| last.main)
         };
-        put(&mut self.block, number(at.main.0 - before.0) << 1 | u64::from(at.tombstone));
-        put(&mut self.block, number(at.sub));
-        put(&mut self.block, message.len() as u64);
-        self.block.extend_from_slice(message);
-        if let Some(part) = self.parts.last_mut() {
-            part.1 += 1;
+        write_varint(
+            &mut self.current_block,
+            to_unsigned(row_key.main.0 - previous_revision.0) << 1 | u64::from(row_key.tombstone),
+        );
+        write_varint(&mut self.current_block, to_unsigned(row_key.sub));
+        write_varint(&mut self.current_block, message.len() as u64);
+        self.current_block.extend_from_slice(message);
+
+        if let Some((_, rows)) = self.block_summaries.last_mut() {
+            *rows += 1;
         }
         self.rows += 1;
-        self.sum.feed_row(at, message);
+        self.sum.feed_row(row_key, message);
+
         let key = KeyValue::parse(message).map(|row| row.key.to_vec()).unwrap_or_default();
         let entry = self.keys.entry(key).or_default();
-        let block = self.parts.len().saturating_sub(1) as u64;
+        let block = self.block_summaries.len().saturating_sub(1) as u64;
         if entry.blocks.last() != Some(&block) {
             entry.blocks.push(block);
         }
-        entry.last = Some(at);
-        self.last = Some(at);
+        entry.last = Some(row_key);
+        self.last = Some(row_key);
         Ok(())
     }
 
-    /// Takes out the blocks that are full; [`Self::finish`] gives only the later ones then.
+    /// Removes and returns the blocks that are full. [`Self::finish`] then returns only the
+    /// remaining blocks.
     pub fn full_blocks(&mut self) -> impl Iterator<Item = Vec<u8>> {
-        self.done.drain(..)
+        self.finished_blocks.drain(..)
     }
 
-    /// Ends the segment with the times of its revisions, and lines of JSON beside it.
+    /// Finishes the segment, adding the timestamps of its revisions and the JSON lines in
+    /// `metadata`.
     #[must_use]
     pub fn finish(mut self, times: &[Received], metadata: &[u8]) -> Encoded {
-        if !self.block.is_empty() {
-            self.done.push(std::mem::take(&mut self.block));
+        if !self.current_block.is_empty() {
+            self.finished_blocks.push(std::mem::take(&mut self.current_block));
         }
-        let (index, parts) = (self.index(), self.parts());
-        let mut blocks = self.done;
+
+        let key_index = self.encode_key_index();
+        let footer = self.encode_footer();
+        let mut blocks = self.finished_blocks;
         blocks.push(encode_times(times));
-        blocks.extend(Some(index).filter(|index| index.len() <= MAX_INDEX));
+        blocks.extend(Some(key_index).filter(|index| index.len() <= MAX_KEY_INDEX_BYTES));
+
         let mut lines = metadata;
         while !lines.is_empty() {
-            // Whole lines: each block is read by itself.
-            let part = lines.get(..BLOCK).unwrap_or(lines);
-            let end = part.iter().rposition(|byte| *byte == b'\n').map_or(lines.len(), |at| at + 1);
+            // Split only at line boundaries, because each block is parsed independently.
+            let part = lines.get(..TARGET_BLOCK_BYTES).unwrap_or(lines);
+            let end = part
+                .iter()
+                .rposition(|byte| *byte == b'\n')
+                .map_or(lines.len(), |newline| newline + 1);
             let (part, rest) = lines.split_at(end);
             blocks.push([b"S", part].concat());
             lines = rest;
         }
-        blocks.push(parts);
+
+        blocks.push(footer);
         Encoded { blocks, rows: self.rows, sum: self.sum.into() }
     }
 
-    fn index(&self) -> Vec<u8> {
-        let (mut out, mut before): (Vec<u8>, &[u8]) = (vec![b'K'], &[]);
+    /// Encodes the `K` block, which maps each etcd key to the blocks that contain it.
+    fn encode_key_index(&self) -> Vec<u8> {
+        let mut out = vec![b'K'];
+        let mut previous_key: &[u8] = &[];
         for (key, entry) in &self.keys {
-            let shared = key.iter().zip(before).take_while(|(a, b)| a == b).count();
+            let shared = key.iter().zip(previous_key).take_while(|(a, b)| a == b).count();
             let rest = key.get(shared..).unwrap_or_default();
-            put(&mut out, shared as u64);
-            put(&mut out, rest.len() as u64);
+            write_varint(&mut out, shared as u64);
+            write_varint(&mut out, rest.len() as u64);
             out.extend_from_slice(rest);
-            put(&mut out, entry.blocks.len() as u64);
-            let mut last = 0;
+
+            write_varint(&mut out, entry.blocks.len() as u64);
+            let mut previous_block = 0;
             for block in &entry.blocks {
-                put(&mut out, block - last);
-                last = *block;
+                write_varint(&mut out, block - previous_block);
+                previous_block = *block;
             }
-            let at = entry.last.unwrap_or(RowKey::put(self.first, 0));
-            put(&mut out, number(at.main.0 - self.first.0));
-            put(&mut out, number(at.sub) << 1 | u64::from(at.tombstone));
-            before = key;
+
+            let row_key = entry.last.unwrap_or(RowKey::put(self.first_revision, 0));
+            write_varint(&mut out, to_unsigned(row_key.main.0 - self.first_revision.0));
+            write_varint(&mut out, to_unsigned(row_key.sub) << 1 | u64::from(row_key.tombstone));
+            previous_key = key;
         }
         out
     }
 
-    fn parts(&self) -> Vec<u8> {
+    /// Encodes the `F` block, which lists the first revision and record count of each record block.
+    fn encode_footer(&self) -> Vec<u8> {
         let mut out = vec![b'F'];
-        put(&mut out, self.parts.len() as u64);
-        // Number of the first block of rows.
-        put(&mut out, 0);
-        let mut before = 0;
-        for (first, rows) in &self.parts {
-            put(&mut out, number(first.0 - before));
-            put(&mut out, *rows);
-            before = first.0;
+        write_varint(&mut out, self.block_summaries.len() as u64);
+        // The number of the first record block.
+        write_varint(&mut out, 0);
+
+        let mut previous = 0;
+        for (first, rows) in &self.block_summaries {
+            write_varint(&mut out, to_unsigned(first.0 - previous));
+            write_varint(&mut out, *rows);
+            previous = first.0;
         }
         out
     }
 }
 
+/// Encodes the `T` block, which records when each revision was received.
 fn encode_times(times: &[Received]) -> Vec<u8> {
     let mut out = vec![b'T'];
     let Some(first) = times.first() else { return out };
-    put(&mut out, first.millis);
-    put(&mut out, number(first.revision.0));
-    let mut before = *first;
-    for one in times {
-        put(&mut out, number(one.revision.0 - before.revision.0));
-        // A clock that goes back is held.
-        let millis = one.millis.max(before.millis);
-        put(&mut out, (millis - before.millis) << 1 | u64::from(one.late));
-        before = Received { millis, ..*one };
+    write_varint(&mut out, first.millis);
+    write_varint(&mut out, to_unsigned(first.revision.0));
+
+    let mut previous = *first;
+    for time in times {
+        write_varint(&mut out, to_unsigned(time.revision.0 - previous.revision.0));
+        // If the clock went backward, keep the previous time.
+        let millis = time.millis.max(previous.millis);
+        write_varint(&mut out, (millis - previous.millis) << 1 | u64::from(time.late));
+        previous = Received { millis, ..*time };
     }
     out
 }
 
-/// Reads the blocks of a segment, in order. What the head promises is compared at the end.
+/// Decodes the record blocks of a segment in order. The caller compares the result of
+/// [`Self::finish`] with the segment header.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// Whether the first row may be any of its revision.
-    within: bool,
+    /// Whether the first record may have any sub revision, instead of only 0.
+    may_start_mid_revision: bool,
     last: Option<RowKey>,
     rows: u64,
     sum: Sum,
 }
 
 impl Decoder {
-    /// For a block that is read without those before it.
+    /// Creates a decoder for a single block that is read without the blocks before it.
     #[must_use]
     pub fn of_one_block() -> Self {
-        Self { within: true, ..Self::default() }
+        Self { may_start_mid_revision: true, ..Self::default() }
     }
 
-    /// Gives every row of a block to `visit`; blocks of other kinds are passed over.
+    /// Calls `visit` for each record in a block. Blocks of other kinds are skipped.
     ///
     /// # Errors
-    /// [`Error::Stream`] for anything that no writer makes, and what `visit` returns.
+    /// Returns [`Error::Stream`] if the block is invalid, and any error from `visit`.
     pub fn block(
         &mut self,
         block: &[u8],
         visit: &mut dyn FnMut(RowKey, &[u8]) -> Result<()>,
     ) -> Result<()> {
         let Some((b'R', mut rest)) = block.split_first() else { return Ok(()) };
-        let cut = || Error::Stream { problem: "a block of changes is truncated" };
-        let mut main = take(&mut rest).ok_or_else(cut)?;
+        let truncated_error = || Error::Stream { problem: "a block of changes is truncated" };
+        let mut main = read_varint(&mut rest).ok_or_else(truncated_error)?;
+
         while !rest.is_empty() {
-            let step = take(&mut rest).ok_or_else(cut)?;
-            let sub = take(&mut rest).ok_or_else(cut)?;
-            let length = take(&mut rest).ok_or_else(cut)?;
-            let length = usize::try_from(length).map_err(|_| cut())?;
-            let (message, after) = rest.split_at_checked(length).ok_or_else(cut)?;
+            let delta_and_tombstone = read_varint(&mut rest).ok_or_else(truncated_error)?;
+            let sub = read_varint(&mut rest).ok_or_else(truncated_error)?;
+            let length = read_varint(&mut rest).ok_or_else(truncated_error)?;
+            let length = usize::try_from(length).map_err(|_| truncated_error())?;
+            let (message, after) = rest.split_at_checked(length).ok_or_else(truncated_error)?;
             rest = after;
-            main = main.checked_add(step >> 1).ok_or_else(cut)?;
-            let signed = |number: u64| i64::try_from(number).map_err(|_| cut());
-            let (main, sub) = (Revision(signed(main)?), signed(sub)?);
-            let at = RowKey { main, sub, tombstone: step & 1 == 1 };
-            let before = RowKey { sub: at.sub - 1, ..at };
-            check(self.last.or(Some(before).filter(|_| self.within && sub > 0)), at, message)?;
+
+            main = main.checked_add(delta_and_tombstone >> 1).ok_or_else(truncated_error)?;
+            let to_signed = |number: u64| i64::try_from(number).map_err(|_| truncated_error());
+            let main = Revision(to_signed(main)?);
+            let sub = to_signed(sub)?;
+            let row_key = RowKey { main, sub, tombstone: delta_and_tombstone & 1 == 1 };
+
+            let predecessor = RowKey { sub: row_key.sub - 1, ..row_key };
+            let assumed_last = Some(predecessor).filter(|_| self.may_start_mid_revision && sub > 0);
+            check_next_record(self.last.or(assumed_last), row_key, message)?;
+
             self.rows += 1;
-            self.sum.feed_row(at, message);
-            self.last = Some(at);
-            visit(at, message)?;
+            self.sum.feed_row(row_key, message);
+            self.last = Some(row_key);
+            visit(row_key, message)?;
         }
         Ok(())
     }
 
-    /// What was read: the last revision, the number of rows, and their sum.
+    /// Returns the last revision, the number of records and the checksum of everything decoded.
     #[must_use]
     pub fn finish(self) -> (Option<Revision>, u64, RowSum) {
         (self.last.map(|last| last.main), self.rows, self.sum.into())
     }
 }
 
-/// The numbers of the blocks that have rows of some keys, as the index of a segment says. `None`
-/// for a block of another kind.
+/// Searches a key index block, and returns the numbers of the blocks that contain keys accepted by
+/// `is_wanted`. Returns `None` for a block of another kind.
 ///
 /// # Errors
-/// [`Error::Stream`].
-pub fn blocks_of(index: &[u8], fits: &dyn Fn(&[u8]) -> bool) -> Result<Option<BTreeSet<u64>>> {
+/// Returns [`Error::Stream`] if the index is truncated.
+pub fn blocks_of(index: &[u8], is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Option<BTreeSet<u64>>> {
     let Some((b'K', mut rest)) = index.split_first() else { return Ok(None) };
-    let cut = || Error::Stream { problem: "the key index is truncated" };
-    let (mut found, mut key) = (BTreeSet::new(), Vec::new());
+    let truncated_error = || Error::Stream { problem: "the key index is truncated" };
+    let mut blocks = BTreeSet::new();
+    let mut key = Vec::new();
+
     while !rest.is_empty() {
-        let mut number = || take(&mut rest).ok_or_else(cut);
-        let (shared, length) = (number()?, number()?);
-        let size = |number: u64| usize::try_from(number).map_err(|_| cut());
-        let (end, after) = rest.split_at_checked(size(length)?).ok_or_else(cut)?;
+        let mut next_varint = || read_varint(&mut rest).ok_or_else(truncated_error);
+        let shared = next_varint()?;
+        let length = next_varint()?;
+        let to_usize = |number: u64| usize::try_from(number).map_err(|_| truncated_error());
+        let (suffix, after) =
+            rest.split_at_checked(to_usize(length)?).ok_or_else(truncated_error)?;
         rest = after;
-        key.truncate(size(shared)?);
-        key.extend_from_slice(end);
-        let (fits, mut block) = (fits(&key), 0u64);
-        let mut number = || take(&mut rest).ok_or_else(cut);
-        for _ in 0..number()? {
-            block = block.checked_add(number()?).ok_or_else(cut)?;
-            found.extend(fits.then_some(block));
+        key.truncate(to_usize(shared)?);
+        key.extend_from_slice(suffix);
+
+        let is_match = is_wanted(&key);
+        let mut block = 0u64;
+        let mut next_varint = || read_varint(&mut rest).ok_or_else(truncated_error);
+        for _ in 0..next_varint()? {
+            block = block.checked_add(next_varint()?).ok_or_else(truncated_error)?;
+            blocks.extend(is_match.then_some(block));
         }
-        // The last row of the key.
-        let _ = (number()?, number()?);
+
+        // Skip the revision and sub revision of the key's last record.
+        next_varint()?;
+        next_varint()?;
     }
-    Ok(Some(found))
+    Ok(Some(blocks))
 }
 
-/// What a deletion is stored as: the key alone.
+/// Encodes the `KeyValue` message of a deletion, which contains only the key.
 #[must_use]
 pub fn deletion(key: &[u8]) -> Vec<u8> {
     // Field 1, length-delimited.
     let mut message = vec![0x0a];
-    put(&mut message, key.len() as u64);
+    write_varint(&mut message, key.len() as u64);
     message.extend_from_slice(key);
     message
 }
 
-/// The times in a block of them; none for a block of another kind.
+/// Decodes a timestamp block. Returns an empty list for a block of another kind.
 ///
 /// # Errors
-/// [`Error::Stream`].
+/// Returns [`Error::Stream`] if the block is truncated.
 pub fn times(block: &[u8]) -> Result<Vec<Received>> {
     let Some((b'T', mut rest)) = block.split_first() else { return Ok(Vec::new()) };
-    let cut = || Error::Stream { problem: "the timestamp block is truncated" };
-    let mut found = Vec::new();
+    let truncated_error = || Error::Stream { problem: "the timestamp block is truncated" };
+    let mut times = Vec::new();
     if rest.is_empty() {
-        return Ok(found);
+        return Ok(times);
     }
-    let mut millis = take(&mut rest).ok_or_else(cut)?;
-    let mut main = take(&mut rest).ok_or_else(cut)?;
+
+    let mut millis = read_varint(&mut rest).ok_or_else(truncated_error)?;
+    let mut main = read_varint(&mut rest).ok_or_else(truncated_error)?;
     while !rest.is_empty() {
-        let step = take(&mut rest).ok_or_else(cut)?;
-        main = main.checked_add(step).ok_or_else(cut)?;
-        let time = take(&mut rest).ok_or_else(cut)?;
-        millis = millis.checked_add(time >> 1).ok_or_else(cut)?;
-        let revision = Revision(i64::try_from(main).map_err(|_| cut())?);
-        found.push(Received { revision, millis, late: time & 1 == 1 });
+        let revision_delta = read_varint(&mut rest).ok_or_else(truncated_error)?;
+        main = main.checked_add(revision_delta).ok_or_else(truncated_error)?;
+        let delta_and_late = read_varint(&mut rest).ok_or_else(truncated_error)?;
+        millis = millis.checked_add(delta_and_late >> 1).ok_or_else(truncated_error)?;
+        let revision = Revision(i64::try_from(main).map_err(|_| truncated_error())?);
+        times.push(Received { revision, millis, late: delta_and_late & 1 == 1 });
     }
-    Ok(found)
+    Ok(times)
 }
 
-/// Whether a row can follow another: revisions have no holes, and changes within one are counted.
-fn check(last: Option<RowKey>, at: RowKey, message: &[u8]) -> Result<()> {
-    let bad = |problem| Err(Error::Stream { problem });
+/// Checks that a record is valid and directly follows `last`. Revisions must be consecutive, and
+/// sub revisions must count up from 0.
+fn check_next_record(last: Option<RowKey>, row_key: RowKey, message: &[u8]) -> Result<()> {
+    let invalid = |problem| Err(Error::Stream { problem });
     let follows = match last {
-        None => at.sub == 0 && at.main.0 > 0,
-        Some(last) if at.main == last.main => at.sub == last.sub + 1,
-        Some(last) => Some(at.main.0) == last.main.0.checked_add(1) && at.sub == 0,
+        None => row_key.sub == 0 && row_key.main.0 > 0,
+        Some(last) if row_key.main == last.main => row_key.sub == last.sub + 1,
+        Some(last) => Some(row_key.main.0) == last.main.0.checked_add(1) && row_key.sub == 0,
     };
     if !follows {
-        return bad("a change is missing from the sequence");
+        return invalid("a change is missing from the sequence");
     }
+
     match KeyValue::parse(message) {
-        None => bad("a change is not a valid KeyValue message"),
-        Some(row) if at.tombstone && !row.is_bare() => {
-            bad("a deletion contains fields other than the key")
+        None => invalid("a change is not a valid KeyValue message"),
+        Some(row) if row_key.tombstone && !row.is_bare() => {
+            invalid("a deletion contains fields other than the key")
         }
-        Some(row) if !at.tombstone && row.mod_revision != at.main => {
-            bad("a change has the wrong revision")
+        Some(row) if !row_key.tombstone && row.mod_revision != row_key.main => {
+            invalid("a change has the wrong revision")
         }
         Some(_) => Ok(()),
     }
 }
 
-fn number(value: i64) -> u64 {
+/// Converts a revision or sub revision to `u64`. A negative value becomes 0.
+fn to_unsigned(value: i64) -> u64 {
     u64::try_from(value).unwrap_or_default()
 }
 
-fn put(out: &mut Vec<u8>, mut value: u64) {
+/// Appends `value` as an unsigned LEB128 number.
+fn write_varint(out: &mut Vec<u8>, mut value: u64) {
     loop {
         let [low, ..] = value.to_le_bytes();
         value >>= 7;
@@ -347,11 +399,12 @@ fn put(out: &mut Vec<u8>, mut value: u64) {
     }
 }
 
-fn take(from: &mut &[u8]) -> Option<u64> {
+/// Reads an unsigned LEB128 number of up to 63 bits, and advances `input` past it.
+fn read_varint(input: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for shift in (0..63).step_by(7) {
-        let (byte, rest) = from.split_first()?;
-        *from = rest;
+        let (byte, rest) = input.split_first()?;
+        *input = rest;
         value |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return Some(value);
@@ -365,19 +418,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_that_are_taken_out_early_are_the_same_and_keep_their_numbers() {
-        let encoded = |early: bool| {
-            let (mut encoder, mut blocks) = (Encoder::default(), Vec::new());
+    fn draining_full_blocks_early_does_not_change_the_encoding() {
+        let encoded = |drain_early: bool| {
+            let mut encoder = Encoder::default();
+            let mut blocks = Vec::new();
             for main in 2..12u8 {
-                // Key, revision, and a value of a megabyte.
+                // A key, a revision and a 1 MiB value.
                 let mut message = vec![0x0a, 1, b'a' + main, 0x18, main, 0x2a, 0x80, 0x80, 0x40];
                 message.resize(message.len() + (1 << 20), main);
                 encoder.row(RowKey::put(Revision(main.into()), 0), &message).unwrap();
-                if early {
+                if drain_early {
                     blocks.extend(encoder.full_blocks());
                 }
             }
-            assert_eq!(blocks.len(), if early { 3 } else { 0 });
+            assert_eq!(blocks.len(), if drain_early { 3 } else { 0 });
             blocks.extend(encoder.finish(&[], b"").blocks);
             blocks
         };
@@ -387,8 +441,8 @@ mod tests {
         assert_eq!(last, Some([3].into()));
     }
 
-    /// The rows of FORMATS.md 2.1, revisions 9 to 12.
-    fn vector() -> Encoded {
+    /// Encodes the sample records from FORMATS.md 2.1, revisions 9 to 12.
+    fn test_vector() -> Encoded {
         let mut encoder = Encoder::default();
         let put = |key: &[u8], main: u8| {
             [b"\x0a\x03", key, &[0x10, main, 0x18, main, 0x20, 1, 0x2a, 1, b'q']].concat()
@@ -397,8 +451,8 @@ mod tests {
             encoder.row(RowKey::put(Revision(main.into()), 0), &put(key, main)).unwrap();
         }
         for (sub, key) in [(0, b"/d1"), (1, b"/d2"), (2, b"/d3")] {
-            let at = RowKey { main: Revision(12), sub, tombstone: true };
-            encoder.row(at, &[b"\x0a\x03".as_slice(), key].concat()).unwrap();
+            let row_key = RowKey { main: Revision(12), sub, tombstone: true };
+            encoder.row(row_key, &[b"\x0a\x03".as_slice(), key].concat()).unwrap();
         }
         let time = |main, after: u64| Received {
             revision: Revision(main),
@@ -409,14 +463,14 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_those_of_the_format() {
+    fn encoding_matches_the_format_specification() {
         let hex = |text: &str| -> Vec<u8> {
             let digits = text.as_bytes().chunks(2);
             digits
-                .map(|two| u8::from_str_radix(std::str::from_utf8(two).unwrap(), 16).unwrap())
+                .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap())
                 .collect()
         };
-        let encoded = vector();
+        let encoded = test_vector();
         let expected = [
             "520900000e0a032f64311009180920012a017102000e0a032f6432100a180a20012a017102000e0a032f64\
              33100b180b20012a01710300050a032f64310101050a032f64320102050a032f6433",
@@ -429,10 +483,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_packed_is_read_and_no_flipped_byte_passes_with_the_sum() {
-        let encoded = vector();
+    fn blocks_round_trip_and_the_checksum_detects_corruption() {
+        let encoded = test_vector();
         let read = |blocks: &[Vec<u8>]| {
-            let (mut decoder, mut rows) = (Decoder::default(), 0);
+            let mut decoder = Decoder::default();
+            let mut rows = 0;
             for block in blocks {
                 decoder.block(block, &mut |_, _| {
                     rows += 1;
@@ -441,21 +496,32 @@ mod tests {
             }
             Ok::<_, Error>((decoder.finish(), rows))
         };
-        let (found, rows) = read(&encoded.blocks).unwrap();
-        assert_eq!((found, rows), ((Some(Revision(12)), 6, encoded.sum), 6));
-        for at in 1..encoded.blocks[0].len() {
-            let mut bad = encoded.blocks.clone();
-            bad[0][at] ^= 1;
-            assert!(!read(&bad).is_ok_and(|(found, _)| found.2 == encoded.sum), "byte {at}");
-            let cut = vec![encoded.blocks[0][..at].to_vec()];
-            assert!(!read(&cut).is_ok_and(|(found, _)| found.1 == 6), "length {at}");
+
+        let (summary, rows) = read(&encoded.blocks).unwrap();
+        assert_eq!((summary, rows), ((Some(Revision(12)), 6, encoded.sum), 6));
+
+        for offset in 1..encoded.blocks[0].len() {
+            let mut corrupted = encoded.blocks.clone();
+            corrupted[0][offset] ^= 1;
+            assert!(
+                !read(&corrupted).is_ok_and(|(summary, _)| summary.2 == encoded.sum),
+                "byte {offset}"
+            );
+            let truncated = vec![encoded.blocks[0][..offset].to_vec()];
+            assert!(!read(&truncated).is_ok_and(|(summary, _)| summary.1 == 6), "length {offset}");
         }
-        let blocks =
-            |key: &[u8]| blocks_of(&encoded.blocks[2], &|one| one == key).unwrap().unwrap();
+
+        let blocks = |key: &[u8]| {
+            blocks_of(&encoded.blocks[2], &|candidate| candidate == key).unwrap().unwrap()
+        };
         assert_eq!((blocks(b"/d2").len(), blocks(b"/d").len()), (1, 0));
         assert_eq!(blocks_of(&encoded.blocks[1], &|_| true).unwrap(), None);
-        let found = times(&encoded.blocks[1]).unwrap();
-        assert_eq!(found.len(), 4);
-        assert_eq!((found[3].revision, found[3].millis), (Revision(12), 1_796_000_401_995));
+
+        let decoded_times = times(&encoded.blocks[1]).unwrap();
+        assert_eq!(decoded_times.len(), 4);
+        assert_eq!(
+            (decoded_times[3].revision, decoded_times[3].millis),
+            (Revision(12), 1_796_000_401_995)
+        );
     }
 }

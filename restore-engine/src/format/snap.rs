@@ -1,7 +1,8 @@
-//! The `.snap` file: raft's snapshot, which carries the membership for etcd 3.4 and 3.5.
+//! Reading and writing raft snapshot (`.snap`) files, which hold the membership for etcd 3.4 and
+//! 3.5.
 //!
-//! It wraps a JSON dump of the old v2 store in which nothing but the members is left. etcd's own
-//! dumps also carry an event history and statistics; every version boots without them
+//! The file wraps a JSON dump of the legacy v2 store, which contains only the members. etcd's own
+//! dumps also include an event history and statistics, but every version starts without them
 //! (FORMATS.md 4.4).
 
 use std::collections::BTreeMap;
@@ -19,21 +20,21 @@ use crate::error::{Error, Result};
 use crate::format::membership::{Member, NewCluster};
 use crate::format::wal::RESTORE_TERM;
 
-/// Largest `.snap` file that is read, in bytes. etcd's hold a few kilobytes a member.
-const MAX_FILE: u64 = 64 << 20;
+/// The maximum size of a `.snap` file. etcd writes a few kilobytes per member.
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Name of the file that a restore of `members` members writes.
+/// Returns the name of the `.snap` file that a restore writes for a cluster of `members` members.
 #[must_use]
 pub fn file_name(members: usize) -> String {
     format!("{RESTORE_TERM:016x}-{members:016x}.snap")
 }
 
-/// The file of a new cluster; every member gets identical bytes.
+/// Encodes the `.snap` file of a new cluster. All members get identical bytes.
 #[must_use]
 pub fn initial_snapshot(cluster: &NewCluster) -> Vec<u8> {
     let index = cluster.members().len() as u64;
     let snapshot = RaftSnapshot {
-        data: Some(Bytes::from(store_json(cluster))),
+        data: Some(Bytes::from(encode_v2_store(cluster))),
         metadata: SnapshotMetadata { conf_state: cluster.conf_state(), index, term: RESTORE_TERM },
     };
     let data = snapshot.encode_to_vec();
@@ -52,6 +53,7 @@ struct Node {
     children: Option<BTreeMap<String, Self>>,
 }
 
+/// The JSON dump of etcd's v2 store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Store {
@@ -60,21 +62,21 @@ struct Store {
     current_version: i64,
 }
 
-/// The zero time of Go: any other would give the node a time to live.
-const NEVER: &str = "0001-01-01T00:00:00Z";
+/// Go's zero time. Any other expiration time would give the node a TTL.
+const NO_EXPIRY: &str = "0001-01-01T00:00:00Z";
 
-/// Name of the leaf that says where a member's peers reach it, and whether it votes.
+/// The name of the leaf that holds a member's peer URLs and learner flag.
 const RAFT_ATTRIBUTES: &str = "raftAttributes";
 
-/// What is read of that leaf.
+/// The fields that etcdr reads from a member's `raftAttributes` leaf.
 #[derive(Debug, Deserialize)]
 struct RaftAttributes {
     #[serde(rename = "isLearner", default)]
     learner: bool,
 }
 
-/// Version of the v2 store's format.
-const STORE_VERSION: i64 = 2;
+/// The format version of the v2 store.
+const V2_STORE_VERSION: i64 = 2;
 
 impl Node {
     fn new(path: &str, index: u64) -> Self {
@@ -82,7 +84,7 @@ impl Node {
             path: path.to_owned(),
             created_index: index,
             modified_index: index,
-            expire_time: NEVER.to_owned(),
+            expire_time: NO_EXPIRY.to_owned(),
             value: String::new(),
             children: None,
         }
@@ -97,6 +99,7 @@ impl Node {
         Self { children: Some(children), ..Self::new(path, index) }
     }
 
+    /// Creates the directory node of one member, with its `raftAttributes` leaf.
     fn member(member: &Member, index: u64) -> Self {
         let path = format!("/0/members/{}", member.id);
         let urls = serde_json::json!({ "peerURLs": member.url_texts() });
@@ -108,7 +111,8 @@ impl Node {
     }
 }
 
-fn store_json(cluster: &NewCluster) -> Vec<u8> {
+/// Encodes a v2 store that contains only the members of `cluster`.
+fn encode_v2_store(cluster: &NewCluster) -> Vec<u8> {
     let count = cluster.members().len() as u64;
     let names: Vec<_> = cluster.members().iter().map(|member| member.id.to_string()).collect();
     let members = names
@@ -116,20 +120,23 @@ fn store_json(cluster: &NewCluster) -> Vec<u8> {
         .map(String::as_str)
         .zip((1..).zip(cluster.members()).map(|(index, member)| Node::member(member, index)));
     let members = Node::dir("/0/members", 1, members);
+
     let root = Node::dir(
         "/",
         0,
         [("0", Node::dir("/0", 0, [("members", members)])), ("1", Node::dir("/1", 0, []))],
     );
-    let store = Store { root, current_index: count, current_version: STORE_VERSION };
-    // Strings and integers always serialise; an empty dump would fail the check of our own output.
+
+    let store = Store { root, current_index: count, current_version: V2_STORE_VERSION };
+    // Serializing strings and integers cannot fail. If it did, the restore's check of its own
+    // output would reject the empty dump.
     serde_json::to_vec(&store).unwrap_or_default()
 }
 
-/// What a `.snap` file says.
+/// The parsed contents of a `.snap` file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapFacts {
-    /// Raft index, term and configuration.
+    /// The raft index, term and configuration.
     pub metadata: SnapshotMetadata,
     /// The members in the v2 store, and whether each is a learner.
     pub members: BTreeMap<MemberId, bool>,
@@ -137,87 +144,100 @@ pub struct SnapFacts {
     pub v2_keys: bool,
 }
 
-/// Reads and checks a `.snap` file.
+/// Reads and validates a `.snap` file.
 ///
 /// # Errors
-/// [`Error::Snap`] for anything that etcd would not take, [`Error::Local`] when reading fails.
+/// Returns [`Error::Snap`] if etcd would not accept the file, and [`Error::Local`] if reading
+/// fails.
 pub fn read(path: &Path) -> Result<SnapFacts> {
-    examine(path)?.map_err(|error| damaged(path, &error))
+    read_and_parse(path)?.map_err(|error| corruption_error(path, &error))
 }
 
-/// Reads a `.snap` file as a starting etcd does: `None` for one that it passes over, such as the
-/// empty file that a power cut leaves.
+/// Reads a `.snap` file as etcd does at startup. Returns `None` for a file that etcd would skip,
+/// such as an empty file left by a power failure.
 ///
 /// # Errors
-/// [`Error::Snap`] for a file at which etcd would stop, [`Error::Local`] when reading fails.
+/// Returns [`Error::Snap`] if the file would prevent etcd from starting, and [`Error::Local`] if
+/// reading fails.
 pub fn load(path: &Path) -> Result<Option<SnapFacts>> {
-    match examine(path)? {
+    match read_and_parse(path)? {
         Ok(facts) => Ok(Some(facts)),
         Err(SnapError::Message(_) | SnapError::Checksum { .. }) => Ok(None),
-        Err(error) => Err(damaged(path, &error)),
+        Err(error) => Err(corruption_error(path, &error)),
     }
 }
 
-fn examine(path: &Path) -> Result<Result<SnapFacts, SnapError>> {
-    let io = |source| Error::io("read", path, source);
+/// Reads and parses a `.snap` file. The outer error is an I/O failure, and the inner one is an
+/// invalid file.
+fn read_and_parse(path: &Path) -> Result<Result<SnapFacts, SnapError>> {
+    let to_error = |source| Error::io("read", path, source);
     let mut bytes = Vec::new();
-    File::open(path).map_err(io)?.take(MAX_FILE + 1).read_to_end(&mut bytes).map_err(io)?;
-    Ok(if bytes.len() as u64 > MAX_FILE { Err(SnapError::TooLarge) } else { parse(&bytes) })
+    File::open(path)
+        .map_err(to_error)?
+        .take(MAX_FILE_BYTES + 1)
+        .read_to_end(&mut bytes)
+        .map_err(to_error)?;
+    Ok(if bytes.len() as u64 > MAX_FILE_BYTES { Err(SnapError::TooLarge) } else { parse(&bytes) })
 }
 
-fn damaged(path: &Path, error: &SnapError) -> Error {
+fn corruption_error(path: &Path, error: &SnapError) -> Error {
     Error::Snap { path: path.to_owned(), reason: error.to_string() }
 }
 
-/// Why etcd would not take a `.snap` file.
+/// The reason why etcd would not accept a `.snap` file.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapError {
-    /// None that etcd writes is so large.
-    #[error("the file is larger than {MAX_FILE} bytes")]
+    /// The file is larger than any that etcd writes.
+    #[error("the file is larger than {MAX_FILE_BYTES} bytes")]
     TooLarge,
-    /// Not a message of raft.
+    /// The file is not a valid raft protobuf message.
     #[error(transparent)]
     Message(#[from] prost::DecodeError),
-    /// Its bytes are not those that were written.
+    /// The stored checksum does not match the data.
     #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
-        /// As the file says.
+        /// The checksum stored in the file.
         stored: u32,
-        /// That of its bytes.
+        /// The checksum computed from the data.
         computed: u32,
     },
-    /// The v2 store in it is not one.
+    /// The embedded v2 store cannot be parsed.
     #[error("cannot parse the v2 store: {0}")]
     Store(serde_json::Error),
-    /// A member that etcd would stop at.
+    /// The member with this ID cannot be parsed, which would prevent etcd from starting.
     #[error("cannot parse member {0} in the v2 store")]
     Member(String),
 }
 
-/// Reads the bytes of a `.snap` file.
+/// Parses the contents of a `.snap` file.
 ///
 /// # Errors
-/// The reason why etcd would not take it.
+/// Fails if etcd would not accept the file.
 pub fn parse(bytes: &[u8]) -> Result<SnapFacts, SnapError> {
     let file = SnapFile::decode(bytes)?;
     let data = file.data.unwrap_or_default();
-    let (stored, computed) = (file.crc, crc32c::crc32c(&data));
+    let stored = file.crc;
+    let computed = crc32c::crc32c(&data);
     if data.is_empty() || stored == 0 || stored != computed {
         return Err(SnapError::Checksum { stored, computed });
     }
+
     let snapshot = RaftSnapshot::decode(data)?;
     let store: Store =
         serde_json::from_slice(&snapshot.data.unwrap_or_default()).map_err(SnapError::Store)?;
     let keys = store.root.children.as_ref().and_then(|top| top.get("1")?.children.as_ref());
     let v2_keys = keys.is_some_and(|keys| !keys.is_empty());
-    let child = |node: Node, name: &str| node.children.and_then(|mut c| c.remove(name));
-    let members = child(store.root, "0").and_then(|node| child(node, "members"));
+
+    let take_child =
+        |node: Node, name: &str| node.children.and_then(|mut children| children.remove(name));
+    let members = take_child(store.root, "0").and_then(|node| take_child(node, "members"));
     let members = members.and_then(|node| node.children).unwrap_or_default();
     let members = members.into_iter().map(|(id, node)| {
-        let leaf = child(node, RAFT_ATTRIBUTES);
-        let read = leaf.and_then(|leaf| serde_json::from_str::<RaftAttributes>(&leaf.value).ok());
-        match (id.parse::<MemberId>(), read) {
-            (Ok(id), Some(read)) => Ok((id, read.learner)),
+        let leaf = take_child(node, RAFT_ATTRIBUTES);
+        let attributes =
+            leaf.and_then(|leaf| serde_json::from_str::<RaftAttributes>(&leaf.value).ok());
+        match (id.parse::<MemberId>(), attributes) {
+            (Ok(id), Some(attributes)) => Ok((id, attributes.learner)),
             _ => Err(SnapError::Member(id)),
         }
     });
@@ -238,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn initial_snapshot_round_trips() {
         let cluster = cluster();
         let facts = parse(&initial_snapshot(&cluster)).unwrap();
         assert_eq!(facts.metadata.conf_state, cluster.conf_state());
@@ -249,13 +269,13 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_caught() {
+    fn flipped_bits_and_truncations_are_detected() {
         let bytes = initial_snapshot(&cluster());
-        let good = parse(&bytes).unwrap();
-        for at in 0..bytes.len() {
-            let mut bad = bytes.clone();
-            bad[at] ^= 1;
-            assert_ne!(parse(&bad).ok().as_ref(), Some(&good), "byte {at}");
+        let original = parse(&bytes).unwrap();
+        for offset in 0..bytes.len() {
+            let mut corrupted = bytes.clone();
+            corrupted[offset] ^= 1;
+            assert_ne!(parse(&corrupted).ok().as_ref(), Some(&original), "byte {offset}");
         }
         for length in 0..bytes.len() {
             assert!(parse(&bytes[..length]).is_err(), "{length}");
@@ -263,8 +283,8 @@ mod tests {
     }
 
     #[test]
-    fn the_v2_store_has_the_shape_that_etcd_takes() {
-        let json: serde_json::Value = serde_json::from_slice(&store_json(&cluster())).unwrap();
+    fn v2_store_has_the_layout_that_etcd_expects() {
+        let json: serde_json::Value = serde_json::from_slice(&encode_v2_store(&cluster())).unwrap();
         assert_eq!(json["CurrentVersion"], 2);
         assert_eq!(json["CurrentIndex"], 2);
         assert!(json["Root"]["Children"]["1"]["Children"].as_object().unwrap().is_empty());
@@ -273,6 +293,6 @@ mod tests {
         let leaf = &members[&id]["Children"]["raftAttributes"];
         assert!(leaf["Value"].as_str().unwrap().starts_with(r#"{"peerURLs":["http://"#));
         assert!(leaf["Children"].is_null());
-        assert_eq!(leaf["ExpireTime"], NEVER);
+        assert_eq!(leaf["ExpireTime"], NO_EXPIRY);
     }
 }

@@ -1,7 +1,7 @@
-//! The write-ahead log of a member: segments of checksummed records.
+//! Reading and writing etcd's write-ahead log (WAL), a series of segments of checksummed records.
 //!
-//! A restore writes one short segment: it gives raft the members and the index to begin at. The
-//! reader accepts any member's log, hostile ones included. The layout follows.
+//! A restore writes one short segment, which gives raft the members and the starting index. The
+//! reader accepts the WAL of any member and treats it as untrusted input.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -23,42 +23,42 @@ pub mod survey;
 
 // Layout of a WAL segment (FORMATS.md 4.4).
 //
-// A segment is a sequence of frames. A frame is a little-endian 64-bit length field, a protobuf
-// record and 0 to 7 zero bytes. The low 56 bits of the field are the record's length; when bit 63
-// is set, bits 56 to 58 are the number of padding bytes. A field of zero ends the segment: files
-// are preallocated.
+// A segment is a sequence of frames. A frame consists of a 64-bit little-endian length field, a
+// protobuf record and 0 to 7 zero bytes of padding. The low 56 bits of the field are the length of
+// the record. If bit 63 is set, bits 56 to 58 are the length of the padding. Segment files are
+// preallocated, so a zero length field marks the end.
 //
-// Every record carries the CRC-32C of all record data so far, over all segments; a CRC record at
-// the head of a segment carries the value over from the one before.
+// Every record stores the running CRC-32C of all record data so far, across all segments. A CRC
+// record at the start of each segment carries the value over from the previous segment.
 
-/// `Entry.Type` of a change of members.
+/// The `Entry.Type` of a membership change.
 pub const ENTRY_CONF_CHANGE: i32 = 1;
 
-/// Length of the field before each record, in bytes.
+/// The size in bytes of the length field that precedes each record.
 pub const HEADER: usize = 8;
 
-const PADDED: u64 = 1 << 63;
-const PAD_SHIFT: u32 = 56;
-const LENGTH_MASK: u64 = (1 << PAD_SHIFT) - 1;
+const PADDING_FLAG: u64 = 1 << 63;
+const PADDING_SHIFT: u32 = 56;
+const LENGTH_MASK: u64 = (1 << PADDING_SHIFT) - 1;
 
-/// Kind of a record, `Record.type`.
+/// The kind of a WAL record, as stored in `Record.type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(i64)]
 pub enum RecordKind {
-    /// Ids of member and cluster.
+    /// The member ID and the cluster ID.
     Metadata = 1,
     /// A raft entry.
     Entry = 2,
     /// Raft's hard state.
     State = 3,
-    /// Checksum carried over from the segment before.
+    /// The running checksum, carried over from the previous segment.
     Crc = 4,
-    /// Mark that a snapshot of that index and term exists.
+    /// A marker stating that a raft snapshot with a given index and term exists.
     Snapshot = 5,
 }
 
 impl RecordKind {
-    /// The kind with that number.
+    /// Converts a `Record.type` value. Returns `None` if the value is unknown.
     #[must_use]
     pub const fn from_number(number: i64) -> Option<Self> {
         Some(match number {
@@ -72,43 +72,44 @@ impl RecordKind {
     }
 }
 
-/// The length field of a frame.
+/// The decoded length field of a WAL frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameLength {
-    /// Bytes of the record.
+    /// The length of the record in bytes.
     pub record: u64,
-    /// Zero bytes behind it.
+    /// The number of zero bytes after the record.
     pub padding: u64,
 }
 
 impl FrameLength {
-    /// Reads the field; `None` for the zero that ends a segment.
+    /// Decodes a length field. Returns `None` for zero, which marks the end of a segment.
     #[must_use]
     pub const fn parse(field: [u8; HEADER]) -> Option<Self> {
         let field = u64::from_le_bytes(field);
         if field == 0 {
             return None;
         }
-        // Without bit 63 there is no padding: old logs were written without it.
-        let padding = if field & PADDED == 0 { 0 } else { (field >> PAD_SHIFT) & 7 };
+        // Old WALs have no padding and do not set bit 63.
+        let padding = if field & PADDING_FLAG == 0 { 0 } else { (field >> PADDING_SHIFT) & 7 };
         Some(Self { record: field & LENGTH_MASK, padding })
     }
 
-    /// Field and padding of a record of `record` bytes.
+    /// Returns the frame length for a record of `record` bytes, padded to a multiple of 8.
     #[must_use]
     pub const fn of(record: u64) -> Self {
         Self { record, padding: (8 - record % 8) % 8 }
     }
 
-    /// The field's bytes.
+    /// Encodes the length field.
     #[must_use]
     pub const fn to_bytes(self) -> [u8; HEADER] {
-        let top = if self.padding == 0 { 0 } else { PADDED | self.padding << PAD_SHIFT };
-        (self.record | top).to_le_bytes()
+        let padding_bits =
+            if self.padding == 0 { 0 } else { PADDING_FLAG | self.padding << PADDING_SHIFT };
+        (self.record | padding_bits).to_le_bytes()
     }
 }
 
-/// Appends frames and carries their checksum.
+/// Builds a WAL segment in memory, and maintains the running checksum.
 #[derive(Debug, Default)]
 pub struct Encoder {
     out: Vec<u8>,
@@ -116,122 +117,135 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Appends one record. `None` and empty data differ in the bytes, as they do in etcd's.
+    /// Appends one record. As in etcd, `None` and empty data are encoded differently.
     pub fn push(&mut self, kind: RecordKind, data: Option<Vec<u8>>) {
-        // The checksum continues over the data of all records before. It does not cover the frames:
-        // a reader detects a lost, repeated or reordered record only by this chain.
+        // The checksum chains the data of all records, but does not cover the framing. This chain
+        // is a reader's only way to detect a lost, repeated or reordered record.
         self.crc = crc32c::crc32c_append(self.crc, data.as_deref().unwrap_or_default());
         let record = WalRecord { r#type: kind as i64, crc: self.crc, data: data.map(Bytes::from) };
         let record = record.encode_to_vec();
+
         let length = FrameLength::of(record.len() as u64);
         self.out.extend_from_slice(&length.to_bytes());
         self.out.extend_from_slice(&record);
-        // Frames begin at multiples of 8, so that a length field never crosses a sector and cannot
-        // be torn. The frames before end at such a multiple too.
+        // Pad the frame to a multiple of 8 bytes, so that the next length field never crosses a
+        // sector boundary and cannot be torn.
         self.out.resize(self.out.len().next_multiple_of(8), 0);
     }
 
-    /// The segment's bytes.
+    /// Returns the encoded segment.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
         self.out
     }
 }
 
-// Reads the log of any member.
+// Reading a WAL.
 
-/// Longest record that is read, in bytes. etcd limits a request to 1.5 MiB unless it is configured
-/// otherwise.
-const MAX_RECORD: u64 = 64 << 20;
+/// The maximum size of a record. By default, etcd limits a request to 1.5 MiB.
+const MAX_RECORD_BYTES: u64 = 64 << 20;
 
-/// Most segments of one directory: at 64 MB each this is 6 TB of log.
+/// The maximum number of segments in a WAL directory. At 64 MB each, this allows 6 TB.
 const MAX_SEGMENTS: usize = 100_000;
 
-/// Most marks of raft snapshots that are remembered, the newest: etcd keeps five of the files.
-const MAX_MARKS: usize = 1000;
+/// The maximum number of snapshot records to keep, dropping the oldest. etcd retains only five raft
+/// snapshot files.
+const MAX_SNAPSHOT_MARKS: usize = 1000;
 
-/// Unit in which disks tear a write.
-const SECTOR: usize = 512;
+/// The size of a disk sector, which is the granularity of a torn write.
+const SECTOR_BYTES: usize = 512;
 
-/// One segment, record by record.
+/// A sequential reader for the records of one WAL segment.
 #[derive(Debug)]
 pub struct Segment<R> {
     input: R,
     path: PathBuf,
     size: u64,
+    /// The offset of the next frame.
     offset: u64,
     crc: u32,
-    last: bool,
+    /// Whether this is the last segment of the WAL.
+    is_last: bool,
+    /// The offset of the torn record, if one was found.
     torn: Option<u64>,
     /// The end of the last frame that was read, according to its length field.
-    end: u64,
+    frame_end: u64,
 }
 
 impl<R: Read> Segment<R> {
-    /// Reads `size` bytes of `input`. `crc` is the running checksum of the segments before, and
-    /// `last` says that none follow, which is the only place where a torn record is no damage.
-    pub const fn new(input: R, path: PathBuf, size: u64, crc: u32, last: bool) -> Self {
-        Self { input, path, size, offset: 0, crc, last, torn: None, end: 0 }
+    /// Creates a reader for a segment of `size` bytes.
+    ///
+    /// `crc` is the running checksum at the end of the previous segment. `is_last` marks the final
+    /// segment, which is the only one in which a torn record is not corruption.
+    pub const fn new(input: R, path: PathBuf, size: u64, crc: u32, is_last: bool) -> Self {
+        Self { input, path, size, offset: 0, crc, is_last, torn: None, frame_end: 0 }
     }
 
-    /// The running checksum.
+    /// Returns the running checksum of the records read so far.
     #[must_use]
     pub const fn crc(&self) -> u32 {
         self.crc
     }
 
-    /// Offset in bytes of a record that was being written when the machine stopped.
+    /// Returns the byte offset of a torn record, one that was being written when the host stopped.
     #[must_use]
     pub const fn torn(&self) -> Option<u64> {
         self.torn
     }
 
-    /// The next record, or `None` at the end of what was written.
+    /// Returns the next record, or `None` at the end of the written data.
     ///
     /// # Errors
-    /// [`Error::Wal`] for a damaged record, [`Error::Local`] when reading fails.
+    /// Returns [`Error::Wal`] if the record is corrupt, and [`Error::Local`] if reading fails.
     pub fn next_record(&mut self) -> Result<Option<(RecordKind, Bytes)>> {
-        let left = self.size.saturating_sub(self.offset);
-        if self.torn.is_some() || left == 0 {
+        let remaining = self.size.saturating_sub(self.offset);
+        if self.torn.is_some() || remaining == 0 {
             return Ok(None);
         }
+
         let mut field = [0; HEADER];
-        if left < HEADER as u64 {
-            return self.short_frame("a length field");
+        if remaining < HEADER as u64 {
+            return self.handle_truncated_frame("a length field");
         }
-        self.fill(&mut field)?;
+        self.read_exact(&mut field)?;
         let Some(length) = FrameLength::parse(field) else { return Ok(None) };
-        let frame = length.record + length.padding;
-        self.end = self.offset.saturating_add(HEADER as u64 + frame);
-        if frame > left - HEADER as u64 {
-            return self.short_frame("a record");
+
+        let frame_len = length.record + length.padding;
+        self.frame_end = self.offset.saturating_add(HEADER as u64 + frame_len);
+        if frame_len > remaining - HEADER as u64 {
+            return self.handle_truncated_frame("a record");
         }
-        if length.record > MAX_RECORD {
-            return Err(
-                self.damaged(format!("a record has an invalid length of {} bytes", length.record))
-            );
+        if length.record > MAX_RECORD_BYTES {
+            return Err(self.corruption_error(format!(
+                "a record has an invalid length of {} bytes",
+                length.record
+            )));
         }
-        let size = usize::try_from(frame).map_err(|_| self.damaged("oversized record".into()))?;
+
+        let size = usize::try_from(frame_len)
+            .map_err(|_| self.corruption_error("oversized record".into()))?;
         let mut body = vec![0; size];
-        self.fill(&mut body)?;
-        self.decode(body, length)
+        self.read_exact(&mut body)?;
+        self.decode_frame(body, length)
     }
 
-    fn decode(
+    /// Decodes the padded body of a frame and advances past it. Returns `None` for a torn record.
+    fn decode_frame(
         &mut self,
         mut body: Vec<u8>,
         length: FrameLength,
     ) -> Result<Option<(RecordKind, Bytes)>> {
-        // Judged before the padding is cut off, as etcd does: an interrupted write leaves whole
-        // sectors of zeros, anything else is damage.
-        let torn = self.last && has_zero_sector(&body, self.offset + HEADER as u64);
+        // Like etcd, check this before removing the padding. An interrupted write leaves whole
+        // sectors of zeros, and any other invalid record is corruption.
+        let looks_torn = self.is_last && has_zero_sector(&body, self.offset + HEADER as u64);
         body.truncate(usize::try_from(length.record).unwrap_or(usize::MAX));
-        match self.record(body.into()) {
+
+        match self.verify_record(body.into()) {
             Ok(record) => {
                 self.offset += HEADER as u64 + length.record + length.padding;
                 Ok(Some(record))
             }
-            Err(_) if torn => {
+            Err(_) if looks_torn => {
                 self.torn = Some(self.offset);
                 Ok(None)
             }
@@ -239,15 +253,20 @@ impl<R: Read> Segment<R> {
         }
     }
 
-    fn record(&mut self, body: Bytes) -> Result<(RecordKind, Bytes)> {
-        let record = WalRecord::decode(body).map_err(|error| self.damaged(error.to_string()))?;
-        let kind = RecordKind::from_number(record.r#type)
-            .ok_or_else(|| self.damaged(format!("unknown record type {}", record.r#type)))?;
+    /// Decodes a record, verifies its checksum and updates the running checksum.
+    fn verify_record(&mut self, body: Bytes) -> Result<(RecordKind, Bytes)> {
+        let record =
+            WalRecord::decode(body).map_err(|error| self.corruption_error(error.to_string()))?;
+        let kind = RecordKind::from_number(record.r#type).ok_or_else(|| {
+            self.corruption_error(format!("unknown record type {}", record.r#type))
+        })?;
         let data = record.data.unwrap_or_default();
+
         if kind == RecordKind::Crc {
-            // A reader that has seen nothing takes any seed: older segments may have been purged.
+            // Accept any initial checksum in the first segment, because older segments may have
+            // been purged.
             if self.crc != 0 && self.crc != record.crc {
-                return Err(self.damaged(
+                return Err(self.corruption_error(
                     "the segment's initial checksum does not match the final checksum of the \
                      previous segment"
                         .into(),
@@ -256,9 +275,10 @@ impl<R: Read> Segment<R> {
             self.crc = record.crc;
             return Ok((kind, data));
         }
+
         let crc = crc32c::crc32c_append(self.crc, &data);
         if crc != record.crc {
-            return Err(self.damaged(format!(
+            return Err(self.corruption_error(format!(
                 "checksum mismatch: stored {:08x}, computed {crc:08x}",
                 record.crc
             )));
@@ -267,171 +287,187 @@ impl<R: Read> Segment<R> {
         Ok((kind, data))
     }
 
-    fn short_frame(&mut self, what: &str) -> Result<Option<(RecordKind, Bytes)>> {
-        if self.last {
+    /// Treats a truncated frame as a torn record in the last segment, and as corruption elsewhere.
+    fn handle_truncated_frame(&mut self, part: &str) -> Result<Option<(RecordKind, Bytes)>> {
+        if self.is_last {
             self.torn = Some(self.offset);
             return Ok(None);
         }
-        Err(self.damaged(format!(
-            "the segment ends in the middle of {what}, which is allowed only in the last segment"
+        Err(self.corruption_error(format!(
+            "the segment ends in the middle of {part}, which is allowed only in the last segment"
         )))
     }
 
-    fn fill(&mut self, buf: &mut [u8]) -> Result<()> {
+    fn read_exact(&mut self, buf: &mut [u8]) -> Result<()> {
         self.input.read_exact(buf).map_err(|source| Error::io("read", &self.path, source))
     }
 
-    fn damaged(&self, reason: String) -> Error {
+    fn corruption_error(&self, reason: String) -> Error {
         Error::Wal { path: self.path.clone(), offset: self.offset, reason }
     }
 }
 
-/// Whether the part of `body` inside some disk sector is all zero: the sign of a write that never
-/// reached the disk whole. `offset` is where `body` begins in the file.
+/// Returns `true` if the part of `body` within any one disk sector is all zeros, which indicates an
+/// interrupted write. `offset` is the position of `body` in the file.
 fn has_zero_sector(body: &[u8], offset: u64) -> bool {
-    let to_border = SECTOR - usize::try_from(offset % SECTOR as u64).unwrap_or(0);
-    let (head, rest) = body.split_at(to_border.min(body.len()));
-    let zero = |part: &[u8]| !part.is_empty() && part.iter().all(|byte| *byte == 0);
-    zero(head) || rest.chunks(SECTOR).any(zero)
+    let bytes_to_boundary =
+        SECTOR_BYTES - usize::try_from(offset % SECTOR_BYTES as u64).unwrap_or(0);
+    let (head, rest) = body.split_at(bytes_to_boundary.min(body.len()));
+    let is_zeroed = |part: &[u8]| !part.is_empty() && part.iter().all(|byte| *byte == 0);
+    is_zeroed(head) || rest.chunks(SECTOR_BYTES).any(is_zeroed)
 }
 
-/// What a whole log says.
+/// A summary of a whole WAL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogFacts {
-    /// Ids of member and cluster.
+    /// The member ID and the cluster ID.
     pub metadata: WalMetadata,
-    /// The last hard state.
+    /// The last raft hard state.
     pub state: HardState,
-    /// Index of the first and of the last entry.
+    /// The indexes of the first and last entries. `None` if the WAL has no entries.
     pub entries: Option<(u64, u64)>,
-    /// Index and term of the newest snapshot marks, in log order.
+    /// The index and term of each of the newest snapshot records, in log order.
     pub snapshot_marks: VecDeque<(u64, u64)>,
-    /// The last snapshot mark.
+    /// The last snapshot record.
     pub last_snapshot: WalSnapshot,
-    /// Segment and offset of a torn tail.
+    /// The segment path and byte offset of a torn record at the end of the WAL, if there is one.
     pub torn: Option<(PathBuf, u64)>,
     /// The length of the torn frame, if it extends past the end of its segment.
     pub overlong_frame: Option<u64>,
 }
 
-/// Names of the segments of `dir`, in sequence.
+/// Returns the paths of the segments in `dir`, in sequence order.
 ///
 /// # Errors
-/// [`Error::Wal`] for a gap in the sequence and for a directory without segments.
+/// Returns [`Error::Wal`] if the directory has no segments or the sequence has a gap.
 pub fn segment_names(dir: &Path) -> Result<Vec<PathBuf>> {
-    let names = list_segments(dir)?;
-    if let Some(gap) = names.windows(2).find_map(|pair| match pair {
-        [(a, _), (b, _)] if a.checked_add(1) != Some(*b) => Some(*a),
+    let segments = list_segments(dir)?;
+    let last_before_gap = segments.windows(2).find_map(|pair| match pair {
+        [(current, _), (next, _)] if current.checked_add(1) != Some(*next) => Some(*current),
         _ => None,
-    }) {
-        return Err(damaged_dir(
+    });
+    if let Some(gap) = last_before_gap {
+        return Err(invalid_dir_error(
             dir,
             format!("the segment after sequence number {gap:x} is missing"),
         ));
     }
-    Ok(names.into_iter().map(|(_, path)| path).collect())
+    Ok(segments.into_iter().map(|(_, path)| path).collect())
 }
 
 /// Returns the sequence numbers and paths of the segments in order. There is at least one.
 fn list_segments(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
-    let io = |source| Error::io("read", dir, source);
-    let mut names = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(io)? {
-        let name = entry.map_err(io)?.file_name();
-        if let Some(sequence) = name.to_str().and_then(parse_name) {
-            names.push((sequence, dir.join(name)));
+    let to_error = |source| Error::io("read", dir, source);
+    let mut segments = Vec::new();
+    for entry in std::fs::read_dir(dir).map_err(to_error)? {
+        let name = entry.map_err(to_error)?.file_name();
+        if let Some(sequence) = name.to_str().and_then(parse_sequence_number) {
+            segments.push((sequence, dir.join(name)));
         }
-        if names.len() > MAX_SEGMENTS {
-            return Err(damaged_dir(
+        if segments.len() > MAX_SEGMENTS {
+            return Err(invalid_dir_error(
                 dir,
                 format!("the directory exceeds the limit of {MAX_SEGMENTS} WAL segments"),
             ));
         }
     }
-    // Sorted by sequence: a directory lists names in any order.
-    names.sort();
-    if names.is_empty() {
-        return Err(damaged_dir(dir, "the directory contains no WAL segments".to_owned()));
+
+    // Sort by sequence number, because the directory order is arbitrary.
+    segments.sort();
+    if segments.is_empty() {
+        return Err(invalid_dir_error(dir, "the directory contains no WAL segments".to_owned()));
     }
-    Ok(names)
+    Ok(segments)
 }
 
-fn parse_name(name: &str) -> Option<u64> {
+/// Returns the sequence number from a segment's file name, or `None` for any other name.
+fn parse_sequence_number(name: &str) -> Option<u64> {
     let (sequence, index) = name.strip_suffix(".wal")?.split_once('-')?;
-    let hex = |text: &str| {
-        let plain = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        plain.then(|| u64::from_str_radix(text, 16).ok()).flatten()
+    let parse_hex = |text: &str| {
+        let is_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_hex.then(|| u64::from_str_radix(text, 16).ok()).flatten()
     };
-    hex(index)?;
-    hex(sequence)
+    parse_hex(index)?;
+    parse_hex(sequence)
 }
 
-fn damaged_dir(dir: &Path, reason: String) -> Error {
+fn invalid_dir_error(dir: &Path, reason: String) -> Error {
     Error::Wal { path: dir.to_owned(), offset: 0, reason }
 }
 
-/// Reads all segments of `dir` and hands every entry to `on_entry`, in log order: an entry replaces
-/// those of the same and of higher index before it.
+/// Reads all segments in `dir`, and calls `on_entry` for each entry in log order. An entry
+/// supersedes all earlier entries with the same or a higher index.
 ///
 /// # Errors
-/// [`Error::Wal`] for damage, [`Error::Local`] when reading fails, and whatever `on_entry` returns.
+/// Returns [`Error::Wal`] if the WAL is corrupt, [`Error::Local`] if reading fails, and any error
+/// from `on_entry`.
 pub fn read_log(dir: &Path, on_entry: &mut dyn FnMut(Entry) -> Result<()>) -> Result<LogFacts> {
-    let names = segment_names(dir)?;
+    let paths = segment_names(dir)?;
     let mut facts = LogFacts::default();
     let mut crc = 0;
-    for (number, path) in names.iter().enumerate() {
-        let io = |source| Error::io("open", path, source);
-        let file = File::open(path).map_err(io)?;
-        let size = file.metadata().map_err(io)?.len();
-        let last = number + 1 == names.len();
+    for (number, path) in paths.iter().enumerate() {
+        let to_error = |source| Error::io("open", path, source);
+        let file = File::open(path).map_err(to_error)?;
+        let size = file.metadata().map_err(to_error)?.len();
+        let is_last = number + 1 == paths.len();
         let input = BufReader::with_capacity(1 << 16, file);
-        let mut segment = Segment::new(input, path.clone(), size, crc, last);
+        let mut segment = Segment::new(input, path.clone(), size, crc, is_last);
+
         while let Some((kind, data)) = segment.next_record()? {
-            facts.take(kind, data, on_entry).map_err(|reason| match reason {
-                Refused::Malformed(error) => segment.damaged(error.to_string()),
-                Refused::Other(error) => error,
+            facts.add_record(kind, data, on_entry).map_err(|error| match error {
+                RecordError::Malformed(error) => segment.corruption_error(error.to_string()),
+                RecordError::Callback(error) => error,
             })?;
         }
+
         crc = segment.crc();
         facts.torn = segment.torn().map(|offset| (path.clone(), offset));
-        facts.overlong_frame = (segment.end > size).then(|| segment.end - segment.offset);
+        facts.overlong_frame =
+            (segment.frame_end > size).then(|| segment.frame_end - segment.offset);
     }
     Ok(facts)
 }
 
-enum Refused {
+/// An error from processing one WAL record.
+enum RecordError {
+    /// The record's data cannot be decoded.
     Malformed(prost::DecodeError),
-    Other(Error),
+    /// The entry callback failed.
+    Callback(Error),
 }
 
-impl From<prost::DecodeError> for Refused {
+impl From<prost::DecodeError> for RecordError {
     fn from(error: prost::DecodeError) -> Self {
         Self::Malformed(error)
     }
 }
 
 impl LogFacts {
-    /// Whether the log has a mark of a raft snapshot, and what it holds was committed. etcd writes
-    /// the file first: after a power cut there may be one without a mark.
+    /// Returns `true` if the WAL has a record for this raft snapshot, and the snapshot's index is
+    /// committed.
+    ///
+    /// etcd writes the snapshot file before the WAL record, so a power failure can leave a file
+    /// without a record.
     #[must_use]
     pub fn knows(&self, snapshot: &SnapshotMetadata) -> bool {
         snapshot.index <= self.state.commit
             && self.snapshot_marks.contains(&(snapshot.index, snapshot.term))
     }
 
-    fn take(
+    /// Updates the summary with one record, and passes a raft entry on to `on_entry`.
+    fn add_record(
         &mut self,
         kind: RecordKind,
         data: Bytes,
         on_entry: &mut dyn FnMut(Entry) -> Result<()>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RecordError> {
         match kind {
             RecordKind::Crc => {}
             RecordKind::Metadata => self.metadata = WalMetadata::decode(data)?,
             RecordKind::State => self.state = HardState::decode(data)?,
             RecordKind::Snapshot => {
                 let mark = WalSnapshot::decode(data)?;
-                if self.snapshot_marks.len() == MAX_MARKS {
+                if self.snapshot_marks.len() == MAX_SNAPSHOT_MARKS {
                     self.snapshot_marks.pop_front();
                 }
                 self.snapshot_marks.push_back((mark.index, mark.term));
@@ -441,40 +477,45 @@ impl LogFacts {
                 let entry = Entry::decode(data)?;
                 let first = self.entries.map_or(entry.index, |(first, _)| first.min(entry.index));
                 self.entries = Some((first, entry.index));
-                on_entry(entry).map_err(Refused::Other)?;
+                on_entry(entry).map_err(RecordError::Callback)?;
             }
         }
         Ok(())
     }
 }
 
-// The first segment of a restored member.
+// Writing the first segment of a restored member.
 
-/// Name of the first segment: sequence 0, entries from index 0 on.
+/// The file name of the first segment, which has sequence number 0 and starts at index 0.
 pub const SEGMENT_NAME: &str = "0000000000000000-0000000000000000.wal";
 
 /// The raft term of everything that a restore writes.
 pub const RESTORE_TERM: u64 = 1;
 
-/// The segment of `member`: one entry a member that adds it, all committed, and the mark of a
-/// snapshot at the last of them.
+/// Builds the first WAL segment of a restored member.
 ///
-/// The snapshot mark carries the configuration, which 3.7 reads, 3.5 and 3.6 accept and 3.4 skips.
-/// The file is not preallocated to 64,000,000 bytes as etcd's own are: every version boots a short
-/// one, cuts the next segment by itself, and a restore should not write 64 MB of zeroes a member.
+/// The segment has one committed entry that adds each member, followed by a snapshot record for the
+/// last entry. That record includes the raft configuration, which etcd 3.7 reads, 3.5 and 3.6
+/// accept, and 3.4 skips.
+///
+/// Unlike etcd's own segments, this one is not preallocated to 64,000,000 bytes. Every version
+/// starts from a short segment and creates the next one itself, so a restore need not write 64 MB
+/// of zeros per member.
 #[must_use]
 pub fn initial_segment(cluster: &NewCluster, member: MemberId) -> Vec<u8> {
     let voters = cluster.members();
     let commit = voters.len() as u64;
-    let first = voters.first().map_or(0, |member| member.id.0);
+    let first_voter = voters.first().map_or(0, |member| member.id.0);
+
     let mut log = Encoder::default();
-    // A segment opens with the checksum of the one before it; 0 in the first.
+    // A segment starts with the checksum of the previous segment, which is 0 for the first.
     log.push(RecordKind::Crc, None);
     let metadata = WalMetadata { node_id: member.0, cluster_id: cluster.id().0 };
     log.push(RecordKind::Metadata, Some(metadata.encode_to_vec()));
     log.push(RecordKind::Snapshot, Some(WalSnapshot::default().encode_to_vec()));
-    // Every member gets identical entries: raft compares the logs of members by index and term, and
-    // assumes that equal ones have equal content.
+
+    // All members must get identical entries, because raft assumes that entries with the same index
+    // and term have the same contents.
     for (index, voter) in (1..).zip(voters) {
         let change = ConfChange {
             id: 0,
@@ -486,9 +527,10 @@ pub fn initial_segment(cluster: &NewCluster, member: MemberId) -> Vec<u8> {
         let entry = Entry { r#type: ENTRY_CONF_CHANGE, term: RESTORE_TERM, index, data };
         log.push(RecordKind::Entry, Some(entry.encode_to_vec()));
     }
-    // The commit covers all entries: with a lower one the members start but elect no leader, with a
-    // higher one etcd panics.
-    let state = HardState { term: RESTORE_TERM, vote: first, commit };
+
+    // The commit index must equal the last entry. If it is lower, the members start but elect no
+    // leader. If it is higher, etcd panics.
+    let state = HardState { term: RESTORE_TERM, vote: first_voter, commit };
     log.push(RecordKind::State, Some(state.encode_to_vec()));
     let mark =
         WalSnapshot { index: commit, term: RESTORE_TERM, conf_state: Some(cluster.conf_state()) };
@@ -504,7 +546,7 @@ mod tests {
     use crate::format::membership::{InitialCluster, NewCluster};
 
     #[test]
-    fn the_length_field_survives_a_round_trip() {
+    fn length_field_round_trips() {
         for record in [1, 7, 8, 9, 1 << 40] {
             let length = FrameLength::of(record);
             assert_eq!((length.record + length.padding) % 8, 0);
@@ -514,14 +556,14 @@ mod tests {
         assert_eq!(FrameLength::of(4).to_bytes(), [4, 0, 0, 0, 0, 0, 0, 0x84]);
     }
 
-    fn segment_of_three() -> (NewCluster, Vec<u8>) {
+    fn three_member_segment() -> (NewCluster, Vec<u8>) {
         let initial = InitialCluster::parse("a=http://a:1,b=http://b:1,c=http://c:1").unwrap();
         let cluster = NewCluster::new(initial, "t", &Sha256Digest::of(b"")).unwrap();
         let bytes = initial_segment(&cluster, cluster.members()[1].id);
         (cluster, bytes)
     }
 
-    fn read(bytes: &[u8]) -> Result<(LogFacts, usize)> {
+    fn read_single_segment(bytes: &[u8]) -> Result<(LogFacts, usize)> {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(SEGMENT_NAME), bytes).unwrap();
         let mut entries = 0;
@@ -533,12 +575,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
-        let (cluster, mut bytes) = segment_of_three();
-        // etcd's own files are preallocated; zeroes behind the last record change nothing.
+    fn initial_segment_round_trips() {
+        let (cluster, mut bytes) = three_member_segment();
+        // etcd preallocates its segments, so trailing zeros must have no effect.
         for tail in [0, 3, 4096] {
             bytes.resize(bytes.len() + tail, 0);
-            let (facts, entries) = read(&bytes).unwrap();
+            let (facts, entries) = read_single_segment(&bytes).unwrap();
             assert_eq!(entries, 3);
             assert_eq!(facts.entries, Some((1, 3)));
             assert_eq!(facts.metadata.node_id, cluster.members()[1].id.0);
@@ -550,57 +592,60 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_data_bit_is_caught_and_nothing_panics() {
-        let (_, bytes) = segment_of_three();
-        let whole = read(&bytes).unwrap();
-        let mut unnoticed = 0;
-        for at in 0..bytes.len() {
+    fn flipped_data_bits_are_detected_without_a_panic() {
+        let (_, bytes) = three_member_segment();
+        let original = read_single_segment(&bytes).unwrap();
+        let mut undetected = 0;
+        for offset in 0..bytes.len() {
             for bit in 0..8 {
-                let mut bad = bytes.clone();
-                bad[at] ^= 1 << bit;
-                if let Ok(got) = read(&bad) {
-                    unnoticed += usize::from(got == whole);
+                let mut corrupted = bytes.clone();
+                corrupted[offset] ^= 1 << bit;
+                if let Ok(result) = read_single_segment(&corrupted) {
+                    undetected += usize::from(result == original);
                 }
             }
         }
         // Padding bytes and the spare bits of length fields are not covered by any checksum.
-        assert!(unnoticed < 400, "{unnoticed}");
+        assert!(undetected < 400, "{undetected}");
     }
 
     #[test]
-    fn a_log_cut_at_any_byte_is_a_torn_tail_or_a_shorter_log() {
-        let (_, bytes) = segment_of_three();
+    fn truncated_wal_reads_as_torn_or_shorter() {
+        let (_, bytes) = three_member_segment();
         for length in 0..bytes.len() {
-            let (facts, entries) = read(&bytes[..length]).unwrap();
+            let (facts, entries) = read_single_segment(&bytes[..length]).unwrap();
             assert!(entries <= 3);
             assert!(facts.torn.is_some() || length % 8 == 0, "{length}");
         }
     }
 
     #[test]
-    fn a_cut_before_the_last_segment_and_a_missing_segment_are_damage() {
-        let (_, bytes) = segment_of_three();
+    fn truncated_earlier_segment_and_missing_segment_are_errors() {
+        let (_, bytes) = three_member_segment();
         let dir = tempfile::tempdir().unwrap();
-        let put = |name: &str, bytes: &[u8]| std::fs::write(dir.path().join(name), bytes).unwrap();
-        put(SEGMENT_NAME, &bytes[..bytes.len() - 1]);
-        put("0000000000000001-0000000000000004.wal", &bytes);
+        let write_file =
+            |name: &str, bytes: &[u8]| std::fs::write(dir.path().join(name), bytes).unwrap();
+        write_file(SEGMENT_NAME, &bytes[..bytes.len() - 1]);
+        write_file("0000000000000001-0000000000000004.wal", &bytes);
         assert!(read_log(dir.path(), &mut |_| Ok(())).is_err());
-        put("0000000000000001-0000000000000004.tmp", &[]);
+
+        write_file("0000000000000001-0000000000000004.tmp", &[]);
         std::fs::remove_file(dir.path().join("0000000000000001-0000000000000004.wal")).unwrap();
-        put("0000000000000002-0000000000000009.wal", &bytes);
+        write_file("0000000000000002-0000000000000009.wal", &bytes);
         let error = segment_names(dir.path()).unwrap_err().to_string();
         assert!(error.contains("after sequence number 0 is missing"), "{error}");
     }
 
     #[test]
-    fn hostile_lengths_allocate_nothing() {
-        let (_, mut bytes) = segment_of_three();
+    fn huge_length_field_does_not_allocate() {
+        let (_, mut bytes) = three_member_segment();
         bytes[..8].copy_from_slice(&u64::MAX.to_le_bytes());
-        assert!(read(&bytes).unwrap().0.torn.is_some());
+        assert!(read_single_segment(&bytes).unwrap().0.torn.is_some());
     }
 
-    /// What etcdutl 3.5.30 wrote for one member with the default token (FORMATS.md 4.4).
-    const REAL: &str = "\
+    /// The segment that etcdutl 3.5.30 wrote for one member with the default token (FORMATS.md
+    /// 4.4).
+    const REAL_SEGMENT_HEX: &str = "\
         0400000000000084 08041000 00000000 \
         1f00000000000081 0801 10d5eddad004 1a15 08c0d3e5ebce8dc9ecc801 10a7c8f4a3988abefa29 00 \
         0e00000000000082 0805 10f3ef838008 1a04 08001000 0000 \
@@ -609,23 +654,24 @@ mod tests {
         1900000000000087 0803 1084d1e5c30f 1a0f 0801 10c0d3e5ebce8dc9ecc801 1801 00000000000000 \
         1d00000000000083 0805 10c3dcee960d 1a13 08011001 1a0d 08c0d3e5ebce8dc9ecc8012800 000000";
 
-    const MEMBER: &str =
+    const REAL_MEMBER_JSON: &str =
         r#"{"id":14472638927791024576,"peerURLs":["http://127.0.0.1:23201"],"name":"default"}"#;
 
-    fn real() -> Vec<u8> {
-        let json: String = MEMBER.bytes().map(|b| format!("{b:02x}")).collect();
+    fn real_segment() -> Vec<u8> {
+        let json: String = REAL_MEMBER_JSON.bytes().map(|byte| format!("{byte:02x}")).collect();
         let hex: Vec<u8> =
-            REAL.replace("JSON", &json).bytes().filter(u8::is_ascii_hexdigit).collect();
-        let pair = |p: &[u8]| u8::from_str_radix(std::str::from_utf8(p).unwrap(), 16).unwrap();
-        hex.chunks_exact(2).map(pair).collect()
+            REAL_SEGMENT_HEX.replace("JSON", &json).bytes().filter(u8::is_ascii_hexdigit).collect();
+        let parse_byte =
+            |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).unwrap(), 16).unwrap();
+        hex.chunks_exact(2).map(parse_byte).collect()
     }
 
     #[test]
-    fn one_member_gives_the_bytes_of_etcdutl() {
+    fn single_member_segment_matches_etcdutl() {
         let initial = InitialCluster::parse("default=http://127.0.0.1:23201").unwrap();
-        let cluster = NewCluster::stock(initial, "etcd-cluster").unwrap();
-        let ours = initial_segment(&cluster, cluster.members()[0].id);
-        assert_eq!(real().len(), 288);
-        assert_eq!(ours, real());
+        let cluster = NewCluster::with_etcd_ids(initial, "etcd-cluster").unwrap();
+        let segment = initial_segment(&cluster, cluster.members()[0].id);
+        assert_eq!(real_segment().len(), 288);
+        assert_eq!(segment, real_segment());
     }
 }

@@ -1,7 +1,7 @@
-//! Ordered, bounds-checked reading of the buckets of a database.
+//! Ordered, bounds-checked reading of the buckets in a bbolt database.
 //!
-//! A scan goes depth first and holds one path of page numbers and one window of bytes. Neighbouring
-//! pages are read together: leaves that were written together lie side by side.
+//! A scan is depth-first, and holds only one path of page IDs and one read buffer. Neighboring
+//! pages are read together, because leaves that were written together are adjacent in the file.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -9,61 +9,62 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use etcdr_schemas::ReadAt;
 
-use super::meta::{self, Meta, Metas};
+use super::meta::{self, Meta, MetaPages};
 use super::page::{
     self, BUCKET_FLAG, BUCKET_HEADER, HEADER, Header, MAX_DEPTH, MAX_LOGICAL_PAGE, Node,
 };
 use super::{Problem, read};
 use crate::{Error, Result};
 
-/// Most buckets that are read; etcd has 10.
+/// The maximum number of buckets in a database. etcd has 10.
 pub(crate) const MAX_BUCKETS: usize = 1024;
-/// bbolt inlines buckets of up to a quarter of a page, and pages have at most 64 KiB.
-const MAX_INLINE: usize = 64 * 1024;
-/// Takes the key and the value of a row, and says whether to go on.
+/// The maximum size of an inline bucket. bbolt inlines up to a quarter of a page, and a page is at
+/// most 64 KiB.
+const MAX_INLINE_BYTES: usize = 64 * 1024;
+/// A callback that receives the key and value of a record, and returns whether to continue.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>> + 'a;
-/// Takes a leaf and its page number, and says whether to go on.
+/// A callback that receives a leaf and its page ID, and returns whether to continue.
 type VisitLeaf<'a> = dyn FnMut(u64, &Node<'_>) -> Result<ControlFlow<()>> + 'a;
 
-/// An open database.
+/// A bbolt database that is open for reading.
 #[derive(Debug)]
 pub struct Db<R> {
     source: R,
-    metas: Metas,
+    metas: MetaPages,
     size: u64,
     scratch_dir: Option<PathBuf>,
 }
 
-/// One bucket.
+/// A named collection of records in a bbolt database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bucket {
-    /// Its name.
+    /// The name of the bucket.
     pub name: Vec<u8>,
-    /// Where its rows are.
+    /// The location of the bucket's records.
     pub root: Root,
 }
 
-/// Where the rows of a bucket are.
+/// The location of a bucket's records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Root {
-    /// In a tree with this root page.
+    /// The records are in a B+ tree whose root page has this ID.
     Page(u64),
-    /// In a page image that was the bucket's value.
+    /// The records are in a small leaf that is stored inline, as the bucket's value.
     Inline {
-        /// The page that holds the value.
+        /// The ID of the page that contains the inline leaf.
         page: u64,
-        /// The image, from its page header on.
+        /// The bytes of the inline leaf, starting with its page header.
         image: Vec<u8>,
     },
 }
 
 impl<R: ReadAt> Db<R> {
-    /// Opens a database. `source` may be longer than the database: a live file is, and a snapshot
-    /// file has its digest behind it.
+    /// Opens a database. `source` may be longer than the database, as live files and snapshot files
+    /// are.
     ///
     /// # Errors
-    /// [`Error::NotBolt`] when there is no valid meta page, or it names pages that the file does
-    /// not have.
+    /// Returns [`Error::NotBolt`] if there is no valid meta page, or if the meta page refers to
+    /// pages that the file does not contain.
     pub fn open(source: R) -> Result<Self> {
         let metas = meta::discover(&source)?;
         let not_bolt = |problem| Error::NotBolt { problem };
@@ -72,21 +73,23 @@ impl<R: ReadAt> Db<R> {
         Ok(Self { source, metas, size, scratch_dir: None })
     }
 
-    /// Opens what is left of a database, through the meta page `page` (0 or 1) or the newest one.
-    /// Pages that the meta page names beyond the end of the file are left out. Returns what is
-    /// wrong with that meta page.
+    /// Opens a corrupt or truncated database, using meta page `page` (0 or 1) or else the newest
+    /// one.
     ///
-    /// The older meta page leads to the transaction before; its pages may have been reused since.
+    /// Pages past the end of the file are ignored. Also returns the problem with the chosen meta
+    /// page, if any. The older meta page describes the previous transaction, whose pages may have
+    /// been reused.
     ///
     /// # Errors
-    /// [`Error::NotBolt`] when no meta page is valid, [`Error::Request`] when the one that is named
-    /// is not.
+    /// Returns [`Error::NotBolt`] if no meta page is valid, and [`Error::Request`] if the requested
+    /// one is invalid.
     pub fn open_damaged(source: R, page: Option<usize>) -> Result<(Self, Option<Problem>)> {
         let mut metas = meta::discover(&source)?;
         if let Some(page) = page {
             let not_valid = || Error::request(format!("meta page {page} is not valid"));
             metas.chosen = metas.pair.get(page).copied().flatten().ok_or_else(not_valid)?;
         }
+
         let problem = metas.chosen.check(Some(source.size())).err();
         let pages = source.size() / u64::from(metas.chosen.page_size);
         let meta = &mut metas.chosen;
@@ -96,8 +99,8 @@ impl<R: ReadAt> Db<R> {
         Ok((Self { source, metas, size, scratch_dir: None }, problem))
     }
 
-    /// Lets scans keep what does not fit their memory in an unnamed file in `dir`. Without one
-    /// they read the rows again for each part of the keys.
+    /// Lets scans spill to an unnamed file in `dir` when they run out of memory. Without a
+    /// directory, they reread the records for each subset of the keys.
     #[must_use]
     pub fn with_scratch_dir(self, dir: Option<&Path>) -> Self {
         Self { scratch_dir: dir.map(Path::to_owned), ..self }
@@ -107,38 +110,38 @@ impl<R: ReadAt> Db<R> {
         self.scratch_dir.as_deref()
     }
 
-    /// Bytes of a page.
+    /// Returns the page size in bytes.
     #[must_use]
     pub const fn page_size(&self) -> u32 {
         self.metas.chosen.page_size
     }
 
-    /// Bytes of the database: pages up to the high-water mark.
+    /// Returns the size of the database in bytes, up to the high-water mark.
     #[must_use]
     pub const fn size(&self) -> u64 {
         self.size
     }
 
-    /// The meta page that counts.
+    /// Returns the meta page that is in use.
     #[must_use]
     pub const fn meta(&self) -> &Meta {
         &self.metas.chosen
     }
 
-    /// The medium.
+    /// Returns the underlying reader.
     #[must_use]
     pub const fn source(&self) -> &R {
         &self.source
     }
 
-    pub(crate) const fn metas(&self) -> &Metas {
+    pub(crate) const fn metas(&self) -> &MetaPages {
         &self.metas
     }
 
-    /// All buckets, in order of their names.
+    /// Returns all buckets, sorted by name.
     ///
     /// # Errors
-    /// When a page of the bucket of buckets is damaged.
+    /// Fails if a page of the root bucket is corrupt.
     pub fn buckets(&self) -> Result<Vec<Bucket>> {
         let mut buckets = Vec::new();
         self.walk(self.meta().root, &mut |page, node| {
@@ -155,7 +158,7 @@ impl<R: ReadAt> Db<R> {
         Ok(buckets)
     }
 
-    /// One bucket, if it is there.
+    /// Returns the bucket called `name`, or `None` if it does not exist.
     ///
     /// # Errors
     /// See [`Self::buckets`].
@@ -163,10 +166,10 @@ impl<R: ReadAt> Db<R> {
         Ok(self.buckets()?.into_iter().find(|bucket| bucket.name == name))
     }
 
-    /// Gives every row of a bucket to `visit`, in key order, until it returns a break.
+    /// Calls `visit` for each record of a bucket in key order, until `visit` returns `Break`.
     ///
     /// # Errors
-    /// When a page is damaged or cannot be read, and whatever `visit` returns.
+    /// Fails if a page is corrupt or unreadable, or if `visit` fails.
     pub fn scan(&self, bucket: &Bucket, visit: &mut Visit<'_>) -> Result<()> {
         self.walk_bucket(bucket, &mut |page, node| {
             for row in node.rows() {
@@ -179,82 +182,85 @@ impl<R: ReadAt> Db<R> {
         })
     }
 
-    /// The value of one row.
+    /// Returns the value stored under `key` in a bucket, or `None` if the key does not exist.
     ///
     /// # Errors
-    /// When a page on the way is damaged or cannot be read.
+    /// Fails if a page on the search path is corrupt or unreadable.
     pub fn get(&self, bucket: &Bucket, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.descend(
-            bucket,
-            |node| {
-                let mut chosen = 0;
-                for (index, child) in (0..).zip(node.children()) {
-                    if child?.key > key {
-                        break;
-                    }
-                    chosen = index;
+        let choose_child = |node: &Node<'_>| {
+            let mut chosen = 0;
+            for (index, child) in (0..).zip(node.children()) {
+                if child?.key > key {
+                    break;
                 }
-                Ok(chosen)
-            },
-            |node| {
-                for row in node.rows() {
-                    let row = row?;
-                    if row.key == key {
-                        return Ok(Some(row.value.to_vec()));
-                    }
+                chosen = index;
+            }
+            Ok(chosen)
+        };
+        let find_value = |node: &Node<'_>| {
+            for row in node.rows() {
+                let row = row?;
+                if row.key == key {
+                    return Ok(Some(row.value.to_vec()));
                 }
-                Ok(None)
-            },
-        )
+            }
+            Ok(None)
+        };
+        self.descend(bucket, choose_child, find_value)
     }
 
-    /// The last row of a bucket: its key and value.
+    /// Returns the key and value of the last record in a bucket, or `None` if the bucket is empty.
     ///
     /// # Errors
-    /// When a page on the way is damaged or cannot be read.
+    /// Fails if a page on the path to the last leaf is corrupt or unreadable.
     pub fn last(&self, bucket: &Bucket) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-        let last = |node: &Node<'_>| node.count().checked_sub(1);
-        let row = |node: &Node<'_>| match last(node) {
+        let last_index = |node: &Node<'_>| node.count().checked_sub(1);
+        let read_last_row = |node: &Node<'_>| match last_index(node) {
             Some(index) => {
                 let row = node.row(index)?;
                 Ok(Some((row.key.to_vec(), row.value.to_vec())))
             }
             None => Ok(None),
         };
-        self.descend(bucket, |node| last(node).ok_or(Problem::Empty), row)
+        self.descend(bucket, |node| last_index(node).ok_or(Problem::Empty), read_last_row)
     }
 
-    /// Descends from the root of a bucket to one leaf. A leaf below a branch must not be empty:
-    /// bbolt never leaves one behind, and it would hide the last row or a row that is searched.
+    /// Descends from the root of a bucket by following `choose_child`, and calls `read_leaf` on the
+    /// leaf.
+    ///
+    /// An empty page below the root is an error. bbolt never leaves one behind, and it could hide
+    /// the record being searched for.
     fn descend<T>(
         &self,
         bucket: &Bucket,
-        choose: impl Fn(&Node<'_>) -> Result<u16, Problem>,
-        take: impl Fn(&Node<'_>) -> Result<T, Problem>,
+        choose_child: impl Fn(&Node<'_>) -> Result<u16, Problem>,
+        read_leaf: impl Fn(&Node<'_>) -> Result<T, Problem>,
     ) -> Result<T> {
         let mut id = match &bucket.root {
             Root::Page(id) => *id,
             Root::Inline { page, image } => {
-                let taken = inline_node(image).and_then(|node| take(&node));
-                return taken.map_err(|problem| self.damaged(*page, problem));
+                let result = inline_node(image).and_then(|node| read_leaf(&node));
+                return result.map_err(|problem| self.damaged(*page, problem));
             }
         };
+
         let mut window = Window::default();
         for depth in 0..MAX_DEPTH {
             let node = self.load(&mut window, id, 0)?;
-            let damaged = |problem| self.damaged(id, problem);
+            let to_error = |problem| self.damaged(id, problem);
             if depth > 0 && node.count() == 0 {
-                return Err(damaged(Problem::Empty));
+                return Err(to_error(Problem::Empty));
             }
             if node.is_leaf() {
-                return take(&node).map_err(damaged);
+                return read_leaf(&node).map_err(to_error);
             }
-            let child = choose(&node).and_then(|index| node.child(index));
-            id = child.map_err(damaged)?.child;
+            let child = choose_child(&node).and_then(|index| node.child(index));
+            id = child.map_err(to_error)?.child;
         }
         Err(self.damaged(id, Problem::Depth(MAX_DEPTH)))
     }
 
+    /// Calls `visit` for each leaf of a bucket, in key order.
     pub(crate) fn walk_bucket(&self, bucket: &Bucket, visit: &mut VisitLeaf<'_>) -> Result<()> {
         match &bucket.root {
             Root::Page(root) => self.walk(*root, visit),
@@ -265,29 +271,34 @@ impl<R: ReadAt> Db<R> {
         }
     }
 
-    /// Gives the leaves below `root` to `visit`, in key order.
+    /// Calls `visit` for each leaf below the page `root`, in key order.
     fn walk(&self, root: u64, visit: &mut VisitLeaf<'_>) -> Result<()> {
         let mut window = Window::default();
         let mut path = vec![Siblings { ids: vec![root], next: 0 }];
-        // No page belongs to a tree twice, so a walk that reads more pages than the file has
-        // follows a cycle.
-        let mut budget = self.meta().high_water_mark;
+        // A page occurs at most once in a tree, so reading more pages than the file has indicates a
+        // cycle.
+        let mut pages_left = self.meta().high_water_mark;
+
         while let Some(level) = path.last_mut() {
-            let Some(id) = level.take() else {
+            let Some(id) = level.next_id() else {
                 path.pop();
                 continue;
             };
+
             let read_ahead = level.read_ahead(id) * u64::from(self.page_size());
             let node = self.load(&mut window, id, read_ahead)?;
             let pages = node.size() / u64::from(self.page_size());
-            budget = budget.checked_sub(pages).ok_or_else(|| self.damaged(id, Problem::Shared))?;
+            pages_left =
+                pages_left.checked_sub(pages).ok_or_else(|| self.damaged(id, Problem::Shared))?;
+
             if node.is_leaf() {
                 if visit(id, &node)?.is_break() {
                     return Ok(());
                 }
                 continue;
             }
-            let children = node.children().map(|child| child.map(|child| child.child));
+
+            let children = node.children().map(|element| element.map(|element| element.child));
             let ids = children
                 .collect::<Result<Vec<_>, _>>()
                 .map_err(|problem| self.damaged(id, problem))?;
@@ -302,20 +313,20 @@ impl<R: ReadAt> Db<R> {
         Ok(())
     }
 
-    /// An error that names a page.
+    /// Returns an [`Error::Page`] for a problem in the given page.
     pub(crate) fn damaged(&self, page: u64, problem: Problem) -> Error {
         let offset = page.saturating_mul(u64::from(self.page_size()));
         Error::Page { page, offset, problem }
     }
 }
 
-/// The page of an inline bucket. It is always a leaf.
+/// Parses the page of an inline bucket, which must be a leaf.
 pub(crate) fn inline_node(image: &[u8]) -> Result<Node<'_>, Problem> {
     let node = Node::parse(image)?;
     if node.is_leaf() { Ok(node) } else { Err(Problem::Kind(page::BRANCH)) }
 }
 
-/// Reads a row of the bucket of buckets.
+/// Parses an element of the root bucket as a [`Bucket`].
 pub(crate) fn bucket_of(
     page: u64,
     index: u16,
@@ -326,42 +337,44 @@ pub(crate) fn bucket_of(
         0 => return Err(Problem::PlainInRoot(index)),
         flags => return Err(Problem::ElementFlags { index, flags }),
     }
-    let bad = Problem::BucketHeader(index);
-    let root = page::u64_at(row.value, 0).ok_or(bad)?;
-    let image = row.value.get(BUCKET_HEADER..).ok_or(bad)?;
+
+    let invalid = Problem::BucketHeader(index);
+    let root = page::u64_at(row.value, 0).ok_or(invalid)?;
+    let image = row.value.get(BUCKET_HEADER..).ok_or(invalid)?;
     let root = match root {
-        0 if image.len() >= HEADER && image.len() <= MAX_INLINE => {
+        0 if image.len() >= HEADER && image.len() <= MAX_INLINE_BYTES => {
             Root::Inline { page, image: image.to_vec() }
         }
         id if id != 0 && image.is_empty() => Root::Page(id),
-        _ => return Err(bad),
+        _ => return Err(invalid),
     };
     Ok(Bucket { name: row.key.to_vec(), root })
 }
 
-/// The children of one branch that are still to be visited.
+/// A cursor over the child page IDs of one branch.
 struct Siblings {
     ids: Vec<u64>,
     next: usize,
 }
 
 impl Siblings {
-    fn take(&mut self) -> Option<u64> {
+    fn next_id(&mut self) -> Option<u64> {
         let id = self.ids.get(self.next).copied();
         self.next += 1;
         id
     }
 
+    /// Returns the number of pages from `id` onward that are worth reading together.
     fn read_ahead(&self, id: u64) -> u64 {
-        run(id, self.ids.get(self.next..).unwrap_or_default().iter().copied())
+        read_ahead_pages(id, self.ids.get(self.next..).unwrap_or_default().iter().copied())
     }
 }
 
-// Logical pages of a database, one at a time, checked before they are parsed.
+// Loading and validating logical pages.
 
 impl<R: ReadAt> Db<R> {
-    /// Brings one logical page into `window`; `read_ahead` is how many bytes from its start are
-    /// worth reading.
+    /// Loads the logical page `id` into `window` and parses it. `read_ahead` is the number of bytes
+    /// worth reading from the start of the page.
     pub(crate) fn load<'w>(
         &self,
         window: &'w mut Window,
@@ -374,26 +387,27 @@ impl<R: ReadAt> Db<R> {
         }
     }
 
-    /// Like [`Self::load`], for callers that continue after a defect.
+    /// Like [`Self::load`], but returns a defect as the inner error, so that the caller can
+    /// continue.
     pub(crate) fn try_load<'w>(
         &self,
         window: &'w mut Window,
         id: u64,
         read_ahead: u64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        self.load_within(window, id, read_ahead, &AtomicU64::new(u64::MAX))
+        self.load_with_budget(window, id, read_ahead, &AtomicU64::new(u64::MAX))
     }
 
-    /// Like [`Self::try_load`], with a budget of pages. It is charged before the overflow is read,
-    /// so that a page that claims much cannot make a cycle expensive.
-    pub(crate) fn load_within<'w>(
+    /// Like [`Self::try_load`], but subtracts the pages from `budget`. The budget is checked before
+    /// the overflow pages are read, so that a cycle through a huge page stays cheap.
+    pub(crate) fn load_with_budget<'w>(
         &self,
         window: &'w mut Window,
         id: u64,
         read_ahead: u64,
         budget: &AtomicU64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        let len = match self.logical_within(window, id, read_ahead, budget)? {
+        let len = match self.load_logical_with_budget(window, id, read_ahead, budget)? {
             Ok((_, len)) => len,
             Err(problem) => return Ok(Err(problem)),
         };
@@ -401,17 +415,17 @@ impl<R: ReadAt> Db<R> {
         Ok(Node::parse(window.slice(offset, len).unwrap_or_default()))
     }
 
-    /// Header and length of a logical page, all of which is in `window` afterwards.
+    /// Loads the logical page `id` into `window`, and returns its header and its length in bytes.
     pub(crate) fn logical(
         &self,
         window: &mut Window,
         id: u64,
         read_ahead: u64,
     ) -> Result<Result<(Header, u64), Problem>> {
-        self.logical_within(window, id, read_ahead, &AtomicU64::new(u64::MAX))
+        self.load_logical_with_budget(window, id, read_ahead, &AtomicU64::new(u64::MAX))
     }
 
-    fn logical_within(
+    fn load_logical_with_budget(
         &self,
         window: &mut Window,
         id: u64,
@@ -422,87 +436,108 @@ impl<R: ReadAt> Db<R> {
         if !(2..high_water_mark).contains(&id) {
             return Ok(Err(Problem::Range(high_water_mark)));
         }
+
         let page_size = u64::from(self.page_size());
         let offset = id * page_size;
-        let read_ahead = read_ahead.min(WINDOW).min(self.size() - offset).max(page_size);
+        let read_ahead =
+            read_ahead.min(MAX_READ_AHEAD_BYTES).min(self.size() - offset).max(page_size);
         if window.slice(offset, page_size).is_none() {
             window.fill(self.source(), offset, read_ahead)?;
         }
-        let header = window.slice(offset, HEADER as u64).and_then(Header::parse);
-        let len = match header.ok_or(Problem::Range(high_water_mark)).and_then(|header| {
-            logical_len(&header, id, page_size, high_water_mark).map(|len| (header, len))
-        }) {
-            Ok(found) => found,
+
+        let Some(header) = window.slice(offset, HEADER as u64).and_then(Header::parse) else {
+            return Ok(Err(Problem::Range(high_water_mark)));
+        };
+        let len = match logical_page_len(&header, id, page_size, high_water_mark) {
+            Ok(len) => len,
             Err(problem) => return Ok(Err(problem)),
         };
-        let charge = |left: u64| left.checked_sub(len.1 / page_size);
+
+        let charge = |pages_left: u64| pages_left.checked_sub(len / page_size);
         if budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge).is_err() {
             return Ok(Err(Problem::Shared));
         }
-        if window.slice(offset, len.1).is_none() {
-            window.fill(self.source(), offset, len.1.max(read_ahead))?;
+
+        if window.slice(offset, len).is_none() {
+            window.fill(self.source(), offset, len.max(read_ahead))?;
         }
-        Ok(Ok(len))
+        Ok(Ok((header, len)))
     }
 }
 
-fn logical_len(header: &Header, id: u64, page_size: u64, hwm: u64) -> Result<u64, Problem> {
+/// Validates the header of page `id`, and returns the length of the logical page in bytes.
+fn logical_page_len(
+    header: &Header,
+    id: u64,
+    page_size: u64,
+    high_water_mark: u64,
+) -> Result<u64, Problem> {
     if header.id != id {
         return Err(Problem::WrongId(header.id));
     }
     let pages = u64::from(header.overflow) + 1;
-    if pages > hwm.saturating_sub(id) {
+    if pages > high_water_mark.saturating_sub(id) {
         return Err(Problem::Overflow(header.overflow));
     }
     let len = pages * page_size;
     if len > MAX_LOGICAL_PAGE { Err(Problem::PageSize(len)) } else { Ok(len) }
 }
 
-// Bytes that were read together: neighbouring pages cost one read.
+// Read-ahead, which fetches neighboring pages with a single read.
 
-/// Bytes that are read at once where pages lie side by side.
-const WINDOW: u64 = 256 * 1024;
-/// Pages that are not wanted, but read along rather than seeked over.
-const GAP: u64 = 16;
+/// The maximum size of a single read of neighboring pages.
+const MAX_READ_AHEAD_BYTES: u64 = 256 * 1024;
+/// The largest distance between two wanted pages that are read together instead of with a seek.
+const MAX_GAP_PAGES: u64 = 16;
 
-/// Bytes that were read together.
+/// A buffer that holds the most recently read range of a database file.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     bytes: Vec<u8>,
+    /// The file offset of the first buffered byte.
     start: u64,
+    /// The number of valid bytes in `bytes`.
     len: usize,
 }
 
 impl Window {
+    /// Returns `len` bytes at the file offset `offset`, or `None` if they are not buffered.
     pub(crate) fn slice(&self, offset: u64, len: u64) -> Option<&[u8]> {
         let start = usize::try_from(offset.checked_sub(self.start)?).ok()?;
         let end = start.checked_add(usize::try_from(len).ok()?)?;
         self.bytes.get(..self.len)?.get(start..end)
     }
 
+    /// Replaces the contents of the buffer with `len` bytes of `source`, starting at `offset`.
     pub(crate) fn fill<R: ReadAt>(&mut self, source: &R, offset: u64, len: u64) -> Result<()> {
         let len = usize::try_from(len)
             .map_err(|_| Error::Limit { what: "bytes in a page", limit: MAX_LOGICAL_PAGE })?;
-        // One very large value must not keep its memory for the rest of the scan.
-        if len as u64 <= WINDOW && self.bytes.len() as u64 > 4 * WINDOW {
+
+        // Free an oversized buffer, so that one large value does not hold memory for the whole
+        // scan.
+        if len as u64 <= MAX_READ_AHEAD_BYTES && self.bytes.len() as u64 > 4 * MAX_READ_AHEAD_BYTES
+        {
             self.bytes = Vec::new();
         }
         if self.bytes.len() < len {
             self.bytes.resize(len, 0);
         }
+
         self.len = 0;
         read(source, self.bytes.get_mut(..len).unwrap_or_default(), offset)?;
-        (self.start, self.len) = (offset, len);
+        self.start = offset;
+        self.len = len;
         Ok(())
     }
 }
 
-/// How many pages from `first` on are worth reading together, when `following` come next.
-pub(crate) fn run(first: u64, following: impl Iterator<Item = u64>) -> u64 {
-    let limit = WINDOW / 1024;
+/// Returns the number of pages from `first` onward that are worth reading together, given the IDs
+/// of the pages needed next.
+pub(crate) fn read_ahead_pages(first: u64, following: impl Iterator<Item = u64>) -> u64 {
+    let max_pages = MAX_READ_AHEAD_BYTES / 1024;
     let mut last = first;
     for id in following {
-        if id <= last || id - last > GAP || id - first >= limit {
+        if id <= last || id - last > MAX_GAP_PAGES || id - first >= max_pages {
             break;
         }
         last = id;

@@ -1,9 +1,10 @@
-//! Reads many pages in file order on several threads, and returns them in the order of the request.
+//! Reads batches of pages in file order on several threads, and returns them in request order.
 //!
-//! The pages of an old tree are scattered over its file, and a sealed image is decompressed in
-//! frames of 4 MiB: reading it in key order would decompress each frame a thousand times. So pages
-//! are requested by the ten thousand, and little is kept of each. When the answers still exceed
-//! their budget, fewer come back than were requested.
+//! The pages of a long-lived tree are scattered across its file, and stored snapshot data is
+//! compressed in 4 MiB frames. Reading in key order would decompress each frame about a thousand
+//! times. Pages are therefore requested in batches of tens of thousands, and only a small result is
+//! kept for each page. If the results still exceed the memory budget, only the first part of the
+//! batch is returned.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,101 +13,114 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use etcdr_schemas::{Diagnose as _, ExitCode, Hidden, Progress, ReadAt};
 
-use super::db::{Window, run};
+use super::db::{Window, read_ahead_pages};
 use super::page::{MAX_DEPTH, Node};
 use super::{Bucket, Db, Problem, Root, inline_node};
 use crate::{Error, Result};
 
-/// Bytes of a stretch of the file, which one thread reads: a frame of a sealed image, so that no
-/// two threads decompress the same one.
-const STRETCH: u64 = 4 << 20;
-/// Fewer pages than these are not worth a second thread.
-const FEW: usize = 64;
+/// The size of the file region that one thread reads. It equals the frame size of stored snapshot
+/// data, so that no two threads decompress the same frame.
+const REGION_BYTES: u64 = 4 << 20;
+/// The minimum number of pages in a request that justifies a second thread.
+const MIN_PARALLEL_PAGES: usize = 64;
 
-/// The threads and memory that one reading of a database may use.
+/// The limits on threads and memory for one scan of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanBudget {
-    /// Threads.
+    /// The maximum number of threads.
     pub workers: usize,
-    /// Bytes of the answers to one request, which are copied twice on their way. With less, a
-    /// scattered image is decompressed more often.
+    /// The memory in bytes for the results of one batch of pages. The results are copied twice on
+    /// their way to the caller. With less memory, the frames of a fragmented database are
+    /// decompressed more often.
     pub answers: usize,
-    /// Bytes of a table of keys. With less, many keys take more passes.
+    /// The memory in bytes for the key table. With less memory, a large key space takes more
+    /// passes.
     pub table: usize,
 }
 
-/// Enough for 16 GiB of an ordinary database in one pass.
-const AMPLE: ScanBudget = ScanBudget { workers: 1, answers: 24 << 20, table: 48 << 20 };
+/// The default memory limits, which allow a typical 16 GiB database to be scanned in one pass.
+const DEFAULT_BUDGET: ScanBudget = ScanBudget { workers: 1, answers: 24 << 20, table: 48 << 20 };
 
 impl From<usize> for ScanBudget {
-    /// That many threads, and ample memory.
+    /// Creates a budget with `workers` threads and the default memory limits.
     fn from(workers: usize) -> Self {
-        Self { workers, ..AMPLE }
+        Self { workers, ..DEFAULT_BUDGET }
     }
 }
 
-/// How pages are read.
+/// A parallel reader for batches of database pages.
 pub(crate) struct PageReader<'a, R> {
     pub(crate) db: &'a Db<R>,
     pub(crate) budget: ScanBudget,
     pub(crate) progress: &'a dyn Progress,
-    // Pages that may still be read. No page belongs to a tree twice, so a reading that exceeds the
-    // number of pages follows a cycle.
+    /// The number of pages that may still be read. A page occurs at most once in a tree, so reading
+    /// more pages than the database has indicates a cycle.
     pages_left: AtomicU64,
-    // Whether a damaged frame of an image is a problem of its pages, and no error.
-    passes_damage: bool,
+    /// Whether a corrupt frame of snapshot data marks its pages as unreadable instead of failing
+    /// the read.
+    tolerates_damage: bool,
 }
 
-/// How many pages to request at once, at each level of a tree: as many as their answers have room
-/// for.
+/// The number of pages to request at once for each tree level, adapted so that the results fit in
+/// the memory budget.
 #[derive(Debug, Default)]
 pub(crate) struct RequestSizes(Vec<usize>);
 
-/// Pages of a first request: enough to learn how large answers are.
-const FIRST_STEP: usize = 16;
-/// Pages of one request at most.
-const MAX_STEP: usize = 256 * 1024;
+/// The size of the first and smallest request, which is enough to estimate the size of a result.
+const MIN_REQUEST_PAGES: usize = 16;
+/// The maximum number of pages in one request.
+const MAX_REQUEST_PAGES: usize = 256 * 1024;
 
 impl RequestSizes {
+    /// Returns the number of pages to request at `depth`.
     pub(crate) fn pages(&self, depth: u32) -> usize {
-        let known = usize::try_from(depth).ok().and_then(|depth| self.0.get(depth));
-        known.copied().unwrap_or(FIRST_STEP)
+        let size = usize::try_from(depth).ok().and_then(|depth| self.0.get(depth));
+        size.copied().unwrap_or(MIN_REQUEST_PAGES)
     }
 
-    pub(crate) fn learn<T>(&mut self, budget: ScanBudget, depth: u32, answers: &Answers<T>) {
-        let each = answers.weight / answers.values.len().max(1) + 1;
-        let step = (budget.answers / 4 * 3 / each).clamp(FIRST_STEP, MAX_STEP);
+    /// Adjusts the request size at `depth` to the average size of `results`.
+    pub(crate) fn learn<T>(&mut self, budget: ScanBudget, depth: u32, results: &PageResults<T>) {
+        let bytes_per_result = results.memory_bytes / results.values.len().max(1) + 1;
+        let request_pages =
+            (budget.answers / 4 * 3 / bytes_per_result).clamp(MIN_REQUEST_PAGES, MAX_REQUEST_PAGES);
+
         let depth = usize::try_from(depth).unwrap_or_default();
         if self.0.len() <= depth {
-            self.0.resize(depth + 1, FIRST_STEP);
+            self.0.resize(depth + 1, MIN_REQUEST_PAGES);
         }
-        if let Some(known) = self.0.get_mut(depth) {
-            *known = step;
+        if let Some(size) = self.0.get_mut(depth) {
+            *size = request_pages;
         }
     }
 }
 
-/// The answers to one request.
-pub(crate) struct Answers<T> {
-    /// In the order of the request: one for each page, or fewer.
+/// The results of one request for pages.
+pub(crate) struct PageResults<T> {
+    /// One result per page, in the requested order. The list may end before the last page.
     pub(crate) values: Vec<Result<T, Problem>>,
-    weight: usize,
+    /// The memory that the results occupy.
+    memory_bytes: usize,
 }
 
-/// The answer for one page.
-struct PageAnswer<T> {
+/// The result of parsing one page.
+struct PageResult<T> {
+    /// The position of the page in the request.
     index: usize,
+    /// The number of pages read, including overflow pages.
     pages: u64,
-    weight: usize,
+    memory_bytes: usize,
     value: Result<T, Problem>,
 }
 
-/// What the threads share.
+/// The state of a request that the reader threads share.
 struct SharedRequest {
-    next: AtomicUsize,
-    // Answers from this index on are discarded.
-    limit: AtomicUsize,
-    weight: AtomicUsize,
+    /// The index of the next group of pages to read.
+    next_group: AtomicUsize,
+    /// Results at this index and later are discarded.
+    index_limit: AtomicUsize,
+    /// The memory that the results of all threads occupy.
+    memory_bytes: AtomicUsize,
+    /// Set when a thread fails, so that the other threads stop.
     stop: AtomicBool,
 }
 
@@ -123,74 +137,94 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
             budget: ScanBudget { workers: budget.workers.max(1), ..budget },
             progress,
             pages_left,
-            passes_damage: false,
+            tolerates_damage: false,
         }
     }
 
-    /// Reads `pages` and gives each to `parse`, with its index in the list and a cache that a
-    /// thread keeps from page to page. `parse` returns its answer and the bytes that the answer
-    /// takes. The answers come in the order of the list. There is at least one; the rest must be
-    /// requested again.
+    /// Reads `pages`, and returns the result of calling `parse` on each, in the same order.
+    ///
+    /// `parse` receives a per-thread cache, the index of the page in `pages`, and the page. It
+    /// returns a result and that result's heap size in bytes. If the memory budget runs out, only
+    /// the first results are returned, but always at least one. The caller must request the
+    /// remaining pages again.
     pub(crate) fn read<S: Default, T: Send>(
         &self,
         pages: &[u64],
         parse: &(dyn Fn(&mut S, usize, &Node<'_>) -> (T, usize) + Sync),
-    ) -> Result<Answers<T>> {
-        let mut order: Vec<(u64, usize)> =
+    ) -> Result<PageResults<T>> {
+        let mut file_order: Vec<(u64, usize)> =
             pages.iter().copied().enumerate().map(|(index, page)| (page, index)).collect();
-        order.sort_unstable();
-        let stretch = |page: u64| page.saturating_mul(u64::from(self.db.page_size())) / STRETCH;
+        file_order.sort_unstable();
+        let region_of =
+            |page: u64| page.saturating_mul(u64::from(self.db.page_size())) / REGION_BYTES;
         let groups: Vec<&[(u64, usize)]> =
-            order.chunk_by(|a, b| stretch(a.0) == stretch(b.0)).collect();
+            file_order.chunk_by(|a, b| region_of(a.0) == region_of(b.0)).collect();
+
         let shared = SharedRequest {
-            next: AtomicUsize::new(0),
-            limit: AtomicUsize::new(pages.len()),
-            weight: AtomicUsize::new(0),
+            next_group: AtomicUsize::new(0),
+            index_limit: AtomicUsize::new(pages.len()),
+            memory_bytes: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
         };
         let work = || {
-            let answers = self.work(&groups, &shared, parse);
-            if answers.is_err() {
+            let results = self.read_groups(&groups, &shared, parse);
+            if results.is_err() {
                 shared.stop.store(true, Relaxed);
             }
-            answers
+            results
         };
-        let threads = if pages.len() < FEW { 1 } else { self.budget.workers.min(groups.len()) };
-        let mut answers = on_threads(threads, &work)?;
-        let limit = shared.limit.load(Relaxed);
-        self.give_up(&mut answers, &shared, limit);
-        answers.sort_unstable_by_key(|answer| answer.index);
-        let weight = shared.weight.load(Relaxed);
-        Ok(Answers { values: answers.into_iter().map(|answer| answer.value).collect(), weight })
+        let threads = if pages.len() < MIN_PARALLEL_PAGES {
+            1
+        } else {
+            self.budget.workers.min(groups.len())
+        };
+        let mut results = on_threads(threads, &work)?;
+
+        let index_limit = shared.index_limit.load(Relaxed);
+        self.discard_results(&mut results, &shared, index_limit);
+        results.sort_unstable_by_key(|result| result.index);
+        let memory_bytes = shared.memory_bytes.load(Relaxed);
+        Ok(PageResults {
+            values: results.into_iter().map(|result| result.value).collect(),
+            memory_bytes,
+        })
     }
 
-    /// The work of one thread: stretch after stretch, until there is none left.
-    fn work<S: Default, T>(
+    /// Runs on each reader thread, and reads groups of pages until none are left. Each group holds
+    /// the page IDs and request indexes for one file region.
+    fn read_groups<S: Default, T>(
         &self,
         groups: &[&[(u64, usize)]],
         shared: &SharedRequest,
         parse: &(dyn Fn(&mut S, usize, &Node<'_>) -> (T, usize) + Sync),
-    ) -> Result<Vec<PageAnswer<T>>> {
-        let (mut window, mut cache, mut answers) = (Window::default(), S::default(), Vec::new());
-        while let Some(group) = groups.get(shared.next.fetch_add(1, Relaxed)) {
-            // A damaged frame is not fetched again for each of its pages.
+    ) -> Result<Vec<PageResult<T>>> {
+        let mut window = Window::default();
+        let mut cache = S::default();
+        let mut results = Vec::new();
+
+        while let Some(group) = groups.get(shared.next_group.fetch_add(1, Relaxed)) {
+            // After a corrupt frame, skip the rest of its pages instead of fetching the frame
+            // again.
             let mut is_damaged = false;
-            for (at, &(page, index)) in group.iter().enumerate() {
+            for (position, &(page, index)) in group.iter().enumerate() {
                 if shared.stop.load(Relaxed) {
-                    return Ok(answers);
+                    return Ok(results);
                 }
-                if index >= shared.limit.load(Relaxed) {
+                if index >= shared.index_limit.load(Relaxed) {
                     continue;
                 }
-                let after = group.get(at + 1..).unwrap_or_default().iter().map(|(page, _)| *page);
-                let read_ahead = run(page, after) * u64::from(self.db.page_size());
+
+                let following =
+                    group.get(position + 1..).unwrap_or_default().iter().map(|(page, _)| *page);
+                let read_ahead = read_ahead_pages(page, following) * u64::from(self.db.page_size());
                 let loaded = if is_damaged {
                     Err(Problem::Unreadable)
                 } else {
                     self.load(&mut window, page, read_ahead)?
                 };
                 is_damaged = matches!(loaded, Err(Problem::Unreadable));
-                let answer = match loaded {
+
+                let result = match loaded {
                     Ok(node) => {
                         self.progress.advance(node.size());
                         self.progress.go_on().map_err(|source| {
@@ -198,64 +232,77 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
                             Error::Read { offset, source }
                         })?;
                         let pages = node.size() / u64::from(self.db.page_size());
-                        let (value, heap) = parse(&mut cache, index, &node);
-                        let weight = heap + size_of::<PageAnswer<T>>();
-                        PageAnswer { index, pages, weight, value: Ok(value) }
+                        let (value, heap_bytes) = parse(&mut cache, index, &node);
+                        let memory_bytes = heap_bytes + size_of::<PageResult<T>>();
+                        PageResult { index, pages, memory_bytes, value: Ok(value) }
                     }
-                    Err(problem) => PageAnswer { index, pages: 0, weight: 0, value: Err(problem) },
+                    Err(problem) => {
+                        PageResult { index, pages: 0, memory_bytes: 0, value: Err(problem) }
+                    }
                 };
-                let weight = shared.weight.fetch_add(answer.weight, Relaxed) + answer.weight;
-                answers.push(answer);
-                if weight > self.budget.answers {
-                    self.lighten(&mut answers, shared);
+
+                let total_bytes = shared.memory_bytes.fetch_add(result.memory_bytes, Relaxed)
+                    + result.memory_bytes;
+                results.push(result);
+                if total_bytes > self.budget.answers {
+                    self.shrink_to_budget(&mut results, shared);
                 }
             }
         }
-        Ok(answers)
+        Ok(results)
     }
 
+    /// Loads one page. If `tolerates_damage` is set, a corrupt frame yields
+    /// [`Problem::Unreadable`].
     fn load<'w>(
         &self,
         window: &'w mut Window,
         page: u64,
         read_ahead: u64,
     ) -> Result<Result<Node<'w>, Problem>> {
-        match self.db.load_within(window, page, read_ahead, &self.pages_left) {
-            Err(error) if self.passes_damage && error.exit_code() == ExitCode::Damaged => {
+        match self.db.load_with_budget(window, page, read_ahead, &self.pages_left) {
+            Err(error) if self.tolerates_damage && error.exit_code() == ExitCode::Damaged => {
                 Ok(Err(Problem::Unreadable))
             }
             loaded => loaded,
         }
     }
 
-    /// Discards the later half of the answers, until the rest fits the budget. The first ones stay,
-    /// because the caller takes them in order and requests the rest again.
-    fn lighten<T>(&self, answers: &mut Vec<PageAnswer<T>>, shared: &SharedRequest) {
-        // Another thread may have done it already.
-        self.give_up(answers, shared, shared.limit.load(Relaxed));
-        while shared.weight.load(Relaxed) > self.budget.answers {
-            let limit = shared.limit.load(Relaxed);
-            if limit <= 1 {
+    /// Repeatedly discards the later half of the results until the rest fits the memory budget. The
+    /// first results are kept, because the caller consumes them in order and requests the rest
+    /// again.
+    fn shrink_to_budget<T>(&self, results: &mut Vec<PageResult<T>>, shared: &SharedRequest) {
+        // Another thread may have lowered the limit already.
+        self.discard_results(results, shared, shared.index_limit.load(Relaxed));
+        while shared.memory_bytes.load(Relaxed) > self.budget.answers {
+            let index_limit = shared.index_limit.load(Relaxed);
+            if index_limit <= 1 {
                 return;
             }
-            let limit = shared.limit.fetch_min(limit.div_ceil(2), Relaxed).min(limit.div_ceil(2));
-            self.give_up(answers, shared, limit);
+            let previous_limit = shared.index_limit.fetch_min(index_limit.div_ceil(2), Relaxed);
+            self.discard_results(results, shared, previous_limit.min(index_limit.div_ceil(2)));
         }
     }
 
-    fn give_up<T>(&self, answers: &mut Vec<PageAnswer<T>>, shared: &SharedRequest, limit: usize) {
-        answers.retain(|answer| {
-            let keep = answer.index < limit;
+    /// Drops the results at `index_limit` and later, and refunds their memory and pages.
+    fn discard_results<T>(
+        &self,
+        results: &mut Vec<PageResult<T>>,
+        shared: &SharedRequest,
+        index_limit: usize,
+    ) {
+        results.retain(|result| {
+            let keep = result.index < index_limit;
             if !keep {
-                shared.weight.fetch_sub(answer.weight, Relaxed);
-                self.pages_left.fetch_add(answer.pages, Relaxed);
+                shared.memory_bytes.fetch_sub(result.memory_bytes, Relaxed);
+                self.pages_left.fetch_add(result.pages, Relaxed);
             }
             keep
         });
     }
 }
 
-/// Runs `work` on several threads and joins their results.
+/// Runs `work` on `threads` threads, including the current one, and concatenates the results.
 pub(crate) fn on_threads<T: Send>(
     threads: usize,
     work: &(dyn Fn() -> Result<Vec<T>> + Sync),
@@ -264,59 +311,63 @@ pub(crate) fn on_threads<T: Send>(
         return work();
     }
     std::thread::scope(|scope| {
-        let helpers: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
-        let mut all = work();
-        for helper in helpers {
-            let more = helper.join().unwrap_or(Err(Error::Stopped));
-            all = match (all, more) {
-                (Ok(mut all), Ok(more)) => {
-                    all.extend(more);
-                    Ok(all)
+        let handles: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
+        let mut combined = work();
+        for handle in handles {
+            let thread_results = handle.join().unwrap_or(Err(Error::Stopped));
+            combined = match (combined, thread_results) {
+                (Ok(mut combined), Ok(thread_results)) => {
+                    combined.extend(thread_results);
+                    Ok(combined)
                 }
                 (Err(error), _) | (_, Err(error)) => Err(error),
             };
         }
-        all
+        combined
     })
 }
 
-// All leaves of one bucket: several threads read them in file order, one takes the results in key
-// order.
+// Walking the leaves of a bucket. Several threads read them in file order, and the calling thread
+// consumes the results in key order.
 
-/// Reads leaves, on any thread, in any order.
+/// Computes a result for each leaf. Its methods may be called on any thread and in any order.
 pub(crate) trait LeafVisitor: Sync {
-    /// What a thread keeps from leaf to leaf.
+    /// The state that each thread reuses between leaves.
     type ThreadCache: Default;
-    /// What is kept of a leaf.
+    /// The result for one leaf.
     type Out: Send;
 
-    /// Reads one leaf. Returns the result and the bytes of heap that it takes.
+    /// Processes one leaf, and returns the result and its heap size in bytes.
     fn leaf(&self, cache: &mut Self::ThreadCache, page: u64, node: &Node<'_>)
     -> (Self::Out, usize);
 
-    /// What stands for a damaged page, and all below it, where the visitor goes on after one.
+    /// Returns the result that stands in for a corrupt page and its subtree. With `None`, a corrupt
+    /// page ends the walk with an error.
     fn damaged(&self) -> Option<Self::Out> {
         None
     }
 
-    /// Bytes of results that may be made before the tree is known, also of free pages. Branches lie
-    /// all over a file: with 0, an image is read once for them and once for the leaves.
+    /// Returns the memory in bytes for results that are computed before the tree is known,
+    /// including those for free pages.
+    ///
+    /// Branches are scattered across the file. With 0, the snapshot data is therefore read twice:
+    /// once for the branches and once for the leaves.
     fn preload(&self) -> usize {
         0
     }
 
-    /// Reads a leaf of another bucket than `key`; only the structural check shows these. Most
-    /// visitors ignore them.
+    /// Processes a leaf of a bucket other than `key`. Only the structural check calls this, and
+    /// most visitors ignore such leaves.
     fn other(&self, _: &Node<'_>) -> Option<(Self::Out, usize)> {
         None
     }
 }
 
-/// Takes leaves with their page numbers, all in key order, one call after the other, and says
-/// whether to go on.
+/// A callback that receives batches of page IDs and leaf results in key order, and returns whether
+/// to continue.
 pub(crate) type Take<'a, O> = dyn FnMut(Vec<(u64, O)>) -> Result<ControlFlow<()>> + 'a;
 
-/// Ignores all leaves.
+/// A visitor that ignores all leaves.
 pub(crate) struct NoVisitor;
 
 impl LeafVisitor for NoVisitor {
@@ -328,51 +379,61 @@ impl LeafVisitor for NoVisitor {
     }
 }
 
-/// Gives the leaves of a bucket to `visitor`, and its results to `take`. The structure need not
-/// have been checked: damage is an error, unless the visitor goes on after it.
+/// Runs `visitor` on each leaf of a bucket, and passes the results to `consume` in key order.
+///
+/// The database does not need to have passed the structural check. A corrupt page is an error,
+/// unless the visitor provides a substitute result.
 pub(crate) fn walk<R: ReadAt, L: LeafVisitor>(
     db: &Db<R>,
     bucket: &Bucket,
     budget: impl Into<ScanBudget>,
     visitor: &L,
-    take: &mut Take<'_, L::Out>,
+    consume: &mut Take<'_, L::Out>,
 ) -> Result<()> {
     match &bucket.root {
         Root::Inline { page, image } => {
             let node = inline_node(image).map_err(|problem| db.damaged(*page, problem))?;
-            let (out, _) = visitor.leaf(&mut L::ThreadCache::default(), *page, &node);
-            take(vec![(*page, out)]).map(|_| ())
+            let (output, _) = visitor.leaf(&mut L::ThreadCache::default(), *page, &node);
+            consume(vec![(*page, output)]).map(|_| ())
         }
         Root::Page(root) => {
-            let passes_damage = visitor.damaged().is_some();
-            let reader = PageReader { passes_damage, ..PageReader::new(db, budget, &Hidden) };
-            let preloaded = Preloaded::read(&reader, visitor)?;
-            let mut walk =
-                Walk { reader, preloaded, sizes: RequestSizes::default(), visitor, take };
-            walk.below(&[*root], 0).map(|_| ())
+            let tolerates_damage = visitor.damaged().is_some();
+            let reader = PageReader { tolerates_damage, ..PageReader::new(db, budget, &Hidden) };
+            let preloaded = PreloadedPages::read(&reader, visitor)?;
+            let mut walker = TreeWalker {
+                reader,
+                preloaded,
+                request_sizes: RequestSizes::default(),
+                visitor,
+                consume,
+            };
+            walker.walk_level(&[*root], 0).map(|_| ())
         }
     }
 }
 
-/// Branches that are expanded together.
-const MAX_BELOW: usize = 256 * 1024;
+/// The number of collected child pages at which the walk descends to the next level.
+const MAX_PENDING_CHILDREN: usize = 256 * 1024;
 
-struct Walk<'a, 'b, R, L: LeafVisitor> {
+/// The state of a [`walk`] over a bucket that is not inline.
+struct TreeWalker<'a, 'b, R, L: LeafVisitor> {
     reader: PageReader<'a, R>,
-    preloaded: Preloaded<L::Out>,
-    sizes: RequestSizes,
+    preloaded: PreloadedPages<L::Out>,
+    request_sizes: RequestSizes,
     visitor: &'a L,
-    take: &'a mut Take<'b, L::Out>,
+    consume: &'a mut Take<'b, L::Out>,
 }
 
-enum Visited<O> {
+/// The result for a leaf, or the child page IDs of a branch.
+enum VisitedPage<O> {
     Leaf(O),
     Branch(Vec<u64>),
 }
 
-impl<R: ReadAt, L: LeafVisitor> Walk<'_, '_, R, L> {
-    /// Recurses once for each level of the tree; [`MAX_DEPTH`] bounds it.
-    fn below(&mut self, pages: &[u64], depth: u32) -> Result<ControlFlow<()>> {
+impl<R: ReadAt, L: LeafVisitor> TreeWalker<'_, '_, R, L> {
+    /// Walks the subtrees of `pages`, which are all at `depth`. The recursion is limited to
+    /// [`MAX_DEPTH`] levels.
+    fn walk_level(&mut self, pages: &[u64], depth: u32) -> Result<ControlFlow<()>> {
         let db = self.reader.db;
         let mut rest = pages;
         let mut children = Vec::new();
@@ -380,30 +441,33 @@ impl<R: ReadAt, L: LeafVisitor> Walk<'_, '_, R, L> {
             if depth >= MAX_DEPTH {
                 return Err(db.damaged(*first, Problem::Depth(MAX_DEPTH)));
             }
-            let (asked, _) = rest.split_at(self.sizes.pages(depth).min(rest.len()));
-            let (visitor, answers) = (self.visitor, self.visit(asked, depth)?);
-            let (done, left) = rest.split_at(answers.len());
-            rest = left;
+
+            let (requested, _) = rest.split_at(self.request_sizes.pages(depth).min(rest.len()));
+            let visitor = self.visitor;
+            let results = self.visit_pages(requested, depth)?;
+            let (visited_pages, unvisited) = rest.split_at(results.len());
+            rest = unvisited;
+
             let mut leaves = Vec::new();
-            for (page, answer) in done.iter().zip(answers) {
-                let damaged = |problem| {
-                    // A cycle must end the walk.
-                    let out = visitor.damaged().filter(|_| problem != Problem::Shared);
-                    out.map(Visited::Leaf).ok_or_else(|| db.damaged(*page, problem))
+            for (page, result) in visited_pages.iter().zip(results) {
+                let substitute = |problem| {
+                    // A cycle must end the walk, so it never gets a substitute.
+                    let output = visitor.damaged().filter(|_| problem != Problem::Shared);
+                    output.map(VisitedPage::Leaf).ok_or_else(|| db.damaged(*page, problem))
                 };
-                match answer.or_else(damaged)? {
-                    // Trees have their leaves on one level; one that has not is still taken in
-                    // order.
-                    Visited::Leaf(out) => {
+                match result.or_else(substitute)? {
+                    // A valid tree has all its leaves on one level. Flushing the earlier branches
+                    // keeps the key order even if it does not.
+                    VisitedPage::Leaf(output) => {
                         if self.flush(&mut Vec::new(), &mut children, depth)?.is_break() {
                             return Ok(ControlFlow::Break(()));
                         }
-                        leaves.push((*page, out));
+                        leaves.push((*page, output));
                     }
-                    Visited::Branch(more) => {
-                        children.extend(more);
-                        let full = children.len() >= MAX_BELOW;
-                        if (full || !leaves.is_empty())
+                    VisitedPage::Branch(page_ids) => {
+                        children.extend(page_ids);
+                        let is_full = children.len() >= MAX_PENDING_CHILDREN;
+                        if (is_full || !leaves.is_empty())
                             && self.flush(&mut leaves, &mut children, depth)?.is_break()
                         {
                             return Ok(ControlFlow::Break(()));
@@ -411,132 +475,151 @@ impl<R: ReadAt, L: LeafVisitor> Walk<'_, '_, R, L> {
                     }
                 }
             }
-            if !leaves.is_empty() && (self.take)(leaves)?.is_break() {
+            if !leaves.is_empty() && (self.consume)(leaves)?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
         self.flush(&mut Vec::new(), &mut children, depth)
     }
 
-    /// Answers for the first of these pages: at least one.
-    fn visit(
+    /// Returns the results for the first pages of `pages`, at least one, using preloaded results
+    /// where possible.
+    fn visit_pages(
         &mut self,
         pages: &[u64],
         depth: u32,
-    ) -> Result<Vec<Result<Visited<L::Out>, Problem>>> {
-        let mut missing = pages.to_vec();
-        missing.retain(|page| self.preloaded.slot(*page).is_none());
+    ) -> Result<Vec<Result<VisitedPage<L::Out>, Problem>>> {
+        let mut unloaded = pages.to_vec();
+        unloaded.retain(|page| self.preloaded.slot(*page).is_none());
+
         let visitor = self.visitor;
         let visit = |cache: &mut L::ThreadCache, index: usize, node: &Node<'_>| {
-            let page = missing.get(index).copied().unwrap_or_default();
+            let page = unloaded.get(index).copied().unwrap_or_default();
             visit_page(visitor, cache, page, node, depth)
         };
-        let read = self.reader.read(&missing, &visit)?;
-        if !missing.is_empty() {
-            self.sizes.learn(self.reader.budget, depth, &read);
+        let results = self.reader.read(&unloaded, &visit)?;
+        if !unloaded.is_empty() {
+            self.request_sizes.learn(self.reader.budget, depth, &results);
         }
-        let mut read = read.values.into_iter();
-        let answer = |page: &u64| match self.preloaded.slot(*page) {
+
+        let mut results = results.values.into_iter();
+        let next_result = |page: &u64| match self.preloaded.slot(*page) {
             Some(slot) => Some(slot.take().ok_or(Problem::Shared)),
-            None => read.next().map(Result::flatten),
+            None => results.next().map(Result::flatten),
         };
-        Ok(pages.iter().map_while(answer).collect())
+        Ok(pages.iter().map_while(next_result).collect())
     }
 
-    /// Gives on the leaves so far, then what is below the branches that came after them.
+    /// Passes the collected leaves to the consumer, and then walks the collected children.
     fn flush(
         &mut self,
         leaves: &mut Vec<(u64, L::Out)>,
         children: &mut Vec<u64>,
         depth: u32,
     ) -> Result<ControlFlow<()>> {
-        if !leaves.is_empty() && (self.take)(std::mem::take(leaves))?.is_break() {
+        if !leaves.is_empty() && (self.consume)(std::mem::take(leaves))?.is_break() {
             return Ok(ControlFlow::Break(()));
         }
         if children.is_empty() {
             return Ok(ControlFlow::Continue(()));
         }
-        self.below(&std::mem::take(children), depth + 1)
+        self.walk_level(&std::mem::take(children), depth + 1)
     }
 }
 
-/// Results of the pages of a stretch, ascending. Each is taken once.
-type Stretch<O> = Vec<(u64, Option<Visited<O>>)>;
+/// The results for the pages of one file region, sorted by page ID. Each can be taken once.
+type RegionResults<O> = Vec<(u64, Option<VisitedPage<O>>)>;
 
-/// The whole pages from the start of a file on, by the first page of their stretch.
-struct Preloaded<O>(BTreeMap<u64, Stretch<O>>);
+/// The results computed before the walk starts, keyed by the first page ID of their region.
+struct PreloadedPages<O>(BTreeMap<u64, RegionResults<O>>);
 
-impl<O: Send> Preloaded<O> {
-    /// Visits every page in file order, as long as the visitor has room.
+impl<O: Send> PreloadedPages<O> {
+    /// Visits pages in file order until the visitor's preload budget is used up.
     fn read<R: ReadAt, L: LeafVisitor<Out = O>>(
         reader: &PageReader<'_, R>,
         visitor: &L,
     ) -> Result<Self> {
-        let (db, room) = (reader.db, AtomicUsize::new(visitor.preload()));
-        let (page_size, end) = (u64::from(db.page_size()), db.meta().high_water_mark);
-        let (step, next) = ((STRETCH / page_size).max(1), AtomicU64::new(0));
-        // Free pages may overlap those that are used.
+        let db = reader.db;
+        let bytes_left = AtomicUsize::new(visitor.preload());
+        let page_size = u64::from(db.page_size());
+        let end = db.meta().high_water_mark;
+        let region_pages = (REGION_BYTES / page_size).max(1);
+        let next_region = AtomicU64::new(0);
+        // Allow twice the page count, because free pages can overlap pages that are in use.
         let reader = PageReader { pages_left: AtomicU64::new(end.saturating_mul(2)), ..*reader };
+
         let work = || {
-            let (mut window, mut cache) = (Window::default(), L::ThreadCache::default());
-            let mut stretches = Vec::new();
-            while room.load(Relaxed) > 0
-                && let first = next.fetch_add(step, Relaxed)
+            let mut window = Window::default();
+            let mut cache = L::ThreadCache::default();
+            let mut regions = Vec::new();
+            while bytes_left.load(Relaxed) > 0
+                && let first = next_region.fetch_add(region_pages, Relaxed)
                 && first < end
             {
                 let mut pages = Vec::new();
-                for page in (first..end.min(first + step)).take_while(|_| room.load(Relaxed) > 0) {
-                    let loaded = reader.load(&mut window, page, (first + step - page) * page_size);
-                    let node = match loaded.inspect_err(|_| room.store(0, Relaxed))? {
+                for page in (first..end.min(first + region_pages))
+                    .take_while(|_| bytes_left.load(Relaxed) > 0)
+                {
+                    let loaded =
+                        reader.load(&mut window, page, (first + region_pages - page) * page_size);
+                    let node = match loaded.inspect_err(|_| bytes_left.store(0, Relaxed))? {
                         Ok(node) => node,
                         Err(Problem::Unreadable) => break,
                         Err(_) => continue,
                     };
-                    if let (Ok(visited), heap) = visit_page(visitor, &mut cache, page, &node, 1) {
-                        let weight = heap + size_of::<(u64, Visited<O>)>();
-                        let _ = room.fetch_update(Relaxed, Relaxed, |room| {
-                            Some(room.saturating_sub(weight))
+
+                    if let (Ok(visited), heap_bytes) =
+                        visit_page(visitor, &mut cache, page, &node, 1)
+                    {
+                        let memory_bytes = heap_bytes + size_of::<(u64, VisitedPage<O>)>();
+                        let _ = bytes_left.fetch_update(Relaxed, Relaxed, |bytes_left| {
+                            Some(bytes_left.saturating_sub(memory_bytes))
                         });
                         pages.push((page, Some(visited)));
                     }
                 }
                 pages.shrink_to_fit();
-                stretches.push((first, pages));
+                regions.push((first, pages));
             }
-            Ok(stretches)
+            Ok(regions)
         };
+
         let threads = if visitor.preload() > 0 { reader.budget.workers } else { 1 };
         Ok(Self(on_threads(threads, &work)?.into_iter().collect()))
     }
 
-    fn slot(&mut self, page: u64) -> Option<&mut Option<Visited<O>>> {
+    /// Returns the slot of a preloaded page. The slot is empty once its result has been taken.
+    fn slot(&mut self, page: u64) -> Option<&mut Option<VisitedPage<O>>> {
         let (_, pages) = self.0.range_mut(..=page).next_back()?;
-        let at = pages.binary_search_by_key(&page, |(page, _)| *page).ok()?;
-        pages.get_mut(at).map(|(_, slot)| slot)
+        let index = pages.binary_search_by_key(&page, |(page, _)| *page).ok()?;
+        pages.get_mut(index).map(|(_, slot)| slot)
     }
 }
 
+/// Runs `visitor` on a leaf, or lists the children of a branch. Also returns the result's heap size
+/// in bytes.
 fn visit_page<L: LeafVisitor>(
     visitor: &L,
     cache: &mut L::ThreadCache,
     page: u64,
     node: &Node<'_>,
     depth: u32,
-) -> (Result<Visited<L::Out>, Problem>, usize) {
+) -> (Result<VisitedPage<L::Out>, Problem>, usize) {
     if depth > 0 && node.count() == 0 {
         return (Err(Problem::Empty), 0);
     }
     if node.is_leaf() {
-        let (out, weight) = visitor.leaf(cache, page, node);
-        return (Ok(Visited::Leaf(out)), weight);
+        let (output, memory_bytes) = visitor.leaf(cache, page, node);
+        return (Ok(VisitedPage::Leaf(output)), memory_bytes);
     }
+
     let children: Result<Vec<_>, _> =
-        node.children().map(|child| child.map(|child| child.child)).collect();
+        node.children().map(|element| element.map(|element| element.child)).collect();
     match children {
         Ok(children) if children.is_empty() => (Err(Problem::Empty), 0),
         Ok(children) => {
-            let weight = children.len() * 8;
-            (Ok(Visited::Branch(children)), weight)
+            let memory_bytes = children.len() * 8;
+            (Ok(VisitedPage::Branch(children)), memory_bytes)
         }
         Err(problem) => (Err(problem), 0),
     }
@@ -561,36 +644,38 @@ mod tests {
     }
 
     #[test]
-    fn answers_come_in_the_order_of_the_question() {
+    fn results_are_returned_in_request_order() {
         let db = Db::open(database()).unwrap();
         let mut pages: Vec<u64> = (2..600).collect();
         pages.reverse();
         pages.swap(3, 400);
         for workers in [1, 2, 5] {
             let reader = PageReader::new(&db, workers, &Hidden);
-            let read = reader.read(&pages, &|(): &mut (), index, _: &Node<'_>| (index, 1)).unwrap();
-            let got: Vec<_> = read.values.into_iter().map(Result::unwrap).collect();
-            assert_eq!(got, (0..pages.len()).collect::<Vec<_>>(), "{workers}");
+            let results =
+                reader.read(&pages, &|(): &mut (), index, _: &Node<'_>| (index, 1)).unwrap();
+            let indexes: Vec<_> = results.values.into_iter().map(Result::unwrap).collect();
+            assert_eq!(indexes, (0..pages.len()).collect::<Vec<_>>(), "{workers}");
         }
     }
 
     #[test]
-    fn too_heavy_answers_are_asked_for_again() {
+    fn results_over_the_memory_budget_are_requested_again() {
         let db = Db::open(database()).unwrap();
         let pages: Vec<u64> = (2..600).collect();
         for workers in [1, 3] {
             let reader = PageReader::new(&db, workers, &Hidden);
-            let (mut from, mut calls) = (0, 0);
-            while from < pages.len() {
+            let mut start = 0;
+            let mut calls = 0;
+            while start < pages.len() {
                 let parse = |(): &mut (), index, _: &Node<'_>| {
-                    (from + index, ScanBudget::from(1).answers / 10)
+                    (start + index, ScanBudget::from(1).answers / 10)
                 };
-                let read = reader.read(&pages[from..], &parse).unwrap().values;
-                assert!(!read.is_empty() && read.len() <= 10, "{}", read.len());
-                for (index, answer) in (from..).zip(&read) {
-                    assert_eq!(answer.as_ref().unwrap(), &index);
+                let results = reader.read(&pages[start..], &parse).unwrap().values;
+                assert!(!results.is_empty() && results.len() <= 10, "{}", results.len());
+                for (index, result) in (start..).zip(&results) {
+                    assert_eq!(result.as_ref().unwrap(), &index);
                 }
-                from += read.len();
+                start += results.len();
                 calls += 1;
             }
             assert!(calls >= 60, "{calls}");
@@ -598,20 +683,20 @@ mod tests {
     }
 
     #[test]
-    fn no_page_is_read_more_often_than_a_tree_could_hold_it() {
+    fn page_reads_are_limited_to_the_size_of_the_database() {
         let db = Db::open(database()).unwrap();
         let reader = PageReader::new(&db, 2, &Hidden);
         let pages = vec![5; 5000];
-        let read = reader.read(&pages, &|(): &mut (), _, _: &Node<'_>| ((), 1)).unwrap().values;
-        let good = read.iter().filter(|answer| answer.is_ok()).count() as u64;
-        assert!(good <= db.meta().high_water_mark, "{good}");
-        assert!(read.contains(&Err(Problem::Shared)));
+        let results = reader.read(&pages, &|(): &mut (), _, _: &Node<'_>| ((), 1)).unwrap().values;
+        let ok_count = results.iter().filter(|result| result.is_ok()).count() as u64;
+        assert!(ok_count <= db.meta().high_water_mark, "{ok_count}");
+        assert!(results.contains(&Err(Problem::Shared)));
     }
 
-    /// Counts the rows of each leaf, with so much room.
-    struct Counter(usize);
+    /// Counts the records in each leaf. The field is the preload budget in bytes.
+    struct RowCounter(usize);
 
-    impl LeafVisitor for Counter {
+    impl LeafVisitor for RowCounter {
         type ThreadCache = ();
         type Out = u16;
 
@@ -625,22 +710,22 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_gives_the_same_leaves_however_many_were_preloaded() {
+    fn walk_returns_the_same_leaves_for_any_preload_budget() {
         let file = crate::local::LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap();
         let db = Db::open(file).unwrap();
         let bucket = db.bucket(b"key").unwrap().unwrap();
-        let leaves = |room| {
-            let mut all = Vec::new();
-            let mut take = |leaves| {
-                all.push(leaves);
+        let leaves = |preload_bytes| {
+            let mut batches = Vec::new();
+            let mut consume = |leaves| {
+                batches.push(leaves);
                 Ok(ControlFlow::Continue(()))
             };
-            walk(&db, &bucket, 2, &Counter(room), &mut take).unwrap();
-            all.concat()
+            walk(&db, &bucket, 2, &RowCounter(preload_bytes), &mut consume).unwrap();
+            batches.concat()
         };
         assert!(leaves(0).len() > 1);
-        for room in [1, 100, 200, 400, 1 << 20] {
-            assert_eq!(leaves(room), leaves(0), "{room}");
+        for preload_bytes in [1, 100, 200, 400, 1 << 20] {
+            assert_eq!(leaves(preload_bytes), leaves(0), "{preload_bytes}");
         }
     }
 }

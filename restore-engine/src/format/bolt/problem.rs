@@ -1,15 +1,15 @@
-//! What can be wrong with a bbolt file, with the stable code of each finding.
+//! The defects that a bbolt file can have, and the stable finding code of each.
 
 use etcdr_schemas::report::{FindingKind, Severity};
 
 use crate::findings::USE_ANOTHER;
 
-/// One defect of a page, a meta, a key or the freelist.
+/// A defect in a data page, a meta page, a key or the freelist of a bbolt file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant's sentence is its message")]
 pub enum Problem {
-    #[error("{}", too_short(*size))]
+    #[error("{}", describe_too_short(*size))]
     TooShort { size: u64 },
     #[error("neither meta page is valid")]
     NoMeta,
@@ -81,7 +81,7 @@ pub enum Problem {
     Revision(u16),
 }
 
-fn too_short(size: u64) -> String {
+fn describe_too_short(size: u64) -> String {
     match size {
         0 => "the file is empty".to_owned(),
         _ => format!(
@@ -91,7 +91,7 @@ fn too_short(size: u64) -> String {
 }
 
 impl Problem {
-    /// The stable code of a finding. Part of the report contract: codes are added, never changed.
+    /// Returns the stable finding code. Codes are part of the report contract and never change.
     #[must_use]
     pub const fn code(self) -> &'static str {
         match self {
@@ -131,7 +131,7 @@ impl Problem {
         }
     }
 
-    /// The kind of finding that it is.
+    /// Returns the finding kind for this problem, with its code, severity and advice.
     #[must_use]
     pub const fn kind(self) -> FindingKind {
         let advice = match self {
@@ -147,8 +147,8 @@ impl Problem {
         FindingKind { code: self.code(), severity: self.severity(), advice, commands: &[] }
     }
 
-    /// How bad it is. A damaged meta page that is not used, or a header that is not read, does no
-    /// harm yet.
+    /// Returns the severity of the problem. A defect in data that etcd does not use, such as the
+    /// other meta page, is only a warning.
     #[must_use]
     pub const fn severity(self) -> Severity {
         match self {

@@ -1,45 +1,46 @@
-//! Finds the next intact record after damage in a WAL segment.
+//! Finds the next intact record after a corrupt part of a WAL segment.
 //!
-//! Each record stores the running checksum after its own data. So any record with a readable
-//! header provides the seed that verifies the record after it.
+//! Each record stores the running checksum after its own data. Any record with a readable header
+//! therefore provides the initial checksum for verifying the next record.
 
 use std::path::{Path, PathBuf};
 
 use etcdr_schemas::ReadAt as _;
 
-use super::{FrameLength, HEADER, MAX_RECORD};
+use super::{FrameLength, HEADER, MAX_RECORD_BYTES};
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
 use crate::format::fields::{Fields, Value};
 
+/// The size of each read during a search.
 const CHUNK_BYTES: usize = 1 << 16;
 static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
-/// The length field, and the longest encoding of a record's type and checksum.
+/// The size of the length field plus the longest encoding of a record's type and checksum.
 const PREFIX_BYTES: usize = HEADER + 8;
-/// The search in one segment gives up after checksumming this much.
+/// The maximum number of bytes to checksum in one segment before the search gives up.
 const MAX_CHECKED_BYTES: u64 = 256 << 20;
 
-/// The start of a record.
+/// The position at which a WAL record starts.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Position {
+pub(super) struct RecordPosition {
     pub(super) offset: u64,
     /// The running checksum before the record.
     pub(super) crc: u32,
 }
 
-/// Searches one segment.
-pub(super) struct Resync<'a> {
+/// Searches a corrupt WAL segment for intact records.
+pub(super) struct RecordFinder<'a> {
     file: &'a LocalFile,
     path: PathBuf,
     checked_bytes: u64,
 }
 
-impl<'a> Resync<'a> {
+impl<'a> RecordFinder<'a> {
     pub(super) fn new(file: &'a LocalFile, path: &Path) -> Self {
         Self { file, path: path.to_owned(), checked_bytes: 0 }
     }
 
-    /// Returns whether any byte from `offset` on is not zero.
+    /// Returns `true` if any byte from `offset` onward is nonzero.
     pub(super) fn has_data_after(&self, offset: u64) -> Result<bool> {
         for start in (offset..self.file.size()).step_by(CHUNK_BYTES) {
             if !ZEROS.starts_with(&self.read(start, CHUNK_BYTES as u64)?) {
@@ -50,30 +51,35 @@ impl<'a> Resync<'a> {
     }
 
     /// Returns the first verified record that starts after `offset`.
-    pub(super) fn next_record(&mut self, offset: u64) -> Result<Option<Position>> {
+    pub(super) fn next_record(&mut self, offset: u64) -> Result<Option<RecordPosition>> {
         for start in (offset..self.file.size()).step_by(CHUNK_BYTES) {
             let chunk = self.read(start, (CHUNK_BYTES + PREFIX_BYTES) as u64)?;
             if ZEROS.starts_with(chunk.get(..CHUNK_BYTES).unwrap_or(&chunk)) {
                 continue;
             }
 
-            for at in (0..chunk.len().min(CHUNK_BYTES)).step_by(HEADER) {
-                let Some((length, crc)) = chunk.get(at..).and_then(parse_prefix) else { continue };
-                let offset = start + (at + HEADER) as u64 + length.record + length.padding;
+            for chunk_offset in (0..chunk.len().min(CHUNK_BYTES)).step_by(HEADER) {
+                let Some((length, crc)) = chunk.get(chunk_offset..).and_then(parse_frame_prefix)
+                else {
+                    continue;
+                };
+                let offset =
+                    start + (chunk_offset + HEADER) as u64 + length.record + length.padding;
                 if self.checked_bytes > MAX_CHECKED_BYTES {
                     return Ok(None);
                 }
-                if self.is_valid(Position { offset, crc })? {
-                    return Ok(Some(Position { offset, crc }));
+                if self.verify_record(RecordPosition { offset, crc })? {
+                    return Ok(Some(RecordPosition { offset, crc }));
                 }
             }
         }
         Ok(None)
     }
 
-    fn is_valid(&mut self, position: Position) -> Result<bool> {
+    /// Returns `true` if a record with data and a matching checksum starts at `position`.
+    fn verify_record(&mut self, position: RecordPosition) -> Result<bool> {
         let prefix = self.read(position.offset, PREFIX_BYTES as u64)?;
-        let Some((length, crc)) = parse_prefix(&prefix) else { return Ok(false) };
+        let Some((length, crc)) = parse_frame_prefix(&prefix) else { return Ok(false) };
 
         let record = self.read(position.offset + HEADER as u64, length.record)?;
         self.checked_bytes += record.len() as u64;
@@ -85,7 +91,7 @@ impl<'a> Resync<'a> {
         })
     }
 
-    /// Reads up to `len` bytes.
+    /// Reads `len` bytes at `offset`, or fewer if the file ends first.
     fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let len = len.min(self.file.size().saturating_sub(offset));
         let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
@@ -95,11 +101,12 @@ impl<'a> Resync<'a> {
     }
 }
 
-/// Returns the length and the stored checksum, if the bytes start like a frame.
-fn parse_prefix(bytes: &[u8]) -> Option<(FrameLength, u32)> {
+/// Returns the frame length and the stored checksum, or `None` if `bytes` does not look like the
+/// start of a frame.
+fn parse_frame_prefix(bytes: &[u8]) -> Option<(FrameLength, u32)> {
     let (field, record) = bytes.split_first_chunk::<HEADER>()?;
     let length = FrameLength::parse(*field)?;
-    if length.record > MAX_RECORD || FrameLength::of(length.record).to_bytes() != *field {
+    if length.record > MAX_RECORD_BYTES || FrameLength::of(length.record).to_bytes() != *field {
         return None;
     }
 

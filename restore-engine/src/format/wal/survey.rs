@@ -1,4 +1,4 @@
-//! Reads a WAL that may be damaged, and finds the entries that can be trusted.
+//! Reads a WAL that may be corrupt, and finds the entries that can be trusted.
 //!
 //! A survey divides the log into runs: sequences of consecutive entries with an unbroken checksum
 //! chain. Entries that a later leader overwrote are removed. Only the locations of entries are kept
@@ -16,28 +16,28 @@ use etcdr_schemas::report::{ReplayStop, StopReason, WalPosition};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Term};
 use prost::Message as _;
 
-use super::resync::{Position, Resync};
+use super::resync::{RecordFinder, RecordPosition};
 use super::{ENTRY_CONF_CHANGE, RESTORE_TERM, RecordKind, Segment, list_segments};
 use crate::disk::local::{LocalFile, is_locked_for_writing};
 use crate::error::{Error, Result};
 
-/// etcd starts a new segment as soon as one has this size.
+/// The size at which etcd starts a new WAL segment.
 const FULL_SEGMENT_BYTES: u64 = 64_000_000;
-/// A span ends after this many bytes, so that reading can start close to any entry.
-const SPAN_BYTES: u64 = 1 << 20;
+/// The size at which a span ends, so that reading can start close to any entry.
+const MAX_SPAN_BYTES: u64 = 1 << 20;
 const MAX_SPANS: usize = 200_000;
 const MAX_RUNS: usize = 1000;
 const MAX_MEMBERS: usize = 10_000;
 
-/// The readable parts of a WAL.
+/// The result of scanning a WAL: the locations of its readable entries, and any breaks.
 #[derive(Debug, Default)]
 pub struct Survey {
     segments: Vec<PathBuf>,
     metadata: Option<WalMetadata>,
     /// The finished runs, in file order.
-    runs: Vec<Run>,
-    /// The run that is being read; after the survey, the last one.
-    current: Run,
+    runs: Vec<EntryRun>,
+    /// The run that is being read. After the scan, this is the last run.
+    current: EntryRun,
     span_count: usize,
     /// The index of the first membership change for each member.
     members: BTreeMap<MemberId, u64>,
@@ -46,49 +46,54 @@ pub struct Survey {
 
 /// Consecutive entries with an unbroken checksum chain.
 #[derive(Debug, Default)]
-struct Run {
-    /// The index and term of the leader's snapshot that it continues from.
+struct EntryRun {
+    /// The index and term of the leader's snapshot that this run continues from.
     snapshot: Option<(u64, u64)>,
     spans: Vec<Span>,
-    /// The highest commit index that was recorded up to its end.
+    /// The highest commit index recorded up to the end of this run.
     commit: u64,
-    /// Whether it was found by searching, and has not reached the end of a segment. It could then
-    /// be the value of a key that contains WAL records.
+    /// Whether this run was found by searching past corruption and has not reached the end of a
+    /// segment. Such a run could be part of a stored value that contains WAL records.
     is_unanchored: bool,
-    /// What ended it.
+    /// The break that ended this run, if any.
     end: Option<Damage>,
 }
 
 /// Consecutive entries of one term in one segment.
 #[derive(Debug, Clone, Copy)]
 struct Span {
+    /// The index of the first entry.
     first: u64,
+    /// The index of the last entry.
     last: u64,
     term: u64,
+    /// The position of the segment in [`Survey::segments`].
     segment: usize,
-    start: Position,
+    start: RecordPosition,
 }
 
-/// A break in a WAL.
+/// A break in a WAL, such as a corrupt record or missing entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
     /// The kind of break.
     pub reason: StopReason,
-    /// The problem and its location.
+    /// A description of the problem and its location.
     pub message: String,
 }
 
-/// The entries that follow an index without a break.
+/// The unbroken sequence of WAL entries after a given raft index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tail {
-    /// The last of them, or the index itself if there are none.
+    /// The index of the last entry, or the given index if no entries follow it.
     pub last: u64,
-    /// The commit index that was recorded before any later damage.
+    /// The highest commit index recorded before any later break.
     pub commit: u64,
-    /// Why there may be later entries that cannot be used.
+    /// The break after the last entry, if any. Entries beyond the break cannot be used.
     pub damage: Option<Damage>,
-    /// The first index of the run that the index is in, if the WAL covers the index.
+    /// The first index of the run that contains the given index. `None` if the WAL does not cover
+    /// it.
     pub covered_from: Option<u64>,
+    /// The position of that run in the survey.
     run: usize,
 }
 
@@ -112,14 +117,14 @@ impl Survey {
         survey
     }
 
-    /// Returns whether a running etcd has locked the last segment.
+    /// Returns `true` if a running etcd has locked the last segment in `dir`.
     #[must_use]
     pub fn is_locked(dir: &Path) -> bool {
         let last = list_segments(dir).ok().and_then(|mut segments| segments.pop());
         last.is_some_and(|(_, path)| is_locked_for_writing(&path).unwrap_or(false))
     }
 
-    /// Returns the owner and the end of the log, if its metadata is readable.
+    /// Returns the WAL's member, cluster and last entry, or `None` if they cannot be read.
     #[must_use]
     pub fn position(&self) -> Option<WalPosition> {
         let metadata = self.metadata?;
@@ -140,14 +145,16 @@ impl Survey {
         ends.into_iter().find(|damage| damage.reason != StopReason::Gap)
     }
 
-    /// Returns whether a restore wrote the start of the log. Its keys were then never in the log.
+    /// Returns `true` if a restore wrote the start of the WAL. The restored keys were then never in
+    /// the WAL.
     #[must_use]
     pub const fn is_from_restore(&self) -> bool {
         self.is_from_restore
     }
 
-    /// Returns whether the log starts with the bootstrap of an empty cluster. Without an entry of
-    /// an elected leader, it could be the log of a restore that was cut short.
+    /// Returns `true` if the WAL starts with the bootstrap of an empty cluster. This requires an
+    /// entry from an elected leader, because the WAL could otherwise be the truncated WAL of a
+    /// restore.
     #[must_use]
     pub fn starts_at_bootstrap(&self) -> bool {
         let tail = self.tail(0);
@@ -165,38 +172,39 @@ impl Survey {
     #[must_use]
     pub fn tail(&self, index: u64) -> Tail {
         let next = index.saturating_add(1);
-        let starts_in_time = |(_, run): &(usize, &Run)| run.first().is_some_and(|at| at <= next);
-        let Some((number, run)) = self.anchored_runs().rev().find(starts_in_time) else {
-            let damage = Some(self.missing_start(next));
+        let starts_early_enough =
+            |(_, run): &(usize, &EntryRun)| run.first().is_some_and(|first| first <= next);
+        let Some((run_index, run)) = self.anchored_runs().rev().find(starts_early_enough) else {
+            let damage = Some(self.explain_missing_start(next));
             return Tail { last: index, commit: 0, damage, covered_from: None, run: usize::MAX };
         };
 
-        // Uncommitted entries are obsolete from where a later run overwrites them. A leader's
-        // snapshot replaces them all.
-        let later = || self.all_runs().skip(number + 1);
-        let overwritten = match later().next() {
-            Some(Run { snapshot: Some(_), .. }) => Some(0),
-            _ => later().filter_map(Run::first).min(),
+        // Uncommitted entries are obsolete from the point where a later run overwrites them. A
+        // snapshot from the leader replaces all of them.
+        let later_runs = || self.all_runs().skip(run_index + 1);
+        let first_overwritten = match later_runs().next() {
+            Some(EntryRun { snapshot: Some(_), .. }) => Some(0),
+            _ => later_runs().filter_map(EntryRun::first).min(),
         };
-        let valid_to = overwritten.map_or(u64::MAX, |first| first.saturating_sub(1));
+        let valid_to = first_overwritten.map_or(u64::MAX, |first| first.saturating_sub(1));
         let last = run.last().map_or(0, |(last, _)| last).min(valid_to.max(run.commit).max(index));
 
-        let known = index.max(run.commit);
+        let committed = index.max(run.commit);
         let ends_early = || {
             Damage::gap(format!(
-                "the WAL ends at entry {last}, but entries up to {known} were committed"
+                "the WAL ends at entry {last}, but entries up to {committed} were committed"
             ))
         };
         Tail {
             last: last.max(index),
             commit: run.commit,
-            damage: run.end.clone().or_else(|| (last < known).then(ends_early)),
+            damage: run.end.clone().or_else(|| (last < committed).then(ends_early)),
             covered_from: run.first().filter(|_| last >= index),
-            run: number,
+            run: run_index,
         }
     }
 
-    /// Returns the term of an entry of the tail's run.
+    /// Returns the term of entry `index`, or `None` if the entry is not in the run of `tail`.
     #[must_use]
     pub fn term_at(&self, tail: &Tail, index: u64) -> Option<u64> {
         self.all_runs().nth(tail.run)?.term_at(index)
@@ -232,7 +240,7 @@ impl Survey {
 
             let mut segment = self.open_segment(span.segment, span.start)?;
             for index in span.first..=last {
-                let entry = next_entry(&mut segment, index)?;
+                let entry = read_entry(&mut segment, index)?;
                 if range.contains(&index) && visit(&entry)?.is_break() {
                     return Ok(());
                 }
@@ -241,17 +249,18 @@ impl Survey {
         Ok(())
     }
 
-    fn all_runs(&self) -> impl Iterator<Item = &Run> {
+    fn all_runs(&self) -> impl Iterator<Item = &EntryRun> {
         self.runs.iter().chain([&self.current])
     }
 
-    fn anchored_runs(&self) -> impl DoubleEndedIterator<Item = (usize, &Run)> {
+    /// Returns the runs that are known to be real WAL records, each with its position.
+    fn anchored_runs(&self) -> impl DoubleEndedIterator<Item = (usize, &EntryRun)> {
         let runs = self.runs.iter().enumerate().chain([(self.runs.len(), &self.current)]);
         runs.filter(|(_, run)| !run.is_unanchored)
     }
 
     /// Explains why no run contains entry `next`.
-    fn missing_start(&self, next: u64) -> Damage {
+    fn explain_missing_start(&self, next: u64) -> Damage {
         let first = self.anchored_runs().filter_map(|(_, run)| run.first()).min();
         let starts_late = first.map(|first| {
             Damage::gap(format!(
@@ -263,15 +272,19 @@ impl Survey {
         damage.or(starts_late).unwrap_or_else(|| Damage::gap("the WAL has no entries".to_owned()))
     }
 
-    fn open_segment(&self, number: usize, start: Position) -> Result<Segment<BufReader<File>>> {
-        let path = self.segments.get(number).cloned().unwrap_or_default();
-        let io = |source| Error::io("read", &path, source);
-        let mut file = File::open(&path).map_err(io)?;
-        let size = file.metadata().map_err(io)?.len();
-        file.seek(SeekFrom::Start(start.offset)).map_err(io)?;
+    fn open_segment(
+        &self,
+        segment_index: usize,
+        start: RecordPosition,
+    ) -> Result<Segment<BufReader<File>>> {
+        let path = self.segments.get(segment_index).cloned().unwrap_or_default();
+        let to_error = |source| Error::io("read", &path, source);
+        let mut file = File::open(&path).map_err(to_error)?;
+        let size = file.metadata().map_err(to_error)?.len();
+        file.seek(SeekFrom::Start(start.offset)).map_err(to_error)?;
 
         let input = BufReader::with_capacity(1 << 16, file);
-        let is_last = number + 1 == self.segments.len();
+        let is_last = segment_index + 1 == self.segments.len();
         Ok(Segment { offset: start.offset, ..Segment::new(input, path, size, start.crc, is_last) })
     }
 }
@@ -280,49 +293,52 @@ impl Survey {
 
 impl Survey {
     /// Reads every intact part of a segment. Returns the checksum at its end, or 0 after damage.
-    fn read_segment(&mut self, number: usize, crc: u32) -> Result<u32> {
-        let mut start = Position { offset: 0, crc };
-        let mut segment = self.open_segment(number, start)?;
+    fn read_segment(&mut self, segment_index: usize, crc: u32) -> Result<u32> {
+        let mut start = RecordPosition { offset: 0, crc };
+        let mut segment = self.open_segment(segment_index, start)?;
         let file = LocalFile::open(&segment.path)?;
-        let mut resync = Resync::new(&file, &segment.path);
+        let mut finder = RecordFinder::new(&file, &segment.path);
 
         loop {
-            let damage = match self.read_records(number, &mut segment, &mut start) {
-                Ok(()) => damage_at_end(&segment, &resync)?,
+            let damage = match self.read_records(segment_index, &mut segment, &mut start) {
+                Ok(()) => damage_at_end(&segment, &finder)?,
                 Err(error) => Some(Damage::from_error(&error)),
             };
             let Some(damage) = damage else {
                 self.current.is_unanchored = false;
-                if segment.last && segment.offset >= FULL_SEGMENT_BYTES {
+                if segment.is_last && segment.offset >= FULL_SEGMENT_BYTES {
                     let path = segment.path.display();
                     self.end_run(Damage::gap(format!("the segment after {path} is missing")));
                 }
                 return Ok(segment.crc);
             };
 
-            if damage.reason == StopReason::TornRecord && !resync.has_data_after(segment.end)? {
+            if damage.reason == StopReason::TornRecord
+                && !finder.has_data_after(segment.frame_end)?
+            {
                 self.current.is_unanchored = false;
             }
             self.end_run(damage);
-            let next = if self.is_full() { None } else { resync.next_record(start.offset)? };
+            let next = if self.is_full() { None } else { finder.next_record(start.offset)? };
             let Some(next) = next else { return Ok(0) };
 
             self.current.is_unanchored = true;
-            segment = self.open_segment(number, next)?;
+            segment = self.open_segment(segment_index, next)?;
         }
     }
 
-    /// Reads records until the segment ends. `start` is left at the record that was not accepted.
+    /// Reads records until the segment ends. On return, `start` is the position after the last
+    /// accepted record.
     fn read_records(
         &mut self,
-        number: usize,
+        segment_index: usize,
         segment: &mut Segment<BufReader<File>>,
-        start: &mut Position,
+        start: &mut RecordPosition,
     ) -> Result<()> {
         loop {
-            *start = Position { offset: segment.offset, crc: segment.crc };
+            *start = RecordPosition { offset: segment.offset, crc: segment.crc };
             let Some((kind, data)) = segment.next_record()? else { return Ok(()) };
-            self.add_record(kind, data, number, *start).map_err(|reason| Error::Wal {
+            self.add_record(kind, data, segment_index, *start).map_err(|reason| Error::Wal {
                 path: segment.path.clone(),
                 offset: start.offset,
                 reason: reason.to_owned(),
@@ -335,7 +351,7 @@ impl Survey {
         kind: RecordKind,
         data: Bytes,
         segment: usize,
-        start: Position,
+        start: RecordPosition,
     ) -> Result<(), &'static str> {
         let malformed = |_| "the record cannot be decoded";
         if self.is_full() {
@@ -346,7 +362,7 @@ impl Survey {
             RecordKind::Metadata => {
                 let metadata = WalMetadata::decode(data).map_err(malformed)?;
                 if *self.metadata.get_or_insert(metadata) != metadata {
-                    // No later record can be attributed to either member.
+                    // Stop the survey, because later records cannot be attributed to either member.
                     self.span_count = MAX_SPANS;
                     return Err("the segment belongs to another member");
                 }
@@ -376,13 +392,14 @@ impl Survey {
             return;
         }
         self.is_from_restore |= mark.term == RESTORE_TERM;
-        for id in
-            mark.conf_state.iter().flat_map(|state| state.voters.iter().chain(&state.learners))
-        {
+        let member_ids =
+            mark.conf_state.iter().flat_map(|state| state.voters.iter().chain(&state.learners));
+        for id in member_ids {
             self.add_member(*id, 0);
         }
 
-        // A member's own snapshot is of an entry that it has. Any other came from the leader.
+        // A member takes its own snapshots only at entries that it has. Any other snapshot came
+        // from the leader.
         let is_own = mark.index <= self.current.commit
             || self.current.term_at(mark.index) == Some(mark.term);
         if !is_own {
@@ -396,7 +413,7 @@ impl Survey {
         }
     }
 
-    fn add_entry(&mut self, entry: &Entry, segment: usize, start: Position) {
+    fn add_entry(&mut self, entry: &Entry, segment: usize, start: RecordPosition) {
         let index = entry.index;
         if self.current.snapshot.is_some_and(|(snapshot, _)| index <= snapshot) {
             self.abandon_snapshot();
@@ -410,17 +427,17 @@ impl Survey {
             self.add_member(change.node_id, index);
         }
 
-        // An entry replaces the one with the same index, and all after it.
+        // An entry replaces the existing entry with the same index and all later entries.
         let spans = &mut self.current.spans;
         let is_overwrite = spans.last().is_some_and(|span| span.last >= index);
         spans.truncate(spans.partition_point(|span| span.first < index));
         if let Some(span) = spans.last_mut() {
-            let continues = !is_overwrite
+            let extends_span = !is_overwrite
                 && span.term == entry.term
                 && span.segment == segment
-                && start.offset - span.start.offset < SPAN_BYTES;
-            span.last = if continues { index } else { index - 1 };
-            if continues {
+                && start.offset - span.start.offset < MAX_SPAN_BYTES;
+            span.last = if extends_span { index } else { index - 1 };
+            if extends_span {
                 return;
             }
         }
@@ -428,14 +445,15 @@ impl Survey {
         self.span_count += 1;
     }
 
-    /// Continues the previous run: the member restarted before it had committed the snapshot.
+    /// Discards the leader's snapshot and resumes the previous run, because the member restarted
+    /// before it had committed the snapshot.
     fn abandon_snapshot(&mut self) {
         self.current.snapshot = None;
-        let was_split = |run: &mut Run| run.end.as_ref().is_some_and(Damage::is_gap);
+        let was_split = |run: &mut EntryRun| run.end.as_ref().is_some_and(Damage::is_gap);
         if self.current.spans.is_empty()
             && let Some(previous) = self.runs.pop_if(was_split)
         {
-            self.current = Run { end: None, commit: self.current.commit, ..previous };
+            self.current = EntryRun { end: None, commit: self.current.commit, ..previous };
         }
     }
 
@@ -445,7 +463,7 @@ impl Survey {
         }
     }
 
-    /// Ends the run at missing entries. The checksum chain continues.
+    /// Ends the current run because entries are missing, although the checksum chain is intact.
     fn split_run(&mut self, message: String) {
         if self.current.first().is_some() {
             let is_unanchored = self.current.is_unanchored;
@@ -456,34 +474,37 @@ impl Survey {
 
     fn end_run(&mut self, damage: Damage) {
         if self.runs.len() < MAX_RUNS {
-            let next = Run { commit: self.current.commit, ..Run::default() };
+            let next = EntryRun { commit: self.current.commit, ..EntryRun::default() };
             let ended = std::mem::replace(&mut self.current, next);
-            self.runs.push(Run { end: Some(damage), ..ended });
+            self.runs.push(EntryRun { end: Some(damage), ..ended });
         } else {
             self.current.end = Some(damage);
         }
     }
 
+    /// Returns `true` if the survey has reached its limit on runs or spans.
     fn is_full(&self) -> bool {
         self.runs.len() >= MAX_RUNS || self.span_count >= MAX_SPANS
     }
 }
 
-impl Run {
+impl EntryRun {
+    /// Returns the index at which the run starts, or `None` if it is empty.
     fn first(&self) -> Option<u64> {
         let after_snapshot = self.snapshot.map(|(index, _)| index.saturating_add(1));
         after_snapshot.or(self.spans.first().map(|span| span.first))
     }
 
-    /// Returns the index and term of its end.
+    /// Returns the index and term of the run's last entry, or of its snapshot if it has no entries.
     fn last(&self) -> Option<(u64, u64)> {
         self.spans.last().map(|span| (span.last, span.term)).or(self.snapshot)
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
         let span = self.spans.get(self.spans.partition_point(|span| span.last < index));
-        let of_entry = span.filter(|span| span.first <= index).map(|span| span.term);
-        of_entry.or(self.snapshot.filter(|(at, _)| *at == index).map(|(_, term)| term))
+        let entry_term = span.filter(|span| span.first <= index).map(|span| span.term);
+        let snapshot = self.snapshot.filter(|(snapshot_index, _)| *snapshot_index == index);
+        entry_term.or(snapshot.map(|(_, term)| term))
     }
 }
 
@@ -505,12 +526,12 @@ impl Damage {
     }
 }
 
-/// Checks the place where a segment's reader found no more records.
-fn damage_at_end<R>(segment: &Segment<R>, resync: &Resync<'_>) -> Result<Option<Damage>> {
+/// Returns the break at the position where a segment's reader stopped, or `None` for a clean end.
+fn damage_at_end<R>(segment: &Segment<R>, finder: &RecordFinder<'_>) -> Result<Option<Damage>> {
     let offset = segment.offset;
     let (reason, problem) = if segment.torn.is_some() {
         (StopReason::TornRecord, format!("has a torn record at byte {offset}"))
-    } else if resync.has_data_after(offset)? {
+    } else if finder.has_data_after(offset)? {
         (StopReason::DataAfterEnd, format!("has data after its apparent end at byte {offset}"))
     } else if offset == 0 {
         (StopReason::Unreadable, "is empty".to_owned())
@@ -520,7 +541,8 @@ fn damage_at_end<R>(segment: &Segment<R>, resync: &Resync<'_>) -> Result<Option<
     Ok(Some(Damage { reason, message: format!("{} {problem}", segment.path.display()) }))
 }
 
-fn next_entry(segment: &mut Segment<BufReader<File>>, index: u64) -> Result<Entry> {
+/// Reads the next raft entry from `segment`, and fails unless it has the given index.
+fn read_entry(segment: &mut Segment<BufReader<File>>, index: u64) -> Result<Entry> {
     while let Some((kind, data)) = segment.next_record()? {
         if kind == RecordKind::Entry {
             match Entry::decode(data) {
@@ -529,5 +551,5 @@ fn next_entry(segment: &mut Segment<BufReader<File>>, index: u64) -> Result<Entr
             }
         }
     }
-    Err(segment.damaged("the segment changed while it was being read".to_owned()))
+    Err(segment.corruption_error("the segment changed while it was being read".to_owned()))
 }
