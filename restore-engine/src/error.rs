@@ -1,4 +1,4 @@
-//! The one error of this crate.
+//! The error type of this crate, and the diagnosis of each error.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -13,224 +13,224 @@ use etcdr_schemas::{
 
 use crate::format::bolt::Problem;
 
-/// Result of this crate.
+/// A `Result` whose error type defaults to this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What can go wrong while a database or a data directory is read, checked or written.
+/// An error from reading, checking or writing a database or a data directory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The medium failed.
+    /// Reading the database from its underlying storage failed.
     #[error("cannot read the database at byte {offset}: {source}")]
     Read {
-        /// Byte offset in the database.
+        /// The byte offset of the failed read.
         offset: u64,
-        /// The error of the medium. An image's reader may have wrapped its own error in it.
+        /// The I/O error. A reader of snapshot data may wrap its own error type in it.
         source: io::Error,
     },
     /// A local file or directory could not be read or written.
     #[error("cannot {action} {}: {source}", path.display())]
     Local {
-        /// A verb: `open`, `write`, `rename`.
+        /// The operation that failed, as a verb: `open`, `write` or `rename`, for example.
         action: &'static str,
-        /// The file or directory.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// The error of the system.
+        /// The error from the operating system.
         source: io::Error,
     },
-    /// Rows of the stream are damaged, or do not follow one another.
+    /// Records in the change archive are corrupt or out of sequence.
     #[error("the change archive contains invalid data: {problem}")]
     Stream {
-        /// What is wrong.
+        /// A description of the invalid data.
         problem: &'static str,
     },
     /// Database pages could not be written to their destination.
     #[error("cannot write page {page} of the database: {source}")]
     Write {
-        /// Number of the page.
+        /// The ID of the page that could not be written.
         page: u64,
-        /// The error of the destination.
+        /// The I/O error from the destination.
         source: io::Error,
     },
-    /// The file has no valid meta page, or one that cannot belong to this file.
+    /// The file has no valid meta page, or its meta page is inconsistent with the file.
     #[error("not a valid bbolt database: {problem}")]
     NotBolt {
-        /// What is wrong.
+        /// The defect that was found.
         problem: Problem,
     },
-    /// A page is damaged.
+    /// A database page is corrupt.
     #[error("the database is corrupt at page {page} (byte {offset}): {problem}")]
     Page {
-        /// Number of the page.
+        /// The ID of the corrupt page.
         page: u64,
-        /// Its byte offset.
+        /// The byte offset of the page in the database.
         offset: u64,
-        /// What is wrong.
+        /// The defect that was found.
         problem: Problem,
     },
-    /// The database is intact, but not etcd's.
+    /// The file is a valid bbolt database, but not an etcd database.
     #[error("not an etcd database: {reason}")]
     NotEtcd {
-        /// What is missing or strange.
+        /// A description of the missing or unexpected content.
         reason: String,
     },
-    /// A row does not hold what etcd writes.
+    /// A database record contains data that etcd would not write.
     #[error("invalid data in database bucket {bucket}, record {key}: {problem}")]
     Row {
-        /// Name of the bucket.
+        /// The name of the bucket that contains the record.
         bucket: String,
-        /// Key of the row, in hex.
+        /// The key of the record, in hex or as escaped text.
         key: String,
-        /// What is wrong.
+        /// A description of the invalid data.
         problem: &'static str,
     },
-    /// The trailer of a snapshot file does not match its content.
+    /// The checksum at the end of a snapshot file does not match the file's contents.
     #[error(
         "snapshot checksum mismatch: the embedded SHA-256 is {expected}, but the data hashes to \
          {actual}"
     )]
     Digest {
-        /// The trailer.
+        /// The checksum stored at the end of the file.
         expected: Sha256Digest,
-        /// SHA-256 of the bytes before it.
+        /// The SHA-256 of the bytes before the stored checksum.
         actual: Sha256Digest,
     },
-    /// A snapshot file is not as long as its database says.
-    #[error("{}", wrong_length(*expected, *actual))]
+    /// The size of a snapshot file does not match the database size in its meta page.
+    #[error("{}", describe_wrong_length(*expected, *actual))]
     Length {
-        /// Bytes of the database and its digest.
+        /// The expected size in bytes: the database plus its checksum.
         expected: u64,
-        /// Bytes that came; at least that many when the stream was refused midway.
+        /// The number of bytes received. This is a lower bound if reading stopped early.
         actual: u64,
     },
-    /// A stored limit of ours was reached.
+    /// The input exceeds one of etcdr's built-in limits.
     #[error("too many {what}: the limit is {limit}")]
     Limit {
-        /// What exceeds the limit.
+        /// The items that were counted, such as `keys in a database`.
         what: &'static str,
-        /// The limit.
+        /// The maximum number of items.
         limit: u64,
     },
-    /// The database does not hold the state of this revision.
+    /// The requested revision is outside the range that the database covers.
     #[error(
         "revision {asked} is not available: the database covers revisions {oldest} to {newest}"
     )]
     NotCovered {
-        /// The revision that was asked for.
+        /// The requested revision.
         asked: Revision,
-        /// Oldest revision that the database covers.
+        /// The oldest revision that the database covers.
         oldest: Revision,
-        /// Newest revision that it covers.
+        /// The newest revision that the database covers.
         newest: Revision,
     },
-    /// Rows that were to be written cannot be: a programming error of the caller.
+    /// The caller passed records that cannot be written. This indicates a programming error.
     #[error("cannot write to database bucket {bucket}: {problem}")]
     Rows {
-        /// Name of the bucket.
+        /// The name of the bucket that was being written.
         bucket: String,
-        /// Why.
+        /// The reason why the records cannot be written.
         problem: &'static str,
     },
-    /// The source was written by an etcd that is newer than all that are known here.
+    /// The source was written by a newer etcd than this version of etcdr supports.
     #[error(
         "the source has {what} {version}, but this version of etcdr only supports etcd up to \
          {newest}"
     )]
     Newer {
-        /// `storage version`, `cluster version`.
+        /// The kind of version: `storage version` or `cluster version`.
         what: &'static str,
-        /// What the source says.
+        /// The version recorded in the source.
         version: String,
-        /// The newest minor that is known.
+        /// The newest supported minor version of etcd.
         newest: TargetVersion,
     },
-    /// What was asked for does not make sense.
+    /// The caller's arguments are invalid.
     #[error("{message}")]
     Request {
-        /// Which rule is broken, and by what.
+        /// A description of the invalid argument and the rule that it breaks.
         message: String,
     },
-    /// The source of a restore could not be read to its end.
+    /// The source of a restore could not be read completely.
     #[error("cannot read the source data: {source}")]
     Source {
-        /// The error of the source. It may wrap another crate's error.
+        /// The I/O error from the source. It may wrap another crate's error.
         source: io::Error,
     },
-    /// The source is not the one that the plan was made for.
+    /// The snapshot data does not match the restore plan or the manifest.
     #[error("snapshot data mismatch: {what} is {actual}, but should be {expected}")]
     NotAsPlanned {
-        /// Which fact differs.
+        /// The property that differs, such as `the size`.
         what: &'static str,
-        /// What the plan or the manifest says.
+        /// The value in the plan or the manifest.
         expected: String,
-        /// What was received.
+        /// The value computed from the received data.
         actual: String,
     },
-    /// A file that is neither a whole database nor one with its digest.
+    /// The file has no trailing checksum and is not a whole number of database pages.
     #[error(
         "the file may be truncated: it has no etcd checksum at the end, and its size ({size} \
          bytes) is not a multiple of the database page size"
     )]
     NoDigest {
-        /// Its size in bytes.
+        /// The size of the file in bytes.
         size: u64,
     },
-    /// Structural checks found damage.
-    #[error("{}", damage(findings))]
+    /// The structural check found corruption.
+    #[error("{}", summarize_findings(findings))]
     Damaged {
-        /// What was found, worst included.
+        /// The findings of the check, including the most severe one.
         findings: Vec<Finding>,
     },
-    /// Something is where the restore should go.
+    /// The target directory of a restore is not empty.
     #[error("{} exists and is not empty", path.display())]
     Occupied {
-        /// The directory.
+        /// The target directory.
         path: PathBuf,
     },
-    /// The target's directory is laid out in a way that a restore cannot carry over.
+    /// The target directory has a layout that a restore cannot preserve.
     #[error("{obstacle}")]
     Layout {
-        /// What stands in the way.
+        /// The part of the layout that prevents the restore.
         obstacle: Obstacle,
     },
-    /// Another process works there.
+    /// Another process is using a file or directory.
     #[error("{} is in use: {by}", path.display())]
     Busy {
-        /// The directory or file.
+        /// The file or directory that is in use.
         path: PathBuf,
-        /// By whom.
+        /// A description of the process that is using the path.
         by: &'static str,
     },
-    /// The file system is too full.
+    /// The target file system does not have enough free space for the restore.
     #[error(
         "not enough disk space in {}: the restore needs {needed} bytes, but only {available} are \
          available",
         path.display()
     )]
     NoSpace {
-        /// A directory on that file system.
+        /// A directory on the file system that is too full.
         path: PathBuf,
-        /// Bytes needed on it.
+        /// The number of bytes that the restore needs on this file system.
         needed: u64,
-        /// Bytes free on it.
+        /// The number of bytes that are free on this file system.
         available: u64,
     },
-    /// What was written differs when it is read back.
+    /// A newly written file failed verification when it was read back.
     #[error("{} failed verification after it was written: {reason}", path.display())]
     SelfCheck {
-        /// The file.
+        /// The file that failed verification.
         path: PathBuf,
-        /// What differs.
+        /// A description of the mismatch.
         reason: String,
     },
-    /// A write-ahead log is damaged.
+    /// A write-ahead log (WAL) is corrupt.
     #[error("the write-ahead log (WAL) {} is corrupt at byte {offset}: {reason}", path.display())]
     Wal {
-        /// The segment, or the directory.
+        /// The corrupt segment file, or the WAL directory.
         path: PathBuf,
-        /// Offset of the record in bytes.
+        /// The byte offset of the corrupt record in the segment.
         offset: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: String,
     },
     /// A data directory has no database that can be restored without losing records.
@@ -238,9 +238,9 @@ pub enum Error {
     NoBase {
         /// The data directory.
         path: PathBuf,
-        /// Why each base was rejected.
+        /// The reason why each candidate database was rejected.
         reason: String,
-        /// Whether some records of its database are still readable.
+        /// Whether some records of the directory's database are still readable.
         has_readable_records: bool,
     },
     /// A WAL does not continue the snapshot that it was to be replayed on.
@@ -248,23 +248,23 @@ pub enum Error {
     WalMismatch {
         /// The WAL directory.
         path: PathBuf,
-        /// Why not.
+        /// A description of the mismatch between the WAL and the snapshot.
         reason: String,
     },
-    /// One of the threads that read together ended early: a programming error.
+    /// A database reader thread ended early. This indicates a programming error.
     #[error("a database reader thread stopped unexpectedly")]
     Stopped,
-    /// A `.snap` file is damaged.
+    /// A raft snapshot (`.snap`) file is corrupt.
     #[error("the raft snapshot file {} is corrupt: {reason}", path.display())]
     Snap {
-        /// The file.
+        /// The corrupt file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: String,
     },
 }
 
-fn wrong_length(expected: u64, actual: u64) -> String {
+fn describe_wrong_length(expected: u64, actual: u64) -> String {
     if actual < expected {
         format!("the snapshot is truncated: expected {expected} bytes, found {actual}")
     } else {
@@ -274,38 +274,40 @@ fn wrong_length(expected: u64, actual: u64) -> String {
     }
 }
 
-/// One sentence for the worst finding, and how many there are besides.
-fn damage(findings: &[Finding]) -> String {
+/// Describes the most severe finding in one sentence, and counts the remaining findings.
+fn summarize_findings(findings: &[Finding]) -> String {
     let Some(worst) = findings.iter().max_by_key(|finding| finding.severity) else {
         return "the database is corrupt".to_owned();
     };
-    let more = match findings.len() - 1 {
+
+    let suffix = match findings.len() - 1 {
         0 => String::new(),
-        more => format!(", and {}", counted(more, "more finding")),
+        remaining => format!(", and {}", counted(remaining, "more finding")),
     };
-    format!("the database is corrupt: {}: {} ({}){more}", worst.place, worst.message, worst.code)
+    format!("the database is corrupt: {}: {} ({}){suffix}", worst.place, worst.message, worst.code)
 }
 
 impl Error {
-    /// A local file or directory could not be read or written.
+    /// Creates an [`Error::Local`] for a failed operation on a file or directory.
     pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Local { action, path: path.to_owned(), source }
     }
 
-    /// What was asked for does not make sense.
+    /// Creates an [`Error::Request`] for invalid arguments.
     pub(crate) const fn request(message: String) -> Self {
         Self::Request { message }
     }
 }
 
-/// Sentences that several errors share: what is safe.
-const ONLY_READ: &str = "The database was not modified.";
-const SOURCE_READ: &str = "The source and all existing files are unchanged.";
-const TARGET_KEPT: &str =
+// Sentences that several diagnoses use to state which data is safe.
+
+const DATABASE_UNCHANGED: &str = "The database was not modified.";
+const SOURCE_UNCHANGED: &str = "The source and all existing files are unchanged.";
+const TARGET_UNCHANGED: &str =
     "The target directory is unchanged, and any temporary files were removed.";
 const NOTHING_MOVED: &str = "No existing files were changed or moved.";
 
-fn another_snapshot() -> Message {
+fn other_snapshot_advice() -> Message {
     message![
         "Use a different snapshot. Run ",
         Subcommand::SnapshotList,
@@ -313,25 +315,25 @@ fn another_snapshot() -> Message {
     ]
 }
 
-const CHECK_FILE: &str = "Check that the file is a complete etcd snapshot or a complete copy of \
-    member/snap/db. If the file is compressed or encrypted in an unsupported format, extract or \
-    decrypt it first.";
-const REPORT_THIS: &str =
+const CHECK_FILE_ADVICE: &str = "Check that the file is a complete etcd snapshot or a complete \
+    copy of member/snap/db. If the file is compressed or encrypted in an unsupported format, \
+    extract or decrypt it first.";
+const REPORT_BUG_ADVICE: &str =
     "Report this error to the etcdr maintainers, and include the full output.";
-const CHECK_MEDIUM: &str = "Check the disk or the network connection, then retry.";
-const COPIED_WHOLE: &str =
+const CHECK_STORAGE_ADVICE: &str = "Check the disk or the network connection, then retry.";
+const CHECK_COPY_ADVICE: &str =
     "Check that the file was copied completely. To restore it anyway, pass --skip-hash-check.";
-const CHECK_DISK: &str = "Check the file permissions, the available disk space and the health of \
-     the disk, then retry.";
+const CHECK_DISK_ADVICE: &str = "Check the file permissions, the available disk space and the \
+    health of the disk, then retry.";
 
-const CHOOSE_TARGET: &str = "Choose another directory, or pass --replace to move the existing data \
-    aside. etcdr never deletes that data.";
+const CHOOSE_TARGET_ADVICE: &str = "Choose another directory, or pass --replace to move the \
+    existing data aside. etcdr never deletes that data.";
 
-const OTHER_BASE: &str = "Use the newest snapshot of the cluster that wrote the WAL. The snapshot \
-    must have been taken after the cluster was last restored. Alternatively, restore this snapshot \
-    without --replay.";
+const WAL_MISMATCH_ADVICE: &str = "Use the newest snapshot of the cluster that wrote the WAL. The \
+    snapshot must have been taken after the cluster was last restored. Alternatively, restore this \
+    snapshot without --replay.";
 
-fn without_base(has_readable_records: bool) -> Message {
+fn no_base_advice(has_readable_records: bool) -> Message {
     let last_resort = " If you have no backup, pass --allow-data-loss to recover the records that \
         are still readable.";
     message![
@@ -356,17 +358,18 @@ impl Diagnose for Error {
         use ExitCode::{Claimed, Damaged, Failed, NotCovered, Usage};
         match self {
             Self::Read { source, .. } => {
-                Diagnosis::transient(Failed, ONLY_READ, CHECK_MEDIUM).caused_by(source)
+                Diagnosis::transient(Failed, DATABASE_UNCHANGED, CHECK_STORAGE_ADVICE)
+                    .caused_by(source)
             }
             Self::Local { source, .. } | Self::Write { source, .. } => {
-                Diagnosis::transient(Failed, SOURCE_READ, CHECK_DISK).caused_by(source)
+                Diagnosis::transient(Failed, SOURCE_UNCHANGED, CHECK_DISK_ADVICE).caused_by(source)
             }
             Self::Source { source } => {
-                let next = "Check the source and the network connection, then retry.";
-                Diagnosis::transient(Failed, TARGET_KEPT, next).caused_by(source)
+                let advice = "Check the source and the network connection, then retry.";
+                Diagnosis::transient(Failed, TARGET_UNCHANGED, advice).caused_by(source)
             }
             Self::NotBolt { .. } | Self::NotEtcd { .. } => {
-                Diagnosis::permanent(Damaged, ONLY_READ, CHECK_FILE)
+                Diagnosis::permanent(Damaged, DATABASE_UNCHANGED, CHECK_FILE_ADVICE)
             }
             Self::Page { .. }
             | Self::Row { .. }
@@ -374,32 +377,42 @@ impl Diagnose for Error {
             | Self::Digest { .. }
             | Self::Length { .. }
             | Self::Wal { .. }
-            | Self::Snap { .. } => Diagnosis::permanent(Damaged, ONLY_READ, another_snapshot()),
+            | Self::Snap { .. } => {
+                Diagnosis::permanent(Damaged, DATABASE_UNCHANGED, other_snapshot_advice())
+            }
             Self::NotAsPlanned { .. } | Self::Damaged { .. } => {
-                Diagnosis::permanent(Damaged, TARGET_KEPT, another_snapshot())
+                Diagnosis::permanent(Damaged, TARGET_UNCHANGED, other_snapshot_advice())
             }
-            Self::NoBase { has_readable_records, .. } => {
-                Diagnosis::permanent(Damaged, SOURCE_READ, without_base(*has_readable_records))
+            Self::NoBase { has_readable_records, .. } => Diagnosis::permanent(
+                Damaged,
+                SOURCE_UNCHANGED,
+                no_base_advice(*has_readable_records),
+            ),
+            Self::WalMismatch { .. } => {
+                Diagnosis::permanent(NotCovered, DATABASE_UNCHANGED, WAL_MISMATCH_ADVICE)
             }
-            Self::WalMismatch { .. } => Diagnosis::permanent(NotCovered, ONLY_READ, OTHER_BASE),
-            Self::NoDigest { .. } => Diagnosis::permanent(Damaged, TARGET_KEPT, COPIED_WHOLE),
+            Self::NoDigest { .. } => {
+                Diagnosis::permanent(Damaged, TARGET_UNCHANGED, CHECK_COPY_ADVICE)
+            }
             Self::Limit { .. } | Self::Stopped => {
-                Diagnosis::permanent(Failed, ONLY_READ, REPORT_THIS)
+                Diagnosis::permanent(Failed, DATABASE_UNCHANGED, REPORT_BUG_ADVICE)
             }
-            Self::Rows { .. } => Diagnosis::permanent(Failed, SOURCE_READ, REPORT_THIS),
+            Self::Rows { .. } => Diagnosis::permanent(Failed, SOURCE_UNCHANGED, REPORT_BUG_ADVICE),
             Self::NotCovered { .. } => Diagnosis::permanent(
                 NotCovered,
-                ONLY_READ,
+                DATABASE_UNCHANGED,
                 "Choose a revision in the available range, or use a snapshot that contains the \
                  revision you need.",
             ),
             Self::Newer { newest, .. } => {
-                Diagnosis::permanent(Failed, NOTHING_MOVED, downgrade(*newest))
+                Diagnosis::permanent(Failed, NOTHING_MOVED, downgrade_advice(*newest))
             }
-            Self::Request { .. } => Diagnosis::permanent(Usage, ONLY_READ, usage_advice()),
-            Self::Occupied { .. } => Diagnosis::permanent(Failed, NOTHING_MOVED, CHOOSE_TARGET),
+            Self::Request { .. } => Diagnosis::permanent(Usage, DATABASE_UNCHANGED, usage_advice()),
+            Self::Occupied { .. } => {
+                Diagnosis::permanent(Failed, NOTHING_MOVED, CHOOSE_TARGET_ADVICE)
+            }
             Self::Layout { obstacle } => {
-                Diagnosis::permanent(Failed, NOTHING_MOVED, obstacle.next())
+                Diagnosis::permanent(Failed, NOTHING_MOVED, obstacle.advice())
             }
             Self::Busy { .. } => Diagnosis::transient(
                 Claimed,
@@ -408,19 +421,19 @@ impl Diagnose for Error {
             ),
             Self::NoSpace { .. } => Diagnosis::transient(
                 Failed,
-                TARGET_KEPT,
+                TARGET_UNCHANGED,
                 "Free up disk space, or restore to a different file system.",
             ),
             Self::SelfCheck { .. } => Diagnosis::permanent(
                 Failed,
-                TARGET_KEPT,
+                TARGET_UNCHANGED,
                 "Check this host for disk or memory errors.",
             ),
         }
     }
 }
 
-fn downgrade(newest: TargetVersion) -> String {
+fn downgrade_advice(newest: TargetVersion) -> String {
     format!(
         "Upgrade etcdr. Alternatively, restore the snapshot with the matching etcdutl version, \
          start etcd, run `etcdctl downgrade enable {newest}`, wait for the downgrade to finish, \
@@ -428,41 +441,41 @@ fn downgrade(newest: TargetVersion) -> String {
     )
 }
 
-// What in a directory keeps a restore from replacing it.
+// Directory layouts that prevent a restore.
 
-/// What in a directory keeps a restore from replacing it.
+/// A feature of a directory's layout that prevents a restore from replacing the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// There is a database, and its log is elsewhere.
+    /// The data directory contains a database but no WAL, so the WAL is stored elsewhere.
     LogElsewhere {
         /// The data directory.
         data_dir: PathBuf,
     },
-    /// There is a database, and the log beside it is not its own.
+    /// The WAL ends before the database's raft index, so etcd must be using another WAL.
     LogOutdated {
-        /// The directory of that log.
+        /// The directory of the outdated WAL.
         log: PathBuf,
         /// The data directory.
         data_dir: PathBuf,
-        /// Raft index of the last entry in the log.
+        /// The raft index of the last entry in the WAL.
         last: u64,
-        /// Raft index that the database reflects.
+        /// The raft index of the last entry applied to the database.
         index: u64,
     },
-    /// Something is mounted below the directory.
+    /// The directory contains a mount point.
     Mount {
         /// The mount point.
         path: PathBuf,
     },
-    /// A symbolic link that a restore cannot keep.
+    /// The database is a symbolic link, which a restore cannot preserve.
     Link {
-        /// The link.
+        /// The path of the symbolic link.
         path: PathBuf,
     },
-    /// A symbolic link to nothing.
+    /// A symbolic link points to a path that does not exist.
     DanglingLink {
-        /// The link.
+        /// The path of the broken link.
         path: PathBuf,
     },
 }
@@ -504,20 +517,21 @@ impl fmt::Display for Obstacle {
 }
 
 impl Obstacle {
-    /// What to do about it.
-    fn next(&self) -> String {
-        let inner = |data_dir: &PathBuf| quote(&data_dir.join("member/wal").display().to_string());
+    /// Returns instructions for removing the obstacle.
+    fn advice(&self) -> String {
+        let quoted_wal_dir =
+            |data_dir: &PathBuf| quote(&data_dir.join("member/wal").display().to_string());
         match self {
             Self::LogElsewhere { data_dir } => format!(
                 "Pass the same --wal-dir that etcd uses, so that the old WAL is moved aside too. \
                  To keep the WAL inside the data directory instead, pass --wal-dir {} and remove \
                  --wal-dir (or ETCD_WAL_DIR) from etcd's configuration.",
-                inner(data_dir)
+                quoted_wal_dir(data_dir)
             ),
             Self::LogOutdated { data_dir, .. } => format!(
                 "Pass the same --wal-dir that etcd uses, so that the old WAL is moved aside too. \
                  If etcd runs without --wal-dir, pass --wal-dir {}.",
-                inner(data_dir)
+                quoted_wal_dir(data_dir)
             ),
             Self::Mount { .. } => {
                 "Unmount that path and retry with --replace. Alternatively, restore to another \
@@ -543,7 +557,7 @@ mod tests {
     use super::quote;
 
     #[test]
-    fn a_start_command_survives_a_shell() {
+    fn quote_escapes_shell_metacharacters() {
         assert_eq!(quote("a=http://a:1,b=http://b:2"), "a=http://a:1,b=http://b:2");
         assert_eq!(quote("/my dir/it's"), r"'/my dir/it'\''s'");
         assert_eq!(quote("http://[::1]:1"), "'http://[::1]:1'");

@@ -1,18 +1,19 @@
-//! The kinds of findings that the engine's checks can make besides those of
+//! The kinds of findings that the engine's checks report, apart from those in
 //! [`crate::format::bolt::Problem`].
 //!
-//! One constant each, all of them in [`ALL`]: the tests plant a defect for every one.
+//! Each kind is a constant and is listed in [`ALL`]. The tests inject a defect for every kind.
 
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{FindingKind, Severity};
 
-/// What to do when an image itself is damaged.
+/// The advice for findings in which the snapshot data itself is corrupt.
 pub(crate) const USE_ANOTHER: &str = "Do not restore this snapshot. Restore a different snapshot \
     instead, and take a new snapshot now.";
-const RESTORE_AGAIN: &str =
+const RESTORE_AGAIN_ADVICE: &str =
     "Do not start etcd on this data directory. Restore into a new directory instead.";
-const NOTHING: &str = "No action is needed.";
+const NO_ACTION_ADVICE: &str = "No action is needed.";
 
+/// Defines a `FindingKind` constant for each entry, and the list `ALL` of those constants.
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $severity:ident, $advice:expr
         $(, [$($command:expr),*])?;)*) => {
@@ -23,71 +24,71 @@ macro_rules! kinds {
             commands: &[$($($command),*)?],
         };)*
 
-        /// All of them.
+        /// All finding kinds that this module defines.
         pub const ALL: &[FindingKind] = &[$($name),*];
     };
 }
 pub(crate) use kinds;
 
 kinds! {
-    /// etcd's digest does not match.
+    /// etcd's checksum at the end of the snapshot does not match the data.
     DIGEST = "snapshot.digest", Damage, USE_ANOTHER;
-    /// The file has no digest where one must be.
+    /// The file has no trailing checksum and is not a complete raw database.
     DIGEST_MISSING = "snapshot.digest.missing", Damage, USE_ANOTHER;
-    /// A raw database has no digest.
+    /// The file is a raw database, so it has no checksum to verify.
     DIGEST_NONE = "snapshot.digest.none", Notice,
         "Use `etcdr snapshot save` to take snapshots that include a checksum.",
         [(Subcommand::SnapshotSave, &[])];
-    /// The file is cut, or too long.
+    /// The file is truncated or too long.
     LENGTH = "snapshot.length", Damage, USE_ANOTHER;
-    /// The bytes are not those that the manifest promises.
+    /// The size or checksum of the snapshot data does not match the manifest.
     MANIFEST = "snapshot.manifest", Damage, USE_ANOTHER;
-    /// Something that every etcd has is missing.
+    /// The database is missing, or lacks data that every etcd database has.
     RECORDS = "etcd.records", Damage, USE_ANOTHER;
-    /// A row cannot be read.
+    /// A database record cannot be decoded.
     ROW = "etcd.row", Damage, USE_ANOTHER;
-    /// More findings than are listed.
-    MORE = "bolt.findings.more", Notice, NOTHING;
-    /// The log names a member that the database does not have.
-    MEMBER_UNKNOWN = "member.unknown", Damage, RESTORE_AGAIN;
-    /// The database lists other members than raft snapshot and log.
+    /// Further findings were omitted from the report.
+    MORE = "bolt.findings.more", Notice, NO_ACTION_ADVICE;
+    /// The WAL belongs to a member that the database does not list.
+    MEMBER_UNKNOWN = "member.unknown", Damage, RESTORE_AGAIN_ADVICE;
+    /// The members in the database differ from those in the raft snapshot and the WAL.
     MEMBERS_DIFFER = "members.differ", Warning,
         "Before upgrading to etcd 3.6, run 3.5.26 or a later 3.5 release on all members. Then \
          restart each member once more, which corrects the member's database. etcd 3.5 tolerates \
          this mismatch, but 3.6 does not.";
-    /// The log's last record is torn.
+    /// The last record of the WAL is torn, which means that it was only partially written.
     WAL_TORN = "wal.torn", Notice,
         "No action is needed unless `wal.length` is also reported. etcd truncates the record the \
          next time it starts.";
-    /// The length of the log's last record exceeds its segment.
+    /// The length field of the last WAL record points past the end of its segment.
     WAL_LENGTH = "wal.length", Warning,
         "If etcd does not start, restore this data directory with `etcdr restore --file DIR`.",
         [(Subcommand::Restore, &["--file", "DIR"])];
-    /// There is data after the apparent end of the log.
+    /// There is data after the apparent end of the WAL.
     WAL_TRAILING = "wal.trailing", Warning,
         "Copy the data directory before starting etcd. On startup, etcd erases the data at the end \
          of the WAL. That data may include acknowledged writes.";
-    /// The log's commit is not among its entries.
-    WAL_COMMIT = "wal.commit", Damage, RESTORE_AGAIN;
+    /// The commit index is outside the range of entries in the WAL.
+    WAL_COMMIT = "wal.commit", Damage, RESTORE_AGAIN_ADVICE;
     /// The database is older than the raft snapshot.
-    INDEX_BEHIND = "db.index.behind", Damage, RESTORE_AGAIN;
-    /// The database is newer than the log.
-    INDEX_AHEAD = "db.index.ahead", Damage, RESTORE_AGAIN;
-    /// The medium has bad spots.
+    INDEX_BEHIND = "db.index.behind", Damage, RESTORE_AGAIN_ADVICE;
+    /// The database is ahead of the last entry in the WAL.
+    INDEX_AHEAD = "db.index.ahead", Damage, RESTORE_AGAIN_ADVICE;
+    /// Part of the file cannot be read from storage.
     UNREADABLE = "medium.unreadable", Damage, USE_ANOTHER;
-    /// A record of the log cannot be read.
+    /// A WAL record is corrupt.
     WAL_DAMAGED = "wal.damaged", Damage,
         "Do not start etcd on this data directory. Restore from a snapshot or from another \
          member's data.";
-    /// The raft snapshot cannot be read.
+    /// The raft snapshot is corrupt.
     SNAP_DAMAGED = "snap.damaged", Damage,
         "Do not start etcd on this data directory. Restore from a snapshot or from another \
          member's data.";
-    /// etcd passes over a raft snapshot when it starts.
+    /// A raft snapshot file that etcd would skip at startup.
     SNAP_SKIPPED = "snap.skipped", Notice,
         "No action is needed for this file. etcd skips the file and starts from an older raft \
          snapshot or from the WAL.";
-    /// There is no raft snapshot from which the log goes on.
+    /// There is no raft snapshot from which the WAL continues.
     SNAP_MISSING = "snap.missing", Damage,
         "Do not start etcd 3.6 or earlier on this data directory. Restore from a snapshot or from \
          another member's data. etcd 3.7 can start without a raft snapshot.";
@@ -95,9 +96,9 @@ kinds! {
     V2_KEYS = "store.v2_keys", Warning,
         "Keep a copy of the entire data directory, or migrate these keys to the v3 API. Snapshots \
          and restores never include v2 keys.";
-    /// A part of a data directory is missing.
+    /// Part of the data directory is missing.
     DIRECTORY = "directory.incomplete", Warning,
         "If this directory is a copy, copy the entire `member` directory again.";
     /// The raft snapshot has no voters.
-    SNAP_VOTERS = "snap.voters", Damage, RESTORE_AGAIN;
+    SNAP_VOTERS = "snap.voters", Damage, RESTORE_AGAIN_ADVICE;
 }

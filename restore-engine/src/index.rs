@@ -1,8 +1,9 @@
-//! The index of a database: under which revisions a key may be found. Rows are ordered by revision,
-//! so without it a search for one key reads all of them.
+//! The key index, which maps each etcd key to the revisions at which it may have records.
 //!
-//! It is made of the bytes that pass, and so it has the rows of free pages, too: only the tree says
-//! whether a row is there. docs/format.md, "The index of keys", has the layout.
+//! A database orders its records by revision, so without the index a search for one key must read
+//! every record. The index is built from the snapshot stream, so it also covers stale records on
+//! free pages. Only the B+ tree determines whether a record exists. See "Key index" in
+//! docs/format.md for the layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,88 +15,114 @@ use crate::format::mvcc::{RowKey, key_of};
 use crate::kubernetes::Selector;
 use crate::stream::leaves::LeafScanner;
 
-/// Most keys that are looked up: for more, one pass over all rows is as quick.
+/// The maximum number of keys to look up. With more keys, a full scan is just as fast.
 const MAX_KEYS: usize = 16;
-/// The newest rows of a key that are tried.
-const MAX_ROWS: usize = 8;
+/// The maximum number of candidate records per key. The newest records are kept.
+const MAX_CANDIDATES_PER_KEY: usize = 8;
 
-/// Writes the entries of an index.
+/// Builds the entries of a key index from the pages of a snapshot file.
 #[derive(Debug, Default)]
 pub struct IndexWriter {
+    /// The page size and the leaf scanner. `None` until the meta pages have been read.
     scanner: Option<(usize, LeafScanner)>,
-    last: i64,
+    /// The main revision of the previous entry. Each entry stores only the difference.
+    previous_revision: i64,
 }
 
 impl IndexWriter {
-    /// Returns the entries of the next pages of a snapshot file. After `None` there is no index.
+    /// Returns the encoded index entries for the next pages of a snapshot file.
+    ///
+    /// Returns `None` if the index cannot be built. The caller must then discard the whole index.
     pub fn push(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         if self.scanner.is_none() {
             let page_size = meta::discover(bytes).ok()?.chosen.page_size as usize;
             self.scanner = Some((page_size, LeafScanner::new(page_size)));
         }
         let (page_size, scanner) = self.scanner.as_mut()?;
-        // etcd's digest follows the last page.
+
+        // Skip etcd's checksum, which follows the last page.
         let pages = bytes.get(..bytes.len() - bytes.len().checked_rem(*page_size)?)?;
         let mut entries = Vec::new();
+
         scanner.push(pages, &mut |_, node| {
             for row in node.rows().map_while(Result::ok) {
-                let Some((at, key)) = RowKey::parse(row.key).zip(key_of(row.value)) else {
+                let Some((row_key, key)) = RowKey::parse(row.key).zip(key_of(row.value)) else {
                     continue;
                 };
-                let (folder, name) = split(key);
-                encode_varint(at.main.0.wrapping_sub(self.last).cast_unsigned(), &mut entries);
-                encode_varint(at.sub.cast_unsigned() << 1 | u64::from(at.tombstone), &mut entries);
-                encode_varint(folder.len() as u64, &mut entries);
-                entries.extend_from_slice(folder);
-                entries.extend(hash(name));
-                self.last = at.main.0;
+
+                let (prefix, name) = split_after_last_slash(key);
+                let revision_delta = row_key.main.0.wrapping_sub(self.previous_revision);
+                let sub_and_tombstone =
+                    row_key.sub.cast_unsigned() << 1 | u64::from(row_key.tombstone);
+                encode_varint(revision_delta.cast_unsigned(), &mut entries);
+                encode_varint(sub_and_tombstone, &mut entries);
+                encode_varint(prefix.len() as u64, &mut entries);
+                entries.extend_from_slice(prefix);
+                entries.extend(hash_name(name));
+                self.previous_revision = row_key.main.0;
             }
         })?;
         Some(entries)
     }
 }
 
-/// Finds the rows of some keys in the entries of an index.
+/// Searches a key index for the records of the selected keys.
 #[derive(Debug)]
 pub struct IndexSearch<'a> {
     selector: &'a Selector,
+    /// The hash and the text of each selected name, which is the part of a key after its last `/`.
     names: Vec<([u8; 3], &'a [u8])>,
-    last: i64,
-    /// For each key that is meant, the newest rows that may be its own.
+    /// The main revision of the previous entry. Each entry stores only the difference.
+    previous_revision: i64,
+    /// The newest records that may belong to each selected key.
     pub candidates: BTreeMap<Vec<u8>, BTreeSet<RowKey>>,
 }
 
 impl<'a> IndexSearch<'a> {
-    /// Searches the keys and objects that a selector names one by one.
+    /// Creates a search for the keys and objects that `selector` names individually.
     #[must_use]
     pub fn new(selector: &'a Selector) -> Self {
-        let names =
-            selector.names().map(|name| split(name).1).map(|name| (hash(name), name)).collect();
-        Self { selector, names, last: 0, candidates: BTreeMap::new() }
+        let names = selector
+            .names()
+            .map(|name| split_after_last_slash(name).1)
+            .map(|name| (hash_name(name), name))
+            .collect();
+        Self { selector, names, previous_revision: 0, candidates: BTreeMap::new() }
     }
 
-    /// Takes the next entries. `None` where they are none, or too many keys are meant.
+    /// Searches the next index entries and adds the matches to `candidates`.
+    ///
+    /// Returns `None` if the entries are malformed or too many keys match.
     pub fn push(&mut self, mut entries: &[u8]) -> Option<()> {
         while !entries.is_empty() {
-            let mut number = || decode_varint(&mut entries).ok();
-            let (step, sub, length) = (number()?, number()?, number()?);
-            let (folder, rest) = entries.split_at_checked(length.try_into().ok()?)?;
-            let (hashed, rest) = rest.split_first_chunk()?;
-            (entries, self.last) = (rest, self.last.wrapping_add(step.cast_signed()));
-            let names = self.names.iter().filter(|(hash, _)| hash == hashed);
-            for key in
-                names.map(|(_, name)| [folder, name].concat()).filter(|key| self.selector.fits(key))
-            {
+            let mut read_varint = || decode_varint(&mut entries).ok();
+            let revision_delta = read_varint()?;
+            let sub_and_tombstone = read_varint()?;
+            let prefix_len = read_varint()?;
+            let (prefix, rest) = entries.split_at_checked(prefix_len.try_into().ok()?)?;
+            let (name_hash, rest) = rest.split_first_chunk()?;
+            entries = rest;
+            self.previous_revision =
+                self.previous_revision.wrapping_add(revision_delta.cast_signed());
+
+            let matching_keys = self
+                .names
+                .iter()
+                .filter(|(hash, _)| hash == name_hash)
+                .map(|(_, name)| [prefix, name].concat())
+                .filter(|key| self.selector.fits(key));
+            for key in matching_keys {
                 let rows = self.candidates.entry(key).or_default();
                 rows.insert(RowKey {
-                    main: Revision(self.last),
-                    sub: (sub >> 1).cast_signed(),
-                    tombstone: sub & 1 == 1,
+                    main: Revision(self.previous_revision),
+                    sub: (sub_and_tombstone >> 1).cast_signed(),
+                    tombstone: sub_and_tombstone & 1 == 1,
                 });
-                if rows.len() > MAX_ROWS {
+                if rows.len() > MAX_CANDIDATES_PER_KEY {
                     rows.pop_first();
                 }
             }
+
             if self.candidates.len() > MAX_KEYS {
                 return None;
             }
@@ -104,12 +131,13 @@ impl<'a> IndexSearch<'a> {
     }
 }
 
-/// A key up to its last slash, and the rest.
-fn split(key: &[u8]) -> (&[u8], &[u8]) {
-    key.split_at(key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1))
+/// Splits a key into the prefix up to and including its last `/`, and the remaining name.
+fn split_after_last_slash(key: &[u8]) -> (&[u8], &[u8]) {
+    key.split_at(key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1))
 }
 
-fn hash(name: &[u8]) -> [u8; 3] {
-    let [low @ .., _] = crc32c::crc32c(name).to_le_bytes();
-    low
+/// Returns the low three bytes of the CRC-32C of `name`.
+fn hash_name(name: &[u8]) -> [u8; 3] {
+    let [low_bytes @ .., _] = crc32c::crc32c(name).to_le_bytes();
+    low_bytes
 }

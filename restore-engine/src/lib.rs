@@ -1,49 +1,53 @@
 //! Reads, checks and rebuilds etcd data directories and snapshots, without a running etcd.
 //!
-//! An etcd snapshot is a bbolt database. It holds the key space with its history, the leases, users
-//! and alarms, and also what belongs to the cluster that is lost: members, raft position, versions.
-//! A restore must keep the first part byte for byte and replace the second part, so that every
-//! supported etcd starts on the result. This crate knows the formats for that, proves what it
-//! reads, and writes data directories that it has read back before they get their names.
+//! An etcd snapshot is a bbolt database that holds two kinds of data. The first is the key space
+//! with its revision history, and the leases, users and alarms. The second describes the original
+//! cluster: its members, raft position and versions. A restore must preserve the first kind byte
+//! for byte and replace the second, so that every supported etcd version starts on the result. This
+//! crate implements the necessary file formats and verifies everything that it reads. It reads each
+//! new data directory back before it renames the directory into place.
 //!
 //! # Reading order
 //!
-//! The modules are layers; none uses one above it.
+//! The modules form layers. Each module uses only the modules listed before it.
 //!
 //! - [`durable`], [`local`], [`outfile`]: the local file system. All changes go through
 //!   [`durable::Disk`], which tests can stop at any step.
-//! - Formats, each by itself: [`bolt`] (pages, trees, writing, patching), [`mvcc`] (rows of bucket
-//!   `key`), [`buckets`], [`facts`] (revision, compaction and raft position of an image),
-//!   [`membership`], [`wal`], [`snap`].
-//! - [`stream`]: an image that arrives from its first to its last byte. It is split, bounded and
-//!   hashed while it is written.
-//! - [`scan`]: all rows in order of revision. HashKV, live keys and the state at a revision come
-//!   from here, in memory of a fixed size.
-//! - [`check`]: what is wrong with an image or a data directory (levels `content`, `structure` and
-//!   `semantic`), and what it holds (`inspect`).
-//! - [`replay`]: a database at one revision, from a snapshot and the rows that followed it
-//!   ([`segment`]).
-//! - [`salvage`]: a database with the effects of a member's WAL, and what is left of a corrupt one.
-//! - [`kubernetes`]: the objects in the rows, what is known of each release, and the checklist
-//!   after a restore.
-//! - [`mod@plan`] and [`restore`]: a restore, first decided without touching anything, then carried
-//!   out.
+//! - File formats, one per module: [`bolt`] (pages, trees, writing, patching), [`mvcc`] (records of
+//!   the `key` bucket), [`buckets`], [`facts`] (the revision, compaction state and raft position of
+//!   a database), [`membership`], [`wal`], [`snap`].
+//! - [`stream`]: a single sequential pass over snapshot data, which splits the data, limits its
+//!   size and hashes it while it is written.
+//! - [`scan`]: all records in revision order. Computes HashKV, the live keys and the state at a
+//!   revision in a fixed amount of memory.
+//! - [`check`]: verifies snapshot data or a data directory (at the levels `content`, `structure`
+//!   and `semantic`), and summarizes its contents (`inspect`).
+//! - [`replay`]: builds the database at a given revision from a snapshot and the archived changes
+//!   that followed it ([`segment`]).
+//! - [`salvage`]: applies a member's WAL to a database, and recovers the readable records of a
+//!   corrupt database.
+//! - [`kubernetes`]: the Kubernetes objects in a database, facts about each Kubernetes release, and
+//!   the post-restore checklist.
+//! - [`mod@plan`] and [`restore`]: plan a restore without side effects, and then execute the plan.
 //!
-//! To follow a restore, begin with [`plan::plan`] and [`restore::restore`]. To follow a check,
-//! begin with [`semantic::examine`].
+//! To follow a restore, start with [`plan::plan`] and [`restore::restore`]. To follow a check,
+//! start with [`semantic::examine`].
 //!
 //! # Invariants
 //!
-//! - Input is hostile. Lengths, counts and page numbers are checked before use, and no allocation,
-//!   loop or recursion is as large as a file claims it should be. A panic on any input is a bug.
-//! - Memory does not grow with the database, apart from a few bits a page and a bit a row. When a
-//!   table is full, further rows wait in a scratch file, or are read in another pass.
-//! - Time, randomness and paths are arguments. Equal plans and equal sources give equal bytes.
-//! - Damage is a [`Finding`](etcdr_schemas::report::Finding), an [`Error`] means that a check could
-//!   not be made. A restore turns findings of damage into errors.
-//! - A restore overwrites and deletes nothing that existed before, apart from what an interrupted
-//!   restore of the same target left. It builds beside the target, proves and syncs, and renames
-//!   last.
+//! - All input is untrusted. Lengths, counts and page IDs are checked before use. Every
+//!   allocation, loop and recursion has a limit, whatever size a file declares. A panic on any
+//!   input is a bug.
+//! - Memory use does not grow with the database, apart from a few bits per page and one bit per
+//!   record. When a table is full, further records go to a scratch file or are read in another
+//!   pass.
+//! - Time, randomness and paths are passed as arguments. The same plan and source always produce
+//!   the same bytes.
+//! - A check reports corruption as a [`Finding`](etcdr_schemas::report::Finding). An [`Error`]
+//!   means that the check could not run. A restore turns findings of corruption into errors.
+//! - A restore never overwrites or deletes existing files, except the leftovers of an interrupted
+//!   restore of the same target. It builds the result next to the target, verifies and syncs it,
+//!   and renames it last.
 //!
 //! # Example
 //!
@@ -57,7 +61,7 @@
 //! use etcdr_schemas::{Hidden, Revision};
 //!
 //! # fn main() -> Result<(), etcdr_restore_engine::Error> {
-//! // A database with one row: key `a` was put at revision 2.
+//! // A database with one record: key `a` was put at revision 2.
 //! let value = b"\x0a\x01a\x10\x02\x18\x02\x20\x01\x2a\x01x";
 //! let mut writer = Writer::create(Cursor::new(Vec::new()), 4096)?;
 //! writer.bucket(b"key")?;
@@ -69,7 +73,7 @@
 //! assert_eq!(facts::facts(&db)?.revision, Revision(2));
 //! assert_eq!(scan::live_keys(&db, None)?, 1);
 //!
-//! // One flipped bit in the number of the root page is found.
+//! // The check detects a flipped bit in the ID of the root page.
 //! image[2 * 4096] ^= 1;
 //! let findings = check(&Db::open(image)?, &Hidden)?;
 //! assert_eq!(findings[0].code, "bolt.page.id");
