@@ -1,8 +1,8 @@
-//! Checks of images and of data directories, and what they hold: one module a level of
-//! verification.
+//! Verifies and inspects snapshot data and data directories, with one module per verification
+//! level.
 //!
-//! What a check finds wrong with the data is a [`Finding`](etcdr_schemas::report::Finding); an
-//! error means that the check could not be made.
+//! A defect in the data is reported as a [`Finding`](etcdr_schemas::report::Finding). An error
+//! means that the check could not be performed.
 
 use etcdr_schemas::report::Finding;
 
@@ -22,10 +22,8 @@ pub use file::{Content, FileVerdict, content, content_and_outline, file};
 pub use status::{Records, records};
 pub use structure::{Outline, Structure, structure, structure_with};
 
-// Turns errors that mean damage into findings.
-
-/// An error that says that the data is damaged becomes a finding; any other stays an error.
-fn error_finding(error: Error) -> Result<Finding> {
+/// Converts an error that indicates corruption into a finding. Any other error is returned as is.
+fn error_to_finding(error: Error) -> Result<Finding> {
     let (kind, place) = match &error {
         Error::Digest { .. } => (findings::DIGEST, "the last 32 bytes".to_owned()),
         Error::Length { .. } => (findings::LENGTH, "the end of the file".to_owned()),

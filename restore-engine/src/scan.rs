@@ -1,9 +1,8 @@
-//! The key space: all rows of bucket `key` in order of revision, and what can be computed from
-//! them.
+//! Scans the `key` bucket in revision order, and computes HashKV and the set of live keys.
 //!
-//! Several threads read the leaves in file order, and one takes the results in order of revision
-//! (`bolt/page_reader`). Little is kept of a row, and one entry of a key, in a table of bounded
-//! size.
+//! Several threads read the leaf pages in file order, and one thread consumes the results in
+//! revision order (see `bolt/page_reader`). A scan keeps only a short summary of each record, and
+//! one entry per key in a table of bounded size. In names, an MVCC record is called a *row*.
 
 use std::ops::ControlFlow;
 
@@ -12,9 +11,9 @@ use etcdr_schemas::{ReadAt, Revision};
 use crate::Result;
 use crate::format::bolt::Db;
 use crate::format::facts::{self, ImageFacts};
-use hash::{KeySurvey, Range};
+use hash::{CoveredRange, KeyScan};
 use keys::Marks;
-use rows::rows_on;
+use rows::for_each_row_parallel;
 
 pub(crate) mod fingerprint;
 pub(crate) mod hash;
@@ -30,10 +29,8 @@ pub use hash::{
 pub use rows::{Row, VisitRow};
 pub use select::{Changes, Choose, Rows};
 
-// The key space as a whole: every row in order of revision, and the state at any revision that is
-// still there.
-
-/// A view of the key space of a database.
+/// A read-only view of a database's key space: its records in revision order, and its state at any
+/// revision that has not been compacted.
 #[derive(Debug)]
 pub struct View<'a, R> {
     db: &'a Db<R>,
@@ -42,73 +39,73 @@ pub struct View<'a, R> {
 }
 
 impl<'a, R: ReadAt> View<'a, R> {
-    /// Opens a view that reads with that many threads.
+    /// Opens a view that reads the database on `workers` threads.
     ///
     /// # Errors
-    /// When the database has no bucket `key`, or a page on the way is damaged.
+    /// Fails if the database has no `key` bucket, or if a page that must be read is corrupt.
     pub fn open(db: &'a Db<R>, workers: usize) -> Result<Self> {
         Ok(Self { db, facts: facts::facts(db)?, workers: workers.max(1) })
     }
 
-    /// What the database says of itself: the revisions that it covers.
+    /// Returns the metadata of the database, including the revisions that it covers.
     #[must_use]
     pub const fn facts(&self) -> &ImageFacts {
         &self.facts
     }
 
-    /// Gives every row to `visit`, in order of revision, deletions and superseded rows too.
+    /// Calls `visit` for every record in revision order, including tombstones and superseded
+    /// records.
     ///
     /// # Errors
-    /// When a page or a row is damaged, and whatever `visit` returns.
+    /// Fails if a page or a record is corrupt, or if `visit` returns an error.
     pub fn rows(&self, visit: &mut VisitRow<'_>) -> Result<()> {
-        let range = Range::new(self.db, None)?;
+        let range = CoveredRange::new(self.db, None)?;
         self.scan(&range, &mut |_| true, visit)
     }
 
-    /// Gives every key that was live at revision `at`, the current one without, to `visit`: its
-    /// newest row up to there, in order of revision. Like a range over everything, it leaves out
-    /// the empty key. Memory is one bit for a row; the rows are read twice.
+    /// Calls `visit` for the newest record of every key that was live at revision `at`, in revision
+    /// order. `None` selects the current revision.
+    ///
+    /// Like a range request for all keys, this skips the empty key. The records are read twice, and
+    /// the scan needs one bit of memory per record.
     ///
     /// # Errors
-    /// [`Error::NotCovered`] when `at` is compacted or in the future; as for [`Self::rows`].
+    /// Returns [`Error::NotCovered`] if `at` is compacted or in the future. See also
+    /// [`Self::rows`].
     pub fn state(&self, at: Option<Revision>, visit: &mut VisitRow<'_>) -> Result<()> {
-        let range = Range::new(self.db, at)?;
-        let marks = Marks { at: range.at.0, marked: range.at.0 };
-        let survey = KeySurvey::with_marks(
-            self.db,
-            &range.bucket,
-            range.extent(),
-            self.workers,
-            true,
-            marks,
-        )?;
-        let mut leave_empty = |row: Row<'_>| match row.kv.key {
+        let range = CoveredRange::new(self.db, at)?;
+        let marks = Marks { at: range.revision.0, marked: range.revision.0 };
+        let key_scan =
+            KeyScan::with_marks(self.db, &range.bucket, range.extent(), self.workers, true, marks)?;
+
+        let mut skip_empty_key = |row: Row<'_>| match row.kv.key {
             [] => Ok(ControlFlow::Continue(())),
             _ => visit(row),
         };
-        self.scan(&range, &mut |index| survey.hash.is_newest(index), &mut leave_empty)
+        self.scan(&range, &mut |index| key_scan.hasher.is_newest(index), &mut skip_empty_key)
     }
 
-    /// HashKV and the number of live keys at revision `at`, the current one without.
+    /// Computes HashKV and the number of live keys at revision `at`. `None` selects the current
+    /// revision.
     ///
     /// # Errors
-    /// As for [`Self::state`].
+    /// See [`Self::state`].
     pub fn key_space(&self, at: Option<Revision>) -> Result<KeySpace> {
         key_space_with(self.db, at, self.workers)
     }
 
-    /// Gives those rows up to `range.at` to `visit` that are `wanted` by their number.
+    /// Calls `visit` for each record up to `range.revision` whose index is accepted by `is_wanted`.
     fn scan(
         &self,
-        range: &Range,
-        wanted: &mut dyn FnMut(u32) -> bool,
+        range: &CoveredRange,
+        is_wanted: &mut dyn FnMut(u32) -> bool,
         visit: &mut VisitRow<'_>,
     ) -> Result<()> {
-        rows_on(self.db, &range.bucket, self.workers, &mut |row| {
-            if row.at.main > range.at {
+        for_each_row_parallel(self.db, &range.bucket, self.workers, &mut |row| {
+            if row.at.main > range.revision {
                 return Ok(ControlFlow::Break(()));
             }
-            if wanted(row.index) { visit(row) } else { Ok(ControlFlow::Continue(())) }
+            if is_wanted(row.index) { visit(row) } else { Ok(ControlFlow::Continue(())) }
         })
     }
 }

@@ -1,4 +1,5 @@
-//! A member's data directory: database, log and raft snapshot, each by itself and together.
+//! Checks the database, WAL and raft snapshot of a member's data directory, individually and
+//! against each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -10,7 +11,7 @@ use etcdr_schemas::{ClusterId, EtcdVersion, MemberId, Progress, RaftIndex, ReadA
 use prost::Message as _;
 use serde::Deserialize;
 
-use super::error_finding;
+use super::error_to_finding;
 use super::semantic::{self, Examined, Semantic};
 use super::structure::Structure;
 use crate::disk::local::{LocalFile, Lock};
@@ -21,116 +22,136 @@ use crate::format::buckets;
 use crate::format::snap::{self, SnapFacts};
 use crate::format::wal::{self, ENTRY_CONF_CHANGE, LogFacts};
 
-/// etcd 3.4 and 3.5.0 to 3.5.4 reject a WAL frame of this length instead of truncating it.
+/// The WAL frame length at which etcd 3.4 and 3.5.0 to 3.5.4 fail instead of truncating the frame.
 const OLD_MAX_FRAME_BYTES: u64 = 10 << 20;
 
-/// What the check of a data directory found.
+/// The result of checking a data directory.
 #[derive(Debug, Clone)]
 pub struct DataDir {
-    /// Id of the member.
+    /// The ID of the member that owns the data directory.
     pub member: MemberId,
-    /// Id of the cluster.
+    /// The ID of the member's cluster.
     pub cluster: ClusterId,
-    /// Version of the cluster, as etcd wrote it down; absent before the members agreed on one.
+    /// The cluster version stored in the database, or `None` if the members had not agreed on one
+    /// yet.
     pub cluster_version: Option<EtcdVersion>,
-    /// What the log says.
+    /// A summary of the WAL.
     pub log: LogFacts,
-    /// What the raft snapshot says that etcd begins with, when there is one.
+    /// A summary of the raft snapshot that etcd would load on startup, if there is one.
     pub raft_snapshot: Option<SnapFacts>,
-    /// The database.
+    /// The result of the structural check of the database.
     pub structure: Structure,
-    /// What is wrong with any of them, or between them.
+    /// The problems found in the database structure, the WAL and the raft snapshot, and any
+    /// inconsistencies between them.
     pub findings: Vec<Finding>,
-    /// What is wrong with the rows of the database, where they were read. etcd starts all the same.
+    /// The problems found in the database's records, if the records were checked. These problems do
+    /// not prevent etcd from starting.
     pub rows: Vec<Finding>,
 }
 
-/// Checks a member's data directory: database, log, raft snapshot, and that they belong together
-/// (FORMATS.md 4.5: what keeps a server from starting). The database is checked on all
-/// processors.
+/// Checks that the database, WAL and raft snapshot of a data directory are intact and consistent
+/// with each other.
+///
+/// FORMATS.md 4.5 lists the conditions that prevent etcd from starting. The database is checked on
+/// all CPUs.
 ///
 /// # Errors
-/// When a file is missing or cannot be read, and [`Error::Wal`] or [`Error::Snap`] for damage that
-/// leaves nothing to compare.
+/// Fails if a file is missing or unreadable. Returns [`Error::Wal`] or [`Error::Snap`] if
+/// corruption leaves nothing to compare.
 pub fn data_dir(
     data_dir: &Path,
     wal_dir: Option<&Path>,
     progress: &dyn Progress,
 ) -> Result<DataDir> {
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
-    examine(data_dir, wal_dir, |file| semantic::examine(file, None, workers, progress))
+    check_data_dir(data_dir, wal_dir, |file| semantic::examine(file, None, workers, progress))
 }
 
-/// The same without the pages of the database that etcd does not read when it starts.
+/// Like [`data_dir`], but skips the database pages that etcd does not read on startup.
 ///
 /// # Errors
 /// See [`data_dir`].
 pub fn data_dir_quickly(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
-    examine(data_dir, wal_dir, |file| {
+    check_data_dir(data_dir, wal_dir, |file| {
         let structure = match Db::open(file) {
-            Ok(db) => Structure::of(&db, Vec::new())?,
-            Err(error) => Structure { facts: None, findings: vec![error_finding(error)?] },
+            Ok(db) => Structure::from_findings(&db, Vec::new())?,
+            Err(error) => Structure { facts: None, findings: vec![error_to_finding(error)?] },
         };
         Ok(Examined { structure, semantic: None })
     })
 }
 
-fn examine(
+/// Checks a data directory, using `check_database` to verify its database file.
+fn check_data_dir(
     data_dir: &Path,
     wal_dir: Option<&Path>,
-    database: impl FnOnce(LocalFile) -> Result<Examined>,
+    check_database: impl FnOnce(LocalFile) -> Result<Examined>,
 ) -> Result<DataDir> {
-    let inner = data_dir.join("member/wal");
+    let default_wal_dir = data_dir.join("member/wal");
     let snap_dir = data_dir.join("member/snap");
-    let mut changes = Changes::default();
-    let log = wal::read_log(wal_dir.unwrap_or(&inner), &mut |entry| {
-        changes.note(&entry);
+
+    let mut changes = MembershipChanges::default();
+    let log = wal::read_log(wal_dir.unwrap_or(&default_wal_dir), &mut |entry| {
+        changes.record(&entry);
         Ok(())
     })?;
-    let RaftSnapshots { used, skipped } = raft_snapshots(&snap_dir, Some(&log))?;
-    let raft_snapshot = used.map(|(_, snap)| snap);
+
+    let RaftSnapshotSelection { selected, skipped } = select_raft_snapshot(&snap_dir, Some(&log))?;
+    let raft_snapshot = selected.map(|(_, snap)| snap);
     let db_path = database_path(&snap_dir, raft_snapshot.as_ref());
-    let Examined { structure, semantic } = database(LocalFile::open(&db_path)?)?;
+    let Examined { structure, semantic } = check_database(LocalFile::open(&db_path)?)?;
     let rows = semantic.map_or_else(Vec::new, |Semantic { findings, .. }| findings);
+
     let mut findings = [structure.findings.clone(), skipped].concat();
     let member = MemberId(log.metadata.node_id);
-    let index = structure.facts.as_ref().map(|facts| facts.raft_index.unwrap_or_default());
-    findings.extend(between(&log, raft_snapshot.as_ref(), index));
+    let consistent_index =
+        structure.facts.as_ref().map(|facts| facts.raft_index.unwrap_or_default());
+    findings.extend(check_startup_conditions(&log, raft_snapshot.as_ref(), consistent_index));
+
     let mut cluster_version = None;
-    if let Some(index) = index {
+    if let Some(consistent_index) = consistent_index {
         let db = Db::open(LocalFile::open(&db_path)?)?;
-        if row(&db, buckets::MEMBERS, member.to_string().as_bytes())?.is_none() {
-            findings.push(member_unknown(member));
+        if get_value(&db, buckets::MEMBERS, member.to_string().as_bytes())?.is_none() {
+            findings.push(unknown_member_finding(member));
         }
-        if let Some(listed) = listed_members(&db)? {
+        if let Some(members) = read_members(&db)? {
             let log = (&log, &changes);
-            findings.extend(compare_members(raft_snapshot.as_ref(), log, index, &listed));
+            findings.extend(compare_members(
+                raft_snapshot.as_ref(),
+                log,
+                consistent_index,
+                &members,
+            ));
         }
-        let version = row(&db, buckets::CLUSTER, buckets::cluster::VERSION)?;
+
+        let version = get_value(&db, buckets::CLUSTER, buckets::cluster::VERSION)?;
         cluster_version = version.and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok());
-        cluster_version = cluster_version.filter(|version| !is_undecided(*version));
+        cluster_version = cluster_version.filter(|version| !is_placeholder_version(*version));
     }
+
     let cluster = ClusterId(log.metadata.cluster_id);
     Ok(DataDir { member, cluster, cluster_version, log, raft_snapshot, structure, findings, rows })
 }
 
-/// Whether an etcd works on a data directory: it locks its database.
+/// Returns `true` if a running etcd is using a data directory, as indicated by the lock on its
+/// database.
 ///
 /// # Errors
-/// [`Error::Local`] when the database cannot be opened.
+/// Returns [`Error::Local`] if the database cannot be opened.
 pub fn is_in_use(data_dir: &Path) -> Result<bool> {
     is_database_locked(&data_dir.join("member/snap/db"))
 }
 
-/// Returns whether a running etcd holds the lock on a database file.
+/// Returns `true` if a running etcd holds the lock on a database file.
 ///
 /// # Errors
-/// [`Error::Local`] when the file exists and cannot be opened.
+/// Returns [`Error::Local`] if the file exists but cannot be opened.
 pub fn is_database_locked(database: &Path) -> Result<bool> {
     Ok(database.is_file() && Lock::try_exclusive(database)?.is_none())
 }
 
-pub(crate) fn member_unknown(member: MemberId) -> Finding {
+/// Builds the finding for a WAL whose member is not listed in the database.
+pub(crate) fn unknown_member_finding(member: MemberId) -> Finding {
     let message = format!(
         "the WAL belongs to member {member}, which is not listed in the database; etcd 3.6 will \
          fail to start"
@@ -138,86 +159,100 @@ pub(crate) fn member_unknown(member: MemberId) -> Finding {
     findings::MEMBER_UNKNOWN.at("bucket members", message)
 }
 
-/// Whether a cluster version only holds the place of one. etcd writes 3.0.0 until it has heard from
-/// all members.
-const fn is_undecided(version: EtcdVersion) -> bool {
+/// Returns `true` for the placeholder cluster version 3.0, which etcd writes until it has received
+/// the versions of all members.
+const fn is_placeholder_version(version: EtcdVersion) -> bool {
     version.major == 3 && version.minor == 0
 }
 
-/// The raft snapshots of a data directory.
+/// The raft snapshot that etcd would load from a data directory, and the newer ones that it would
+/// skip.
 #[derive(Debug, Default)]
-pub(crate) struct RaftSnapshots {
-    /// The one that etcd begins with, up to 3.6: the newest that can be read and that the log
-    /// knows. From 3.7 on, etcd reads none.
-    pub(crate) used: Option<(PathBuf, SnapFacts)>,
-    /// What etcd passes over before that one.
+pub(crate) struct RaftSnapshotSelection {
+    /// The newest raft snapshot that is readable and recorded in the WAL. etcd loads it on startup
+    /// up to version 3.6; later versions load none.
+    pub(crate) selected: Option<(PathBuf, SnapFacts)>,
+    /// A finding for each newer raft snapshot that etcd would skip.
     pub(crate) skipped: Vec<Finding>,
 }
 
-/// Chooses a raft snapshot as a starting etcd does. After a power cut, the newest file may be
-/// empty, or the log may have no mark of it. Without a log, that does not matter.
-pub(crate) fn raft_snapshots(dir: &Path, log: Option<&LogFacts>) -> Result<RaftSnapshots> {
-    let io = |source| Error::io("read", dir, source);
-    let entries = std::fs::read_dir(dir).map_err(io)?;
+/// Selects a raft snapshot in the same way as etcd does on startup.
+///
+/// After a power failure, the newest file may be empty or not recorded in the WAL. If `log` is
+/// `None`, the newest readable file is selected.
+pub(crate) fn select_raft_snapshot(
+    dir: &Path,
+    log: Option<&LogFacts>,
+) -> Result<RaftSnapshotSelection> {
+    let read_error = |source| Error::io("read", dir, source);
+    let entries = std::fs::read_dir(dir).map_err(read_error)?;
     let paths = entries.map(|entry| entry.map(|entry| entry.path()));
-    let mut paths = paths.collect::<std::io::Result<Vec<_>>>().map_err(io)?;
+    let mut paths = paths.collect::<std::io::Result<Vec<_>>>().map_err(read_error)?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "snap"));
-    // The names begin with term and index.
+    // The file names start with the term and index, so this sorts them from oldest to newest.
     paths.sort();
-    let mut found = RaftSnapshots::default();
+
+    let mut selection = RaftSnapshotSelection::default();
     for path in paths.into_iter().rev() {
-        let why = match snap::load(&path)? {
+        let reason = match snap::load(&path)? {
             Some(snap) if log.is_none_or(|log| log.knows(&snap.metadata)) => {
-                found.used = Some((path, snap));
+                selection.selected = Some((path, snap));
                 break;
             }
             Some(_) => "is not recorded in the WAL",
             None => "cannot be read",
         };
-        let message = format!("{} {why}", path.display());
-        found.skipped.push(findings::SNAP_SKIPPED.at("raft snapshot", message));
+        let message = format!("{} {reason}", path.display());
+        selection.skipped.push(findings::SNAP_SKIPPED.at("raft snapshot", message));
     }
-    Ok(found)
+    Ok(selection)
 }
 
-/// The database that etcd starts on. One that the leader has sent lies beside the old one until its
-/// raft snapshot is applied, and etcd takes it where the old one ends before that.
+/// Returns the path of the database file that etcd would open on startup.
+///
+/// A database received from the leader is stored next to the local one until its raft snapshot is
+/// applied. etcd uses the received database if the local one is older than that raft snapshot.
 pub(crate) fn database_path(dir: &Path, snap: Option<&SnapFacts>) -> PathBuf {
-    let own = dir.join("db");
-    let Some(index) = snap.map(|snap| snap.metadata.index) else { return own };
-    let sent = dir.join(format!("{index:016x}.snap.db"));
-    // One that cannot be read is looked at itself, so that its damage is found.
-    let behind = || !own.exists() || raft_index(&own).is_ok_and(|own| own < index);
-    if sent.is_file() && behind() { sent } else { own }
+    let local = dir.join("db");
+    let Some(index) = snap.map(|snap| snap.metadata.index) else { return local };
+    let received = dir.join(format!("{index:016x}.snap.db"));
+
+    // An unreadable local database is still selected, so that its corruption is reported.
+    let is_local_behind = || {
+        !local.exists()
+            || read_consistent_index(&local).is_ok_and(|local_index| local_index < index)
+    };
+    if received.is_file() && is_local_behind() { received } else { local }
 }
 
-/// The raft index that a database reflects, 0 where it has none.
-fn raft_index(path: &Path) -> Result<u64> {
+/// Returns the last raft index applied to a database, or 0 if none is stored.
+fn read_consistent_index(path: &Path) -> Result<u64> {
     let db = Db::open(LocalFile::open(path)?)?;
-    let index = row(&db, buckets::META, buckets::meta::CONSISTENT_INDEX)?;
+    let index = get_value(&db, buckets::META, buckets::meta::CONSISTENT_INDEX)?;
     Ok(index.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
-fn row(db: &Db<LocalFile>, bucket: &[u8], key: &[u8]) -> Result<Option<Vec<u8>>> {
+fn get_value(db: &Db<LocalFile>, bucket: &[u8], key: &[u8]) -> Result<Option<Vec<u8>>> {
     let Some(bucket) = db.bucket(bucket)? else { return Ok(None) };
     db.get(&bucket, key)
 }
 
-/// Compares log, raft snapshot and database: the conditions without which a server does not start.
-/// `index` is the database's, when it can be read.
-pub(crate) fn between(
+/// Checks that the WAL, raft snapshot and database are consistent enough for etcd to start.
+/// `consistent_index` is the database's last applied index, if it is readable.
+pub(crate) fn check_startup_conditions(
     log: &LogFacts,
     snap: Option<&SnapFacts>,
-    index: Option<RaftIndex>,
+    consistent_index: Option<RaftIndex>,
 ) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let mut add = |kind: FindingKind, place, message: String| found.push(kind.at(place, message));
+    let mut problems = Vec::new();
+    let mut report =
+        |kind: FindingKind, place, message: String| problems.push(kind.at(place, message));
     if let Some((path, offset)) = &log.torn {
         let message = format!(
             "{} ends with a partially written (torn) record at byte {offset}",
             path.display()
         );
-        add(findings::WAL_TORN, "WAL", message);
+        report(findings::WAL_TORN, "WAL", message);
     }
     if let Some(length) = log.overlong_frame {
         let versions = if length >= OLD_MAX_FRAME_BYTES {
@@ -229,90 +264,98 @@ pub(crate) fn between(
             "the last record has an invalid length of {length} bytes; etcd {versions} will fail to \
              start with \"max entry size limit exceeded\""
         );
-        add(findings::WAL_LENGTH, "WAL", message);
+        report(findings::WAL_LENGTH, "WAL", message);
     }
+
     let commit = log.state.commit;
-    let mark = log.snapshot_marks.iter().rev().find(|(index, _)| *index <= commit);
-    let mark = mark.map_or(0, |(index, _)| *index);
-    let first = log.entries.map_or(mark.saturating_add(1), |(first, _)| first);
+    let committed_mark = log.snapshot_marks.iter().rev().find(|(index, _)| *index <= commit);
+    let mark_index = committed_mark.map_or(0, |(index, _)| *index);
+    let first_index =
+        log.entries.map_or(mark_index.saturating_add(1), |(first_index, _)| first_index);
     let snap_index = match snap {
         Some(snap) => snap.metadata.index,
-        None if first > 1 => {
+        None if first_index > 1 => {
             let message = format!(
-                "the WAL starts at index {first}, but there is no usable raft snapshot for \
-                     the earlier entries"
+                "the WAL starts at index {first_index}, but there is no usable raft snapshot for \
+                 the earlier entries"
             );
-            add(findings::SNAP_MISSING, "raft snapshot", message);
-            // Where etcd 3.7 begins.
-            mark
+            report(findings::SNAP_MISSING, "raft snapshot", message);
+            // etcd 3.7 starts from the last committed snapshot record in the WAL.
+            mark_index
         }
         None => 0,
     };
-    let last = log.entries.map_or(snap_index, |(_, last)| last.max(snap_index));
-    if !(snap_index..=last).contains(&commit) {
+
+    let last_index = log.entries.map_or(snap_index, |(_, last_index)| last_index.max(snap_index));
+    if !(snap_index..=last_index).contains(&commit) {
         let message = format!(
-            "commit index {commit} is outside the range of the WAL ({snap_index} to {last})"
+            "commit index {commit} is outside the range of the WAL ({snap_index} to {last_index})"
         );
-        add(findings::WAL_COMMIT, "WAL", message);
+        report(findings::WAL_COMMIT, "WAL", message);
     }
-    let index = index.map(|index| index.0);
-    if index.is_some_and(|index| index < snap_index) {
+
+    let db_index = consistent_index.map(|index| index.0);
+    if db_index.is_some_and(|index| index < snap_index) {
         let message = format!("the database is older than the raft snapshot at index {snap_index}");
-        add(findings::INDEX_BEHIND, "meta/consistent_index", message);
+        report(findings::INDEX_BEHIND, "meta/consistent_index", message);
     }
-    if index.is_some_and(|index| index > last) {
+    if db_index.is_some_and(|index| index > last_index) {
         let message = format!(
-            "the database is ahead of the WAL, which ends at index {last}; new writes would be lost"
+            "the database is ahead of the WAL, which ends at index {last_index}; new writes would \
+             be lost"
         );
-        add(findings::INDEX_AHEAD, "meta/consistent_index", message);
+        report(findings::INDEX_AHEAD, "meta/consistent_index", message);
     }
+
     if snap.is_some_and(|snap| snap.metadata.conf_state.voters.is_empty()) {
         let message = "the raft snapshot lists no voting members".to_owned();
-        add(findings::SNAP_VOTERS, "raft snapshot", message);
+        report(findings::SNAP_VOTERS, "raft snapshot", message);
     }
-    found
+    problems
 }
 
-// Whether a member's database lists the members that its log has.
+// Comparison of the members in the database with the members in the WAL.
 //
-// etcd writes them down twice. Up to 3.5 it looks at the v2 store, which is in the raft snapshot,
-// and at the changes that the log has after it; from 3.6 on it looks at the database. Some
-// versions of 3.5 forgot to write a change into the database, and nobody notices before 3.6: then
-// a voter is a learner again, or a member that was removed is back (FORMATS.md 4.5).
+// etcd stores the membership twice. Up to 3.5, it reads the v2 store in the raft snapshot and the
+// later changes in the WAL. From 3.6 on, it reads the database. Some 3.5 versions failed to write a
+// change to the database, which goes unnoticed until the upgrade to 3.6. A voter then becomes a
+// learner again, or a removed member reappears (FORMATS.md 4.5).
 
-/// Most changes that are remembered, and most members of one database. etcd is run with seven
-/// members, and its log reaches some hundred thousand entries back.
-const MOST: usize = 10_000;
-/// Most differences that are told.
-const MOST_TOLD: usize = 20;
+/// The maximum number of membership changes tracked, and of members read from a database. In
+/// practice, a cluster has up to seven members and its WAL has a few hundred thousand entries.
+const MAX_MEMBERSHIP_ENTRIES: usize = 10_000;
+/// The maximum number of membership differences reported.
+const MAX_REPORTED_DIFFERENCES: usize = 20;
 
-/// What a member is in its cluster.
+/// The role of a member in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
-    Nothing,
+    NotMember,
     Learner,
     Voter,
 }
 
-/// `ConfChange.type`, and what its context says besides.
+/// A membership change, decoded from the type and context of a raft `ConfChange`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Change {
+enum MembershipChange {
     Add(Role),
     Promote,
     Remove,
     Update,
 }
 
+/// The JSON context of a raft `ConfChange`.
 #[derive(Debug, Deserialize)]
-struct Context {
+struct ConfChangeContext {
     #[serde(rename = "isPromote", default)]
     promote: bool,
 }
 
-impl Change {
-    fn of(change: &ConfChange) -> Option<Self> {
+impl MembershipChange {
+    fn from_conf_change(change: &ConfChange) -> Option<Self> {
         let context = change.context.as_deref().unwrap_or_default();
-        let promote = serde_json::from_slice(context).is_ok_and(|context: Context| context.promote);
+        let promote =
+            serde_json::from_slice(context).is_ok_and(|context: ConfChangeContext| context.promote);
         match change.r#type {
             0 if promote => Some(Self::Promote),
             0 => Some(Self::Add(Role::Voter)),
@@ -323,13 +366,14 @@ impl Change {
         }
     }
 
-    /// What a member can be after this, where it could be one of `before`.
-    fn after(self, before: &BTreeSet<Role>) -> BTreeSet<Role> {
+    /// Returns the roles that a member can have after this change, given its possible roles before.
+    fn apply(self, before: &BTreeSet<Role>) -> BTreeSet<Role> {
         let mut after = before.clone();
         match self {
-            Self::Remove => after = [Role::Nothing].into(),
-            // etcd refuses some, such as a second member with the same URL: it may not be there.
-            Self::Add(role) if *before == [Role::Nothing].into() => {
+            Self::Remove => after = [Role::NotMember].into(),
+            // etcd rejects some additions, such as one with a duplicate URL, so the member may
+            // still be absent.
+            Self::Add(role) if *before == [Role::NotMember].into() => {
                 after.insert(role);
             }
             Self::Add(_) => {}
@@ -338,7 +382,7 @@ impl Change {
                     after.insert(Role::Voter);
                 }
             }
-            // Up to 3.5.30, new URLs made a learner a voter in both places.
+            // Up to etcd 3.5.30, updating a learner's URLs made it a voter in both stores.
             Self::Update => {
                 if after.contains(&Role::Learner) {
                     after.insert(Role::Voter);
@@ -349,101 +393,115 @@ impl Change {
     }
 }
 
-/// The changes of members in a log.
+/// The membership changes in a WAL, by raft index.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
-    by_index: BTreeMap<u64, (MemberId, Change)>,
-    too_many: bool,
+pub(crate) struct MembershipChanges {
+    by_index: BTreeMap<u64, (MemberId, MembershipChange)>,
+    /// Whether the WAL has too many changes to track, in which case the comparison is skipped.
+    is_over_limit: bool,
 }
 
-impl Changes {
-    /// Takes the next entry of the log.
-    pub(crate) fn note(&mut self, entry: &Entry) {
-        // It replaces those of the same and of higher index before it.
-        while self.by_index.last_key_value().is_some_and(|(last, _)| *last >= entry.index) {
+impl MembershipChanges {
+    /// Records the next WAL entry if it is a membership change.
+    pub(crate) fn record(&mut self, entry: &Entry) {
+        // An entry overwrites all earlier entries that have the same or a higher index.
+        while self.by_index.last_key_value().is_some_and(|(index, _)| *index >= entry.index) {
             self.by_index.pop_last();
         }
+
         if entry.r#type != ENTRY_CONF_CHANGE {
             return;
         }
-        self.too_many |= self.by_index.len() >= MOST;
-        let change = ConfChange::decode(entry.data.as_deref().unwrap_or_default()).ok();
-        let change = change.and_then(|one| Some((MemberId(one.node_id), Change::of(&one)?)));
-        if let Some(change) = change.filter(|_| !self.too_many) {
+        self.is_over_limit |= self.by_index.len() >= MAX_MEMBERSHIP_ENTRIES;
+
+        let conf_change = ConfChange::decode(entry.data.as_deref().unwrap_or_default()).ok();
+        let change = conf_change.and_then(|conf_change| {
+            Some((MemberId(conf_change.node_id), MembershipChange::from_conf_change(&conf_change)?))
+        });
+        if let Some(change) = change.filter(|_| !self.is_over_limit) {
             self.by_index.insert(entry.index, change);
         }
     }
 }
 
-/// The members in a database, and whether each is a learner.
-pub(crate) type Listed = BTreeMap<MemberId, bool>;
+/// The members listed in a database, each with a flag that is `true` for a learner.
+pub(crate) type MemberList = BTreeMap<MemberId, bool>;
 
-/// Reads them; `None` when there are too many or one cannot be read.
-fn listed_members<R: ReadAt>(db: &Db<R>) -> Result<Option<Listed>> {
+/// Reads the members listed in a database. Returns `None` if the bucket is missing, there are too
+/// many members, or a record is invalid.
+fn read_members<R: ReadAt>(db: &Db<R>) -> Result<Option<MemberList>> {
     #[derive(Deserialize)]
-    struct Row {
+    struct MemberJson {
         #[serde(rename = "isLearner", default)]
         learner: bool,
     }
+
     let Some(bucket) = db.bucket(buckets::MEMBERS)? else { return Ok(None) };
-    let (mut listed, mut whole) = (Listed::new(), true);
+    let mut members = MemberList::new();
+    let mut is_complete = true;
+
     db.scan(&bucket, &mut |key, value| {
         let id = std::str::from_utf8(key).ok().and_then(|text| text.parse().ok());
-        match (id, serde_json::from_slice::<Row>(value)) {
-            (Some(id), Ok(row)) if listed.len() < MOST => {
-                listed.insert(id, row.learner);
+        match (id, serde_json::from_slice::<MemberJson>(value)) {
+            (Some(id), Ok(member)) if members.len() < MAX_MEMBERSHIP_ENTRIES => {
+                members.insert(id, member.learner);
                 Ok(ControlFlow::Continue(()))
             }
             _ => {
-                whole = false;
+                is_complete = false;
                 Ok(ControlFlow::Break(()))
             }
         }
     })?;
-    Ok(whole.then_some(listed))
+    Ok(is_complete.then_some(members))
 }
 
-/// Compares them with raft snapshot and log. `index` is that of the database: it may have later
-/// changes, and need not.
+/// Compares the members in the database with those implied by the raft snapshot and the WAL.
+///
+/// The database must reflect all changes up to `consistent_index`. It may or may not reflect later
+/// ones.
 pub(crate) fn compare_members(
     snap: Option<&SnapFacts>,
-    (log, changes): (&LogFacts, &Changes),
-    index: RaftIndex,
-    listed: &Listed,
+    (log, changes): (&LogFacts, &MembershipChanges),
+    consistent_index: RaftIndex,
+    db_members: &MemberList,
 ) -> Vec<Finding> {
-    let from = snap.map_or(0, |snap| snap.metadata.index);
-    // Without a raft snapshot, the first members are in the first entries.
-    let whole = snap.is_some() || log.entries.is_some_and(|(first, _)| first <= 1);
-    if changes.too_many || !whole || index.0 < from {
+    let snap_index = snap.map_or(0, |snap| snap.metadata.index);
+    // Without a raft snapshot, the initial members are added by the first WAL entries.
+    let has_initial_members = snap.is_some() || log.entries.is_some_and(|(first, _)| first <= 1);
+    if changes.is_over_limit || !has_initial_members || consistent_index.0 < snap_index {
         return Vec::new();
     }
-    let role = |learner: bool| if learner { Role::Learner } else { Role::Voter };
-    let nothing = BTreeSet::from([Role::Nothing]);
-    let stored = snap.into_iter().flat_map(|snap| &snap.members);
-    let mut known: BTreeMap<MemberId, BTreeSet<Role>> =
-        stored.map(|(id, learner)| (*id, [role(*learner)].into())).collect();
-    for (at, (member, change)) in changes.by_index.range(from.saturating_add(1)..) {
-        let before = known.entry(*member).or_insert_with(|| nothing.clone());
-        let mut after = change.after(before);
-        if *at > index.0 {
+
+    let to_role = |learner: bool| if learner { Role::Learner } else { Role::Voter };
+    let not_member = BTreeSet::from([Role::NotMember]);
+    let snap_members = snap.into_iter().flat_map(|snap| &snap.members);
+    let mut possible_roles: BTreeMap<MemberId, BTreeSet<Role>> =
+        snap_members.map(|(id, learner)| (*id, [to_role(*learner)].into())).collect();
+
+    for (change_index, (member, change)) in changes.by_index.range(snap_index.saturating_add(1)..) {
+        let before = possible_roles.entry(*member).or_insert_with(|| not_member.clone());
+        let mut after = change.apply(before);
+        if *change_index > consistent_index.0 {
             after.extend(before.iter());
         }
         *before = after;
     }
-    let ids: BTreeSet<_> = known.keys().chain(listed.keys()).collect();
+
+    let ids: BTreeSet<_> = possible_roles.keys().chain(db_members.keys()).collect();
     let differences = ids.into_iter().filter_map(|id| {
-        let found = listed.get(id).map_or(Role::Nothing, |learner| role(*learner));
-        let known = known.get(id).unwrap_or(&nothing);
-        (!known.contains(&found)).then(|| difference(*id, found, known))
+        let actual = db_members.get(id).map_or(Role::NotMember, |learner| to_role(*learner));
+        let expected = possible_roles.get(id).unwrap_or(&not_member);
+        (!expected.contains(&actual)).then(|| describe_difference(*id, actual, expected))
     });
-    let told = differences.take(MOST_TOLD);
-    told.map(|message| findings::MEMBERS_DIFFER.at("bucket members", message)).collect()
+    let reported = differences.take(MAX_REPORTED_DIFFERENCES);
+    reported.map(|message| findings::MEMBERS_DIFFER.at("bucket members", message)).collect()
 }
 
-fn difference(id: MemberId, found: Role, known: &BTreeSet<Role>) -> String {
-    match found {
-        Role::Nothing => format!("member {id} is missing from the database"),
-        _ if !known.contains(&Role::Learner) && !known.contains(&Role::Voter) => {
+fn describe_difference(id: MemberId, actual: Role, expected: &BTreeSet<Role>) -> String {
+    match actual {
+        Role::NotMember => format!("member {id} is missing from the database"),
+        _ if !expected.contains(&Role::Learner) && !expected.contains(&Role::Voter) => {
             format!("member {id} was removed, but is still listed in the database")
         }
         Role::Learner => {
@@ -465,129 +523,150 @@ mod tests {
     use super::*;
     use crate::format::membership::{InitialCluster, NewCluster};
 
-    fn cluster(members: usize) -> NewCluster {
+    fn test_cluster(members: usize) -> NewCluster {
         let pairs: Vec<_> = (0..members).map(|n| format!("m{n}=http://{n}:1")).collect();
         let initial = InitialCluster::parse(&pairs.join(",")).unwrap();
         NewCluster::new(initial, "t", &Sha256Digest::of(b"")).unwrap()
     }
 
-    /// The log of a restored member has a mark of the raft snapshot at entry 3, and of no other.
+    /// The WAL of a restored member records only the raft snapshot at index 3.
     #[test]
-    fn etcd_begins_with_the_newest_raft_snapshot_that_it_can_use() {
-        let (known, orphan) =
-            (snap::initial_snapshot(&cluster(3)), snap::initial_snapshot(&cluster(7)));
-        let cut = known[..known.len() / 2].to_vec();
+    fn newest_usable_raft_snapshot_is_selected() {
+        let recorded = snap::initial_snapshot(&test_cluster(3));
+        let orphan = snap::initial_snapshot(&test_cluster(7));
+        let truncated = recorded[..recorded.len() / 2].to_vec();
         let cases: [(&str, Vec<&[u8]>, bool, usize); 7] = [
-            ("as it should be", vec![&known], true, 0),
-            ("the newest is empty", vec![&known, &[]], true, 1),
-            ("the newest is cut", vec![&known, &cut], true, 1),
-            ("the log does not know the newest", vec![&known, &orphan], true, 1),
-            ("both", vec![&known, &orphan, &[]], true, 2),
-            ("none can be used", vec![&orphan, &cut], false, 2),
+            ("as it should be", vec![&recorded], true, 0),
+            ("the newest is empty", vec![&recorded, &[]], true, 1),
+            ("the newest is cut", vec![&recorded, &truncated], true, 1),
+            ("the log does not know the newest", vec![&recorded, &orphan], true, 1),
+            ("both", vec![&recorded, &orphan, &[]], true, 2),
+            ("none can be used", vec![&orphan, &truncated], false, 2),
             ("there is none", vec![], false, 0),
         ];
-        for (name, files, used, skipped) in cases {
+
+        for (name, files, is_selected, skipped) in cases {
             let dir = tempfile::tempdir().unwrap();
-            let (wal, snap) = (dir.path().join("wal"), dir.path().join("snap"));
+            let wal = dir.path().join("wal");
+            let snap = dir.path().join("snap");
             fs::create_dir_all(&wal).unwrap();
             fs::create_dir_all(&snap).unwrap();
-            let cluster = cluster(3);
+            let cluster = test_cluster(3);
             let segment = wal::initial_segment(&cluster, cluster.members()[0].id);
             fs::write(wal.join(wal::SEGMENT_NAME), segment).unwrap();
             for (n, bytes) in files.iter().enumerate() {
                 fs::write(snap.join(format!("{n:016x}-{n:016x}.snap")), bytes).unwrap();
             }
+
             let log = wal::read_log(&wal, &mut |_| Ok(())).unwrap();
-            let found = raft_snapshots(&snap, Some(&log)).unwrap();
-            assert_eq!((found.used.is_some(), found.skipped.len()), (used, skipped), "{name}");
-            let snap = found.used.as_ref().map(|(_, snap)| snap);
-            // Its log reaches back to the first entry, and so it needs none.
-            assert_eq!(between(&log, snap, Some(RaftIndex(3))), [], "{name}");
+            let selection = select_raft_snapshot(&snap, Some(&log)).unwrap();
+            assert_eq!(
+                (selection.selected.is_some(), selection.skipped.len()),
+                (is_selected, skipped),
+                "{name}"
+            );
+            let snap = selection.selected.as_ref().map(|(_, snap)| snap);
+            // The WAL starts at the first entry, so no raft snapshot is required.
+            assert_eq!(check_startup_conditions(&log, snap, Some(RaftIndex(3))), [], "{name}");
         }
     }
 
     #[test]
-    fn a_log_that_begins_later_needs_a_raft_snapshot_up_to_3_6() {
+    fn truncated_wal_requires_raft_snapshot_up_to_3_6() {
         let log = LogFacts {
             entries: Some((8, 12)),
             snapshot_marks: [(0, 0), (10, 2), (13, 2)].into(),
             state: HardState { term: 2, vote: 1, commit: 12 },
             ..LogFacts::default()
         };
+
         let codes = |index| {
-            let found = between(&log, None, Some(RaftIndex(index)));
-            found.into_iter().map(|finding| finding.code).collect::<Vec<_>>()
+            let problems = check_startup_conditions(&log, None, Some(RaftIndex(index)));
+            problems.into_iter().map(|finding| finding.code).collect::<Vec<_>>()
         };
+
         assert_eq!(codes(12), [findings::SNAP_MISSING.code]);
-        // etcd 3.7 begins with the last mark that was committed.
+        // etcd 3.7 starts from the last committed snapshot record in the WAL.
         assert_eq!(codes(9), [findings::SNAP_MISSING.code, findings::INDEX_BEHIND.code]);
     }
 
     #[test]
-    fn a_database_that_the_leader_sent_is_looked_at_where_etcd_takes_it() {
+    fn received_database_is_selected_only_when_etcd_would_use_it() {
         let dir = tempfile::tempdir().unwrap();
-        let snap = snap::parse(&snap::initial_snapshot(&cluster(3))).unwrap();
-        let (own, sent) = (dir.path().join("db"), dir.path().join("0000000000000003.snap.db"));
-        assert_eq!(database_path(dir.path(), Some(&snap)), own);
-        fs::write(&sent, "sent").unwrap();
-        assert_eq!(database_path(dir.path(), Some(&snap)), sent, "there is no other");
-        assert_eq!(database_path(dir.path(), None), own, "nothing names it");
-        // Damage is not passed over.
-        fs::write(&own, "damaged").unwrap();
-        assert_eq!(database_path(dir.path(), Some(&snap)), own);
+        let snap = snap::parse(&snap::initial_snapshot(&test_cluster(3))).unwrap();
+        let local = dir.path().join("db");
+        let received = dir.path().join("0000000000000003.snap.db");
+
+        assert_eq!(database_path(dir.path(), Some(&snap)), local);
+        fs::write(&received, "sent").unwrap();
+        assert_eq!(database_path(dir.path(), Some(&snap)), received, "there is no other");
+        assert_eq!(database_path(dir.path(), None), local, "nothing names it");
+
+        // A corrupt local database is not skipped.
+        fs::write(&local, "damaged").unwrap();
+        assert_eq!(database_path(dir.path(), Some(&snap)), local);
     }
 
-    fn entry(index: u64, member: u64, kind: i32, context: &str) -> Entry {
+    fn conf_change_entry(index: u64, member: u64, kind: i32, context: &str) -> Entry {
         let context = Some(context.to_owned().into());
         let change = ConfChange { id: 0, r#type: kind, node_id: member, context };
         let data = Some(change.encode_to_vec().into());
         Entry { r#type: ENTRY_CONF_CHANGE, term: 1, index, data }
     }
 
-    /// Members 1 and 2 begin; 3 is added as a learner, and votes; 2 is removed.
-    fn log() -> Vec<Entry> {
+    /// Returns a WAL that adds members 1 and 2, adds 3 as a learner, promotes 3, and removes 2.
+    fn sample_wal() -> Vec<Entry> {
         vec![
-            entry(1, 1, 0, "{}"),
-            entry(2, 2, 0, "{}"),
-            entry(5, 3, 3, r#"{"isLearner":true}"#),
-            entry(7, 3, 0, r#"{"isPromote":true}"#),
-            entry(9, 2, 1, ""),
+            conf_change_entry(1, 1, 0, "{}"),
+            conf_change_entry(2, 2, 0, "{}"),
+            conf_change_entry(5, 3, 3, r#"{"isLearner":true}"#),
+            conf_change_entry(7, 3, 0, r#"{"isPromote":true}"#),
+            conf_change_entry(9, 2, 1, ""),
         ]
     }
 
     #[track_caller]
-    fn check(log: &[Entry], index: u64, listed: &[(u64, bool)], expected: &[&str]) {
-        let mut changes = Changes::default();
-        log.iter().for_each(|entry| changes.note(entry));
+    fn assert_differences(log: &[Entry], index: u64, listed: &[(u64, bool)], expected: &[&str]) {
+        let mut changes = MembershipChanges::default();
+        log.iter().for_each(|entry| changes.record(entry));
         let facts = LogFacts { entries: Some((1, 9)), ..LogFacts::default() };
+
         let listed = listed.iter().map(|(id, learner)| (MemberId(*id), *learner)).collect();
-        let found = compare_members(None, (&facts, &changes), RaftIndex(index), &listed);
-        let found: Vec<_> = found.into_iter().map(|one| one.message).collect();
-        assert_eq!(found, expected, "at {index}");
+        let differences = compare_members(None, (&facts, &changes), RaftIndex(index), &listed);
+        let messages: Vec<_> = differences.into_iter().map(|finding| finding.message).collect();
+        assert_eq!(messages, expected, "at {index}");
     }
 
     #[test]
-    fn a_database_that_missed_a_change_is_told_from_one_that_is_behind() {
-        let lost = "member 3 is a voting member, but the database lists it as a learner";
-        let back = "member 2 was removed, but is still listed in the database";
-        check(&log(), 9, &[(1, false), (3, false)], &[]);
-        check(&log(), 9, &[(1, false), (3, true)], &[lost]);
-        check(&log(), 9, &[(1, false), (2, false), (3, true)], &[back, lost]);
-        check(&log(), 9, &[(3, false)], &[]);
-        check(
-            &log(),
+    fn missed_membership_change_is_distinguished_from_lagging_database() {
+        let lost_promotion = "member 3 is a voting member, but the database lists it as a learner";
+        let lost_removal = "member 2 was removed, but is still listed in the database";
+
+        assert_differences(&sample_wal(), 9, &[(1, false), (3, false)], &[]);
+        assert_differences(&sample_wal(), 9, &[(1, false), (3, true)], &[lost_promotion]);
+        assert_differences(
+            &sample_wal(),
+            9,
+            &[(1, false), (2, false), (3, true)],
+            &[lost_removal, lost_promotion],
+        );
+        assert_differences(&sample_wal(), 9, &[(3, false)], &[]);
+        assert_differences(
+            &sample_wal(),
             9,
             &[(1, false), (3, false), (4, false)],
             &["member 4 was removed, but is still listed in the database"],
         );
-        // The log is ahead of the database, which may have its newest change all the same.
+
+        // The WAL is ahead of the database, which may or may not include the latest change.
         for learner in [true, false] {
-            check(&log(), 6, &[(1, false), (2, false), (3, learner)], &[]);
+            assert_differences(&sample_wal(), 6, &[(1, false), (2, false), (3, learner)], &[]);
         }
-        check(&log(), 8, &[(1, false), (2, false), (3, false)], &[]);
-        check(&log(), 8, &[(1, false), (3, true)], &[lost]);
-        // A new leader replaced the end of the log: 3 never voted.
-        let replaced = [log(), vec![entry(7, 9, 1, "")]].concat();
-        check(&replaced, 9, &[(1, false), (2, false), (3, true)], &[]);
+        assert_differences(&sample_wal(), 8, &[(1, false), (2, false), (3, false)], &[]);
+        assert_differences(&sample_wal(), 8, &[(1, false), (3, true)], &[lost_promotion]);
+
+        // A new leader overwrote the end of the WAL, so member 3 was never promoted.
+        let replaced = [sample_wal(), vec![conf_change_entry(7, 9, 1, "")]].concat();
+        assert_differences(&replaced, 9, &[(1, false), (2, false), (3, true)], &[]);
     }
 }

@@ -1,4 +1,4 @@
-//! A snapshot file or raw database, level by level.
+//! Verifies a snapshot file or a raw database at the `content` and `structure` levels.
 
 use std::io;
 
@@ -6,98 +6,103 @@ use bytes::Bytes;
 use etcdr_schemas::report::{Finding, Level, Severity};
 use etcdr_schemas::{Progress, ReadAt, Sha256Digest};
 
-use super::error_finding;
+use super::error_to_finding;
 use super::structure::{Outline, Structure, structure};
 use crate::error::{Error, Result};
 use crate::findings;
 use crate::stream::intake::{Intake, Sink};
 use crate::stream::{Expected, Form};
 
-/// Bytes of one read when a file is read from end to end.
-const CHUNK: usize = 1 << 20;
+/// The size of each read when a file is read sequentially.
+const READ_CHUNK_BYTES: usize = 1 << 20;
 
-/// What the check of a snapshot file found.
+/// The result of verifying a snapshot file.
 #[derive(Debug, Clone)]
 pub struct FileVerdict {
-    /// The bytes.
+    /// The result of the `content` level, which checks the length and checksum of the file.
     pub content: Content,
-    /// The structure, when it was asked for and the bytes are good.
+    /// The result of the `structure` level, or `None` if that level was not requested or the
+    /// content is corrupt.
     pub structure: Option<Structure>,
 }
 
 impl FileVerdict {
-    /// All findings.
+    /// Returns the findings of all levels that were checked.
     pub fn findings(&self) -> impl Iterator<Item = &Finding> {
         let structure = self.structure.iter().flat_map(|structure| &structure.findings);
         self.content.findings.iter().chain(structure)
     }
 }
 
-/// A snapshot file or raw database, up to `level`, but not beyond `structure`: see
-/// [`crate::check::semantic::examine`].
+/// Verifies a snapshot file or a raw database up to `level`, but no further than `structure`.
+///
+/// For the `semantic` level, use [`crate::check::semantic::examine`].
 ///
 /// # Errors
-/// [`Error::Source`] and [`Error::Read`] when the medium fails.
+/// Returns [`Error::Source`] or [`Error::Read`] if the file cannot be read.
 pub fn file<R: ReadAt>(image: R, level: Level, progress: &dyn Progress) -> Result<FileVerdict> {
-    let content = content(Sequential { image: &image, offset: 0 }, None, progress)?;
-    let good = content.findings.iter().all(|finding| finding.severity < Severity::Damage);
+    let content = content(ChunkReader { image: &image, offset: 0 }, None, progress)?;
+    let is_intact = content.findings.iter().all(|finding| finding.severity < Severity::Damage);
     let structure = match level {
-        Level::Structure | Level::Semantic if good => Some(structure(&image, progress)?),
+        Level::Structure | Level::Semantic if is_intact => Some(structure(&image, progress)?),
         _ => None,
     };
     Ok(FileVerdict { content, structure })
 }
 
-/// An image from its first to its last byte.
-struct Sequential<R> {
+/// An iterator that reads a file sequentially in chunks.
+struct ChunkReader<R> {
     image: R,
     offset: u64,
 }
 
-impl<R: ReadAt> Iterator for Sequential<R> {
+impl<R: ReadAt> Iterator for ChunkReader<R> {
     type Item = io::Result<Bytes>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let left = self.image.size().saturating_sub(self.offset);
-        let length = usize::try_from(left).unwrap_or(CHUNK).min(CHUNK);
+        let remaining = self.image.size().saturating_sub(self.offset);
+        let length = usize::try_from(remaining).unwrap_or(READ_CHUNK_BYTES).min(READ_CHUNK_BYTES);
         if length == 0 {
             return None;
         }
+
         let mut chunk = vec![0; length];
-        let read = self.image.read_exact_at(&mut chunk, self.offset);
+        let result = self.image.read_exact_at(&mut chunk, self.offset);
         self.offset += length as u64;
-        Some(read.map(|()| Bytes::from(chunk)))
+        Some(result.map(|()| Bytes::from(chunk)))
     }
 }
 
-// Level `content`: the bytes of a file, from the first to the last.
+// The `content` level, which checks the length and checksum of a file.
 
-/// What the check of a file's bytes found.
+/// The result of verifying a file at the `content` level.
 #[derive(Debug, Clone)]
 pub struct Content {
-    /// Bytes of the file.
+    /// The size of the file, in bytes.
     pub size: u64,
-    /// SHA-256 of the file, when it could be read to its end.
+    /// The SHA-256 of the file, or `None` if it could not be read to the end.
     pub sha256: Option<Sha256Digest>,
-    /// Whether it ends with etcd's digest, when it could be read to its end.
+    /// The form of the file (with or without etcd's trailing checksum), or `None` if it could not
+    /// be read to the end.
     pub form: Option<Form>,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Vec<Finding>,
 }
 
-/// Level `content`: the digest that the file ends with, its length, and what a manifest says of it.
+/// Verifies a file at the `content` level: checks its length and trailing checksum, and compares it
+/// with the `expected` values from a snapshot manifest.
 ///
 /// # Errors
-/// [`Error::Source`] when the chunks end in an error.
+/// Returns [`Error::Source`] if `chunks` yields an error.
 pub fn content(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     expected: Option<Expected>,
     progress: &dyn Progress,
 ) -> Result<Content> {
-    read(chunks, expected, &mut DiscardBytes, progress)
+    check_chunks(chunks, expected, &mut NullSink, progress)
 }
 
-/// [`content`], which also collects what level `structure` needs.
+/// Like [`content`], but also builds the [`Outline`] that the `structure` level needs.
 ///
 /// # Errors
 /// See [`content`].
@@ -107,10 +112,11 @@ pub fn content_and_outline(
     progress: &dyn Progress,
 ) -> Result<(Content, Outline)> {
     let mut outline = Outline::default();
-    Ok((read(chunks, expected, &mut outline, progress)?, outline))
+    Ok((check_chunks(chunks, expected, &mut outline, progress)?, outline))
 }
 
-pub(super) fn read(
+/// Verifies `chunks` at the `content` level while passing the database bytes to `sink`.
+pub(super) fn check_chunks(
     chunks: impl Iterator<Item = io::Result<Bytes>>,
     expected: Option<Expected>,
     sink: &mut dyn Sink,
@@ -119,26 +125,29 @@ pub(super) fn read(
     progress.begin("read", expected.map(|expected| expected.size));
     let mut intake = Intake::new(expected);
     let mut content = Content { size: 0, sha256: None, form: None, findings: Vec::new() };
+
     for chunk in chunks {
         let chunk = chunk.map_err(|source| Error::Source { source })?;
         content.size += chunk.len() as u64;
         progress.advance(chunk.len() as u64);
         if let Err(error) = intake.push(chunk, sink) {
-            content.findings.push(error_finding(error)?);
+            content.findings.push(error_to_finding(error)?);
             return Ok(content);
         }
     }
     progress.end();
+
     match intake.finish(sink) {
         Ok(received) => {
             content.sha256 = Some(received.sha256);
             content.form = Some(received.form());
             if let Err(error) = received.check(expected, false) {
-                content.findings.push(error_finding(error)?);
+                content.findings.push(error_to_finding(error)?);
             }
         }
-        Err(error) => content.findings.push(error_finding(error)?),
+        Err(error) => content.findings.push(error_to_finding(error)?),
     }
+
     if content.form == Some(Form::RawDatabase) && expected.is_none() {
         let message = "the file is a raw database, so it has no checksum";
         content.findings.push(findings::DIGEST_NONE.at("the end of the file", message));
@@ -146,9 +155,10 @@ pub(super) fn read(
     Ok(content)
 }
 
-struct DiscardBytes;
+/// A sink that discards all bytes.
+struct NullSink;
 
-impl Sink for DiscardBytes {
+impl Sink for NullSink {
     fn write(&mut self, _: &[u8]) -> Result<()> {
         Ok(())
     }

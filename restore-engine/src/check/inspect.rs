@@ -1,9 +1,11 @@
-//! What a database, a snapshot or a data directory holds, as far as it can be read.
+//! Reports the contents of a database, a snapshot or a data directory, even if it is partly
+//! corrupt.
 //!
-//! The structural check reads every page of every tree once, in file order, and [`Census`] counts
-//! what it reads. So a large file is read once, and a damaged one gets the findings that `verify`
-//! reports. Memory is a few bits a page, a table of keys with a limit (beyond it live keys are
-//! estimated from a sample), and a table of prefixes with a limit.
+//! The structural check reads every page of every tree once, in file order, and [`Census`] collects
+//! statistics from those pages. A large file is therefore read only once, and a corrupt file gets
+//! the same findings that `verify` reports. The memory needed is a few bits per page, a bounded
+//! table of keys and a bounded table of prefixes. If the key table overflows, the number of live
+//! keys is estimated from a sample.
 
 use std::cell::RefCell;
 use std::io;
@@ -18,10 +20,10 @@ use etcdr_schemas::report::inspect::{
 use etcdr_schemas::report::{Finding, Level, Severity, StopReason};
 use etcdr_schemas::{ClusterId, Hidden, MemberId, Progress, RaftIndex, ReadAt, Term};
 
-use super::data_dir::{self, Changes, between, member_unknown};
-use super::error_finding;
+use super::data_dir::{self, MembershipChanges, check_startup_conditions, unknown_member_finding};
+use super::error_to_finding;
 use super::file::file as check_file;
-use super::structure::{self, Checked, Observe, Strays, check_observed};
+use super::structure::{self, PageObserver, StrayPages, StructureCheck, check_with_observer};
 use super::v2_store::V2Writes;
 use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
@@ -30,73 +32,81 @@ use crate::format::snap::SnapFacts;
 use crate::format::wal::{self, survey::Survey};
 use crate::{findings, stream};
 use census::Census;
-use keys::{Leaf, PrefixNames, Reader};
+use keys::{LeafStats, LeafStatsVisitor, PrefixInterner};
 
 mod census;
 pub(crate) mod keys;
 
-/// Threads that read pages.
+/// The number of threads that read pages.
 const WORKERS: usize = 2;
-/// Size of a page where no meta page contains it.
-const USUAL_PAGE: u32 = 4096;
+/// The page size in bytes that is assumed if neither meta page has a plausible one.
+const DEFAULT_PAGE_SIZE: u32 = 4096;
 
-/// What a report shows.
+/// The options for an inspection report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// Read through this meta page, 0 or 1, instead of the newest.
+    /// The meta page (0 or 1) through which to read the database, or `None` for the newest.
     pub meta: Option<usize>,
-    /// Segments of a prefix.
+    /// The number of path segments in the prefixes by which keys are grouped.
     pub prefix_depth: u32,
-    /// Prefixes and times to live that are listed.
+    /// The maximum number of prefixes, and of lease TTLs, to list.
     pub top: usize,
 }
 
-/// Inspects a local file: a database, or a snapshot. Its digest is computed at the same time.
+/// Inspects a local database or snapshot file, and verifies its checksum on a separate thread.
 ///
 /// # Errors
-/// When the medium fails, and [`Error::Request`] for a meta page that is not there. Damage is a
-/// finding.
+/// Fails if the file cannot be read. Returns [`Error::Request`] if the requested meta page does not
+/// exist. Corruption is reported as a finding.
 pub fn file(path: &Path, options: Options, progress: &dyn Progress) -> Result<InspectReport> {
     let subject = path.display().to_string();
     let image = LocalFile::open(path)?;
-    let content = std::thread::scope(|scope| {
-        let (bytes, reader) = (&image, LocalFile::open(path)?);
-        let content = scope.spawn(move || check_file(reader, Level::Content, &Hidden));
-        let form = Form::RawDatabase;
-        let report = database(subject, form, bytes, disk_damage, options, progress)?;
-        let gone = || Error::Source {
+
+    let result = std::thread::scope(|scope| {
+        let second_handle = LocalFile::open(path)?;
+        let checksum_thread =
+            scope.spawn(move || check_file(second_handle, Level::Content, &Hidden));
+        let report = database(subject, Form::RawDatabase, &image, disk_damage, options, progress)?;
+
+        let thread_error = || Error::Source {
             source: io::Error::other("the checksum thread stopped unexpectedly"),
         };
-        Ok::<_, Error>((content.join().map_err(|_| gone())??.content, report))
+        let verdict = checksum_thread.join().map_err(|_| thread_error())??;
+        Ok::<_, Error>((verdict.content, report))
     });
-    let (content, mut report) = content?;
-    let snapshot = stream::Form::of_size(image.size()) == stream::Form::Snapshot;
-    if snapshot {
+    let (content, mut report) = result?;
+
+    let is_snapshot = stream::Form::of_size(image.size()) == stream::Form::Snapshot;
+    if is_snapshot {
         report.form = Form::SnapshotFile;
     }
-    let wrong = |finding: &&Finding| finding.severity == Severity::Damage;
-    report.digest = match (snapshot, content.findings.iter().find(wrong)) {
+    let is_damage = |finding: &&Finding| finding.severity == Severity::Damage;
+    report.digest = match (is_snapshot, content.findings.iter().find(is_damage)) {
         (false, _) => DigestState::None,
         (true, None) => DigestState::Matches,
         (true, Some(_)) => DigestState::Differs,
     };
-    merge(&mut report.findings, content.findings);
-    judge(&mut report);
+
+    merge_findings(&mut report.findings, content.findings);
+    finalize_report(&mut report);
     Ok(report)
 }
 
-/// Adds findings that are not in the list yet: both readings report a damaged meta page.
-fn merge(all: &mut Vec<Finding>, more: Vec<Finding>) {
-    for finding in more {
-        let known =
+/// Appends the findings that are not in the list yet. Duplicates occur because both the checksum
+/// pass and the structural check report a corrupt meta page.
+fn merge_findings(findings: &mut Vec<Finding>, new_findings: Vec<Finding>) {
+    for finding in new_findings {
+        let is_duplicate =
             |other: &Finding| (&other.code, &other.place) == (&finding.code, &finding.place);
-        if !all.iter().any(known) {
-            all.push(finding);
+        if !findings.iter().any(is_duplicate) {
+            findings.push(finding);
         }
     }
 }
 
-fn judge(report: &mut InspectReport) {
+/// Sorts the findings by severity and sets the overall result. The status is omitted for a corrupt
+/// database.
+fn finalize_report(report: &mut InspectReport) {
     report.findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     report.ok = report.findings.iter().all(|finding| finding.severity < Severity::Damage);
     if !report.ok {
@@ -104,7 +114,7 @@ fn judge(report: &mut InspectReport) {
     }
 }
 
-/// Inspects a database that can be read at random, wherever it is.
+/// Inspects a database from any source that supports random access.
 ///
 /// # Errors
 /// See [`file`].
@@ -117,84 +127,98 @@ pub fn database<R: ReadAt>(
     progress: &dyn Progress,
 ) -> Result<InspectReport> {
     let source = Tolerant::new(source, is_damage);
-    let mut report = empty(subject, form, source.size());
-    list(&source, &mut report, options, progress)?;
+    let mut report = empty_report(subject, form, source.size());
+    inspect_into(&source, &mut report, options, progress)?;
     report.findings.extend(source.findings());
-    judge(&mut report);
+    finalize_report(&mut report);
     Ok(report)
 }
 
-fn list<R: ReadAt>(
+/// Fills in `report` with everything that can be read from the database.
+fn inspect_into<R: ReadAt>(
     source: &R,
     report: &mut InspectReport,
     options: Options,
     progress: &dyn Progress,
 ) -> Result<()> {
-    report.metas = meta_pages(source)?;
+    report.metas = read_meta_pages(source)?;
     let (db, problem) = match Db::open_damaged(source, options.meta) {
         Ok(opened) => opened,
         Err(error) => {
-            report.findings.push(error_finding(error)?);
-            let size = report.metas.iter().map(|meta| meta.page_size).find(|size| plausible(*size));
-            let strays = structure::strays(source, size.unwrap_or(USUAL_PAGE))?;
-            report.recovery = Some(recovery(0, 1, Some(strays)));
+            report.findings.push(error_to_finding(error)?);
+            let mut page_sizes = report.metas.iter().map(|meta| meta.page_size);
+            let page_size = page_sizes.find(|size| is_plausible_page_size(*size));
+            let strays = structure::strays(source, page_size.unwrap_or(DEFAULT_PAGE_SIZE))?;
+            report.recovery = Some(build_recovery(0, 1, Some(strays)));
             return Ok(());
         }
     };
+
     if let Some(problem) = problem {
         report.findings.push(problem.kind().at("the meta pages", problem.to_string()));
     }
     for page in &mut report.metas {
         page.used = page.valid && page.txid == db.meta().txid;
     }
-    let (checked, census, reader) = census(&db, options.prefix_depth, progress)?;
-    report.space = Some(space(&db, &checked, &census));
-    report.findings.extend(checked.findings);
-    let rows_read = census.rows();
-    census.report_to(report, reader.names, options.top, db.size());
+
+    let (check, census, visitor) = run_census(&db, options.prefix_depth, progress)?;
+    report.space = Some(space_usage(&db, &check, &census));
+    report.findings.extend(check.findings);
+    let rows_read = census.row_count();
+    census.fill_report(report, visitor.prefixes, options.top, db.size());
+
     if report.findings.iter().any(|finding| finding.severity == Severity::Damage) {
-        let mut left = recovery(rows_read, checked.lost_parts, checked.strays);
-        left.other_meta = other_meta(&db)?;
-        report.recovery = Some(left);
+        let mut recovery = build_recovery(rows_read, check.lost_subtrees, check.strays);
+        recovery.other_meta = inspect_other_meta(&db)?;
+        report.recovery = Some(recovery);
     }
     Ok(())
 }
 
-/// Checks a database, and counts what is read.
-fn census<R: ReadAt>(
+/// Runs the structural check, and collects statistics from the pages that it reads.
+fn run_census<R: ReadAt>(
     db: &Db<R>,
     prefix_depth: u32,
     progress: &dyn Progress,
-) -> Result<(Checked, Census, Reader)> {
-    let reader = Reader { names: PrefixNames::new(prefix_depth) };
+) -> Result<(StructureCheck, Census, LeafStatsVisitor)> {
+    let visitor = LeafStatsVisitor { prefixes: PrefixInterner::new(prefix_depth) };
     let census = RefCell::new(Census::new(db.page_size()));
-    let mut take = |leaves: Vec<(u64, Leaf)>| {
+    let mut consume_leaves = |leaves: Vec<(u64, LeafStats)>| {
         let mut census = census.borrow_mut();
-        leaves.iter().for_each(|(_, leaf)| census.leaf(leaf));
+        leaves.iter().for_each(|(_, leaf)| census.add_leaf(leaf));
         Ok(ControlFlow::Continue(()))
     };
-    let checked = check_observed(db, WORKERS, progress, &reader, &mut take, &mut Shared(&census))?;
-    Ok((checked, census.into_inner(), reader))
+
+    let check = check_with_observer(
+        db,
+        WORKERS,
+        progress,
+        &visitor,
+        &mut consume_leaves,
+        &mut SharedCensus(&census),
+    )?;
+    Ok((check, census.into_inner(), visitor))
 }
 
-/// Leaves and pages reach the census through two callbacks of the check, which both need it.
-struct Shared<'a>(&'a RefCell<Census>);
+/// A shared reference to the census, which both the leaf callback and the page observer of the
+/// structural check must update.
+struct SharedCensus<'a>(&'a RefCell<Census>);
 
-impl Observe for Shared<'_> {
-    fn root(&mut self, pages: u64) {
-        self.0.borrow_mut().root(pages);
+impl PageObserver for SharedCensus<'_> {
+    fn observe_root_page(&mut self, page_count: u64) {
+        self.0.borrow_mut().observe_root_page(page_count);
     }
 
-    fn bucket(&mut self, bucket: &Bucket) {
-        self.0.borrow_mut().bucket(bucket);
+    fn observe_bucket(&mut self, bucket: &Bucket) {
+        self.0.borrow_mut().observe_bucket(bucket);
     }
 
-    fn branch(&mut self, pages: u64, depth: u32) {
-        self.0.borrow_mut().branch(pages, depth);
+    fn observe_branch(&mut self, page_count: u64, depth: u32) {
+        self.0.borrow_mut().observe_branch(page_count, depth);
     }
 }
 
-fn empty(subject: String, form: Form, file_size: u64) -> InspectReport {
+fn empty_report(subject: String, form: Form, file_size: u64) -> InspectReport {
     InspectReport {
         subject,
         form,
@@ -220,14 +244,14 @@ fn empty(subject: String, form: Form, file_size: u64) -> InspectReport {
     }
 }
 
-fn plausible(page_size: u32) -> bool {
+fn is_plausible_page_size(page_size: u32) -> bool {
     page_size.is_power_of_two()
         && (crate::format::bolt::page::MIN_PAGE_SIZE..=crate::format::bolt::page::MAX_PAGE_SIZE)
             .contains(&page_size)
 }
 
-fn meta_pages<R: ReadAt>(source: &R) -> Result<Vec<MetaPage>> {
-    let page = |(page, (meta, valid)): (u64, (Meta, bool))| MetaPage {
+fn read_meta_pages<R: ReadAt>(source: &R) -> Result<Vec<MetaPage>> {
+    let to_report = |(page, (meta, valid)): (u64, (Meta, bool))| MetaPage {
         page,
         valid,
         used: false,
@@ -237,59 +261,65 @@ fn meta_pages<R: ReadAt>(source: &R) -> Result<Vec<MetaPage>> {
         freelist: meta.freelist,
         high_water_mark: meta.high_water_mark,
     };
-    Ok((0..).zip(meta::read_both(source)?).map(page).collect())
+    Ok((0..).zip(meta::read_both(source)?).map(to_report).collect())
 }
 
-fn space<R: ReadAt>(db: &Db<R>, checked: &Checked, census: &Census) -> Space {
+fn space_usage<R: ReadAt>(db: &Db<R>, check: &StructureCheck, census: &Census) -> Space {
     let page_size = u64::from(db.page_size());
-    let (size, in_use) = (db.size(), checked.used.saturating_mul(page_size).min(db.size()));
+    let size = db.size();
+    let in_use = check.used_pages.saturating_mul(page_size).min(db.size());
     let free = size - in_use;
+
     Space {
         page_size: db.page_size(),
         size,
         in_use,
         free,
         fragmentation_percent: census::percent(free, size),
-        defragmented: census.defragmented().min(in_use),
+        defragmented: census.estimate_defragmented_bytes().min(in_use),
         freelist_stored: db.meta().freelist.is_some(),
         behind: db.source().size().saturating_sub(size),
     }
 }
 
-fn recovery(rows_read: u64, lost_parts: u64, strays: Option<Strays>) -> Recovery {
+/// Summarizes how much data can be recovered from a corrupt database.
+fn build_recovery(rows_read: u64, lost_parts: u64, strays: Option<StrayPages>) -> Recovery {
     let strays = strays.unwrap_or_default();
     Recovery {
         rows_read,
         lost_parts,
-        stray_pages: strays.pages,
-        stray_revisions: strays.revisions,
+        stray_pages: strays.tree_pages,
+        stray_revisions: strays.key_bucket_rows,
         newest_stray_revision: strays.newest,
         stray_roots: strays.roots,
         other_meta: None,
     }
 }
 
-/// Reads the database through the other meta page, when that has another root.
-fn other_meta<R: ReadAt>(db: &Db<R>) -> Result<Option<OtherMeta>> {
+/// Checks the database through the meta page that is not in use. Returns `None` unless that page is
+/// valid and has a different root.
+fn inspect_other_meta<R: ReadAt>(db: &Db<R>) -> Result<Option<OtherMeta>> {
     let other = (0..).zip(db.metas().pair).find_map(|(page, meta)| {
         let meta = meta.filter(|meta| meta.txid != db.meta().txid)?;
         (meta.root != db.meta().root).then_some((page, meta))
     });
     let Some((page, meta)) = other else { return Ok(None) };
-    let (older, problem) = Db::open_damaged(db.source(), Some(page))?;
-    let (checked, rows, _) = census(&older, 1, &Hidden)?;
-    let damage = |finding: &Finding| finding.severity == Severity::Damage;
-    let sound = problem.is_none() && !checked.findings.iter().any(damage);
+
+    let (other_db, problem) = Db::open_damaged(db.source(), Some(page))?;
+    let (check, census, _) = run_census(&other_db, 1, &Hidden)?;
+    let is_damage = |finding: &Finding| finding.severity == Severity::Damage;
+    let is_intact = problem.is_none() && !check.findings.iter().any(is_damage);
     let page = page as u64;
-    Ok(Some(OtherMeta { page, txid: meta.txid, sound, rows_read: rows.rows() }))
+    Ok(Some(OtherMeta { page, txid: meta.txid, sound: is_intact, rows_read: census.row_count() }))
 }
 
-// A member's data directory: its database, log and raft snapshot.
+// Inspection of a member's data directory: its database, WAL and raft snapshot.
 
-/// Inspects a data directory. A part that cannot be read is a finding, and the others are reported.
+/// Inspects a data directory. A part that cannot be read is reported as a finding, and the other
+/// parts are still inspected.
 ///
 /// # Errors
-/// When there is no database in it, or the medium fails.
+/// Fails if the directory contains neither a database nor a readable WAL, or on an I/O error.
 pub fn data_dir(
     dir: &Path,
     wal_dir: Option<&Path>,
@@ -297,194 +327,227 @@ pub fn data_dir(
     progress: &dyn Progress,
 ) -> Result<InspectReport> {
     let subject = dir.display().to_string();
-    let mut damage = Vec::new();
-    let inner = dir.join("member/wal");
-    let mut v2 = V2Writes::default();
-    let log = or_finding(log(wal_dir.unwrap_or(&inner), &mut v2), "WAL", &mut damage)?;
+    let mut dir_findings = Vec::new();
+    let default_wal_dir = dir.join("member/wal");
+    let mut v2_writes = V2Writes::default();
+    let log = ok_or_record_finding(
+        read_wal(wal_dir.unwrap_or(&default_wal_dir), &mut v2_writes),
+        "WAL",
+        &mut dir_findings,
+    )?;
+
     let snap_dir = dir.join("member/snap");
-    let snaps = data_dir::raft_snapshots(&snap_dir, log.as_ref().map(|(_, raw, _)| raw));
-    let snaps = or_finding(snaps, "raft snapshot", &mut damage)?.unwrap_or_default();
-    damage.extend(snaps.skipped);
-    let snap = snaps.used.as_ref().map(|(_, snap)| snap);
-    if v2.has_keys(snap) {
-        damage.push(
+    let raft_snapshots =
+        data_dir::select_raft_snapshot(&snap_dir, log.as_ref().map(|(_, raw_log, _)| raw_log));
+    let raft_snapshots = ok_or_record_finding(raft_snapshots, "raft snapshot", &mut dir_findings)?
+        .unwrap_or_default();
+    dir_findings.extend(raft_snapshots.skipped);
+    let snap = raft_snapshots.selected.as_ref().map(|(_, snap)| snap);
+    if v2_writes.has_keys(snap) {
+        dir_findings.push(
             findings::V2_KEYS
                 .at("v2 store", "the member has keys that were written with the etcd v2 API"),
         );
     }
-    let path = data_dir::database_path(&snap_dir, snap);
-    let mut report = match LocalFile::open(&path) {
+
+    let db_path = data_dir::database_path(&snap_dir, snap);
+    let mut report = match LocalFile::open(&db_path) {
         Ok(file) => database(subject, Form::DataDirectory, file, disk_damage, options, progress)?,
-        Err(error) if missing(&error) && log.is_some() => {
-            let mut report = empty(subject, Form::DataDirectory, 0);
-            let message = format!("the database file {} does not exist", path.display());
+        Err(error) if is_not_found(&error) && log.is_some() => {
+            let mut report = empty_report(subject, Form::DataDirectory, 0);
+            let message = format!("the database file {} does not exist", db_path.display());
             report.findings.push(findings::RECORDS.at("member/snap/db", message));
             report
         }
         Err(error) => return Err(error),
     };
-    if let Some((facts, raw, changes)) = log {
-        report.cluster.id = Some(facts.cluster_id);
+
+    if let Some((log_facts, raw_log, changes)) = log {
+        report.cluster.id = Some(log_facts.cluster_id);
         report.cluster.id_from = Some("log".to_owned());
-        // In a damaged database, a missing index may only be unreadable.
+        // If the database is corrupt, a missing index may just be unreadable, so do not assume 0.
         let index = report.raft.consistent_index.or(report.ok.then(RaftIndex::default));
-        damage.extend(between(&raw, snap, index));
-        damage.extend(trailing_data(wal_dir.unwrap_or(&inner), &raw));
-        let listed = report.cluster.members.iter().map(|member| (member.id, member.learner));
-        let listed: data_dir::Listed = listed.collect();
-        if !listed.is_empty() {
-            if !listed.contains_key(&facts.member_id) {
-                damage.push(member_unknown(facts.member_id));
+        dir_findings.extend(check_startup_conditions(&raw_log, snap, index));
+        dir_findings.extend(check_trailing_data(wal_dir.unwrap_or(&default_wal_dir), &raw_log));
+
+        let members = report.cluster.members.iter().map(|member| (member.id, member.learner));
+        let members: data_dir::MemberList = members.collect();
+        if !members.is_empty() {
+            if !members.contains_key(&log_facts.member_id) {
+                dir_findings.push(unknown_member_finding(log_facts.member_id));
             }
             let index = index.unwrap_or_default();
-            damage.extend(data_dir::compare_members(snap, (&raw, &changes), index, &listed));
+            dir_findings.extend(data_dir::compare_members(
+                snap,
+                (&raw_log, &changes),
+                index,
+                &members,
+            ));
         }
-        report.log = Some(facts);
+        report.log = Some(log_facts);
     }
-    report.raft_snapshot = snaps.used.map(|(path, snap)| raft_snapshot(&path, &snap));
-    report.findings.extend(damage);
-    judge(&mut report);
+
+    report.raft_snapshot =
+        raft_snapshots.selected.map(|(path, snap)| describe_raft_snapshot(&path, &snap));
+    report.findings.extend(dir_findings);
+    finalize_report(&mut report);
     Ok(report)
 }
 
-/// Reports data that a starting etcd would take for the end of the log, and erase.
-fn trailing_data(wal_dir: &Path, log: &wal::LogFacts) -> Option<Finding> {
-    // The log of a running member grows while it is read.
+/// Reports WAL data that etcd would erase on startup, because it lies after the apparent end of the
+/// WAL.
+fn check_trailing_data(wal_dir: &Path, log: &wal::LogFacts) -> Option<Finding> {
+    // Skip a running member, whose WAL grows while it is being read.
     if Survey::is_locked(wal_dir) {
         return None;
     }
+
     let survey = Survey::of(wal_dir);
     let damage = survey.first_damage()?;
-    let last = log.entries.map_or(0, |(_, last)| last);
-    let has_later_entries = survey.position().is_some_and(|wal| wal.last_index.0 > last);
+    let last_index = log.entries.map_or(0, |(_, last_index)| last_index);
+    let has_later_entries = survey.position().is_some_and(|wal| wal.last_index.0 > last_index);
     (damage.reason == StopReason::DataAfterEnd || has_later_entries)
         .then(|| findings::WAL_TRAILING.at("WAL", damage.message.clone()))
 }
 
-fn missing(error: &Error) -> bool {
+fn is_not_found(error: &Error) -> bool {
     matches!(error, Error::Local { source, .. } if source.kind() == io::ErrorKind::NotFound)
 }
 
-/// What could be read, or a finding that says why not.
-fn or_finding<T>(result: Result<T>, place: &str, damage: &mut Vec<Finding>) -> Result<Option<T>> {
+/// Returns the value of `result`. If the error indicates a corrupt or missing file, adds a finding
+/// to `dir_findings` and returns `None`.
+fn ok_or_record_finding<T>(
+    result: Result<T>,
+    place: &str,
+    dir_findings: &mut Vec<Finding>,
+) -> Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error @ Error::Wal { .. }) => {
-            damage.push(findings::WAL_DAMAGED.at(place, error.to_string()));
+            dir_findings.push(findings::WAL_DAMAGED.at(place, error.to_string()));
             Ok(None)
         }
         Err(error @ Error::Snap { .. }) => {
-            damage.push(findings::SNAP_DAMAGED.at(place, error.to_string()));
+            dir_findings.push(findings::SNAP_DAMAGED.at(place, error.to_string()));
             Ok(None)
         }
-        Err(error) if missing(&error) => {
-            damage.push(findings::DIRECTORY.at(place, error.to_string()));
+        Err(error) if is_not_found(&error) => {
+            dir_findings.push(findings::DIRECTORY.at(place, error.to_string()));
             Ok(None)
         }
         Err(error) => Err(error),
     }
 }
 
-fn log(dir: &Path, v2: &mut V2Writes) -> Result<(LogFacts, wal::LogFacts, Changes)> {
+/// Reads a WAL. Returns its summary for the report, its raw summary, and its membership changes.
+fn read_wal(
+    dir: &Path,
+    v2_writes: &mut V2Writes,
+) -> Result<(LogFacts, wal::LogFacts, MembershipChanges)> {
     let segments = wal::segment_names(dir)?.len() as u64;
-    let mut changes = Changes::default();
-    let raw = wal::read_log(dir, &mut |entry| {
-        changes.note(&entry);
-        v2.record(&entry);
+    let mut changes = MembershipChanges::default();
+    let raw_log = wal::read_log(dir, &mut |entry| {
+        changes.record(&entry);
+        v2_writes.record(&entry);
         Ok(())
     })?;
+
     let facts = LogFacts {
-        member_id: MemberId(raw.metadata.node_id),
-        cluster_id: ClusterId(raw.metadata.cluster_id),
+        member_id: MemberId(raw_log.metadata.node_id),
+        cluster_id: ClusterId(raw_log.metadata.cluster_id),
         segments,
-        first_index: raw.entries.map(|(first, _)| RaftIndex(first)),
-        last_index: raw.entries.map(|(_, last)| RaftIndex(last)),
-        term: Term(raw.state.term),
-        commit: RaftIndex(raw.state.commit),
-        torn_at: raw.torn.as_ref().map(|(_, offset)| *offset),
+        first_index: raw_log.entries.map(|(first, _)| RaftIndex(first)),
+        last_index: raw_log.entries.map(|(_, last)| RaftIndex(last)),
+        term: Term(raw_log.state.term),
+        commit: RaftIndex(raw_log.state.commit),
+        torn_at: raw_log.torn.as_ref().map(|(_, offset)| *offset),
     };
-    Ok((facts, raw, changes))
+    Ok((facts, raw_log, changes))
 }
 
-fn raft_snapshot(path: &Path, snap: &SnapFacts) -> RaftSnapshotFacts {
-    let ids = |ids: &[u64]| ids.iter().map(|id| MemberId(*id)).collect();
-    let state = &snap.metadata.conf_state;
+fn describe_raft_snapshot(path: &Path, snap: &SnapFacts) -> RaftSnapshotFacts {
+    let to_member_ids = |ids: &[u64]| ids.iter().map(|id| MemberId(*id)).collect();
+    let conf_state = &snap.metadata.conf_state;
     RaftSnapshotFacts {
         file: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         index: RaftIndex(snap.metadata.index),
         term: Term(snap.metadata.term),
-        voters: ids(&state.voters),
-        learners: ids(&state.learners),
+        voters: to_member_ids(&conf_state.voters),
+        learners: to_member_ids(&conf_state.learners),
     }
 }
 
-// A medium that has bad spots: they read as zeros and are remembered, so that what lies around
-// them is still seen.
+// Reading from storage that has bad sectors.
 
-/// Bytes of the smallest piece that is tried by itself.
-const PIECE: usize = 4096;
-/// Spots that are listed.
-const MAX_SPOTS: usize = 20;
+/// The smallest read that is retried separately to isolate a bad sector.
+const MIN_READ_BYTES: usize = 4096;
+/// The maximum number of unreadable byte ranges listed. Further ranges are only counted.
+const MAX_BAD_RANGES: usize = 20;
 
-/// Whether an error means that these bytes are lost, and not that the medium cannot be reached.
+/// A predicate that returns `true` if an I/O error means that the requested bytes are lost, rather
+/// than that the storage is unreachable.
 pub type IsDamage = fn(&io::Error) -> bool;
 
-/// Whether an error is one that a disk returns for a sector that it cannot read.
+/// Returns `true` if `error` is one that a disk returns for an unreadable sector.
 #[must_use]
 pub fn disk_damage(error: &io::Error) -> bool {
     use rustix::io::Errno;
-    let number = error.raw_os_error();
-    [Errno::IO, Errno::UCLEAN, Errno::BADMSG]
-        .iter()
-        .any(|known| Some(known.raw_os_error()) == number)
+    let code = error.raw_os_error();
+    [Errno::IO, Errno::UCLEAN, Errno::BADMSG].iter().any(|errno| Some(errno.raw_os_error()) == code)
 }
 
+/// The byte ranges of a source that could not be read.
 #[derive(Debug, Default)]
-struct Spots {
-    // Start, end, and what the medium said; neighbours are joined.
-    list: Vec<(u64, u64, String)>,
-    more: u64,
+struct BadRanges {
+    /// The start, end and error message of each range. Adjacent ranges are merged.
+    listed: Vec<(u64, u64, String)>,
+    /// The total size of the ranges that did not fit in the list.
+    omitted_bytes: u64,
 }
 
-/// A medium whose bad spots read as zeros.
+/// A reader that returns zeros for unreadable ranges and records them, so that the surrounding data
+/// can still be read.
 pub(crate) struct Tolerant<R> {
     inner: R,
     is_damage: IsDamage,
-    spots: Mutex<Spots>,
+    bad_ranges: Mutex<BadRanges>,
 }
 
 impl<R: ReadAt> Tolerant<R> {
     pub(crate) fn new(inner: R, is_damage: IsDamage) -> Self {
-        Self { inner, is_damage, spots: Mutex::default() }
+        Self { inner, is_damage, bad_ranges: Mutex::default() }
     }
 
-    /// One finding for each bad spot that was met.
+    /// Returns a finding for each unreadable range encountered so far.
     fn findings(&self) -> Vec<Finding> {
-        let spots = self.spots.lock().unwrap_or_else(PoisonError::into_inner);
-        let finding = |(start, end, message): &(u64, u64, String)| {
+        let bad_ranges = self.bad_ranges.lock().unwrap_or_else(PoisonError::into_inner);
+        let to_finding = |(start, end, message): &(u64, u64, String)| {
             let place = format!("bytes {start} to {end}");
             findings::UNREADABLE.at(place, format!("cannot read this range: {message}"))
         };
-        let mut found: Vec<_> = spots.list.iter().map(finding).collect();
-        if spots.more > 0 {
-            let message = format!("another {} bytes are also unreadable", spots.more);
-            found.push(findings::UNREADABLE.at("other ranges", message));
+
+        let mut range_findings: Vec<_> = bad_ranges.listed.iter().map(to_finding).collect();
+        if bad_ranges.omitted_bytes > 0 {
+            let message = format!("another {} bytes are also unreadable", bad_ranges.omitted_bytes);
+            range_findings.push(findings::UNREADABLE.at("other ranges", message));
         }
-        found
+        range_findings
     }
 
-    fn note(&self, offset: u64, len: usize, error: &io::Error) {
-        let mut spots = self.spots.lock().unwrap_or_else(PoisonError::into_inner);
+    fn record_bad_range(&self, offset: u64, len: usize, error: &io::Error) {
+        let mut bad_ranges = self.bad_ranges.lock().unwrap_or_else(PoisonError::into_inner);
         let end = offset.saturating_add(len as u64);
-        let neighbour =
+
+        let touches_range =
             |(start, stop, _): &&mut (u64, u64, String)| offset <= *stop && *start <= end;
-        if let Some(spot) = spots.list.iter_mut().find(neighbour) {
-            (spot.0, spot.1) = (spot.0.min(offset), spot.1.max(end));
-        } else if spots.list.len() < MAX_SPOTS {
+        if let Some(range) = bad_ranges.listed.iter_mut().find(touches_range) {
+            range.0 = range.0.min(offset);
+            range.1 = range.1.max(end);
+        } else if bad_ranges.listed.len() < MAX_BAD_RANGES {
             let message = error.to_string().chars().take(200).collect();
-            spots.list.push((offset, end, message));
+            bad_ranges.listed.push((offset, end, message));
         } else {
-            spots.more = spots.more.saturating_add(len as u64);
+            bad_ranges.omitted_bytes = bad_ranges.omitted_bytes.saturating_add(len as u64);
         }
     }
 }
@@ -500,15 +563,17 @@ impl<R: ReadAt> ReadAt for Tolerant<R> {
             Err(error) if !(self.is_damage)(&error) => return Err(error),
             Err(error) => error,
         };
-        // A disk loses sectors, an image whole frames: only there is it worth trying piece by
-        // piece.
-        if buf.len() > PIECE && disk_damage(&error) {
-            let (left, right) = buf.split_at_mut((buf.len() / 2).next_multiple_of(PIECE));
+
+        // Retrying smaller reads helps only on a disk, which loses single sectors. Compressed
+        // snapshot data loses whole frames.
+        if buf.len() > MIN_READ_BYTES && disk_damage(&error) {
+            let (left, right) = buf.split_at_mut((buf.len() / 2).next_multiple_of(MIN_READ_BYTES));
             self.read_exact_at(left, offset)?;
             return self.read_exact_at(right, offset.saturating_add(left.len() as u64));
         }
+
         buf.fill(0);
-        self.note(offset, buf.len(), &error);
+        self.record_bad_range(offset, buf.len(), &error);
         Ok(())
     }
 }
@@ -517,16 +582,20 @@ impl<R: ReadAt> ReadAt for Tolerant<R> {
 mod tests {
     use super::*;
 
-    /// A disk with bad sectors.
-    struct Bad(Vec<u64>);
+    /// A disk that fails every read that covers one of the listed offsets.
+    struct FaultyDisk(Vec<u64>);
 
-    impl ReadAt for Bad {
+    impl ReadAt for FaultyDisk {
         fn size(&self) -> u64 {
             1 << 20
         }
 
         fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-            if self.0.iter().any(|at| (offset..offset + buf.len() as u64).contains(at)) {
+            if self
+                .0
+                .iter()
+                .any(|bad_offset| (offset..offset + buf.len() as u64).contains(bad_offset))
+            {
                 return Err(io::Error::from_raw_os_error(rustix::io::Errno::IO.raw_os_error()));
             }
             buf.fill(7);
@@ -535,19 +604,20 @@ mod tests {
     }
 
     #[test]
-    fn only_the_bad_sectors_are_lost() {
-        let disk = Tolerant::new(Bad(vec![5000, 9000, 300_000]), disk_damage);
+    fn only_bad_sectors_read_as_zeros() {
+        let disk = Tolerant::new(FaultyDisk(vec![5000, 9000, 300_000]), disk_damage);
         let mut bytes = vec![0; 1 << 20];
         disk.read_exact_at(&mut bytes, 0).unwrap();
-        let lost = bytes.iter().filter(|byte| **byte == 0).count();
-        assert_eq!(lost, 3 * PIECE);
+
+        let zeroed_bytes = bytes.iter().filter(|byte| **byte == 0).count();
+        assert_eq!(zeroed_bytes, 3 * MIN_READ_BYTES);
         let places: Vec<_> = disk.findings().into_iter().map(|finding| finding.place).collect();
         assert_eq!(places, ["bytes 4096 to 12288", "bytes 299008 to 303104"]);
     }
 
     #[test]
-    fn a_medium_that_is_away_stays_an_error() {
-        let disk = Tolerant::new(Bad(vec![5000]), |_| false);
+    fn unreachable_storage_returns_error() {
+        let disk = Tolerant::new(FaultyDisk(vec![5000]), |_| false);
         assert!(disk.read_exact_at(&mut [0; 8192], 0).is_err());
         assert!(disk.findings().is_empty());
     }

@@ -1,10 +1,10 @@
-//! Level `semantic`: what the database says, row by row, and whether it can be so.
+//! Verifies a database at the `semantic` level, which checks that its records are consistent.
 //!
-//! The rows of bucket `key` are checked while the structural check reads their pages, so that both
-//! levels read the database once. A row by itself is checked on the thread that reads it; the
-//! history of its key is checked in order of revision, from the few bytes that are kept of each
-//! row. What memory has no room for goes into a scratch file; without one, the rows are read in
-//! several passes, each for a part of the keys.
+//! The records of the `key` bucket are checked while the structural check reads their pages, so the
+//! two levels share one read of the database. Each record is first checked in isolation, on the
+//! thread that reads it. The history of each key is then checked in revision order, from a short
+//! summary of each record. Data that does not fit in memory is spilled to a scratch file. Without a
+//! scratch file, the records are read in several passes, each covering a subset of the keys.
 
 use std::cmp::Reverse;
 use std::io;
@@ -21,23 +21,23 @@ use etcdr_schemas::report::{
 use etcdr_schemas::stream::RowSum;
 use etcdr_schemas::{Hidden, Progress, ReadAt};
 
-use super::error_finding;
+use super::error_to_finding;
 use super::file::{self, Content};
-use super::structure::{Outline, Structure, check_with, structure};
+use super::structure::{Outline, Structure, check_with_visitor, structure};
 use crate::format::bolt::page_reader::walk;
 use crate::format::bolt::{Bucket, Db, Root, ScanBudget};
 use crate::format::facts::{ImageFacts, facts_and_key_bucket};
 use crate::kubernetes::without_chance;
-use crate::scan::fingerprint::Names;
-use crate::scan::key_hash::KeyHash;
-use crate::scan::keys::{Keys, Marks};
-use crate::scan::rows::Extent;
+use crate::scan::fingerprint::NameInterner;
+use crate::scan::key_hash::KeyHasher;
+use crate::scan::keys::{KeyTracker, Marks};
+use crate::scan::rows::ScanExtent;
 use crate::stream::Expected;
 use crate::{Error, Result};
-use history::{Counts, HistoryCheck, OrderCheck, Slots};
-use row::{AllNames, Leaf, RowFindings, Rows, form};
-use small_buckets::{MetaBucket, SmallBuckets};
-use summaries::{Summaries, Summarizer, Visitor};
+use history::{HistoryCheck, HistoryTally, OrderCheck, TallyById};
+use row::{CheckedLeaf, NameTables, RowChecker, RowFindings, encoding_label};
+use small_buckets::{MetaChecker, SmallBuckets};
+use summaries::{LeafSummaries, Summarizer, SummaryVisitor};
 
 mod history;
 pub mod kinds;
@@ -45,34 +45,35 @@ mod row;
 mod small_buckets;
 mod summaries;
 
-/// Bytes that the table of keys may grow to: 3.6 million keys in one reading of the rows.
+/// The maximum size of the key table in bytes, which is enough for 3.6 million keys in one pass.
 pub const KEY_TABLE: usize = 148 << 20;
 
-/// What level `semantic` found.
+/// The result of verifying a database at the `semantic` level.
 #[derive(Debug, Clone)]
 pub struct Semantic {
-    /// What the database holds; `None` when a row kept that from being counted.
+    /// Statistics about the contents of the database, or `None` if an invalid record stopped the
+    /// scan.
     pub contents: Option<Contents>,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Vec<Finding>,
-    /// Over the rows up to the revision of the HashKV, superseded ones too.
+    /// The checksum of the records up to the HashKV revision, including superseded records.
     pub sum: RowSum,
 }
 
-/// The findings of both levels that read the pages of a database.
+/// The results of the `structure` and `semantic` verification levels.
 #[derive(Debug, Clone)]
 pub struct Examined {
-    /// Level `structure`.
+    /// The result of the `structure` level.
     pub structure: Structure,
-    /// Level `semantic`, unless the structure is damaged.
+    /// The result of the `semantic` level, or `None` if the structure is corrupt.
     pub semantic: Option<Semantic>,
 }
 
-/// Levels `structure` and `semantic` of an image, in one reading. With the manifest, what it says
-/// of the image is compared.
+/// Verifies a database at the `structure` and `semantic` levels in one scan. If a snapshot manifest
+/// is given, its values are compared with the database.
 ///
 /// # Errors
-/// [`Error::Read`] when the medium fails; damage is a finding.
+/// Returns [`Error::Read`] if the database cannot be read. Corruption is reported as a finding.
 pub fn examine<R: ReadAt>(
     image: R,
     manifest: Option<&Manifest>,
@@ -82,8 +83,10 @@ pub fn examine<R: ReadAt>(
     examine_with(&image, manifest, budget.into(), None, progress)
 }
 
-/// [`examine`], with a directory for scratch files ([`Db::with_scratch_dir`]). It is not generic,
-/// so that it is compiled for speed with this crate, whoever calls it.
+/// Like [`examine`], but with a directory for scratch files (see [`Db::with_scratch_dir`]).
+///
+/// This function is not generic, so that it is compiled with this crate's optimization settings
+/// rather than the caller's.
 ///
 /// # Errors
 /// See [`examine`].
@@ -96,22 +99,26 @@ pub fn examine_with(
 ) -> Result<Examined> {
     let db = match Db::open(image) {
         Ok(db) => db.with_scratch_dir(scratch_dir),
-        Err(_) => return Ok(only_structure(structure(image, progress)?)),
+        Err(_) => return Ok(without_semantic(structure(image, progress)?)),
     };
-    // When the facts cannot be read, the structural check reports why.
-    let Ok(base) = Base::read(&db) else {
-        return Ok(only_structure(structure(image, progress)?));
+    // If the metadata cannot be read, the structural check reports the cause.
+    let Ok(metadata) = DatabaseMetadata::read(&db) else {
+        return Ok(without_semantic(structure(image, progress)?));
     };
-    let meta_bucket = MetaBucket { facts: &base.facts, manifest };
-    Reading::new(&db, &base, &meta_bucket, budget).run(&db, None, progress)
+
+    let meta_checker = MetaChecker { facts: &metadata.facts, manifest };
+    SemanticCheck::new(&db, &metadata, &meta_checker, budget).run(&db, None, progress)
 }
 
-/// Levels `content`, `structure` and `semantic` in one pass over `chunks`. Of `image`, which has
-/// the same bytes, only etcd's own records are read, leaves with a finding, and those with rows
-/// that a compaction has superseded. Without a result, [`examine`] says what is wrong.
+/// Verifies snapshot data at the `content`, `structure` and `semantic` levels in one pass over
+/// `chunks`.
+///
+/// `image` must contain the same bytes as `chunks`. It is used only to read etcd's metadata, the
+/// leaves that have a finding, and the leaves with records that a compaction has superseded. If the
+/// second result is `None`, call [`examine`] to find the cause.
 ///
 /// # Errors
-/// [`Error::Source`] when the chunks end in an error.
+/// Returns [`Error::Source`] if `chunks` yields an error.
 pub fn content_and_rows(
     chunks: &mut dyn Iterator<Item = io::Result<Bytes>>,
     expected: Option<Expected>,
@@ -121,67 +128,75 @@ pub fn content_and_rows(
     scratch_dir: Option<&Path>,
     progress: &dyn Progress,
 ) -> Result<(Content, Option<Examined>)> {
-    let opened =
-        Db::open(image).and_then(|db| Ok((Base::read(&db)?, db.with_scratch_dir(scratch_dir))));
-    let Ok((base @ Base { key: Bucket { root: Root::Page(_), .. }, .. }, db)) = opened else {
+    let opened = Db::open(image)
+        .and_then(|db| Ok((DatabaseMetadata::read(&db)?, db.with_scratch_dir(scratch_dir))));
+    let Ok((
+        metadata @ DatabaseMetadata { key_bucket: Bucket { root: Root::Page(_), .. }, .. },
+        db,
+    )) = opened
+    else {
         return Ok((file::content(chunks, expected, progress)?, None));
     };
-    let meta_bucket = MetaBucket { facts: &base.facts, manifest };
-    let budget = ScanBudget { answers: Outline::ANSWERS, ..budget };
-    let reading = Reading::new(&db, &base, &meta_bucket, budget);
-    let mut summarizer = Summarizer::new(reading.rows(true), budget.table / 2, scratch_dir);
-    let content = file::read(chunks, expected, &mut summarizer, progress)?;
+
+    let meta_checker = MetaChecker { facts: &metadata.facts, manifest };
+    let budget = ScanBudget { answers: Outline::RESULT_BUDGET_BYTES, ..budget };
+    let check = SemanticCheck::new(&db, &metadata, &meta_checker, budget);
+    let mut summarizer = Summarizer::new(check.row_checker(true), budget.table / 2, scratch_dir);
+    let content = file::check_chunks(chunks, expected, &mut summarizer, progress)?;
+
     let examined = summarizer.finish().and_then(|(outline, summaries)| {
-        let examined = reading.run(&outline, Some(&summaries), &Hidden).ok()?;
-        // The leases of free pages may have taken the room for the names of these.
-        let dangling = examined.semantic.as_ref()?.contents.as_ref()?.leases.dangling_keys;
-        (examined.structure.findings.is_empty() && dangling == 0).then_some(examined)
+        let examined = check.run(&outline, Some(&summaries), &Hidden).ok()?;
+        // Stale records on free pages may have filled the table of missing lease IDs, so a result
+        // with dangling leases is not reliable.
+        let dangling_keys = examined.semantic.as_ref()?.contents.as_ref()?.leases.dangling_keys;
+        (examined.structure.findings.is_empty() && dangling_keys == 0).then_some(examined)
     });
     Ok((content, examined))
 }
 
-const fn only_structure(structure: Structure) -> Examined {
+const fn without_semantic(structure: Structure) -> Examined {
     Examined { structure, semantic: None }
 }
 
-/// The small parts of the database, read before the rows.
-struct Base {
+/// The small parts of a database, which are read before the records of the `key` bucket.
+struct DatabaseMetadata {
     facts: ImageFacts,
-    key: Bucket,
+    key_bucket: Bucket,
     buckets: Vec<Bucket>,
     small_buckets: SmallBuckets,
 }
 
-impl Base {
+impl DatabaseMetadata {
     fn read<R: ReadAt>(db: &Db<R>) -> Result<Self> {
-        let (facts, key) = facts_and_key_bucket(db)?;
+        let (facts, key_bucket) = facts_and_key_bucket(db)?;
         let buckets = db.buckets()?;
         let small_buckets = small_buckets::read(db, &buckets)?;
-        Ok(Self { facts, key, buckets, small_buckets })
+        Ok(Self { facts, key_bucket, buckets, small_buckets })
     }
 }
 
-/// One reading of all rows, in as many passes as their keys need.
-struct Reading<'a, R> {
+/// A semantic check of all records, which takes as many passes as the number of keys requires.
+struct SemanticCheck<'a, R> {
     db: &'a Db<R>,
-    base: &'a Base,
-    meta_bucket: &'a MetaBucket<'a>,
+    metadata: &'a DatabaseMetadata,
+    meta_checker: &'a MetaChecker<'a>,
     budget: ScanBudget,
-    extent: Extent,
-    names: AllNames,
-    recorded: Option<OfflineHash>,
+    extent: ScanExtent,
+    names: NameTables,
+    /// The HashKV value from the snapshot manifest, if it can be compared with this database.
+    expected_hash: Option<OfflineHash>,
     findings: Vec<Finding>,
 }
 
-impl<'a, R: ReadAt> Reading<'a, R> {
+impl<'a, R: ReadAt> SemanticCheck<'a, R> {
     fn new(
         db: &'a Db<R>,
-        base: &'a Base,
-        meta_bucket: &'a MetaBucket<'a>,
+        metadata: &'a DatabaseMetadata,
+        meta_checker: &'a MetaChecker<'a>,
         budget: ScanBudget,
     ) -> Self {
         let mut findings = Vec::new();
-        let recorded = match meta_bucket.recorded() {
+        let expected_hash = match meta_checker.expected_hash() {
             Some(Ok(hash)) => Some(hash),
             Some(Err(finding)) => {
                 findings.push(finding);
@@ -189,133 +204,154 @@ impl<'a, R: ReadAt> Reading<'a, R> {
             }
             None => None,
         };
-        let at = recorded.map_or(base.facts.revision, |hash| hash.revision);
-        let extent = Extent { at, compact: meta_bucket.compact(), beyond: true };
-        let names = AllNames::default();
-        Self { db, base, meta_bucket, budget, extent, names, recorded, findings }
+
+        let revision = expected_hash.map_or(metadata.facts.revision, |hash| hash.revision);
+        let extent = ScanExtent {
+            revision,
+            compact_revision: meta_checker.compact_revision(),
+            reads_later_rows: true,
+        };
+        let names = NameTables::default();
+        Self { db, metadata, meta_checker, budget, extent, names, expected_hash, findings }
     }
 
-    /// `pages` is the database itself, or with `summaries` its outline.
+    /// Runs the check. `tree_db` is the database itself, or its outline if `summaries` is given.
     fn run(
         mut self,
-        pages: &Db<impl ReadAt>,
-        summaries: Option<&Summaries>,
+        tree_db: &Db<impl ReadAt>,
+        summaries: Option<&LeafSummaries>,
         progress: &dyn Progress,
     ) -> Result<Examined> {
-        let (compact, finished) = (self.meta_bucket.compact(), self.meta_bucket.finished());
-        let marks = Marks { at: self.extent.at.0, marked: compact };
-        let keys = Keys::new(
-            HistoryCheck { compact, finished },
-            marks,
-            self.budget.table,
-            self.db.scratch_dir(),
-        );
-        let mut pass = Pass {
-            hash: KeyHash::new(keys, self.extent, self.budget.workers),
-            order: OrderCheck::new(compact),
+        let compact_revision = self.meta_checker.compact_revision();
+        let finished_compact_revision = self.meta_checker.finished_compact_revision();
+        let marks = Marks { at: self.extent.revision.0, marked: compact_revision };
+        let analyzer = HistoryCheck { compact_revision, finished_compact_revision };
+        let keys = KeyTracker::new(analyzer, marks, self.budget.table, self.db.scratch_dir());
+        let mut scan = ScanState {
+            hasher: KeyHasher::new(keys, self.extent, self.budget.workers),
+            order: OrderCheck::new(compact_revision),
             row_findings: RowFindings::default(),
-            broken: None,
-            first: true,
+            row_error: None,
+            is_first_pass: true,
         };
-        let rows = Visitor { rows: self.rows(true), db: self.db, summaries };
-        let take = &mut |leaves| pass.take(leaves);
-        let findings = check_with(pages, self.budget, progress, &rows, take)?;
-        let structure = Structure::of(self.db, findings)?;
+
+        // The first pass is combined with the structural check.
+        let visitor = SummaryVisitor { checker: self.row_checker(true), db: self.db, summaries };
+        let consume_leaves = &mut |leaves| scan.add_leaves(leaves);
+        let findings =
+            check_with_visitor(tree_db, self.budget, progress, &visitor, consume_leaves)?;
+        let structure = Structure::from_findings(self.db, findings)?;
         if structure.is_damaged() {
-            return Ok(only_structure(structure));
+            return Ok(without_semantic(structure));
         }
-        pass.first = false;
+
+        // Further passes handle the keys that did not fit in the table.
+        scan.is_first_pass = false;
         let page_size = u64::from(self.db.page_size());
-        while pass.broken.is_none() && pass.hash.end_pass()? {
-            let rows = Visitor { rows: self.rows(false), db: self.db, summaries };
-            let take = &mut |leaves: Vec<(u64, Leaf)>| {
+        while scan.row_error.is_none() && scan.hasher.end_pass()? {
+            let visitor =
+                SummaryVisitor { checker: self.row_checker(false), db: self.db, summaries };
+            let consume_leaves = &mut |leaves: Vec<(u64, CheckedLeaf)>| {
                 let offset = leaves.first().map_or(0, |(page, _)| page * page_size);
                 progress.go_on().map_err(|source| Error::Read { offset, source })?;
-                pass.take(leaves)
+                scan.add_leaves(leaves)
             };
-            walk(pages, &self.base.key, self.budget, &rows, take)?;
+            walk(tree_db, &self.metadata.key_bucket, self.budget, &visitor, consume_leaves)?;
         }
-        self.findings.extend(self.meta_bucket.findings(self.db, &self.base.buckets)?);
-        self.findings.extend(self.base.small_buckets.findings.iter().cloned());
-        let sum = pass.hash.all().into();
-        let contents = match pass.broken.take() {
+
+        self.findings.extend(self.meta_checker.check(self.db, &self.metadata.buckets)?);
+        self.findings.extend(self.metadata.small_buckets.findings.iter().cloned());
+        let sum = scan.hasher.total_sum().into();
+        let contents = match scan.row_error.take() {
             Some(error) => {
-                self.findings.push(
-                    small_buckets::row_error(&error).map_or_else(|| error_finding(error), Ok)?,
-                );
+                let finding = match small_buckets::row_error_to_finding(&error) {
+                    Some(finding) => finding,
+                    None => error_to_finding(error)?,
+                };
+                self.findings.push(finding);
                 None
             }
-            None => Some(self.counted(pass)?),
+            None => Some(self.finish_scan(scan)?),
         };
+
         let semantic = Semantic { contents, findings: self.findings, sum };
         Ok(Examined { structure, semantic: Some(semantic) })
     }
 
-    fn rows(&self, first_pass: bool) -> Rows<'_> {
-        let leases = self.base.small_buckets.leases.as_deref();
-        Rows { extent: self.extent, names: &self.names, leases, first_pass }
+    fn row_checker(&self, is_first_pass: bool) -> RowChecker<'_> {
+        let lease_ids = self.metadata.small_buckets.lease_ids.as_deref();
+        RowChecker { extent: self.extent, names: &self.names, lease_ids, is_first_pass }
     }
 
-    /// Compares the hash, fills in the counts, and lists the findings of the rows.
-    fn counted(&mut self, pass: Pass) -> Result<Contents> {
+    /// Compares HashKV with the expected value, adds the findings for individual records, and
+    /// returns the statistics.
+    fn finish_scan(&mut self, scan: ScanState) -> Result<Contents> {
         let hash = OfflineHash {
-            revision: self.extent.at,
-            compact_revision: self.extent.compact,
-            hash: pass.hash.value(self.db, &self.base.key)?,
+            revision: self.extent.revision,
+            compact_revision: self.extent.compact_revision,
+            hash: scan.hasher.compute_hash(self.db, &self.metadata.key_bucket)?,
         };
-        let rows = pass.hash.rows();
-        let mut counts = pass.hash.into_tally();
-        counts.row_findings.absorb(pass.row_findings);
-        let mut contents = contents(
-            &mut counts,
+        let row_count = scan.hasher.row_count();
+        let mut tally = scan.hasher.into_tally();
+        tally.row_findings.merge(scan.row_findings);
+
+        let mut contents = build_contents(
+            &mut tally,
             std::mem::take(&mut self.names),
-            &self.base.small_buckets,
+            &self.metadata.small_buckets,
             &mut self.findings,
         );
-        contents.rows = rows;
+        contents.rows = row_count;
         contents.hash_kv = Some(hash);
-        contents.hash_kv_matches = self.recorded.map(|recorded| recorded == hash);
-        if let Some(recorded) = self.recorded.filter(|recorded| *recorded != hash) {
+        contents.hash_kv_matches = self.expected_hash.map(|expected| expected == hash);
+
+        if let Some(expected) = self.expected_hash.filter(|expected| *expected != hash) {
             let message = format!(
                 "HashKV at revision {} is {}, but the live members reported {}",
-                hash.revision, hash.hash, recorded.hash
+                hash.revision, hash.hash, expected.hash
             );
             self.findings.push(kinds::HASH_DIFFERS.at("bucket key", message));
         }
-        counts.row_findings.list(self.db, &self.base.key, &mut self.findings);
+        tally.row_findings.append_to(self.db, &self.metadata.key_bucket, &mut self.findings);
         Ok(contents)
     }
 }
 
-/// The state of one pass; leaves come in order of their rows.
-struct Pass {
-    hash: KeyHash<HistoryCheck>,
+/// The state of a scan of the `key` bucket, which receives the leaves in revision order.
+struct ScanState {
+    hasher: KeyHasher<HistoryCheck>,
     order: OrderCheck,
     row_findings: RowFindings,
-    broken: Option<Error>,
-    first: bool,
+    /// The error that stopped the scan, such as an unreadable or out-of-order record.
+    row_error: Option<Error>,
+    is_first_pass: bool,
 }
 
-impl Pass {
-    fn take(&mut self, leaves: Vec<(u64, Leaf)>) -> Result<ControlFlow<()>> {
-        if self.broken.is_some() {
+impl ScanState {
+    /// Adds the next leaves. Returns `Break` once an invalid record has stopped the scan.
+    fn add_leaves(&mut self, leaves: Vec<(u64, CheckedLeaf)>) -> Result<ControlFlow<()>> {
+        if self.row_error.is_some() {
             return Ok(ControlFlow::Break(()));
         }
-        let mut taken = Vec::with_capacity(leaves.len());
+
+        let mut leaf_summaries = Vec::with_capacity(leaves.len());
         for (page, mut leaf) in leaves {
-            if let Some(error) = leaf.rows.error.take() {
-                self.broken = Some(error);
+            if let Some(error) = leaf.summary.error.take() {
+                self.row_error = Some(error);
                 return Ok(ControlFlow::Break(()));
             }
-            if self.first {
-                self.row_findings.absorb(leaf.row_findings);
-                leaf.rows.rows.iter().for_each(|row| self.order.row(row, &mut self.row_findings));
+            if self.is_first_pass {
+                self.row_findings.merge(leaf.row_findings);
+                for row in &leaf.summary.rows {
+                    self.order.check_row(row, &mut self.row_findings);
+                }
             }
-            taken.push((page, leaf.rows));
+            leaf_summaries.push((page, leaf.summary));
         }
-        match self.hash.take(&taken) {
+
+        match self.hasher.add_leaves(&leaf_summaries) {
             Err(error @ Error::Row { .. }) => {
-                self.broken = Some(error);
+                self.row_error = Some(error);
                 Ok(ControlFlow::Break(()))
             }
             other => other.map(|()| ControlFlow::Continue(())),
@@ -323,144 +359,169 @@ impl Pass {
     }
 }
 
-// The counts in the form of the report.
+// Conversion of the counts into the report format.
 
-/// Lines of each list.
-const LISTED: usize = 200;
+/// The maximum number of entries in each list of the report.
+const MAX_LISTED_ENTRIES: usize = 200;
 
-/// Puts names to the numbers, and finds which keys of encryption a restored cluster needs.
-fn contents(
-    counts: &mut Counts,
-    names: AllNames,
+/// Builds the statistics by resolving interned IDs to names. For Kubernetes data, also adds a
+/// finding for each encryption key that a restored cluster needs.
+fn build_contents(
+    tally: &mut HistoryTally,
+    names: NameTables,
     small_buckets: &SmallBuckets,
     findings: &mut Vec<Finding>,
 ) -> Contents {
-    let forms = std::mem::take(&mut counts.forms);
-    let sealed = Slots {
-        named: forms.named.get(usize::from(form::SEALED)..).unwrap_or_default().to_vec(),
-        other: forms.other,
+    let encodings = std::mem::take(&mut tally.encodings);
+    let first_encrypted = usize::from(encoding_label::FIRST_ENCRYPTED);
+    let encrypted = TallyById {
+        by_id: encodings.by_id.get(first_encrypted..).unwrap_or_default().to_vec(),
+        other: encodings.other,
     };
-    let kubernetes = is_kubernetes(&forms);
-    let keys = seals(&sealed, &texts(names.seals));
+
+    let kubernetes = is_kubernetes(&encodings);
+    let encryption_keys = list_encryption_keys(&encrypted, &into_strings(names.encryption_keys));
     if kubernetes {
-        findings.extend(keys.iter().map(|key| {
+        findings.extend(encryption_keys.iter().map(|key| {
             let message = format!("this key encrypts {}", plural::counted(key.values, "value"));
             kinds::KUBERNETES_SEALED.at(format!("k8s:enc:{}:{}", key.provider, key.key), message)
         }));
     } else {
-        // Somebody else's keys that look like Kubernetes' need not hold its values.
-        counts.row_findings.drop_kind(kinds::KUBERNETES_VALUE);
+        // Another application may use keys that look like Kubernetes keys for other kinds of
+        // values.
+        tally.row_findings.remove_kind(kinds::KUBERNETES_VALUE);
     }
-    let classes = texts(names.classes);
-    let (resources, prefixes) = by_class(std::mem::take(&mut counts.classes), &classes);
-    let namespaces = named(&counts.namespaces, &texts(names.namespaces));
+
+    let class_names = into_strings(names.classes);
+    let (resources, prefixes) = split_classes(std::mem::take(&mut tally.classes), &class_names);
+    let namespaces = named_counts(&tally.namespaces, &into_strings(names.namespaces));
+
     Contents {
-        live: counts.live,
+        live: tally.live,
         kubernetes,
         resources,
-        namespaces: breakdown(namespaces, counts.namespaces.other),
+        namespaces: build_breakdown(namespaces, tally.namespaces.other),
         prefixes,
-        encodings: encodings(&forms, &sealed),
-        encryption_keys: keys,
-        leases: leases(counts, &texts(names.dangling), small_buckets),
+        encodings: list_encodings(&encodings, &encrypted),
+        encryption_keys,
+        leases: summarize_leases(tally, &into_strings(names.missing_leases), small_buckets),
         auth: small_buckets.auth,
         ..Contents::default()
     }
 }
 
-/// Names in order of their numbers; all of them came from text.
-fn texts(names: Names) -> Vec<String> {
-    let text = |name: Box<[u8]>| String::from_utf8_lossy(&name).into_owned();
-    names.into_names().into_iter().map(text).collect()
+/// Returns the interned names in ID order. All of them were interned from valid UTF-8.
+fn into_strings(interner: NameInterner) -> Vec<String> {
+    let to_string = |name: Box<[u8]>| String::from_utf8_lossy(&name).into_owned();
+    interner.into_names().into_iter().map(to_string).collect()
 }
 
-fn count_of(forms: &Slots, number: u16) -> Tally {
-    forms.named.get(usize::from(number)).copied().unwrap_or_default()
+fn tally_for_label(encodings: &TallyById, label: u16) -> Tally {
+    encodings.by_id.get(usize::from(label)).copied().unwrap_or_default()
 }
 
-fn total(slots: &Slots) -> Tally {
-    let mut total = slots.other;
-    slots.named.iter().for_each(|tally| total.add(*tally));
+fn sum_tallies(tallies: &TallyById) -> Tally {
+    let mut total = tallies.other;
+    tallies.by_id.iter().for_each(|tally| total.add(*tally));
     total
 }
 
-/// Kubernetes when at least half of the values that could be its are.
-fn is_kubernetes(forms: &Slots) -> bool {
-    let unknown = count_of(forms, form::UNKNOWN).keys;
-    let all = total(forms).keys.saturating_sub(count_of(forms, form::NONE).keys);
-    all > 0 && unknown <= all / 2
+/// Returns `true` if at least half of the values under Kubernetes keys have a Kubernetes encoding.
+fn is_kubernetes(encodings: &TallyById) -> bool {
+    let unknown = tally_for_label(encodings, encoding_label::UNKNOWN).keys;
+    let non_kubernetes = tally_for_label(encodings, encoding_label::NONE).keys;
+    let candidates = sum_tallies(encodings).keys.saturating_sub(non_kubernetes);
+    candidates > 0 && unknown <= candidates / 2
 }
 
-fn encodings(forms: &Slots, sealed: &Slots) -> Vec<Counted> {
-    let rows = [
-        ("protobuf", count_of(forms, form::PROTOBUF)),
-        ("json", count_of(forms, form::JSON)),
-        ("cbor", count_of(forms, form::CBOR)),
-        ("encrypted", total(sealed)),
-        ("unknown", count_of(forms, form::UNKNOWN)),
+/// Returns the counts for each value encoding that is in use.
+fn list_encodings(encodings: &TallyById, encrypted: &TallyById) -> Vec<Counted> {
+    let tallies = [
+        ("protobuf", tally_for_label(encodings, encoding_label::PROTOBUF)),
+        ("json", tally_for_label(encodings, encoding_label::JSON)),
+        ("cbor", tally_for_label(encodings, encoding_label::CBOR)),
+        ("encrypted", sum_tallies(encrypted)),
+        ("unknown", tally_for_label(encodings, encoding_label::UNKNOWN)),
     ];
-    let present = rows.into_iter().filter(|(_, tally)| tally.keys > 0);
-    present.map(|(name, tally)| counted(name.to_owned(), tally)).collect()
+    let present = tallies.into_iter().filter(|(_, tally)| tally.keys > 0);
+    present.map(|(name, tally)| named_count(name.to_owned(), tally)).collect()
 }
 
-fn seals(sealed: &Slots, names: &[String]) -> Vec<EncryptionKey> {
-    let mut keys: Vec<_> = named(sealed, names)
+/// Returns the encryption-at-rest keys in use, with the number of values that each one encrypts.
+fn list_encryption_keys(encrypted: &TallyById, names: &[String]) -> Vec<EncryptionKey> {
+    let mut keys: Vec<_> = named_counts(encrypted, names)
         .into_iter()
-        .filter_map(|seal| {
-            let (provider, key) = seal.name.split_once(' ')?;
-            let (provider, key) = (provider.to_owned(), key.to_owned());
-            Some(EncryptionKey { provider, key, values: seal.keys })
+        .filter_map(|count| {
+            let (provider, key) = count.name.split_once(' ')?;
+            Some(EncryptionKey {
+                provider: provider.to_owned(),
+                key: key.to_owned(),
+                values: count.keys,
+            })
         })
         .collect();
     keys = without_chance(keys);
-    if sealed.other.keys > 0 {
-        let (provider, key) = ("more".to_owned(), "than are listed".to_owned());
-        keys.push(EncryptionKey { provider, key, values: sealed.other.keys });
+
+    if encrypted.other.keys > 0 {
+        keys.push(EncryptionKey {
+            provider: "more".to_owned(),
+            key: "than are listed".to_owned(),
+            values: encrypted.other.keys,
+        });
     }
     keys
 }
 
-fn by_class(mut classes: Slots, names: &[String]) -> (Breakdown, Breakdown) {
+/// Splits the counts by class into Kubernetes resources and the prefixes of other keys.
+fn split_classes(mut classes: TallyById, names: &[String]) -> (Breakdown, Breakdown) {
     let other = std::mem::take(&mut classes.other);
-    let (mut resources, mut prefixes) = (Vec::new(), Vec::new());
-    for class in named(&classes, names) {
+    let mut resources = Vec::new();
+    let mut prefixes = Vec::new();
+
+    for class in named_counts(&classes, names) {
         match class.name.strip_prefix(' ') {
             Some(prefix) => prefixes.push(Counted { name: prefix.to_owned(), ..class }),
             None => resources.push(class),
         }
     }
-    (breakdown(resources, Tally::default()), breakdown(prefixes, other))
+    (build_breakdown(resources, Tally::default()), build_breakdown(prefixes, other))
 }
 
-fn counted(name: String, Tally { keys, bytes }: Tally) -> Counted {
+fn named_count(name: String, Tally { keys, bytes }: Tally) -> Counted {
     Counted { name, keys, bytes }
 }
 
-/// Those that are live, most keys first.
-fn named(slots: &Slots, names: &[String]) -> Vec<Counted> {
-    let live = names.iter().zip(&slots.named).filter(|(_, tally)| tally.keys > 0);
-    let mut all: Vec<_> = live.map(|(name, tally)| counted(name.clone(), *tally)).collect();
-    all.sort_by(|a, b| (Reverse(a.keys), &a.name).cmp(&(Reverse(b.keys), &b.name)));
-    all
+/// Returns the names that have live keys with their counts, in descending order of key count.
+fn named_counts(tallies: &TallyById, names: &[String]) -> Vec<Counted> {
+    let live = names.iter().zip(&tallies.by_id).filter(|(_, tally)| tally.keys > 0);
+    let mut counts: Vec<_> = live.map(|(name, tally)| named_count(name.clone(), *tally)).collect();
+    counts.sort_by(|a, b| (Reverse(a.keys), &a.name).cmp(&(Reverse(b.keys), &b.name)));
+    counts
 }
 
-fn breakdown(mut named: Vec<Counted>, mut other: Tally) -> Breakdown {
-    for Counted { keys, bytes, .. } in named.iter().skip(LISTED) {
+/// Keeps the first [`MAX_LISTED_ENTRIES`] entries of `named`, and adds the rest to `other`.
+fn build_breakdown(mut named: Vec<Counted>, mut other: Tally) -> Breakdown {
+    for Counted { keys, bytes, .. } in named.iter().skip(MAX_LISTED_ENTRIES) {
         other.add(Tally { keys: *keys, bytes: *bytes });
     }
-    named.truncate(LISTED);
+    named.truncate(MAX_LISTED_ENTRIES);
     Breakdown { named, other }
 }
 
-fn leases(counts: &Counts, ids: &[String], small_buckets: &SmallBuckets) -> LeaseSummary {
-    let mut dangling = named(&counts.dangling, ids);
-    dangling.truncate(LISTED);
+fn summarize_leases(
+    tally: &HistoryTally,
+    missing_ids: &[String],
+    small_buckets: &SmallBuckets,
+) -> LeaseSummary {
+    let mut dangling = named_counts(&tally.missing_leases, missing_ids);
+    dangling.truncate(MAX_LISTED_ENTRIES);
     let dangling =
         dangling.into_iter().map(|Counted { name, keys, .. }| DanglingLease { id: name, keys });
+
     LeaseSummary {
         count: small_buckets.lease_count,
-        attached_keys: counts.attached,
+        attached_keys: tally.leased_keys,
         dangling: dangling.collect(),
-        dangling_keys: total(&counts.dangling).keys,
+        dangling_keys: sum_tallies(&tally.missing_leases).keys,
     }
 }

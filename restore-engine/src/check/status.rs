@@ -1,9 +1,9 @@
-//! What a database says in short: the figures of `snapshot status` (hash, revision, number of keys,
-//! size), and its leases, users and roles.
+//! Computes the values of `snapshot status` (hash, revision, key count and size), and lists the
+//! leases, users and roles of a database.
 //!
-//! The hash covers every bucket, name and rows, with nothing left out (FORMATS.md 3). All
-//! tools agree on it, on revision and size; the number of keys is that of all rows up to 3.5 and
-//! that of live keys from 3.6 on.
+//! The hash covers the name and every record of every bucket (FORMATS.md 3). All versions of etcd's
+//! tools agree on the hash, the revision and the size. Up to 3.5, the key count is the number of
+//! records in all buckets; from 3.6 on, it is the number of live keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -19,38 +19,40 @@ use crate::format::{buckets, facts};
 use crate::scan::hash;
 use crate::{Error, Result};
 
-/// Threads of [`status`].
-const WORKERS: usize = 2;
+/// The number of threads that [`status`] uses.
+const DEFAULT_WORKERS: usize = 2;
 
-/// The answer of `snapshot status`.
+/// The values that `etcdutl snapshot status` reports for a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// CRC-32C over all buckets: what the tools print as `hash`.
+    /// The CRC-32C of all buckets, which etcd's tools print as `hash`.
     pub hash: u32,
-    /// Revision of the last row of bucket `key`; 0 when there is none. Not raised by compaction
-    /// markers.
+    /// The revision of the last record in the `key` bucket, or 0 if the bucket is empty. A higher
+    /// compact revision does not affect this value.
     pub revision: Revision,
-    /// Rows of all buckets: `totalKey` of etcdctl 3.4 and etcdutl 3.5.
+    /// The number of records in all buckets, which etcdctl 3.4 and etcdutl 3.5 print as `totalKey`.
     pub rows: u64,
-    /// Keys that are not deleted: `totalKey` of etcdutl 3.6. The empty key that a raised revision
-    /// leaves counts.
+    /// The number of keys that are not deleted, which etcdutl 3.6 prints as `totalKey`. This
+    /// includes the empty key that a revision bump writes.
     pub live_keys: u64,
-    /// Bytes of the database, without the digest.
+    /// The size of the database in bytes, excluding the trailing checksum.
     pub total_size: u64,
-    /// Version of the storage schema: `version` of etcdutl 3.6.
+    /// The version of the storage schema, which etcdutl 3.6 prints as `version`.
     pub storage_version: Option<String>,
 }
 
-/// Reads a whole database, which should have passed the structural check: the tools run theirs
+/// Reads a whole database and computes its [`Status`].
+///
+/// The database should have passed the structural check, because etcd's tools also run theirs
 /// first.
 ///
 /// # Errors
-/// When a page is damaged or cannot be read, or a row of bucket `key` is not what etcd writes.
+/// Fails if a page is corrupt or unreadable, or if a record in the `key` bucket is invalid.
 pub fn status<R: ReadAt>(db: &Db<R>) -> Result<Status> {
-    status_with(db, WORKERS)
+    status_with(db, DEFAULT_WORKERS)
 }
 
-/// [`status`] on `workers` threads.
+/// Like [`status`], but reads the database on `workers` threads.
 ///
 /// # Errors
 /// See [`status`].
@@ -64,51 +66,55 @@ pub fn status_with<R: ReadAt>(db: &Db<R>, workers: usize) -> Result<Status> {
         total_size: db.size(),
         storage_version: facts::facts(db)?.storage_version,
     };
-    let mut all = Sum::default();
+
+    let mut sum = Sum::default();
     for bucket in db.buckets()? {
-        all.feed(&bucket.name);
+        sum.feed(&bucket.name);
         if bucket.name == buckets::KEY {
-            let key = hash::all_rows(db, &bucket, workers)?;
-            all = combine.join(all, key.sum);
-            status.rows += key.rows;
-            status.live_keys = key.live;
-            status.revision = key.last.map_or(Revision(0), |row| row.main);
+            let totals = hash::scan_key_bucket(db, &bucket, workers)?;
+            sum = combine.join(sum, totals.sum);
+            status.rows += totals.row_count;
+            status.live_keys = totals.live_keys;
+            status.revision = totals.last_row.map_or(Revision(0), |row| row.main);
             continue;
         }
+
         db.scan(&bucket, &mut |key, value| {
-            all.feed(key);
-            all.feed(value);
+            sum.feed(key);
+            sum.feed(value);
             status.rows += 1;
             Ok(ControlFlow::Continue(()))
         })?;
     }
-    status.hash = all.crc();
+
+    status.hash = sum.crc();
     Ok(status)
 }
 
-// Leases, users and roles of a database one by one, as a member lists them.
+// Listing of leases, users and roles, in the form that a running member reports them.
 
-/// Most leases, users and roles together: each takes about a hundred bytes here.
+/// The maximum total number of leases, users and roles. Each takes about 100 bytes of memory.
 const MAX_RECORDS: u64 = 1 << 20;
 
-/// What the small buckets list.
+/// The leases, users, roles and authentication status stored in a database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Records {
-    /// Leases: id, and the seconds that were granted.
+    /// The granted TTL of each lease in seconds, by lease ID.
     pub leases: BTreeMap<i64, i64>,
-    /// Users, and their roles.
+    /// The roles of each user, by user name.
     pub users: BTreeMap<String, BTreeSet<String>>,
-    /// Roles.
+    /// The names of all roles.
     pub roles: BTreeSet<String>,
-    /// Whether authentication is on.
+    /// Whether authentication is enabled.
     pub auth_enabled: bool,
 }
 
-/// Reads the records of a database. Rows that are no records are left out: level `semantic` reports
-/// them.
+/// Reads the leases, users and roles of a database. Values that cannot be decoded are skipped,
+/// because the `semantic` level reports them.
 ///
 /// # Errors
-/// When a page is damaged or cannot be read; [`Error::Limit`] for more than a million records.
+/// Fails if a page is corrupt or unreadable. Returns [`Error::Limit`] if there are more than about
+/// a million records.
 pub fn records<R: ReadAt>(db: &Db<R>) -> Result<Records> {
     let mut records = Records::default();
     let mut count = 0;
@@ -119,12 +125,13 @@ pub fn records<R: ReadAt>(db: &Db<R>) -> Result<Records> {
         {
             continue;
         }
+
         db.scan(&bucket, &mut |key, value| {
             count += 1;
             if count > MAX_RECORDS {
                 return Err(Error::Limit { what: "leases, users and roles", limit: MAX_RECORDS });
             }
-            records.take(name, key, value);
+            records.add_record(name, key, value);
             Ok(ControlFlow::Continue(()))
         })?;
     }
@@ -132,22 +139,24 @@ pub fn records<R: ReadAt>(db: &Db<R>) -> Result<Records> {
 }
 
 impl Records {
-    fn take(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
+    fn add_record(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
         let name = || String::from_utf8_lossy(key).into_owned();
         match bucket {
             buckets::LEASE => {
                 if let Ok(lease) = disk::Lease::decode(value) {
-                    let (id, ttl) = (lease.id.unwrap_or_default(), lease.ttl.unwrap_or_default());
+                    let id = lease.id.unwrap_or_default();
+                    let ttl = lease.ttl.unwrap_or_default();
                     self.leases.insert(id, ttl);
                 }
             }
             buckets::AUTH if key == buckets::auth::ENABLED => self.auth_enabled = value == [1],
             buckets::AUTH_USERS => {
-                let role = |field| match field {
+                // Field 3 of `authpb.User` lists the user's roles.
+                let parse_role = |field| match field {
                     Some((3, Value::Bytes(role))) => Some(String::from_utf8_lossy(role).into()),
                     _ => None,
                 };
-                self.users.insert(name(), Fields::of(value).filter_map(role).collect());
+                self.users.insert(name(), Fields::of(value).filter_map(parse_role).collect());
             }
             buckets::AUTH_ROLES => {
                 self.roles.insert(name());

@@ -1,18 +1,19 @@
-//! The structural check: every page of every tree is used once, holds what its place needs, and
-//! keys are in order.
+//! Checks the page structure of a bbolt database: each page of each B+tree must be used exactly
+//! once, have valid contents for its position, and have its keys in order.
 //!
-//! It finds what `bbolt check` finds (FORMATS.md 1.9), checks inline buckets too, and
-//! knows that keys of bucket `key` are revisions. Several threads read the trees in batches in file
-//! order, so that a sealed image is decompressed about once. The results are judged in key order,
-//! and the check continues after a finding wherever the rest can still be read. Memory is one bit
-//! for a page (two when a freelist is stored) and a batch for each level.
+//! This finds the same problems as `bbolt check` (FORMATS.md 1.9). It also checks inline buckets,
+//! and that the keys of the `key` bucket are revisions. Several threads read batches of pages in
+//! file order, so that compressed snapshot data is decompressed about once. The results are
+//! evaluated in key order, and the check continues after a finding wherever the remaining pages are
+//! readable. It needs one bit of memory per page (two if a freelist is stored) and one batch per
+//! tree level.
 
 use std::ops::ControlFlow;
 
 use etcdr_schemas::report::{Finding, Severity};
 use etcdr_schemas::{Progress, ReadAt};
 
-use super::error_finding;
+use super::error_to_finding;
 use crate::Result;
 use crate::format::bolt::db::Window;
 use crate::format::bolt::page_reader::{
@@ -21,8 +22,10 @@ use crate::format::bolt::page_reader::{
 use crate::format::bolt::{Bucket, Db, MAX_BUCKETS, Problem, Root, inline_node};
 use crate::format::buckets;
 use crate::format::facts::{self, ImageFacts};
-use findings::{Bounds, Findings};
-use page::{Batch, Bits, Children, PageContent, PageResult, TreeId, examine, leaf};
+use findings::{FindingCollector, LostKeyRange};
+use page::{
+    Children, PageBatch, PageBitmap, PageContent, PageResult, TreeId, check_leaf, check_page,
+};
 
 mod findings;
 mod outline;
@@ -30,17 +33,17 @@ mod page;
 mod strays;
 
 pub use outline::Outline;
-pub(crate) use strays::{Strays, strays};
+pub(crate) use strays::{StrayPages, strays};
 
-/// Checks the structure of a database. No findings mean that it is sound.
+/// Checks the page structure of a database. An empty result means that the structure is intact.
 ///
 /// # Errors
-/// Only when the medium fails; damage is a finding.
+/// Fails only if the database cannot be read. Corruption is reported as a finding.
 pub fn check<R: ReadAt>(db: &Db<R>, progress: &dyn Progress) -> Result<Vec<Finding>> {
     check_on(db, 1, progress)
 }
 
-/// [`check`] on `workers` threads.
+/// Like [`check`], but reads the database on `workers` threads.
 ///
 /// # Errors
 /// See [`check`].
@@ -49,354 +52,408 @@ pub fn check_on<R: ReadAt>(
     workers: usize,
     progress: &dyn Progress,
 ) -> Result<Vec<Finding>> {
-    check_with(db, workers, progress, &NoVisitor, &mut |_| Ok(ControlFlow::Continue(())))
+    check_with_visitor(db, workers, progress, &NoVisitor, &mut |_| Ok(ControlFlow::Continue(())))
 }
 
-/// [`check`] within a budget, which also gives the leaves of bucket `key` to `visitor`, and its
-/// results to `take` in key order. The results are only reliable when no damage was found.
+/// Like [`check`], but stays within `budget` and also passes each leaf of the `key` bucket to
+/// `visitor`.
+///
+/// `consume_leaves` receives the visitor's results in key order. The results are reliable only if
+/// the check finds no corruption.
 ///
 /// # Errors
-/// When the medium fails, and whatever `take` returns.
-pub(crate) fn check_with<R: ReadAt, L: LeafVisitor>(
+/// Fails if the database cannot be read, or if `consume_leaves` returns an error.
+pub(crate) fn check_with_visitor<R: ReadAt, L: LeafVisitor>(
     db: &Db<R>,
     budget: impl Into<ScanBudget>,
     progress: &dyn Progress,
     visitor: &L,
-    take: &mut Take<'_, L::Out>,
+    consume_leaves: &mut Take<'_, L::Out>,
 ) -> Result<Vec<Finding>> {
-    let checked = check_observed(db, budget, progress, visitor, take, &mut NoObserver)?;
-    Ok(checked.findings)
+    let result =
+        check_with_observer(db, budget, progress, visitor, consume_leaves, &mut NoObserver)?;
+    Ok(result.findings)
 }
 
-/// What a check found.
+/// The detailed result of the structural check.
 #[derive(Debug, Clone)]
-pub(crate) struct Checked {
-    /// What is wrong.
+pub(crate) struct StructureCheck {
+    /// The problems found.
     pub(crate) findings: Vec<Finding>,
-    /// Pages that are used, metas and freelist included.
-    pub(crate) used: u64,
-    /// Parts of trees that could not be read.
-    pub(crate) lost_parts: u64,
-    /// What is on pages that no tree reaches; examined only when parts are lost.
-    pub(crate) strays: Option<Strays>,
+    /// The number of pages in use, including the meta pages and the freelist.
+    pub(crate) used_pages: u64,
+    /// The number of subtrees that could not be read.
+    pub(crate) lost_subtrees: u64,
+    /// A summary of the unreachable pages, or `None` if no subtree was lost.
+    pub(crate) strays: Option<StrayPages>,
 }
 
-/// [`check_with`], which also reports buckets and pages to `observer`. Of a damaged database it
-/// reports what can be read.
+/// Like [`check_with_visitor`], but also reports buckets and pages to `observer`. For a corrupt
+/// database, it reports those that are readable.
 ///
 /// # Errors
-/// See [`check_with`].
-pub(crate) fn check_observed<R: ReadAt, L: LeafVisitor>(
+/// See [`check_with_visitor`].
+pub(crate) fn check_with_observer<R: ReadAt, L: LeafVisitor>(
     db: &Db<R>,
     budget: impl Into<ScanBudget>,
     progress: &dyn Progress,
     visitor: &L,
-    take: &mut Take<'_, L::Out>,
-    observer: &mut dyn Observe,
-) -> Result<Checked> {
+    consume_leaves: &mut Take<'_, L::Out>,
+    observer: &mut dyn PageObserver,
+) -> Result<StructureCheck> {
     progress.begin("structure", Some(db.size()));
-    let mut checker = Checker::new(PageReader::new(db, budget, progress), visitor, take, observer);
-    let checked = checker.run();
+    let mut checker = StructureChecker::new(
+        PageReader::new(db, budget, progress),
+        visitor,
+        consume_leaves,
+        observer,
+    );
+    let result = checker.run();
     progress.end();
-    checked.map(|strays| Checked {
-        used: checker.reached.count(),
-        lost_parts: checker.findings.lost_parts(),
-        findings: checker.findings.into_list(),
+
+    result.map(|strays| StructureCheck {
+        used_pages: checker.used_pages.count(),
+        lost_subtrees: checker.findings.lost_subtree_count(),
+        findings: checker.findings.into_findings(),
         strays,
     })
 }
 
-struct Checker<'a, 'b, R, L: LeafVisitor> {
+/// Walks every B+tree of a database level by level, and collects the findings.
+struct StructureChecker<'a, 'b, R, L: LeafVisitor> {
     reader: PageReader<'a, R>,
-    sizes: RequestSizes,
+    request_sizes: RequestSizes,
     visitor: &'a L,
-    take: &'a mut Take<'b, L::Out>,
-    observer: &'a mut dyn Observe,
-    reached: Bits,
-    findings: Findings,
+    consume_leaves: &'a mut Take<'b, L::Out>,
+    observer: &'a mut dyn PageObserver,
+    used_pages: PageBitmap,
+    findings: FindingCollector,
+    /// The buckets listed in the root bucket that have not been checked yet.
     buckets: Vec<Bucket>,
 }
 
-impl<'a, 'b, R: ReadAt, L: LeafVisitor> Checker<'a, 'b, R, L> {
+impl<'a, 'b, R: ReadAt, L: LeafVisitor> StructureChecker<'a, 'b, R, L> {
     fn new(
         reader: PageReader<'a, R>,
         visitor: &'a L,
-        take: &'a mut Take<'b, L::Out>,
-        observer: &'a mut dyn Observe,
+        consume_leaves: &'a mut Take<'b, L::Out>,
+        observer: &'a mut dyn PageObserver,
     ) -> Self {
-        let reached = Bits::new(reader.db.meta().high_water_mark);
-        let findings = Findings::new(reader.db.page_size());
-        let (sizes, buckets) = (RequestSizes::default(), Vec::new());
-        Self { reader, sizes, visitor, take, observer, reached, findings, buckets }
+        let used_pages = PageBitmap::new(reader.db.meta().high_water_mark);
+        let findings = FindingCollector::new(reader.db.page_size());
+        let request_sizes = RequestSizes::default();
+        let buckets = Vec::new();
+        Self {
+            reader,
+            request_sizes,
+            visitor,
+            consume_leaves,
+            observer,
+            used_pages,
+            findings,
+            buckets,
+        }
     }
 
-    fn run(&mut self) -> Result<Option<Strays>> {
+    /// Runs the check. Returns a summary of the unreachable pages if any subtree was lost.
+    fn run(&mut self) -> Result<Option<StrayPages>> {
         let db = self.reader.db;
-        self.metas();
+        self.check_meta_pages();
+
         let mut window = Window::default();
-        let free = strays::read_freelist(db, &mut window, &mut self.reached, &mut self.findings)?;
-        let mut roots = Batch::default();
+        let free_pages =
+            strays::read_freelist(db, &mut window, &mut self.used_pages, &mut self.findings)?;
+
+        let mut roots = PageBatch::default();
         self.enqueue_root(&mut roots, db.meta().root, TreeId::ROOT);
-        self.process(&roots, 0)?;
-        self.all_buckets()?;
-        if let Some(free) = &free {
-            strays::compare_freelist(free, &self.reached, &mut self.findings);
+        self.check_batch(&roots, 0)?;
+        self.check_buckets()?;
+
+        if let Some(free_pages) = &free_pages {
+            strays::compare_freelist(free_pages, &self.used_pages, &mut self.findings);
         }
-        if self.findings.lost_parts() == 0 {
+        if self.findings.lost_subtree_count() == 0 {
             return Ok(None);
         }
-        strays::count_lost(db, &self.reached, free.as_ref(), &mut self.findings).map(Some)
+        strays::count_lost_pages(db, &self.used_pages, free_pages.as_ref(), &mut self.findings)
+            .map(Some)
     }
 
-    fn metas(&mut self) {
+    fn check_meta_pages(&mut self) {
         let metas = self.reader.db.metas();
-        for (page, (valid, headed)) in (0..).zip(metas.valid.into_iter().zip(metas.headed)) {
-            if !valid {
-                self.findings.page(page, Problem::OneMeta);
-            } else if !headed {
-                self.findings.page(page, Problem::MetaHeader);
+        for (page, (is_valid, has_header)) in (0..).zip(metas.valid.into_iter().zip(metas.headed)) {
+            if !is_valid {
+                self.findings.add_page_problem(page, Problem::OneMeta);
+            } else if !has_header {
+                self.findings.add_page_problem(page, Problem::MetaHeader);
             }
-            self.reached.set(page);
+            self.used_pages.insert(page);
         }
     }
 
-    fn all_buckets(&mut self) -> Result<()> {
+    fn check_buckets(&mut self) -> Result<()> {
         let buckets = std::mem::take(&mut self.buckets);
         for (index, bucket) in (0..).zip(&buckets) {
-            self.findings.name(bucket.name.clone());
-            self.observer.bucket(bucket);
-            let tree = TreeId::bucket(index, &bucket.name);
+            self.findings.push_bucket_name(bucket.name.clone());
+            self.observer.observe_bucket(bucket);
+            let tree = TreeId::from_bucket(index, &bucket.name);
+
             match &bucket.root {
                 Root::Page(root) => {
-                    let mut batch = Batch::default();
+                    let mut batch = PageBatch::default();
                     self.enqueue_root(&mut batch, *root, tree);
-                    // The size of one bucket's results says nothing about another's.
-                    self.sizes = RequestSizes::default();
-                    self.process(&batch, 0)?;
+                    // The size of the results differs between buckets, so discard the previous
+                    // estimate.
+                    self.request_sizes = RequestSizes::default();
+                    self.check_batch(&batch, 0)?;
                 }
-                Root::Inline { page, image } => self.inline(*page, tree, image)?,
+                Root::Inline { page, image } => self.check_inline_bucket(*page, tree, image)?,
             }
         }
         Ok(())
     }
 
-    fn inline(&mut self, page: u64, tree: TreeId, image: &[u8]) -> Result<()> {
+    fn check_inline_bucket(&mut self, page: u64, tree: TreeId, image: &[u8]) -> Result<()> {
         match inline_node(image) {
             Ok(node) => {
-                let found = leaf(&node, tree, None, None);
-                // An inline page ends with its last value.
-                let gap = found.cut.is_none() && found.problems.is_empty() && !node.is_exact();
-                self.findings.cut(page, tree, found.cut.as_ref(), Bounds::ALL);
-                self.findings.all(page, tree, &found.problems);
-                self.findings.all(page, tree, gap.then_some(Problem::Gap).as_slice());
-                let out = if tree.is_key() {
+                let defects = check_leaf(&node, tree, None, None);
+                // An inline page must end exactly where its last value ends.
+                let has_gap =
+                    defects.cutoff.is_none() && defects.problems.is_empty() && !node.is_exact();
+                let gap = has_gap.then_some(Problem::Gap);
+                self.findings.add_cutoff(page, tree, defects.cutoff.as_ref(), LostKeyRange::ALL);
+                self.findings.add_tree_problems(page, tree, &defects.problems);
+                self.findings.add_tree_problems(page, tree, gap.as_slice());
+
+                let output = if tree.is_key_bucket() {
                     Some(self.visitor.leaf(&mut L::ThreadCache::default(), page, &node))
                 } else {
                     self.visitor.other(&node)
                 };
-                if let Some((out, _)) = out {
-                    self.show(&mut vec![(page, out)])?;
+                if let Some((output, _)) = output {
+                    self.flush_leaves(&mut vec![(page, output)])?;
                 }
             }
-            Err(problem) => self.findings.lost(page, tree, problem, Bounds::ALL),
+            Err(problem) => self.findings.add_lost_subtree(page, tree, problem, LostKeyRange::ALL),
         }
         Ok(())
     }
 
-    fn enqueue_root(&mut self, batch: &mut Batch, page: u64, tree: TreeId) {
-        match self.claim(page) {
+    fn enqueue_root(&mut self, batch: &mut PageBatch, page: u64, tree: TreeId) {
+        match self.mark_used(page) {
             Ok(()) => batch.push(page, tree, None),
-            Err(problem) => self.findings.lost(page, tree, problem, Bounds::ALL),
+            Err(problem) => self.findings.add_lost_subtree(page, tree, problem, LostKeyRange::ALL),
         }
     }
 
-    /// Marks a page as used.
-    fn claim(&mut self, page: u64) -> Result<(), Problem> {
+    /// Marks a page as used. Fails if the page number is out of range or the page is already in
+    /// use.
+    fn mark_used(&mut self, page: u64) -> Result<(), Problem> {
         let high_water_mark = self.reader.db.meta().high_water_mark;
         if !(2..high_water_mark).contains(&page) {
             return Err(Problem::Range(high_water_mark));
         }
-        if self.reached.set(page) { Ok(()) } else { Err(Problem::Shared) }
+        if self.used_pages.insert(page) { Ok(()) } else { Err(Problem::Shared) }
     }
 
-    /// Checks the pages of a batch, and what is below them. Recurses once for each level of the
-    /// tree, whose depth has a limit.
-    fn process(&mut self, batch: &Batch, depth: u32) -> Result<()> {
+    /// Checks the pages of a batch and all their descendants. Recurses once per tree level, and the
+    /// depth of a tree is limited.
+    fn check_batch(&mut self, batch: &PageBatch, depth: u32) -> Result<()> {
         let pages = batch.pages();
-        let (mut from, mut below) = (0, Batch::default());
-        while from < pages.len() {
-            let asked = pages.get(from..).unwrap_or_default();
-            let asked = asked.get(..self.sizes.pages(depth)).unwrap_or(asked);
+        let mut start = 0;
+        let mut next_level = PageBatch::default();
+
+        while start < pages.len() {
+            let remaining = pages.get(start..).unwrap_or_default();
+            let requested = remaining.get(..self.request_sizes.pages(depth)).unwrap_or(remaining);
             let visitor = self.visitor;
-            let answers = self.reader.read(asked, &|cache, index, node| {
-                let (result, weight) = examine(visitor, cache, batch, from + index, depth, node);
-                ((node.size(), result), weight)
+            let results = self.reader.read(requested, &|cache, index, node| {
+                let (result, heap_bytes) =
+                    check_page(visitor, cache, batch, start + index, depth, node);
+                ((node.size(), result), heap_bytes)
             })?;
-            self.sizes.learn(self.reader.budget, depth, &answers);
+            self.request_sizes.learn(self.reader.budget, depth, &results);
+
             let mut leaves = Vec::new();
-            for (index, answer) in (from..).zip(answers.values) {
-                from = index + 1;
-                let out = self.judge(batch, index, depth, answer, &mut below);
-                // Trees have their leaves on one level; one that has not is still shown in order.
-                let turn = if out.is_some() { below.len() > 0 } else { !leaves.is_empty() };
-                if turn || below.is_full(self.reader.budget.answers) {
-                    self.show(&mut leaves)?;
-                    self.process(&std::mem::take(&mut below), depth + 1)?;
+            for (index, read_result) in (start..).zip(results.values) {
+                start = index + 1;
+                let output =
+                    self.record_page_result(batch, index, depth, read_result, &mut next_level);
+                // A valid tree has all its leaves on one level. If leaves and branches are mixed,
+                // flush at each change of kind, so that the leaves stay in key order.
+                let kind_changed =
+                    if output.is_some() { next_level.len() > 0 } else { !leaves.is_empty() };
+                if kind_changed || next_level.is_full(self.reader.budget.answers) {
+                    self.flush_leaves(&mut leaves)?;
+                    self.check_batch(&std::mem::take(&mut next_level), depth + 1)?;
                 }
-                leaves.extend(out);
+                leaves.extend(output);
             }
-            self.show(&mut leaves)?;
+
+            self.flush_leaves(&mut leaves)?;
         }
+
         drop(pages);
-        if below.len() == 0 { Ok(()) } else { self.process(&below, depth + 1) }
+        if next_level.len() == 0 { Ok(()) } else { self.check_batch(&next_level, depth + 1) }
     }
 
-    fn show(&mut self, leaves: &mut Vec<(u64, L::Out)>) -> Result<()> {
+    /// Passes the buffered results of the visitor to `consume_leaves`, and empties the buffer.
+    fn flush_leaves(&mut self, leaves: &mut Vec<(u64, L::Out)>) -> Result<()> {
         if leaves.is_empty() {
             return Ok(());
         }
-        // A visitor that has seen enough does not end the check, which must read every page.
-        (self.take)(std::mem::take(leaves)).map(|_| ())
+        // Ignore a request to stop early, because the check must read every page.
+        (self.consume_leaves)(std::mem::take(leaves)).map(|_| ())
     }
 
-    /// Judges one page. Returns the visitor's result when it is a leaf.
-    fn judge(
+    /// Records the findings for one page, and queues its children in `next_level`. Returns the page
+    /// number and the visitor's result if the page is a leaf.
+    fn record_page_result(
         &mut self,
-        batch: &Batch,
+        batch: &PageBatch,
         index: usize,
         depth: u32,
-        answer: Result<(u64, PageResult<L::Out>), Problem>,
-        below: &mut Batch,
+        read_result: Result<(u64, PageResult<L::Out>), Problem>,
+        next_level: &mut PageBatch,
     ) -> Option<(u64, L::Out)> {
         let item = batch.get(index)?;
-        let (page, tree) = (item.page, item.tree);
+        let page = item.page;
+        let tree = item.tree;
         let (lower, upper) = batch.bounds(item);
-        let bounds = Bounds::below(lower, upper);
-        let (size, result) = match answer {
-            Ok(answer) => answer,
+        let bounds = LostKeyRange::new(lower, upper);
+
+        let (size, result) = match read_result {
+            Ok(read_result) => read_result,
             Err(problem) => {
-                self.findings.lost(page, tree, problem, bounds);
+                self.findings.add_lost_subtree(page, tree, problem, bounds);
                 return None;
             }
         };
-        self.findings.cut(page, tree, result.cut.as_ref(), bounds);
-        let pages = size / u64::from(self.reader.db.page_size());
-        for overflow in page + 1..page + pages {
-            if let Err(problem) = self.claim(overflow) {
-                self.findings.at(overflow, tree, problem);
+
+        self.findings.add_cutoff(page, tree, result.cutoff.as_ref(), bounds);
+
+        let page_count = size / u64::from(self.reader.db.page_size());
+        for overflow_page in page + 1..page + page_count {
+            if let Err(problem) = self.mark_used(overflow_page) {
+                self.findings.add_tree_problem(overflow_page, tree, problem);
             }
         }
+
         match result.content {
-            PageContent::Nothing => {}
-            PageContent::Leaf(out) => {
-                self.findings.all(page, tree, &result.problems);
-                return Some((page, out));
+            PageContent::Skipped => {}
+            PageContent::Leaf(output) => {
+                self.findings.add_tree_problems(page, tree, &result.problems);
+                return Some((page, output));
             }
-            PageContent::Names(names) => {
-                self.observer.root(pages);
-                self.names(page, names);
+            PageContent::Buckets(buckets) => {
+                self.observer.observe_root_page(page_count);
+                self.enqueue_buckets(page, buckets);
             }
             PageContent::Branch(children) => {
                 if tree.is_root() {
-                    self.observer.root(pages);
+                    self.observer.observe_root_page(page_count);
                 } else {
-                    self.observer.branch(pages, depth);
+                    self.observer.observe_branch(page_count, depth);
                 }
-                self.children(page, tree, upper, &children, below);
+                self.enqueue_children(page, tree, upper, &children, next_level);
             }
         }
-        self.findings.all(page, tree, &result.problems);
+        self.findings.add_tree_problems(page, tree, &result.problems);
         None
     }
 
-    fn children(
+    /// Queues the children of a branch page, and reports those that cannot be followed.
+    fn enqueue_children(
         &mut self,
         page: u64,
         tree: TreeId,
         upper: Option<&[u8]>,
         children: &Children,
-        below: &mut Batch,
+        next_level: &mut PageBatch,
     ) {
-        let mut all = children.iter().peekable();
-        while let Some((child, key)) = all.next() {
-            match self.claim(child) {
-                Ok(()) => below.push(child, tree, Some(key)),
+        let mut entries = children.iter().peekable();
+        while let Some((child, key)) = entries.next() {
+            match self.mark_used(child) {
+                Ok(()) => next_level.push(child, tree, Some(key)),
                 Err(problem) => {
-                    below.skip(key);
-                    let next = all.peek().map(|(_, next)| *next).or(upper);
-                    let bounds = Bounds::below(Some(key), next);
-                    self.findings.child(child, page, tree, problem, bounds);
+                    next_level.skip(key);
+                    let next_key = entries.peek().map(|(_, next_key)| *next_key).or(upper);
+                    let bounds = LostKeyRange::new(Some(key), next_key);
+                    self.findings.add_lost_child(child, page, tree, problem, bounds);
                 }
             }
         }
-        below.end_of_branch(upper);
+        next_level.end_branch(upper);
     }
 
-    fn names(&mut self, page: u64, names: Vec<Result<Bucket, Problem>>) {
-        for name in names {
-            match name {
+    /// Queues the buckets listed in a leaf of the root bucket, and reports invalid entries.
+    fn enqueue_buckets(&mut self, page: u64, entries: Vec<Result<Bucket, Problem>>) {
+        for entry in entries {
+            match entry {
                 Ok(_) if self.buckets.len() >= MAX_BUCKETS => {
-                    return self.findings.page(page, Problem::Buckets(MAX_BUCKETS));
+                    return self.findings.add_page_problem(page, Problem::Buckets(MAX_BUCKETS));
                 }
                 Ok(bucket) => self.buckets.push(bucket),
-                Err(problem) => self.findings.page(page, problem),
+                Err(problem) => self.findings.add_page_problem(page, problem),
             }
         }
     }
 }
 
 impl TreeId {
-    fn bucket(index: u16, name: &[u8]) -> Self {
+    fn from_bucket(index: u16, name: &[u8]) -> Self {
         Self::new(index, name == buckets::KEY)
     }
 }
 
-// An observer of the pages that the structural check reads.
+/// An observer that receives each bucket of the structural check, followed by its branch pages.
+///
+/// Leaf pages are passed to a [`LeafVisitor`](crate::format::bolt::page_reader::LeafVisitor)
+/// instead.
+pub(crate) trait PageObserver {
+    /// Receives a page of the root bucket that spans `page_count` physical pages.
+    fn observe_root_page(&mut self, page_count: u64);
 
-/// Receives each bucket and then its pages. The content of leaves goes to a
-/// [`LeafVisitor`](crate::format::bolt::page_reader::LeafVisitor).
-pub(crate) trait Observe {
-    /// A page of the bucket of buckets, and the pages that it spans.
-    fn root(&mut self, pages: u64);
+    /// Receives a bucket before any of its pages.
+    fn observe_bucket(&mut self, bucket: &Bucket);
 
-    /// A bucket; its pages come next.
-    fn bucket(&mut self, bucket: &Bucket);
-
-    /// A branch of the last bucket: the pages that it spans and the levels above it.
-    fn branch(&mut self, pages: u64, depth: u32);
+    /// Receives a branch page of the current bucket. The branch spans `page_count` physical pages
+    /// and has `depth` levels above it.
+    fn observe_branch(&mut self, page_count: u64, depth: u32);
 }
 
-/// Ignores everything.
+/// An observer that ignores all pages and buckets.
 pub(crate) struct NoObserver;
 
-impl Observe for NoObserver {
-    fn root(&mut self, _: u64) {}
+impl PageObserver for NoObserver {
+    fn observe_root_page(&mut self, _: u64) {}
 
-    fn bucket(&mut self, _: &Bucket) {}
+    fn observe_bucket(&mut self, _: &Bucket) {}
 
-    fn branch(&mut self, _: u64, _: u32) {}
+    fn observe_branch(&mut self, _: u64, _: u32) {}
 }
 
-// Level `structure` of an image: what the check of its pages found, and the facts beside it.
+// The `structure` level, which combines the structural check with the database's metadata.
 
-/// What the check of a database's structure found.
+/// The result of verifying a database at the `structure` level.
 #[derive(Debug, Clone)]
 pub struct Structure {
-    /// What the image says of itself, when it can be read.
+    /// The metadata stored in the database, or `None` if it cannot be read.
     pub facts: Option<ImageFacts>,
-    /// What is wrong.
+    /// The problems found.
     pub findings: Vec<Finding>,
 }
 
-/// Level `structure`: the page graph of an image, and that etcd's own records in it can be read.
+/// Verifies a database at the `structure` level: checks the page graph, and that etcd's metadata
+/// records are readable.
 ///
 /// # Errors
-/// [`Error::Read`] when the medium fails.
+/// Returns [`Error::Read`] if the database cannot be read.
 pub fn structure<R: ReadAt>(image: R, progress: &dyn Progress) -> Result<Structure> {
     structure_with(image, 1, progress)
 }
 
-/// [`structure`] on `workers` threads.
+/// Like [`structure`], but reads the database on `workers` threads.
 ///
 /// # Errors
 /// See [`structure`].
@@ -409,28 +466,31 @@ pub fn structure_with<R: ReadAt>(
     let db = match Db::open(image) {
         Ok(db) => db,
         Err(error) => {
-            structure.findings.push(error_finding(error)?);
+            structure.findings.push(error_to_finding(error)?);
             return Ok(structure);
         }
     };
+
     let findings = check_on(&db, workers, progress)?;
-    Structure::of(&db, findings)
+    Structure::from_findings(&db, findings)
 }
 
 impl Structure {
-    /// The findings of the structural check, and the facts of the image.
-    pub(crate) fn of<R: ReadAt>(db: &Db<R>, findings: Vec<Finding>) -> Result<Self> {
+    /// Combines the findings of the structural check with the metadata read from `db`.
+    pub(crate) fn from_findings<R: ReadAt>(db: &Db<R>, findings: Vec<Finding>) -> Result<Self> {
         let mut structure = Self { facts: None, findings };
         match facts::facts(db) {
             Ok(facts) => structure.facts = Some(facts),
-            // The findings of the page graph already say why the facts cannot be read.
-            Err(error) if !structure.is_damaged() => structure.findings.push(error_finding(error)?),
+            // If the page graph is corrupt, its findings already explain this error.
+            Err(error) if !structure.is_damaged() => {
+                structure.findings.push(error_to_finding(error)?);
+            }
             Err(_) => {}
         }
         Ok(structure)
     }
 
-    /// Whether anything says damage.
+    /// Returns `true` if any finding indicates corruption.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         self.findings.iter().any(|finding| finding.severity == Severity::Damage)

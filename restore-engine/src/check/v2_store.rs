@@ -8,7 +8,7 @@ use std::path::Path;
 use etcdr_schemas::pb::disk::Entry;
 use etcdr_schemas::{Notice, NoticeKind};
 
-use super::data_dir::raft_snapshots;
+use super::data_dir::select_raft_snapshot;
 use crate::format::fields::Fields;
 use crate::format::snap::SnapFacts;
 use crate::format::wal::{self, ENTRY_CONF_CHANGE};
@@ -22,14 +22,14 @@ const KEYS_PREFIX: &[u8] = b"/1/";
 /// replaces.
 #[must_use]
 pub fn v2_keys_warning(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Notice> {
-    let snapshots = raft_snapshots(&data_dir.join("member/snap"), None).unwrap_or_default();
+    let snapshots = select_raft_snapshot(&data_dir.join("member/snap"), None).unwrap_or_default();
     let mut writes = V2Writes::default();
     let _ = wal::read_log(wal_dir.unwrap_or(&data_dir.join("member/wal")), &mut |entry| {
         writes.record(&entry);
         Ok(())
     });
 
-    writes.has_keys(snapshots.used.as_ref().map(|(_, snap)| snap)).then(|| {
+    writes.has_keys(snapshots.selected.as_ref().map(|(_, snap)| snap)).then(|| {
         NoticeKind::EtcdV2Keys.with(format!(
             "{} contains etcd v2 keys, which are never included in snapshots or restores; keep a \
              copy of this data directory",
@@ -48,24 +48,27 @@ pub fn v2_keys_beside(database: &Path) -> Option<Notice> {
 /// The v2 writes in a WAL.
 #[derive(Debug, Default)]
 pub(crate) struct V2Writes {
+    /// The raft index of the last v2 write, or `None` if there is none.
     last_index: Option<u64>,
 }
 
 impl V2Writes {
-    /// Examines the next entry of the WAL.
+    /// Records the index of the next WAL entry if that entry is a v2 write.
     pub(crate) fn record(&mut self, entry: &Entry) {
         if entry.r#type != ENTRY_CONF_CHANGE && entry.data.as_deref().is_some_and(is_v2_write) {
             self.last_index = Some(entry.index);
         }
     }
 
-    /// Returns whether the raft snapshot has v2 keys, or a later entry writes one.
+    /// Returns `true` if the raft snapshot has v2 keys, or if a later WAL entry writes one.
     pub(crate) fn has_keys(&self, snap: Option<&SnapFacts>) -> bool {
-        let applied = snap.map(|snap| snap.metadata.index);
-        snap.is_some_and(|snap| snap.v2_keys) || self.last_index > applied
+        let snapshot_index = snap.map(|snap| snap.metadata.index);
+        snap.is_some_and(|snap| snap.v2_keys) || self.last_index > snapshot_index
     }
 }
 
+/// Returns `true` if `request` writes a client key through the v2 API.
+///
 /// A v2 request is a bare `etcdserverpb.Request`, with the method in field 2 and the path in
 /// field 3. A v3 request never has both fields.
 fn is_v2_write(request: &[u8]) -> bool {
@@ -82,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_writes_of_client_keys_count() {
+    fn is_v2_write_matches_only_writes_of_client_keys() {
         let cases: [(&[u8], bool); 6] = [
             (b"\x08\x01\x12\x03PUT\x1a\x04/1/a", true),
             (b"\x08\x01\x12\x04POST\x1a\x04/1/a", true),

@@ -1,50 +1,52 @@
-//! What stands for a key or a name where memory is bounded.
+//! Fixed-size stand-ins for keys and names, for use in tables of bounded size.
 //!
-//! A fingerprint of a key: the 128 bits of SipHash-1-3. One half is the key in a table, and 6 bits
-//! of the other choose one of 64 tables: among ten million keys two share those 70 bits once in 20
-//! million databases.
+//! The fingerprint of a key is its 128-bit SipHash-1-3. One half is the key in a hash table, and 6
+//! bits of the other half select one of 64 shards. With ten million keys, a collision in these 70
+//! bits occurs in one of 20 million databases.
 //!
-//! Databases may be hostile, so keys with equal fingerprints must be hard to find. An attacker who
-//! finds some only misleads the check of a file that is already his.
+//! A database may be malicious, so collisions must be hard to find. An attacker who finds one can
+//! only mislead the check of a file that they already control.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash};
 use std::sync::{Mutex, PoisonError};
 
-/// Both halves.
+/// The 128-bit hash of an etcd key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
-    /// Its key in the table of its shard.
-    pub(crate) slot: Slot,
-    /// Chooses the shard.
-    table: u64,
+    /// The half of the hash that identifies the key within its shard.
+    pub(crate) slot: TableKey,
+    /// The half of the hash whose top 6 bits select the shard.
+    shard_bits: u64,
 }
 
-/// A key in a table. Bytes, so that it takes no more room than it needs.
+/// A 64-bit key in a hash table, stored as bytes to avoid alignment padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Slot([u8; 8]);
+pub(crate) struct TableKey([u8; 8]);
 
-/// Parts of a table that grow on their own.
-pub(crate) const SHARDS: usize = 64;
+/// The number of shards in a key table. Each shard grows independently.
+pub(crate) const SHARD_COUNT: usize = 64;
 
 impl Fingerprint {
+    /// Computes the fingerprint of an etcd key.
     pub(crate) fn of(key: &[u8]) -> Self {
-        let [slot, table] = sip128(key);
-        Self { slot: Slot(slot.to_le_bytes()), table }
+        let [slot, shard_bits] = sip128(key);
+        Self { slot: TableKey(slot.to_le_bytes()), shard_bits }
     }
 
-    /// What a table uses of it.
+    /// Returns the bytes that a key table uses: the table key and the byte that selects the shard.
     pub(crate) fn to_bytes(self) -> [u8; 9] {
-        let ([a, b, c, d, e, f, g, h], [top, ..]) = (self.slot.0, self.table.to_be_bytes());
-        [a, b, c, d, e, f, g, h, top]
+        let [a, b, c, d, e, f, g, h] = self.slot.0;
+        let [shard_byte, ..] = self.shard_bits.to_be_bytes();
+        [a, b, c, d, e, f, g, h, shard_byte]
     }
 
-    pub(crate) fn from_bytes([slot @ .., top]: [u8; 9]) -> Self {
-        Self { slot: Slot(slot), table: u64::from(top) << 56 }
+    pub(crate) fn from_bytes([slot @ .., shard_byte]: [u8; 9]) -> Self {
+        Self { slot: TableKey(slot), shard_bits: u64::from(shard_byte) << 56 }
     }
 
     pub(crate) fn shard(self) -> usize {
-        usize::try_from(self.table >> 58).unwrap_or_default()
+        usize::try_from(self.shard_bits >> 58).unwrap_or_default()
     }
 }
 
@@ -54,16 +56,18 @@ impl Hash for Fingerprint {
     }
 }
 
-impl Hash for Slot {
+impl Hash for TableKey {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         state.write_u64(u64::from_le_bytes(self.0));
     }
 }
 
+/// Computes the 128-bit SipHash-1-3 of `bytes`.
 fn sip128(bytes: &[u8]) -> [u64; 2] {
     let mut state = SipState::new();
     state.0[1] ^= 0xee;
     state.feed(bytes);
+
     state.0[2] ^= 0xee;
     let first = state.finish();
     state.0[1] ^= 0xdd;
@@ -74,7 +78,7 @@ struct SipState([u64; 4]);
 
 impl SipState {
     const fn new() -> Self {
-        // The key is zero: it would have to be in this program anyway.
+        // The SipHash key is zero, because a key embedded in the binary would not be secret anyway.
         Self([
             0x736f_6d65_7073_6575,
             0x646f_7261_6e64_6f6d,
@@ -97,7 +101,7 @@ impl SipState {
         *c = c.rotate_left(32);
     }
 
-    fn word(&mut self, word: u64) {
+    fn feed_word(&mut self, word: u64) {
         self.0[3] ^= word;
         self.round();
         self.0[0] ^= word;
@@ -106,73 +110,82 @@ impl SipState {
     fn feed(&mut self, bytes: &[u8]) {
         let (words, tail) = bytes.as_chunks::<8>();
         for word in words {
-            self.word(u64::from_le_bytes(*word));
+            self.feed_word(u64::from_le_bytes(*word));
         }
+
         let mut last = [0; 8];
         for (to, from) in last.iter_mut().zip(tail) {
             *to = *from;
         }
-        self.word(u64::from_le_bytes(last) | (bytes.len() as u64) << 56);
+        self.feed_word(u64::from_le_bytes(last) | (bytes.len() as u64) << 56);
     }
 
     fn finish(&mut self) -> u64 {
         self.round();
         self.round();
         self.round();
-        self.0.iter().fold(0, |all, word| all ^ word)
+        self.0.iter().fold(0, |hash, word| hash ^ word)
     }
 }
 
-/// Halvings of what a table is responsible for; more would be 2^32 passes.
+/// The maximum number of times that a partition can be halved. Reaching it would mean 2^32 passes.
 const MAX_HALVINGS: u32 = 32;
 
-/// Low bits of a slot, which choose its place in a hash map. A part is chosen by the bits above, up
-/// to the highest seven: if it used the low ones, the slots that stay would crowd into a fraction
-/// of the map.
-const OF_THE_MAP: u32 = 24;
+/// The number of low bits of a table key that are reserved for selecting a position in a hash map.
+///
+/// Partitions use the bits above these, excluding the highest seven. If they used the low bits, the
+/// remaining keys would crowd into a fraction of the map.
+const HASH_MAP_INDEX_BITS: u32 = 24;
 
-/// The keys whose slots have these bits in the middle.
+/// A partition of the key space: the keys whose fingerprints match a pattern in their middle bits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Part {
+    /// The number of bits in the pattern.
     bits: u32,
-    value: u64,
+    pattern: u64,
 }
 
 impl Part {
-    pub(crate) const ALL: Self = Self { bits: 0, value: 0 };
+    /// The partition that contains every key.
+    pub(crate) const ALL: Self = Self { bits: 0, pattern: 0 };
 
-    /// How often it was halved.
+    /// Returns the number of times that the key space was halved to produce this partition.
     pub(crate) const fn halvings(self) -> u32 {
         self.bits
     }
 
-    /// Keeps one half and gives the other; `None` when it was halved too often.
+    /// Shrinks this partition to one half and returns the other half, or `None` if the limit on
+    /// halvings has been reached.
     pub(crate) const fn halve(&mut self) -> Option<Self> {
-        let Self { bits, value } = *self;
+        let Self { bits, pattern } = *self;
         if bits == MAX_HALVINGS {
             return None;
         }
+
         self.bits += 1;
-        Some(Self { bits: bits + 1, value: value | 1 << bits })
+        Some(Self { bits: bits + 1, pattern: pattern | 1 << bits })
     }
 
-    pub(crate) const fn holds(self, key: Slot) -> bool {
-        (u64::from_le_bytes(key.0) >> OF_THE_MAP) & ((1 << self.bits) - 1) == self.value
+    /// Returns `true` if `key` belongs to this partition.
+    pub(crate) const fn holds(self, key: TableKey) -> bool {
+        (u64::from_le_bytes(key.0) >> HASH_MAP_INDEX_BITS) & ((1 << self.bits) - 1) == self.pattern
     }
 }
 
-/// Keeps some entries of a map. They are taken out and put back: a map counts the places of removed
-/// entries as used, and would double its memory instead of reusing them.
+/// Retains the entries whose keys match `keep`, without causing the map to grow later.
+///
+/// The map is drained and refilled, because it counts the slots of removed entries as used and
+/// would double its memory instead of reusing them.
 pub(crate) fn thin<K, V, S>(map: &mut HashMap<K, V, S>, keep: impl Fn(&K) -> bool)
 where
     K: Eq + Hash,
     S: BuildHasher + Default,
 {
-    let kept: Vec<_> = map.drain().filter(|(key, _)| keep(key)).collect();
-    map.extend(kept);
+    let retained: Vec<_> = map.drain().filter(|(key, _)| keep(key)).collect();
+    map.extend(retained);
 }
 
-/// Hands a fingerprint through: it is a hash already.
+/// A hasher that returns a fingerprint unchanged, because the fingerprint is already a hash.
 #[derive(Debug, Default)]
 pub(crate) struct IdentityHasher(u64);
 
@@ -192,81 +205,87 @@ impl std::hash::Hasher for IdentityHasher {
     }
 }
 
-// Interns names that repeat (resources, namespaces, prefixes of keys): each gets a small number.
+// Interning of names that repeat, such as resources, namespaces and key prefixes.
 
-/// Names that one thread remembers.
-const REMEMBERED: usize = 4096;
+/// The maximum number of names in the cache of one thread.
+const MAX_CACHED_NAMES: usize = 4096;
 
-/// How many names get a number; a hostile database may hold any number of them.
+/// Limits on the interned names, because a malicious database may contain any number of them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
-    /// Number of names.
-    pub(crate) names: usize,
-    /// Bytes of one name.
-    pub(crate) each: usize,
-    /// Bytes of all names.
-    pub(crate) bytes: usize,
+pub(crate) struct NameLimits {
+    /// The maximum number of names.
+    pub(crate) max_names: usize,
+    /// The maximum length of one name.
+    pub(crate) max_name_bytes: usize,
+    /// The total length of all names at which no further name is accepted.
+    pub(crate) max_total_bytes: usize,
 }
 
-/// Names that several threads number together. When there are more than the limits allow, which of
-/// them are named can differ from run to run; what is counted does not.
+/// A thread-safe table that assigns a small integer ID to each distinct name.
+///
+/// If the limits are exceeded, the set of names that get an ID can differ between runs. The total
+/// counts do not differ.
 #[derive(Debug)]
-pub(crate) struct Names {
-    limits: Limits,
-    known: Mutex<Numbering>,
+pub(crate) struct NameInterner {
+    limits: NameLimits,
+    interned: Mutex<InternedNames>,
 }
 
 #[derive(Debug, Default)]
-struct Numbering {
-    numbers: HashMap<Box<[u8]>, u32>,
-    bytes: usize,
+struct InternedNames {
+    ids: HashMap<Box<[u8]>, u32>,
+    total_bytes: usize,
 }
 
-/// The numbers that one thread has asked for already.
+/// A per-thread cache of the results of [`NameInterner::intern`], which avoids taking the lock.
 #[derive(Debug, Default)]
-pub(crate) struct KnownNames(HashMap<Box<[u8]>, Option<u32>>);
+pub(crate) struct InternCache(HashMap<Box<[u8]>, Option<u32>>);
 
-impl Names {
-    pub(crate) fn new(limits: Limits) -> Self {
-        Self { limits, known: Mutex::default() }
+impl NameInterner {
+    pub(crate) fn new(limits: NameLimits) -> Self {
+        Self { limits, interned: Mutex::default() }
     }
 
-    /// The number of a name, from 0 in order of appearance; `None` for a name that there is no room
-    /// for.
-    pub(crate) fn number(&self, known: &mut KnownNames, name: &[u8]) -> Option<u32> {
-        if let Some(number) = known.0.get(name) {
-            return *number;
+    /// Returns the ID of `name`, or `None` if the name exceeds the limits. IDs start at 0 and are
+    /// assigned in order of first appearance.
+    pub(crate) fn intern(&self, cache: &mut InternCache, name: &[u8]) -> Option<u32> {
+        if let Some(id) = cache.0.get(name) {
+            return *id;
         }
-        if name.len() > self.limits.each {
+        if name.len() > self.limits.max_name_bytes {
             return None;
         }
-        let number = self.shared(name);
-        if known.0.len() >= REMEMBERED {
-            known.0.clear();
+
+        let id = self.intern_shared(name);
+        if cache.0.len() >= MAX_CACHED_NAMES {
+            cache.0.clear();
         }
-        known.0.insert(name.into(), number);
-        number
+        cache.0.insert(name.into(), id);
+        id
     }
 
-    fn shared(&self, name: &[u8]) -> Option<u32> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(number) = known.numbers.get(name) {
-            return Some(*number);
+    fn intern_shared(&self, name: &[u8]) -> Option<u32> {
+        let mut interned = self.interned.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(id) = interned.ids.get(name) {
+            return Some(*id);
         }
-        if known.numbers.len() >= self.limits.names || known.bytes >= self.limits.bytes {
+        if interned.ids.len() >= self.limits.max_names
+            || interned.total_bytes >= self.limits.max_total_bytes
+        {
             return None;
         }
-        let number = u32::try_from(known.numbers.len()).ok()?;
-        known.numbers.insert(name.into(), number);
-        known.bytes += name.len();
-        Some(number)
+
+        let id = u32::try_from(interned.ids.len()).ok()?;
+        interned.ids.insert(name.into(), id);
+        interned.total_bytes += name.len();
+        Some(id)
     }
 
-    /// The names in order of their numbers.
+    /// Returns the names in the order of their IDs.
     pub(crate) fn into_names(self) -> Vec<Box<[u8]>> {
-        let known = self.known.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let mut names: Vec<_> = known.numbers.into_iter().collect();
-        names.sort_unstable_by_key(|(_, number)| *number);
+        let interned = self.interned.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut names: Vec<_> = interned.ids.into_iter().collect();
+        names.sort_unstable_by_key(|(_, id)| *id);
         names.into_iter().map(|(name, _)| name).collect()
     }
 }
@@ -280,9 +299,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// The standard library has the same with 64 bits, which differ in one constant.
+        /// The standard library's hasher is the 64-bit variant, which differs in one constant.
         #[test]
-        fn it_is_siphash(bytes: Vec<u8>) {
+        fn sip_state_matches_standard_siphash(bytes: Vec<u8>) {
             let mut state = SipState::new();
             state.feed(&bytes);
             state.0[2] ^= 0xff;
@@ -292,36 +311,53 @@ mod tests {
         }
 
         #[test]
-        fn keys_differ(a: Vec<u8>, b: Vec<u8>) {
-            let (one, other) = (Fingerprint::of(&a), Fingerprint::of(&b));
-            prop_assert_eq!(one == other, a == b);
-            prop_assert!(a == b || (one.slot != other.slot && one.table != other.table));
-            prop_assert!(one.shard() < SHARDS);
+        fn distinct_keys_have_distinct_fingerprints(a: Vec<u8>, b: Vec<u8>) {
+            let first = Fingerprint::of(&a);
+            let second = Fingerprint::of(&b);
+
+            prop_assert_eq!(first == second, a == b);
+            prop_assert!(
+                a == b || (first.slot != second.slot && first.shard_bits != second.shard_bits)
+            );
+            prop_assert!(first.shard() < SHARD_COUNT);
         }
     }
 
     #[test]
-    fn names_keep_their_numbers_and_there_are_limits() {
-        let names = Names::new(Limits { names: 3, each: 320, bytes: 1000 });
-        let (mut one, mut other) = (KnownNames::default(), KnownNames::default());
-        let numbers = ["a", "b", "a", "c", "d", "a"];
-        let numbers = numbers.map(|name| names.number(&mut one, name.as_bytes()));
-        assert_eq!(numbers, [Some(0), Some(1), Some(0), Some(2), None, Some(0)]);
-        let numbers = ["d", "c"].map(|name| names.number(&mut other, name.as_bytes()));
-        assert_eq!(numbers, [None, Some(2)]);
-        assert_eq!(names.number(&mut other, &[b'x'; 321]), None);
-        let all: Vec<_> = names.into_names();
-        assert_eq!(all, [b"a", b"b", b"c"].map(|name| Box::from(name.as_slice())));
+    fn interner_assigns_stable_ids_within_limits() {
+        let interner = NameInterner::new(NameLimits {
+            max_names: 3,
+            max_name_bytes: 320,
+            max_total_bytes: 1000,
+        });
+        let mut first_cache = InternCache::default();
+        let mut second_cache = InternCache::default();
+
+        let names = ["a", "b", "a", "c", "d", "a"];
+        let ids = names.map(|name| interner.intern(&mut first_cache, name.as_bytes()));
+        assert_eq!(ids, [Some(0), Some(1), Some(0), Some(2), None, Some(0)]);
+
+        let ids = ["d", "c"].map(|name| interner.intern(&mut second_cache, name.as_bytes()));
+        assert_eq!(ids, [None, Some(2)]);
+        assert_eq!(interner.intern(&mut second_cache, &[b'x'; 321]), None);
+
+        let interned: Vec<_> = interner.into_names();
+        assert_eq!(interned, [b"a", b"b", b"c"].map(|name| Box::from(name.as_slice())));
     }
 
     #[test]
-    fn all_names_together_are_bounded_and_a_thread_that_forgets_asks_again() {
-        let names = Names::new(Limits { names: 1 << 20, each: 100, bytes: 50_000 });
-        let mut known = KnownNames::default();
+    fn interner_limits_total_bytes_and_ids_survive_cache_eviction() {
+        let limits =
+            NameLimits { max_names: 1 << 20, max_name_bytes: 100, max_total_bytes: 50_000 };
+        let interner = NameInterner::new(limits);
+        let mut cache = InternCache::default();
         let name = |number: u32| format!("{number:010}").into_bytes();
-        let last = (0..6000).filter_map(|at| names.number(&mut known, &name(at))).last();
-        assert_eq!(last, Some(4999));
-        assert_eq!(names.number(&mut known, &name(7)), Some(7));
-        assert!(known.0.len() <= REMEMBERED);
+
+        let last_id =
+            (0..6000).filter_map(|number| interner.intern(&mut cache, &name(number))).last();
+
+        assert_eq!(last_id, Some(4999));
+        assert_eq!(interner.intern(&mut cache, &name(7)), Some(7));
+        assert!(cache.0.len() <= MAX_CACHED_NAMES);
     }
 }

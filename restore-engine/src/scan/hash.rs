@@ -1,9 +1,10 @@
-//! HashKV: the hash that every member computes over its key space, and how many keys are live.
+//! Computes HashKV, etcd's hash of the key space, and the number of live keys.
 //!
-//! Without compaction it is a CRC over all rows. After one, a row at or below the compact revision
-//! only counts when it is the newest of a live key (FORMATS.md 5.1), because members may
-//! differ in what they have deleted already. The leaves are summed one by one as they are read, and
-//! the sums put together; where a leaf turns out to hold rows that do not count, it is read again.
+//! Without a compaction, HashKV is a CRC of all records. After a compaction, a record at or below
+//! the compact revision is included only if it is the newest record of a live key (FORMATS.md 5.1),
+//! because members may differ in which records they have already removed. Each leaf page is
+//! checksummed as it is read, and the checksums are combined at the end. A leaf that turns out to
+//! contain excluded records is read again.
 
 use std::ops::ControlFlow;
 
@@ -11,9 +12,9 @@ use etcdr_schemas::report::OfflineHash;
 use etcdr_schemas::{ReadAt, Revision};
 
 use super::fingerprint::Fingerprint;
-use super::key_hash::{KeyHash, NEVER, counts};
-use super::keys::{Keys, Marks, NoAnalyzer};
-use super::rows::{Extent, LeafRows, ReadFacts, bad_row};
+use super::key_hash::{KeyHasher, NEVER_COMPACTED, is_hashed};
+use super::keys::{KeyTracker, Marks, NoAnalyzer};
+use super::rows::{LeafRows, ReadFacts, ScanExtent, bad_row};
 use crate::format::bolt::page::{LeafElement, Node};
 use crate::format::bolt::page_reader::{LeafVisitor, walk};
 use crate::format::bolt::{Bucket, Db, ScanBudget};
@@ -22,29 +23,31 @@ use crate::format::facts::facts_and_key_bucket;
 use crate::format::mvcc::{RowKey, Sum, TakeRow, key_of};
 use crate::{Error, Result};
 
-/// Threads of the calls that have no parameter for them.
-const WORKERS: usize = 2;
-/// Rows that are in no leaf are taken so many at once.
-const ROWS: usize = 1 << 14;
+/// The number of threads used by functions that have no `workers` parameter.
+const DEFAULT_WORKERS: usize = 2;
+/// The number of archived records that are processed as one batch.
+const CHANGE_BATCH_ROWS: usize = 1 << 14;
 
-/// What a key space is, at one revision.
+/// A summary of the key space at one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeySpace {
-    /// Its hash.
+    /// The HashKV value at that revision.
     pub hash: OfflineHash,
-    /// Keys that a range over everything returns; a row with an empty key is none.
+    /// The number of keys that a range request for all keys returns. The empty key is not counted.
     pub live_keys: u64,
 }
 
-/// The value that etcd's `HashKV` returns at revision `at`; at the current one for `None`.
+/// Computes the value that etcd's `HashKV` returns at revision `at`. `None` selects the current
+/// revision.
 ///
 /// # Errors
-/// [`Error::NotCovered`] when `at` is compacted or in the future; when the database is damaged.
+/// Returns [`Error::NotCovered`] if `at` is compacted or in the future. Also fails if the database
+/// is corrupt.
 pub fn hash_kv<R: ReadAt>(db: &Db<R>, at: Option<Revision>) -> Result<OfflineHash> {
-    hash_kv_with(db, at, WORKERS)
+    hash_kv_with(db, at, DEFAULT_WORKERS)
 }
 
-/// [`hash_kv`] on `workers` threads.
+/// Like [`hash_kv`], but reads the database on `workers` threads.
 ///
 /// # Errors
 /// See [`hash_kv`].
@@ -53,183 +56,211 @@ pub fn hash_kv_with<R: ReadAt>(
     at: Option<Revision>,
     workers: usize,
 ) -> Result<OfflineHash> {
-    let range = Range::new(db, at)?;
-    let needs_keys = range.compact != NEVER;
-    Ok(KeySurvey::run(db, &range, workers, needs_keys)?.key_space(db, &range)?.hash)
+    let range = CoveredRange::new(db, at)?;
+    let needs_keys = range.compact_revision != NEVER_COMPACTED;
+    Ok(KeyScan::run(db, &range, workers, needs_keys)?.key_space(db, &range)?.hash)
 }
 
-/// The value that `HashKV` returned at revision `at` when history up to `compact` was dropped (-1:
-/// never compacted): for a database whose revision was raised since, with the mark that all before
-/// is compacted, and that no etcd has opened.
+/// Computes the value that `HashKV` returned at revision `at` before a restore bumped the revision.
+///
+/// `compact_revision` is the compact revision before the restore, or -1 if there was no compaction.
+/// The database may mark all earlier revisions as compacted, but etcd must not have opened it since
+/// the restore.
 ///
 /// # Errors
-/// When the database is damaged.
+/// Fails if the database is corrupt.
 pub fn former_hash_kv<R: ReadAt>(
     db: &Db<R>,
     at: Revision,
-    compact: i64,
+    compact_revision: i64,
     workers: usize,
 ) -> Result<OfflineHash> {
     let (_, bucket) = facts_and_key_bucket(db)?;
-    let range = Range { bucket, at, compact };
-    let needs_keys = range.compact != NEVER;
-    Ok(KeySurvey::run(db, &range, workers, needs_keys)?.key_space(db, &range)?.hash)
+    let range = CoveredRange { bucket, revision: at, compact_revision };
+    let needs_keys = range.compact_revision != NEVER_COMPACTED;
+    Ok(KeyScan::run(db, &range, workers, needs_keys)?.key_space(db, &range)?.hash)
 }
 
-/// Number of keys that are live at revision `at`; at the current one for `None`.
+/// Returns the number of keys that are live at revision `at`. `None` selects the current revision.
 ///
 /// # Errors
 /// See [`hash_kv`].
 pub fn live_keys<R: ReadAt>(db: &Db<R>, at: Option<Revision>) -> Result<u64> {
-    let range = Range::new(db, at)?;
-    Ok(KeySurvey::run(db, &range, WORKERS, true)?.live_keys())
+    let range = CoveredRange::new(db, at)?;
+    Ok(KeyScan::run(db, &range, DEFAULT_WORKERS, true)?.live_keys())
 }
 
-/// Bucket `key` as a whole.
-pub(crate) struct AllRows {
-    /// Over all its rows.
+/// The totals over all records of the `key` bucket.
+pub(crate) struct KeyBucketTotals {
+    /// The checksum of all records.
     pub(crate) sum: Sum,
-    pub(crate) rows: u64,
-    /// Keys that are not deleted, the empty one too.
-    pub(crate) live: u64,
-    pub(crate) last: Option<RowKey>,
+    pub(crate) row_count: u64,
+    /// The number of keys that are not deleted, including the empty key.
+    pub(crate) live_keys: u64,
+    /// The record with the highest revision.
+    pub(crate) last_row: Option<RowKey>,
 }
 
-/// Which rows of bucket `key` are the newest of a live key.
-pub(crate) struct Newest(KeyHash<NoAnalyzer>);
+/// The set of records in the `key` bucket that are the newest record of a live key.
+pub(crate) struct Newest(KeyHasher<NoAnalyzer>);
 
 impl Newest {
-    /// Reads bucket `key` as a whole.
+    /// Scans the whole `key` bucket to find the newest record of each live key.
     pub(crate) fn of<R: ReadAt>(db: &Db<R>, bucket: &Bucket) -> Result<Self> {
-        let at = Revision(i64::MAX);
-        let extent = Extent { at, compact: NEVER, beyond: false };
-        let marks = Marks { at: at.0, marked: at.0 };
-        KeySurvey::with_marks(db, bucket, extent, WORKERS, true, marks)
-            .map(|survey| Self(survey.hash))
+        let revision = Revision(i64::MAX);
+        let extent =
+            ScanExtent { revision, compact_revision: NEVER_COMPACTED, reads_later_rows: false };
+        let marks = Marks { at: revision.0, marked: revision.0 };
+        KeyScan::with_marks(db, bucket, extent, DEFAULT_WORKERS, true, marks)
+            .map(|scan| Self(scan.hasher))
     }
 
-    /// Those of several revisions, from the same readings of bucket `key` and of rows that follow
-    /// it, which `more` gives up to a revision, as often as it is called.
+    /// Finds the newest records for each entry of `marks`, sharing the passes over the data.
+    ///
+    /// Each pass reads the `key` bucket, and then calls `read_changes` to visit the archived
+    /// records that follow it, up to a given revision.
     pub(crate) fn of_each<R: ReadAt>(
         db: &Db<R>,
         bucket: &Bucket,
         marks: &[Marks],
-        more: &mut dyn FnMut(Revision, &mut TakeRow<'_>) -> Result<()>,
+        read_changes: &mut dyn FnMut(Revision, &mut TakeRow<'_>) -> Result<()>,
     ) -> Result<Vec<Self>> {
-        let Some(at) = marks.iter().map(|marks| Revision(marks.at)).max() else {
+        let Some(revision) = marks.iter().map(|marks| Revision(marks.at)).max() else {
             return Ok(Vec::new());
         };
-        let extent = Extent { at, compact: NEVER, beyond: false };
-        // Together they have the memory that one reading may take.
-        let table = ScanBudget::from(WORKERS).table / marks.len();
-        let one = |marks: &Marks| {
-            Self(KeyHash::new(
-                Keys::new(NoAnalyzer, *marks, table, db.scratch_dir()),
-                extent,
-                WORKERS,
-            ))
+        let extent =
+            ScanExtent { revision, compact_revision: NEVER_COMPACTED, reads_later_rows: false };
+
+        // The tables share the memory budget of a single scan.
+        let table_bytes = ScanBudget::from(DEFAULT_WORKERS).table / marks.len();
+        let new_set = |marks: &Marks| {
+            let keys = KeyTracker::new(NoAnalyzer, *marks, table_bytes, db.scratch_dir());
+            Self(KeyHasher::new(keys, extent, DEFAULT_WORKERS))
         };
-        let mut all: Vec<_> = marks.iter().map(one).collect();
-        let visitor = Rows { extent, with_keys: true };
+        let mut sets: Vec<_> = marks.iter().map(new_set).collect();
+
+        let visitor = LeafSummarizer { extent, tracks_keys: true };
         loop {
-            walk(db, bucket, WORKERS, &visitor, &mut |mut leaves| {
-                let after = whole(&mut leaves)?;
-                Self::take(&mut all, &leaves)?;
-                Ok(after)
+            walk(db, bucket, DEFAULT_WORKERS, &visitor, &mut |mut leaves| {
+                let flow = check_leaves(&mut leaves)?;
+                Self::add_leaves(&mut sets, &leaves)?;
+                Ok(flow)
             })?;
-            let last = all.first().and_then(|one| one.0.last());
-            let (before, mut leaf) =
-                (last.map_or(Revision(0), |last| last.main), LeafRows::default());
-            more(at, &mut |row, message| {
-                if row.main <= before || row.main > at {
+
+            let last_stored_row = sets.first().and_then(|set| set.0.last_row_in_pass());
+            let last_stored_revision = last_stored_row.map_or(Revision(0), |row| row.main);
+            let mut batch = LeafRows::default();
+            read_changes(revision, &mut |row, message| {
+                if row.main <= last_stored_revision || row.main > revision {
                     return Ok(());
                 }
                 let key = key_of(message).ok_or_else(|| {
                     bad_row(&row.encode(), "the value is not a valid KeyValue message")
                 })?;
-                leaf.push(row, Fingerprint::of(key), ());
-                if leaf.rows.len() >= ROWS {
-                    Self::take(&mut all, &[(0, std::mem::take(&mut leaf))])?;
+                batch.push(row, Fingerprint::of(key), ());
+                if batch.rows.len() >= CHANGE_BATCH_ROWS {
+                    Self::add_leaves(&mut sets, &[(0, std::mem::take(&mut batch))])?;
                 }
                 Ok(())
             })?;
-            Self::take(&mut all, &[(0, leaf)])?;
-            // Each must hear that the pass is over.
-            let goes_on = all.iter_mut().map(|one| one.0.end_pass().map(usize::from));
-            if goes_on.sum::<Result<usize>>()? == 0 {
-                return Ok(all);
+            Self::add_leaves(&mut sets, &[(0, batch)])?;
+
+            // Every set must end its pass, so this must not stop at the first unfinished one.
+            let unfinished = sets.iter_mut().map(|set| set.0.end_pass().map(usize::from));
+            if unfinished.sum::<Result<usize>>()? == 0 {
+                return Ok(sets);
             }
         }
     }
 
-    fn take(all: &mut [Self], leaves: &[(u64, LeafRows<()>)]) -> Result<()> {
-        all.iter_mut().try_for_each(|one| one.0.take(leaves))
+    fn add_leaves(sets: &mut [Self], leaves: &[(u64, LeafRows<()>)]) -> Result<()> {
+        sets.iter_mut().try_for_each(|set| set.0.add_leaves(leaves))
     }
 
-    /// Whether any key is live.
+    /// Returns `true` if at least one key is live.
     pub(crate) fn any(&self) -> bool {
-        self.0.live() > 0
+        self.0.live_key_count() > 0
     }
 
-    /// Whether row number `index`, from 0 in order, is one.
+    /// Returns `true` if the record at the zero-based `index` is the newest record of a live key.
     pub(crate) fn is_newest(&self, index: u32) -> bool {
         self.0.is_newest(index)
     }
 }
 
-/// HashKV of rows that pass in order.
+/// Computes HashKV incrementally from records that arrive in revision order.
 pub(crate) struct PassingHash {
-    extent: Extent,
-    /// What may be superseded; `None` when nothing is.
+    extent: ScanExtent,
+    /// The newest record of each live key, or `None` if no record is treated as superseded.
     newest: Option<Newest>,
     sum: Sum,
 }
 
 impl PassingHash {
-    /// What must be known of the rows before they pass; nothing where there was no compaction.
-    pub(crate) fn marks(at: Revision, compact: i64) -> Option<Marks> {
-        (compact != NEVER).then_some(Marks { at: at.0, marked: compact })
+    /// Returns the limits of the scan that must find the newest records before hashing starts, or
+    /// `None` if there was no compaction and no scan is needed.
+    pub(crate) fn marks(revision: Revision, compact_revision: i64) -> Option<Marks> {
+        (compact_revision != NEVER_COMPACTED)
+            .then_some(Marks { at: revision.0, marked: compact_revision })
     }
 
-    /// The hash at one revision, after a compaction. `newest` is that of [`PassingHash::marks`].
-    pub(crate) fn new(at: Revision, compact: i64, newest: Option<Newest>) -> Self {
+    /// Starts a hash at `revision`. `newest` is the result of a scan with the limits from
+    /// [`PassingHash::marks`].
+    pub(crate) fn new(revision: Revision, compact_revision: i64, newest: Option<Newest>) -> Self {
         let mut sum = Sum::default();
         sum.feed(buckets::KEY);
+
         let newest = newest.filter(Newest::any);
-        Self { extent: Extent { at, compact, beyond: false }, newest, sum }
+        Self {
+            extent: ScanExtent { revision, compact_revision, reads_later_rows: false },
+            newest,
+            sum,
+        }
     }
 
-    /// Takes row number `index`, from 0 in order.
+    /// Adds the record at the zero-based `index` to the hash, unless HashKV excludes it.
     pub(crate) fn row(&mut self, index: u32, row: RowKey, message: &[u8]) {
-        let superseded = || self.newest.as_ref().is_some_and(|newest| !newest.is_newest(index));
-        if counts(self.extent, row, superseded) {
+        let is_superseded = || self.newest.as_ref().is_some_and(|newest| !newest.is_newest(index));
+        if is_hashed(self.extent, row, is_superseded) {
             self.sum.feed_row(row, message);
         }
     }
 
+    /// Returns the hash of the records added so far.
     pub(crate) const fn value(&self) -> u32 {
         self.sum.crc()
     }
 }
 
-/// Reads bucket `key` as a whole.
-pub(crate) fn all_rows<R: ReadAt>(db: &Db<R>, bucket: &Bucket, workers: usize) -> Result<AllRows> {
-    let at = Revision(i64::MAX);
-    let extent = Extent { at, compact: NEVER, beyond: false };
-    let marks = Marks { at: at.0, marked: NEVER };
-    let KeySurvey { hash, .. } = KeySurvey::with_marks(db, bucket, extent, workers, true, marks)?;
-    Ok(AllRows { sum: hash.all(), rows: hash.rows(), live: hash.live(), last: hash.end() })
+/// Scans the whole `key` bucket and returns its totals.
+pub(crate) fn scan_key_bucket<R: ReadAt>(
+    db: &Db<R>,
+    bucket: &Bucket,
+    workers: usize,
+) -> Result<KeyBucketTotals> {
+    let revision = Revision(i64::MAX);
+    let extent =
+        ScanExtent { revision, compact_revision: NEVER_COMPACTED, reads_later_rows: false };
+    let marks = Marks { at: revision.0, marked: NEVER_COMPACTED };
+    let KeyScan { hasher, .. } = KeyScan::with_marks(db, bucket, extent, workers, true, marks)?;
+
+    Ok(KeyBucketTotals {
+        sum: hasher.total_sum(),
+        row_count: hasher.row_count(),
+        live_keys: hasher.live_key_count(),
+        last_row: hasher.final_row(),
+    })
 }
 
-/// HashKV and the number of live keys at revision `at`, from one reading of the rows.
+/// Computes HashKV and the number of live keys at revision `at` in a single scan.
 ///
 /// # Errors
 /// See [`hash_kv`].
 pub fn key_space<R: ReadAt>(db: &Db<R>, at: Option<Revision>) -> Result<KeySpace> {
-    key_space_with(db, at, WORKERS)
+    key_space_with(db, at, DEFAULT_WORKERS)
 }
 
-/// [`key_space`] on `workers` threads.
+/// Like [`key_space`], but reads the database on `workers` threads.
 ///
 /// # Errors
 /// See [`hash_kv`].
@@ -238,121 +269,147 @@ pub fn key_space_with<R: ReadAt>(
     at: Option<Revision>,
     workers: usize,
 ) -> Result<KeySpace> {
-    let range = Range::new(db, at)?;
-    KeySurvey::run(db, &range, workers, true)?.key_space(db, &range)
+    let range = CoveredRange::new(db, at)?;
+    KeyScan::run(db, &range, workers, true)?.key_space(db, &range)
 }
 
-/// The rows up to one revision, which the database covers.
-pub(crate) struct Range {
+/// The records of the `key` bucket up to a revision that the database is known to cover.
+pub(crate) struct CoveredRange {
     pub(crate) bucket: Bucket,
-    pub(crate) at: Revision,
-    pub(crate) compact: i64,
+    pub(crate) revision: Revision,
+    pub(crate) compact_revision: i64,
 }
 
-impl Range {
-    pub(crate) fn new<R: ReadAt>(db: &Db<R>, at: Option<Revision>) -> Result<Self> {
+impl CoveredRange {
+    /// Fails if the requested revision is compacted or in the future. `None`, zero and negative
+    /// revisions select the current revision.
+    pub(crate) fn new<R: ReadAt>(db: &Db<R>, requested: Option<Revision>) -> Result<Self> {
         let (facts, bucket) = facts_and_key_bucket(db)?;
-        let at = at.filter(|at| at.0 > 0).unwrap_or(facts.revision);
-        let compact = facts.compact_revision.map_or(NEVER, |revision| revision.0);
-        if at > facts.revision || at.0 < compact {
+        let revision = requested.filter(|revision| revision.0 > 0).unwrap_or(facts.revision);
+        let compact_revision =
+            facts.compact_revision.map_or(NEVER_COMPACTED, |revision| revision.0);
+
+        if revision > facts.revision || revision.0 < compact_revision {
             let oldest = facts.compact_revision.unwrap_or(Revision::FIRST);
-            return Err(Error::NotCovered { asked: at, oldest, newest: facts.revision });
+            return Err(Error::NotCovered { asked: revision, oldest, newest: facts.revision });
         }
-        Ok(Self { bucket, at, compact })
+        Ok(Self { bucket, revision, compact_revision })
     }
 
-    pub(crate) const fn extent(&self) -> Extent {
-        Extent { at: self.at, compact: self.compact, beyond: false }
+    pub(crate) const fn extent(&self) -> ScanExtent {
+        ScanExtent {
+            revision: self.revision,
+            compact_revision: self.compact_revision,
+            reads_later_rows: false,
+        }
     }
 }
 
-/// One reading of the key space: its newest rows, and the sums of its leaves.
-pub(crate) struct KeySurvey {
+/// The result of scanning the key space: the newest record of each key, and the leaf checksums.
+pub(crate) struct KeyScan {
     empty_key_is_live: bool,
-    pub(crate) hash: KeyHash<NoAnalyzer>,
+    pub(crate) hasher: KeyHasher<NoAnalyzer>,
 }
 
-impl KeySurvey {
-    fn run<R: ReadAt>(db: &Db<R>, range: &Range, workers: usize, with_keys: bool) -> Result<Self> {
-        let marks = Marks { at: range.at.0, marked: range.compact };
-        Self::with_marks(db, &range.bucket, range.extent(), workers, with_keys, marks)
+impl KeyScan {
+    fn run<R: ReadAt>(
+        db: &Db<R>,
+        range: &CoveredRange,
+        workers: usize,
+        tracks_keys: bool,
+    ) -> Result<Self> {
+        let marks = Marks { at: range.revision.0, marked: range.compact_revision };
+        Self::with_marks(db, &range.bucket, range.extent(), workers, tracks_keys, marks)
     }
 
-    /// Afterwards [`KeyHash::is_newest`] can be asked about rows up to `marks.marked`.
+    /// Scans the `key` bucket in as many passes as needed. Afterward, [`KeyHasher::is_newest`] is
+    /// valid for records up to the revision `marks.marked`.
     pub(crate) fn with_marks<R: ReadAt>(
         db: &Db<R>,
         bucket: &Bucket,
-        extent: Extent,
+        extent: ScanExtent,
         workers: usize,
-        with_keys: bool,
+        tracks_keys: bool,
         marks: Marks,
     ) -> Result<Self> {
-        let visitor = Rows { extent, with_keys };
-        let keys = Keys::new(NoAnalyzer, marks, ScanBudget::from(workers).table, db.scratch_dir());
-        let hash = KeyHash::new(keys, extent, workers);
-        let mut survey = Self { empty_key_is_live: false, hash };
+        let visitor = LeafSummarizer { extent, tracks_keys };
+        let keys =
+            KeyTracker::new(NoAnalyzer, marks, ScanBudget::from(workers).table, db.scratch_dir());
+        let hasher = KeyHasher::new(keys, extent, workers);
+        let mut scan = Self { empty_key_is_live: false, hasher };
+
         loop {
-            walk(db, bucket, workers, &visitor, &mut |leaves| survey.take(leaves))?;
-            if !survey.hash.end_pass()? {
-                return Ok(survey);
+            walk(db, bucket, workers, &visitor, &mut |leaves| scan.add_leaves(leaves))?;
+            if !scan.hasher.end_pass()? {
+                return Ok(scan);
             }
         }
     }
 
-    fn take(&mut self, mut leaves: Vec<(u64, LeafRows<()>)>) -> Result<ControlFlow<()>> {
-        let (after, empty_key) = (whole(&mut leaves)?, Fingerprint::of(b""));
+    fn add_leaves(&mut self, mut leaves: Vec<(u64, LeafRows<()>)>) -> Result<ControlFlow<()>> {
+        let flow = check_leaves(&mut leaves)?;
+
+        let empty_key = Fingerprint::of(b"");
         let rows = leaves.iter().flat_map(|(_, leaf)| &leaf.rows);
         for row in rows.filter(|row| row.fingerprint == empty_key) {
             self.empty_key_is_live = !row.tombstone;
         }
-        self.hash.take(&leaves)?;
-        Ok(after)
+
+        self.hasher.add_leaves(&leaves)?;
+        Ok(flow)
     }
 
     fn live_keys(&self) -> u64 {
-        self.hash.live().saturating_sub(u64::from(self.empty_key_is_live))
+        self.hasher.live_key_count().saturating_sub(u64::from(self.empty_key_is_live))
     }
 
-    fn key_space<R: ReadAt>(&self, db: &Db<R>, range: &Range) -> Result<KeySpace> {
-        let hash = self.hash.value(db, &range.bucket)?;
-        let hash = OfflineHash { revision: range.at, compact_revision: range.compact, hash };
+    fn key_space<R: ReadAt>(&self, db: &Db<R>, range: &CoveredRange) -> Result<KeySpace> {
+        let hash = self.hasher.compute_hash(db, &range.bucket)?;
+        let hash = OfflineHash {
+            revision: range.revision,
+            compact_revision: range.compact_revision,
+            hash,
+        };
         Ok(KeySpace { hash, live_keys: self.live_keys() })
     }
 }
 
-/// Whether more leaves may follow that have rows to read.
+/// Checks a batch of leaves for errors. Returns `Break` if the scan has passed its last revision.
 ///
 /// # Errors
-/// That of the first leaf which could not be read.
-fn whole(leaves: &mut [(u64, LeafRows<()>)]) -> Result<ControlFlow<()>> {
+/// Returns the error of the first leaf that could not be read.
+fn check_leaves(leaves: &mut [(u64, LeafRows<()>)]) -> Result<ControlFlow<()>> {
     if let Some(error) = leaves.iter_mut().find_map(|(_, leaf)| leaf.error.take()) {
         return Err(error);
     }
-    let over = leaves.iter().any(|(_, leaf)| leaf.ends_after);
-    Ok(if over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+
+    let is_past_end = leaves.iter().any(|(_, leaf)| leaf.has_later_rows);
+    Ok(if is_past_end { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
 }
 
-/// Reads the rows of leaves, and their keys when they are needed.
-struct Rows {
-    extent: Extent,
-    with_keys: bool,
+/// Computes the checksum of each leaf page, and the fingerprints of its keys if `tracks_keys` is
+/// set.
+struct LeafSummarizer {
+    extent: ScanExtent,
+    tracks_keys: bool,
 }
 
-impl LeafVisitor for Rows {
+impl LeafVisitor for LeafSummarizer {
     type ThreadCache = ();
     type Out = LeafRows<()>;
 
     fn leaf(&self, (): &mut (), page: u64, node: &Node<'_>) -> (Self::Out, usize) {
-        let damaged = |problem| Error::Page { page, offset: 0, problem };
-        let mut fingerprint = |_: RowKey, element: &LeafElement<'_>| {
+        let page_error = |problem| Error::Page { page, offset: 0, problem };
+        let mut read_fingerprint = |_: RowKey, element: &LeafElement<'_>| {
             let key = key_of(element.value)
                 .ok_or_else(|| bad_row(element.key, "the value is not a valid KeyValue message"))?;
             Ok((Fingerprint::of(key), ()))
         };
-        let facts: Option<ReadFacts<'_, ()>> =
-            if self.with_keys { Some(&mut fingerprint) } else { None };
-        let leaf = LeafRows::read(node, self.extent, damaged, facts);
-        let weight = leaf.weight();
-        (leaf, weight)
+        let read_facts: Option<ReadFacts<'_, ()>> =
+            if self.tracks_keys { Some(&mut read_fingerprint) } else { None };
+
+        let leaf = LeafRows::from_node(node, self.extent, page_error, read_facts);
+        let heap_bytes = leaf.heap_bytes();
+        (leaf, heap_bytes)
     }
 }

@@ -1,11 +1,11 @@
-//! Computes HashKV from the sums of leaves, once it is known which rows count.
+//! Computes HashKV by combining the checksums of leaf pages, excluding superseded records.
 
 use std::ops::ControlFlow;
 
 use etcdr_schemas::{Hidden, ReadAt};
 
-use super::keys::{Keys, RowAnalyzer};
-use super::rows::{Extent, LeafRows, bad_row, follows};
+use super::keys::{KeyTracker, RowAnalyzer};
+use super::rows::{LeafRows, ScanExtent, bad_row, check_row_order};
 use crate::format::bolt::page::{LeafElement, Node};
 use crate::format::bolt::page_reader::{LeafVisitor, PageReader, walk};
 use crate::format::bolt::{Bucket, Db, Problem, Root};
@@ -13,29 +13,31 @@ use crate::format::buckets;
 use crate::format::mvcc::{Combine, RowKey, Sum};
 use crate::{Error, Result};
 
-/// The compact revision of a store that was never compacted, as etcd reports it.
-pub(crate) const NEVER: i64 = -1;
-/// Leaves whose sums are kept, 16 bytes each: 16 GiB of an ordinary database. With more of them all
-/// are read again.
-const MAX_LEAVES: usize = 4 << 20;
-/// Sums that are allocated together: a list that doubles takes up to three times what is in it.
-const CHUNK: usize = 4096;
+/// The compact revision that etcd reports for a database that has never been compacted.
+pub(crate) const NEVER_COMPACTED: i64 = -1;
+/// The maximum number of leaf checksums kept in memory. Each takes 16 bytes, and the limit covers a
+/// typical database of 16 GiB. Above it, all leaves are read again.
+const MAX_LEAF_SUMS: usize = 4 << 20;
+/// The number of leaf checksums allocated at a time. A single vector that doubles would need up to
+/// three times the size of its contents.
+const SUMS_PER_CHUNK: usize = 4096;
 
-/// The sum of a leaf that has rows at or below the compact revision.
+/// The checksum of a leaf page that has records at or below the compact revision.
 #[derive(Debug, Clone, Copy)]
 struct LeafSum {
     page: u32,
-    compacted: u16,
+    /// The number of records at or below the compact revision.
+    compacted_rows: u16,
     crc: u32,
     len: u32,
 }
 
 impl LeafSum {
-    /// `None` for a leaf of more pages or bytes than any of etcd's.
-    fn of<F>(page: u64, leaf: &LeafRows<F>) -> Option<Self> {
+    /// Returns `None` if the page number or the leaf is larger than any that etcd writes.
+    fn from_leaf<F>(page: u64, leaf: &LeafRows<F>) -> Option<Self> {
         Some(Self {
             page: page.try_into().ok()?,
-            compacted: leaf.compacted.try_into().ok()?,
+            compacted_rows: leaf.compacted_rows.try_into().ok()?,
             crc: leaf.sum.crc(),
             len: leaf.sum.len().try_into().ok()?,
         })
@@ -46,20 +48,20 @@ impl LeafSum {
     }
 }
 
-/// Sums of leaves, in order.
+/// A list of leaf checksums in revision order, allocated in chunks.
 #[derive(Debug, Default)]
 struct LeafSums(Vec<Vec<LeafSum>>);
 
 impl LeafSums {
-    /// False when there are too many.
+    /// Appends a checksum. Returns `false` if the list is full.
     fn push(&mut self, leaf: LeafSum) -> bool {
-        if self.0.last().is_none_or(|last| last.len() == CHUNK) {
-            if self.0.len() == MAX_LEAVES / CHUNK {
+        if self.0.last().is_none_or(|chunk| chunk.len() == SUMS_PER_CHUNK) {
+            if self.0.len() == MAX_LEAF_SUMS / SUMS_PER_CHUNK {
                 return false;
             }
-            self.0.push(Vec::with_capacity(CHUNK));
+            self.0.push(Vec::with_capacity(SUMS_PER_CHUNK));
         }
-        self.0.last_mut().map(|last| last.push(leaf)).is_some()
+        self.0.last_mut().map(|chunk| chunk.push(leaf)).is_some()
     }
 
     fn iter(&self) -> impl Iterator<Item = LeafSum> {
@@ -67,107 +69,117 @@ impl LeafSums {
     }
 }
 
-/// Takes leaves in order, pass after pass, and makes the hash.
-pub(crate) struct KeyHash<A: RowAnalyzer> {
-    keys: Keys<A>,
-    extent: Extent,
+/// Computes HashKV from leaf pages, which it receives in revision order in one or more passes.
+pub(crate) struct KeyHasher<A: RowAnalyzer> {
+    keys: KeyTracker<A>,
+    extent: ScanExtent,
     workers: usize,
     combine: Combine,
-    first_pass: bool,
-    last: Option<RowKey>,
-    /// Number and last one of all rows, once the first pass is over.
-    rows: u64,
-    end: Option<RowKey>,
-    /// The leaves that may have rows that do not count; `None` when there are too many.
-    leaves: Option<LeafSums>,
-    compacted: u64,
-    /// Over the leaves behind them.
-    tail: Sum,
-    /// Over all leaves.
-    all: Sum,
+    is_first_pass: bool,
+    /// The last record seen so far in the current pass.
+    last_row_in_pass: Option<RowKey>,
+    /// The total number of records, which is final after the first pass.
+    row_count: u64,
+    /// The record with the highest revision, which is set at the end of the first pass.
+    final_row: Option<RowKey>,
+    /// The checksums of the leaves that may contain superseded records, or `None` if there are too
+    /// many.
+    compacted_leaves: Option<LeafSums>,
+    /// The number of records at or below the compact revision.
+    compacted_rows: u64,
+    /// The checksum of the leaves that lie entirely after the compact revision.
+    tail_sum: Sum,
+    /// The checksum of all leaves.
+    total_sum: Sum,
 }
 
-impl<A: RowAnalyzer> KeyHash<A> {
-    pub(crate) fn new(keys: Keys<A>, extent: Extent, workers: usize) -> Self {
+impl<A: RowAnalyzer> KeyHasher<A> {
+    pub(crate) fn new(keys: KeyTracker<A>, extent: ScanExtent, workers: usize) -> Self {
         Self {
             keys,
             extent,
             workers,
             combine: Combine::new(),
-            first_pass: true,
-            last: None,
-            rows: 0,
-            end: None,
-            leaves: Some(LeafSums::default()),
-            compacted: 0,
-            tail: Sum::default(),
-            all: Sum::default(),
+            is_first_pass: true,
+            last_row_in_pass: None,
+            row_count: 0,
+            final_row: None,
+            compacted_leaves: Some(LeafSums::default()),
+            compacted_rows: 0,
+            tail_sum: Sum::default(),
+            total_sum: Sum::default(),
         }
     }
 
-    /// Takes the next leaves in key order.
-    pub(crate) fn take(&mut self, leaves: &[(u64, LeafRows<A::Facts>)]) -> Result<()> {
+    /// Adds the next leaves in revision order, each with its page number.
+    pub(crate) fn add_leaves(&mut self, leaves: &[(u64, LeafRows<A::Facts>)]) -> Result<()> {
         for (page, leaf) in leaves {
-            if let Some((first, last)) = leaf.ends {
-                follows(self.last, first)?;
-                self.last = Some(last);
+            if let Some((first, last)) = leaf.first_and_last {
+                check_row_order(self.last_row_in_pass, first)?;
+                self.last_row_in_pass = Some(last);
             }
-            if self.first_pass {
-                self.sum(*page, leaf);
-                self.rows += leaf.rows.len() as u64;
+            if self.is_first_pass {
+                self.add_leaf_sum(*page, leaf);
+                self.row_count += leaf.rows.len() as u64;
             }
         }
-        let lists: Vec<_> = leaves.iter().map(|(_, leaf)| leaf.rows.as_slice()).collect();
-        self.keys.take(&lists, self.workers)
+
+        let row_lists: Vec<_> = leaves.iter().map(|(_, leaf)| leaf.rows.as_slice()).collect();
+        self.keys.add_rows(&row_lists, self.workers)
     }
 
-    fn sum<F>(&mut self, page: u64, leaf: &LeafRows<F>) {
-        self.all = self.combine.join(self.all, leaf.sum);
-        if leaf.compacted == 0 {
-            self.tail = self.combine.join(self.tail, leaf.sum);
+    fn add_leaf_sum<F>(&mut self, page: u64, leaf: &LeafRows<F>) {
+        self.total_sum = self.combine.join(self.total_sum, leaf.sum);
+        if leaf.compacted_rows == 0 {
+            self.tail_sum = self.combine.join(self.tail_sum, leaf.sum);
             return;
         }
-        self.compacted += u64::from(leaf.compacted);
-        let sum = LeafSum::of(page, leaf);
-        if !self.leaves.as_mut().zip(sum).is_some_and(|(leaves, sum)| leaves.push(sum)) {
-            self.leaves = None;
+
+        self.compacted_rows += u64::from(leaf.compacted_rows);
+        let is_stored = match (&mut self.compacted_leaves, LeafSum::from_leaf(page, leaf)) {
+            (Some(leaves), Some(sum)) => leaves.push(sum),
+            _ => false,
+        };
+        if !is_stored {
+            self.compacted_leaves = None;
         }
     }
 
-    /// Ends a pass over all leaves. True when another one is needed.
+    /// Ends a pass over all leaves. Returns `true` if another pass is needed.
     pub(crate) fn end_pass(&mut self) -> Result<bool> {
-        self.first_pass = false;
-        self.end = self.end.or(self.last.take());
-        self.last = None;
+        self.is_first_pass = false;
+        self.final_row = self.final_row.or(self.last_row_in_pass.take());
+        self.last_row_in_pass = None;
         self.keys.end_pass()
     }
 
-    /// The last row of this pass so far.
-    pub(crate) const fn last(&self) -> Option<RowKey> {
-        self.last
+    /// Returns the last record seen so far in the current pass.
+    pub(crate) const fn last_row_in_pass(&self) -> Option<RowKey> {
+        self.last_row_in_pass
     }
 
-    /// Number of live keys, the empty one too.
-    pub(crate) fn live(&self) -> u64 {
-        self.keys.live()
+    /// Returns the number of live keys, including the empty key.
+    pub(crate) fn live_key_count(&self) -> u64 {
+        self.keys.live_key_count()
     }
 
-    /// Number of rows.
-    pub(crate) const fn rows(&self) -> u64 {
-        self.rows
+    /// Returns the number of records scanned.
+    pub(crate) const fn row_count(&self) -> u64 {
+        self.row_count
     }
 
-    /// The last row of all.
-    pub(crate) const fn end(&self) -> Option<RowKey> {
-        self.end
+    /// Returns the scanned record with the highest revision.
+    pub(crate) const fn final_row(&self) -> Option<RowKey> {
+        self.final_row
     }
 
-    /// Over all rows of the extent, superseded ones too.
-    pub(crate) const fn all(&self) -> Sum {
-        self.all
+    /// Returns the checksum of all records in the scan extent, including superseded ones.
+    pub(crate) const fn total_sum(&self) -> Sum {
+        self.total_sum
     }
 
-    /// Whether row number `index` is the newest of a live key; of the rows that are marked.
+    /// Returns `true` if the record at `index` is the newest record of a live key. The result is
+    /// only valid for records up to the revision [`Marks::marked`](super::keys::Marks::marked).
     pub(crate) fn is_newest(&self, index: u32) -> bool {
         self.keys.is_newest(index)
     }
@@ -176,91 +188,110 @@ impl<A: RowAnalyzer> KeyHash<A> {
         self.keys.into_tally()
     }
 
-    /// The hash.
-    pub(crate) fn value<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<u32> {
-        let mut all = Sum::default();
-        all.feed(buckets::KEY);
-        if self.compacted > 0 {
-            let filter = Filter { live: self.keys.live() > 0, hash: self };
-            let compacted = match (&self.leaves, &bucket.root) {
-                (Some(leaves), Root::Page(_)) => filter.listed(db, leaves)?,
-                _ => filter.all(db, bucket)?,
+    /// Computes HashKV after the last pass. Leaves with superseded records are read again.
+    pub(crate) fn compute_hash<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<u32> {
+        let mut sum = Sum::default();
+        sum.feed(buckets::KEY);
+
+        if self.compacted_rows > 0 {
+            let filter = RowFilter { has_live_keys: self.keys.live_key_count() > 0, hasher: self };
+            let compacted_sum = match (&self.compacted_leaves, &bucket.root) {
+                (Some(leaves), Root::Page(_)) => filter.sum_from_stored(db, leaves)?,
+                _ => filter.sum_by_rescanning(db, bucket)?,
             };
-            all = self.combine.join(all, compacted);
+            sum = self.combine.join(sum, compacted_sum);
         }
-        Ok(self.combine.join(all, self.tail).crc())
+
+        Ok(self.combine.join(sum, self.tail_sum).crc())
     }
 }
 
-/// Which rows count.
-struct Filter<'a, A: RowAnalyzer> {
-    hash: &'a KeyHash<A>,
-    /// Whether any key is live; without one nothing is superseded.
-    live: bool,
+/// Computes the checksum of the compacted leaves over only the records that HashKV includes.
+struct RowFilter<'a, A: RowAnalyzer> {
+    hasher: &'a KeyHasher<A>,
+    /// Whether any key is live. Without a live key, no record is treated as superseded.
+    has_live_keys: bool,
 }
 
-/// Whether HashKV counts a row. One up to the compact revision can be superseded.
-pub(crate) fn counts(extent: Extent, row: RowKey, superseded: impl FnOnce() -> bool) -> bool {
-    if row.main.0 > extent.compact {
-        return row.main <= extent.at;
+/// Returns `true` if HashKV includes the record. `is_superseded` is only called for records at or
+/// below the compact revision.
+pub(crate) fn is_hashed(
+    extent: ScanExtent,
+    row: RowKey,
+    is_superseded: impl FnOnce() -> bool,
+) -> bool {
+    if row.main.0 > extent.compact_revision {
+        return row.main <= extent.revision;
     }
-    !(superseded() || row.main.0 == extent.compact && row.tombstone)
+    !(is_superseded() || row.main.0 == extent.compact_revision && row.tombstone)
 }
 
-impl<A: RowAnalyzer> Filter<'_, A> {
-    fn counts(&self, index: u32, row: RowKey) -> bool {
-        let superseded = || self.live && !self.hash.keys.is_newest(index);
-        counts(self.hash.extent, row, superseded)
+impl<A: RowAnalyzer> RowFilter<'_, A> {
+    fn is_hashed(&self, index: u32, row: RowKey) -> bool {
+        let is_superseded = || self.has_live_keys && !self.hasher.keys.is_newest(index);
+        is_hashed(self.hasher.extent, row, is_superseded)
     }
 
-    /// Over the leaves of the list: those with rows that do not count are read again.
-    fn listed<R: ReadAt>(&self, db: &Db<R>, leaves: &LeafSums) -> Result<Sum> {
-        let mut again = Vec::new();
-        let mut first = 0u32;
+    /// Combines the stored leaf checksums. Only leaves that may contain excluded records are read
+    /// again.
+    fn sum_from_stored<R: ReadAt>(&self, db: &Db<R>, leaves: &LeafSums) -> Result<Sum> {
+        let mut leaves_to_reread = Vec::new();
+        let mut first_index = 0u32;
         for leaf in leaves.iter() {
-            let rows = first..first.saturating_add(leaf.compacted.into());
-            if !self.live || rows.clone().any(|index| !self.hash.keys.is_newest(index)) {
-                again.push((u64::from(leaf.page), first));
+            let indexes = first_index..first_index.saturating_add(leaf.compacted_rows.into());
+            if !self.has_live_keys
+                || indexes.clone().any(|index| !self.hasher.keys.is_newest(index))
+            {
+                leaves_to_reread.push((u64::from(leaf.page), first_index));
             }
-            first = rows.end;
+            first_index = indexes.end;
         }
-        let mut sums = self.again(db, &again)?.into_iter().peekable();
-        let mut all = Sum::default();
+
+        let mut filtered_sums = self.reread_leaves(db, &leaves_to_reread)?.into_iter().peekable();
+        let mut total = Sum::default();
         for leaf in leaves.iter() {
-            let page = u64::from(leaf.page);
-            let sum = sums.next_if(|(known, _)| *known == page).map_or(leaf.sum(), |(_, sum)| sum);
-            all = self.hash.combine.join(all, sum);
+            let filtered = filtered_sums.next_if(|(page, _)| *page == u64::from(leaf.page));
+            let sum = filtered.map_or(leaf.sum(), |(_, sum)| sum);
+            total = self.hasher.combine.join(total, sum);
         }
-        Ok(all)
+        Ok(total)
     }
 
-    /// Sums these leaves, each given with the number of its first row, over the rows that count.
-    fn again<R: ReadAt>(&self, db: &Db<R>, leaves: &[(u64, u32)]) -> Result<Vec<(u64, Sum)>> {
-        let reader = PageReader::new(db, self.hash.workers, &Hidden);
+    /// Reads leaves again, and returns the page number and filtered checksum of each. A leaf is
+    /// given as its page number and the index of its first record.
+    fn reread_leaves<R: ReadAt>(
+        &self,
+        db: &Db<R>,
+        leaves: &[(u64, u32)],
+    ) -> Result<Vec<(u64, Sum)>> {
+        let reader = PageReader::new(db, self.hasher.workers, &Hidden);
         let pages: Vec<u64> = leaves.iter().map(|(page, _)| *page).collect();
+
         let mut sums = Vec::with_capacity(pages.len());
         while sums.len() < pages.len() {
-            let done = sums.len();
-            let asked = pages.get(done..).unwrap_or_default();
-            let read = reader.read(asked, &|(): &mut (), at, node: &Node<'_>| {
-                let first = leaves.get(done + at).map_or(0, |(_, first)| *first);
-                (self.leaf(first, node), 0)
+            let offset = sums.len();
+            let remaining = pages.get(offset..).unwrap_or_default();
+            let results = reader.read(remaining, &|(): &mut (), position, node: &Node<'_>| {
+                let first_index = leaves.get(offset + position).map_or(0, |(_, index)| *index);
+                (self.sum_leaf(first_index, node), 0)
             })?;
-            for (page, answer) in asked.iter().zip(read.values) {
+
+            for (page, result) in remaining.iter().zip(results.values) {
                 let sum =
-                    answer.and_then(|sum| sum).map_err(|problem| db.damaged(*page, problem))?;
+                    result.and_then(|sum| sum).map_err(|problem| db.damaged(*page, problem))?;
                 sums.push((*page, sum));
             }
         }
         Ok(sums)
     }
 
-    fn leaf(&self, first: u32, node: &Node<'_>) -> Result<Sum, Problem> {
+    /// Computes the checksum of the records in one leaf that HashKV includes.
+    fn sum_leaf(&self, first_index: u32, node: &Node<'_>) -> Result<Sum, Problem> {
         let mut sum = Sum::default();
-        for (number, element) in (0u16..).zip(node.rows()) {
+        for (position, element) in (0u16..).zip(node.rows()) {
             let element = element?;
-            let row = RowKey::parse(element.key).ok_or(Problem::Revision(number))?;
-            if self.counts(first.saturating_add(u32::from(number)), row) {
+            let row = RowKey::parse(element.key).ok_or(Problem::Revision(position))?;
+            if self.is_hashed(first_index.saturating_add(u32::from(position)), row) {
                 sum.feed(element.key);
                 sum.feed(element.value);
             }
@@ -268,48 +299,58 @@ impl<A: RowAnalyzer> Filter<'_, A> {
         Ok(sum)
     }
 
-    /// Over all leaves with compacted rows, read once more.
-    fn all<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<Sum> {
-        let (mut next, mut all) = (0u32, Sum::default());
-        walk(db, bucket, self.hash.workers, &SingleRows, &mut |leaves| {
+    /// Reads every leaf with records at or below the compact revision again, and returns their
+    /// filtered checksum.
+    fn sum_by_rescanning<R: ReadAt>(&self, db: &Db<R>, bucket: &Bucket) -> Result<Sum> {
+        let mut index = 0u32;
+        let mut total = Sum::default();
+
+        walk(db, bucket, self.hasher.workers, &RowSumVisitor, &mut |leaves| {
             for (_, rows) in leaves {
                 let rows = rows?;
-                // Leaves that only have later rows are in the tail.
-                if rows.first().is_some_and(|(key, _)| key.main.0 > self.hash.extent.compact) {
+                // The remaining leaves are already included in `tail_sum`.
+                if rows
+                    .first()
+                    .is_some_and(|(key, _)| key.main.0 > self.hasher.extent.compact_revision)
+                {
                     return Ok(ControlFlow::Break(()));
                 }
+
                 for (key, sum) in rows {
-                    if self.counts(next, key) {
-                        all = self.hash.combine.join(all, sum);
+                    if self.is_hashed(index, key) {
+                        total = self.hasher.combine.join(total, sum);
                     }
-                    next = next.saturating_add(1);
+                    index = index.saturating_add(1);
                 }
             }
             Ok(ControlFlow::Continue(()))
         })?;
-        Ok(all)
+        Ok(total)
     }
 }
 
-/// Sums each row by itself; they are joined when it is known which number each has.
-struct SingleRows;
+/// Computes a separate checksum for each record, because the index of a record is not known until
+/// the preceding leaves have been read.
+struct RowSumVisitor;
 
-impl LeafVisitor for SingleRows {
+impl LeafVisitor for RowSumVisitor {
     type ThreadCache = ();
     type Out = Result<Vec<(RowKey, Sum)>>;
 
     fn leaf(&self, (): &mut (), page: u64, node: &Node<'_>) -> (Self::Out, usize) {
-        let row = |element: Result<LeafElement<'_>, Problem>| {
+        let sum_row = |element: Result<LeafElement<'_>, Problem>| {
             let element = element.map_err(|problem| Error::Page { page, offset: 0, problem })?;
             let key = RowKey::parse(element.key)
                 .ok_or_else(|| bad_row(element.key, "the key is not a valid revision"))?;
+
             let mut sum = Sum::default();
             sum.feed(element.key);
             sum.feed(element.value);
             Ok((key, sum))
         };
-        let rows: Result<Vec<_>> = node.rows().map(row).collect();
-        let weight = rows.as_ref().map_or(0, |rows| rows.len() * size_of::<(RowKey, Sum)>());
-        (rows, weight)
+
+        let rows: Result<Vec<_>> = node.rows().map(sum_row).collect();
+        let heap_bytes = rows.as_ref().map_or(0, |rows| rows.len() * size_of::<(RowKey, Sum)>());
+        (rows, heap_bytes)
     }
 }

@@ -1,4 +1,4 @@
-//! All rows of bucket `key`, in order of revision.
+//! Reads and parses the MVCC records of the `key` bucket in revision order.
 
 use std::ops::ControlFlow;
 
@@ -13,74 +13,78 @@ use crate::format::buckets;
 use crate::format::mvcc::{KeyValue, RowKey, Sum};
 use crate::{Error, Result};
 
-/// One row of the key space, borrowed from a page.
+/// An MVCC record of the `key` bucket, borrowed from a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Row<'a> {
-    /// Its number, from 0.
+    /// The zero-based position of the record in revision order.
     pub index: u32,
-    /// Its revision, and whether it deletes.
+    /// The revision of the record, and whether it is a tombstone.
     pub at: RowKey,
-    /// What it holds; of a deletion, the key.
+    /// The decoded key and value. A tombstone has only the key.
     pub kv: KeyValue<'a>,
-    /// Its key in the bucket: the revision, as it is stored.
+    /// The bbolt key of the record, which is the encoded revision.
     pub raw: &'a [u8],
-    /// Its value in the bucket: the protobuf message that `kv` was read from.
+    /// The bbolt value of the record, which is the protobuf message that `kv` was decoded from.
     pub message: &'a [u8],
 }
 
-/// Takes a row, and says whether to go on.
+/// A callback that receives each record, and returns whether the scan should continue.
 pub type VisitRow<'a> = dyn FnMut(Row<'_>) -> Result<ControlFlow<()>> + 'a;
 
-/// Parses rows, each of which must follow the one before it.
+/// Parses consecutive records, and checks that their revisions are in ascending order.
 #[derive(Debug, Default)]
-struct Sequence {
-    next: u32,
-    last: Option<RowKey>,
+struct RowParser {
+    next_index: u32,
+    previous: Option<RowKey>,
 }
 
-impl Sequence {
-    fn row<'a>(&mut self, raw: &'a [u8], message: &'a [u8]) -> Result<Row<'a>> {
-        let bad = |problem| bad_row(raw, problem);
-        let at = RowKey::parse(raw).ok_or_else(|| bad("the key is not a valid revision"))?;
-        follows(self.last.replace(at), at)?;
+impl RowParser {
+    fn parse<'a>(&mut self, raw: &'a [u8], message: &'a [u8]) -> Result<Row<'a>> {
+        let invalid = |problem| bad_row(raw, problem);
+        let at = RowKey::parse(raw).ok_or_else(|| invalid("the key is not a valid revision"))?;
+        check_row_order(self.previous.replace(at), at)?;
         let kv = KeyValue::parse(message)
-            .ok_or_else(|| bad("the value is not a valid KeyValue message"))?;
-        let index = self.next;
-        let limit = Error::Limit { what: "records in a database", limit: u64::from(u32::MAX) };
-        self.next = index.checked_add(1).ok_or(limit)?;
+            .ok_or_else(|| invalid("the value is not a valid KeyValue message"))?;
+
+        let index = self.next_index;
+        let limit_error =
+            Error::Limit { what: "records in a database", limit: u64::from(u32::MAX) };
+        self.next_index = index.checked_add(1).ok_or(limit_error)?;
         Ok(Row { index, at, kv, raw, message })
     }
 }
 
-/// Gives every row to `visit`. Pages are read one after the other, in order of their rows, so that
-/// this takes next to no memory.
+/// Calls `visit` for every record. Pages are read one at a time in revision order, so this needs
+/// almost no memory.
 pub(crate) fn rows<R: ReadAt>(
     db: &Db<R>,
-    key: &Bucket,
+    key_bucket: &Bucket,
     visit: &mut dyn FnMut(Row<'_>) -> Result<()>,
 ) -> Result<()> {
-    let mut sequence = Sequence::default();
-    db.scan(key, &mut |raw, message| {
-        visit(sequence.row(raw, message)?)?;
+    let mut parser = RowParser::default();
+    db.scan(key_bucket, &mut |raw, message| {
+        visit(parser.parse(raw, message)?)?;
         Ok(ControlFlow::Continue(()))
     })
 }
 
-/// Gives every row to `visit`, for an image that is expensive to read at random: `workers` threads
-/// read the leaves in file order and copy them, so that the rows can be given in key order.
-pub(crate) fn rows_on<R: ReadAt>(
+/// Calls `visit` for every record of a database for which random access is expensive.
+///
+/// `workers` threads read and copy the leaves in file order, and the records are then visited in
+/// revision order.
+pub(crate) fn for_each_row_parallel<R: ReadAt>(
     db: &Db<R>,
-    key: &Bucket,
+    key_bucket: &Bucket,
     workers: usize,
     visit: &mut VisitRow<'_>,
 ) -> Result<()> {
-    let mut sequence = Sequence::default();
-    walk(db, key, workers, &Copies, &mut |leaves| {
+    let mut parser = RowParser::default();
+    walk(db, key_bucket, workers, &LeafCopier, &mut |leaves| {
         for (page, copy) in leaves {
-            let damaged = |problem| db.damaged(page, problem);
-            for element in Node::parse(&copy).map_err(damaged)?.rows() {
-                let element = element.map_err(damaged)?;
-                if visit(sequence.row(element.key, element.value)?)?.is_break() {
+            let page_error = |problem| db.damaged(page, problem);
+            for element in Node::parse(&copy).map_err(page_error)?.rows() {
+                let element = element.map_err(page_error)?;
+                if visit(parser.parse(element.key, element.value)?)?.is_break() {
                     return Ok(ControlFlow::Break(()));
                 }
             }
@@ -89,50 +93,51 @@ pub(crate) fn rows_on<R: ReadAt>(
     })
 }
 
-/// Copies leaves, so that they can wait until those before them were read.
-struct Copies;
+/// Copies leaf pages, so that they can be buffered until the preceding leaves have been read.
+struct LeafCopier;
 
-impl LeafVisitor for Copies {
+impl LeafVisitor for LeafCopier {
     type ThreadCache = ();
     type Out = Vec<u8>;
 
     fn leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Vec<u8>, usize) {
         let copy = node.bytes().to_vec();
-        let weight = copy.len();
-        (copy, weight)
+        let heap_bytes = copy.len();
+        (copy, heap_bytes)
     }
 }
 
-// What is kept of one leaf of bucket `key` until the leaves before it were read.
+// Leaf summaries, which are buffered until the preceding leaves have been read.
 
-/// Which rows of a leaf matter.
+/// The revisions that a scan reads and includes in its checksums.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Extent {
-    /// Rows up to here are summed.
-    pub(crate) at: Revision,
-    /// Rows up to here may be superseded; -1 when nothing was ever compacted.
-    pub(crate) compact: i64,
-    /// Whether rows after `at` are read, too.
-    pub(crate) beyond: bool,
+pub(crate) struct ScanExtent {
+    /// The highest revision that is included in the checksums.
+    pub(crate) revision: Revision,
+    /// The revision up to which records may be superseded, or -1 if there was no compaction.
+    pub(crate) compact_revision: i64,
+    /// Whether the scan also reads the records after `revision`.
+    pub(crate) reads_later_rows: bool,
 }
 
-/// One leaf's rows.
+/// A summary of the records in one leaf page.
 #[derive(Debug)]
 pub(crate) struct LeafRows<F> {
     pub(crate) rows: Vec<RowSummary<F>>,
-    /// Its first and last row.
-    pub(crate) ends: Option<(RowKey, RowKey)>,
-    /// Over its rows up to `at`.
+    /// The revisions of the first and last record that were read.
+    pub(crate) first_and_last: Option<(RowKey, RowKey)>,
+    /// The checksum of the records up to the revision of the scan.
     pub(crate) sum: Sum,
-    /// Its rows up to the compact revision.
-    pub(crate) compacted: u32,
-    /// Whether it has rows after `at`.
-    pub(crate) ends_after: bool,
-    /// The error that ended the reading early.
+    /// The number of records at or below the compact revision.
+    pub(crate) compacted_rows: u32,
+    /// Whether the leaf has records after the revision of the scan.
+    pub(crate) has_later_rows: bool,
+    /// The error that prevented the rest of the leaf from being read.
     pub(crate) error: Option<Error>,
 }
 
-/// Returns the fingerprint of the user's key of a row, and the facts that an analyzer needs.
+/// A callback that returns the fingerprint of a record's etcd key, and the facts that an analyzer
+/// needs.
 pub(crate) type ReadFacts<'a, F> =
     &'a mut dyn FnMut(RowKey, &LeafElement<'_>) -> Result<(Fingerprint, F)>;
 
@@ -140,91 +145,104 @@ impl<F> Default for LeafRows<F> {
     fn default() -> Self {
         Self {
             rows: Vec::new(),
-            ends: None,
+            first_and_last: None,
             sum: Sum::default(),
-            compacted: 0,
-            ends_after: false,
+            compacted_rows: 0,
+            has_later_rows: false,
             error: None,
         }
     }
 }
 
 impl<F> LeafRows<F> {
-    /// Reads the rows of a leaf. Without `facts` only the sum is made.
-    pub(crate) fn read(
+    /// Summarizes the records of a leaf. If `read_facts` is `None`, only the checksum is computed
+    /// and `rows` stays empty.
+    pub(crate) fn from_node(
         node: &Node<'_>,
-        extent: Extent,
-        damaged: impl Fn(Problem) -> Error,
-        mut facts: Option<ReadFacts<'_, F>>,
+        extent: ScanExtent,
+        page_error: impl Fn(Problem) -> Error,
+        mut read_facts: Option<ReadFacts<'_, F>>,
     ) -> Self {
         let mut leaf = Self::default();
-        if facts.is_some() {
+        if read_facts.is_some() {
             leaf.rows.reserve_exact(usize::from(node.count()));
         }
+
         for element in node.rows() {
-            let read = element.map_err(&damaged).and_then(|element| {
-                let key = leaf.step(extent, &element)?;
-                let (Some(key), Some(facts)) = (key, facts.as_mut()) else { return Ok(()) };
-                let (fingerprint, facts) = facts(key, &element)?;
+            let result = element.map_err(&page_error).and_then(|element| {
+                let key = leaf.add_to_sum(extent, &element)?;
+                let (Some(key), Some(read_facts)) = (key, read_facts.as_mut()) else {
+                    return Ok(());
+                };
+                let (fingerprint, facts) = read_facts(key, &element)?;
                 leaf.push(key, fingerprint, facts);
                 Ok(())
             });
-            if let Err(error) = read {
+
+            if let Err(error) = result {
                 leaf.error = Some(error);
             }
-            if leaf.error.is_some() || (leaf.ends_after && !extent.beyond) {
+            if leaf.error.is_some() || (leaf.has_later_rows && !extent.reads_later_rows) {
                 break;
             }
         }
         leaf
     }
 
-    /// Adds a row that is not summed.
+    /// Appends a record without adding it to the checksum.
     pub(crate) fn push(&mut self, key: RowKey, fingerprint: Fingerprint, facts: F) {
         let sub = u32::try_from(key.sub).unwrap_or(u32::MAX);
         let RowKey { main, tombstone, .. } = key;
         self.rows.push(RowSummary { fingerprint, main: main.0, sub, tombstone, facts });
-        self.ends = Some((self.ends.map_or(key, |(first, _)| first), key));
+        self.first_and_last = Some((self.first_and_last.map_or(key, |(first, _)| first), key));
     }
 
-    /// Adds a row to the sums. Returns its key, unless the row is beyond the extent.
-    fn step(&mut self, extent: Extent, element: &LeafElement<'_>) -> Result<Option<RowKey>> {
+    /// Adds a record to the checksum and the counts. Returns its revision, or `None` if the scan
+    /// does not read that far.
+    fn add_to_sum(
+        &mut self,
+        extent: ScanExtent,
+        element: &LeafElement<'_>,
+    ) -> Result<Option<RowKey>> {
         let raw = element.key;
         let key =
             RowKey::parse(raw).ok_or_else(|| bad_row(raw, "the key is not a valid revision"))?;
-        follows(self.ends.map(|(_, last)| last), key)?;
-        if key.main > extent.at {
-            self.ends_after = true;
-            if !extent.beyond {
+        check_row_order(self.first_and_last.map(|(_, last)| last), key)?;
+
+        if key.main > extent.revision {
+            self.has_later_rows = true;
+            if !extent.reads_later_rows {
                 return Ok(None);
             }
         } else {
             self.sum.feed(raw);
             self.sum.feed(element.value);
         }
-        self.ends = Some((self.ends.map_or(key, |(first, _)| first), key));
-        self.compacted += u32::from(key.main.0 <= extent.compact);
+
+        self.first_and_last = Some((self.first_and_last.map_or(key, |(first, _)| first), key));
+        self.compacted_rows += u32::from(key.main.0 <= extent.compact_revision);
         Ok(Some(key))
     }
 
-    /// Bytes on the heap.
-    pub(crate) fn weight(&self) -> usize {
+    /// Returns the heap memory used by the summary, in bytes.
+    pub(crate) fn heap_bytes(&self) -> usize {
         self.rows.capacity() * size_of::<RowSummary<F>>()
     }
 }
 
-/// Fails unless `key` may come after `last`.
-pub(crate) fn follows(last: Option<RowKey>, key: RowKey) -> Result<()> {
-    // A put and a deletion with the same numbers would be two rows of one change.
-    let numbers = |key: RowKey| (key.main, key.sub);
-    match last {
-        Some(last) if numbers(key) <= numbers(last) => {
+/// Returns an error unless `key` has a higher revision than `previous`.
+pub(crate) fn check_row_order(previous: Option<RowKey>, key: RowKey) -> Result<()> {
+    // Ignore the tombstone flag: a put and a tombstone cannot share a revision and sub-revision.
+    let revision = |key: RowKey| (key.main, key.sub);
+    match previous {
+        Some(previous) if revision(key) <= revision(previous) => {
             Err(bad_row(&key.encode(), "the key is out of order"))
         }
         _ => Ok(()),
     }
 }
 
+/// Builds the error for an invalid record of the `key` bucket, given its bbolt key.
 pub(crate) fn bad_row(raw: &[u8], problem: &'static str) -> Error {
     let key = raw.iter().take(32).map(|byte| format!("{byte:02x}")).collect();
     Error::Row { bucket: buckets::display(buckets::KEY), key, problem }

@@ -1,8 +1,8 @@
-//! A few rows, or a little of every row, out of a database that may be damaged.
+//! Selects records from a database that may be corrupt.
 //!
-//! Rows are in order of revision, so a search for a key reads all of them. The threads that read
-//! the pages also choose the rows: little waits for its turn, and the file is read from its start
-//! to its end.
+//! Records are stored in revision order, so a search for a key must read all of them. The threads
+//! that read the pages also filter the records. As a result, little data is buffered, and the file
+//! is read sequentially.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,21 +18,26 @@ use crate::format::facts::no_key;
 use crate::format::mvcc::{KeyValue, RowKey, TakeRow};
 use crate::{Error, Result};
 
-/// Bytes of chosen rows that wait for those before them.
-const WAITING: usize = 12 << 20;
-/// Bytes of rows that are chosen before the tree is known: some 3 GB of pods.
-const PRELOADED: usize = 24 << 20;
-/// Most ranges of damage that are named; the last one takes in all that follow.
-const MOST_RANGES: usize = 16;
+/// The maximum size of the selected records that are buffered until earlier records are ready.
+const MAX_BUFFERED_BYTES: usize = 12 << 20;
+/// The maximum size of the records that are selected before the B+tree has been read. This is
+/// enough for about 3 GB of pods.
+const MAX_PRELOAD_BYTES: usize = 24 << 20;
+/// The maximum number of unreadable revision ranges reported. The last range is extended to cover
+/// any further corruption.
+const MAX_UNREAD_RANGES: usize = 16;
 
-/// Gives what is kept of a row, and the bytes of heap that this takes. Called on any thread, also
-/// for rows of free pages.
+/// A callback that maps a record to a value and its heap size in bytes, or to `None` to skip it.
+///
+/// The callback runs on any thread, and may also be called for records on free pages.
 pub type Choose<'a, T> = dyn Fn(RowKey, &KeyValue<'_>) -> Option<(T, usize)> + Sync + 'a;
 
-/// Gives all rows up to a revision, and maybe some after it. Called several times.
-type GiveRows = dyn Fn(Revision, &mut TakeRow<'_>) -> Result<()> + Send + Sync;
+/// A callback that visits all archived records up to a revision, and possibly some later ones. It
+/// may be called several times.
+type ChangeSource = dyn Fn(Revision, &mut TakeRow<'_>) -> Result<()> + Send + Sync;
 
-/// The rows of a snapshot; or those of a moment, without writing its database.
+/// A reader for the records of a snapshot, or of a point in time whose database has not been
+/// written.
 pub struct Rows<R> {
     db: Db<R>,
     bucket: Bucket,
@@ -40,136 +45,151 @@ pub struct Rows<R> {
     changes: Option<Changes>,
 }
 
-/// What leads from a snapshot to a moment.
+/// The archived changes that lead from a snapshot to a point in time.
 #[derive(Clone)]
 pub struct Changes {
-    /// The rows.
-    pub source: Arc<GiveRows>,
-    /// Revision of the snapshot.
+    /// The callback that reads the archived records.
+    pub source: Arc<ChangeSource>,
+    /// The revision of the snapshot.
     pub after: Revision,
-    /// Revision of the moment, which may be before the snapshot.
+    /// The revision of the point in time, which may be earlier than the snapshot.
     pub up_to: Revision,
 }
 
 impl<R: ReadAt> Rows<R> {
-    /// Opens a database that is read with that many threads.
+    /// Opens a database for reading on `workers` threads.
     ///
     /// # Errors
-    /// When it is no database of etcd, or its first pages are damaged.
+    /// Fails if `source` is not an etcd database, or if its first pages are corrupt.
     pub fn open(source: R, changes: Option<Changes>, workers: usize) -> Result<Self> {
         let db = Db::open(source)?;
         let bucket = db.bucket(buckets::KEY)?.ok_or_else(no_key)?;
         Ok(Self { db, bucket, workers, changes })
     }
 
-    /// Gives what `choose` keeps to `take`, in order of revision. Damaged pages are passed over;
-    /// the result names the revisions that they may have held.
+    /// Passes each value that `choose` returns to `take`, in revision order.
+    ///
+    /// Skips corrupt pages, and returns the ranges of revisions that they may have contained.
     ///
     /// # Errors
-    /// When the medium fails, or the changes are damaged.
+    /// Fails on an I/O error, or if the archived changes are corrupt.
     pub fn select<T: Send>(
         &self,
         choose: &Choose<'_, T>,
         take: &mut dyn FnMut(T),
     ) -> Result<Vec<UnreadRevisions>> {
         let up_to = self.changes.as_ref().map_or(Revision(i64::MAX), |changes| changes.up_to);
-        let budget = ScanBudget { answers: WAITING, ..self.workers.into() };
-        let (mut unread, mut last) = (Vec::<UnreadRevisions>::new(), Revision(1));
-        walk(&self.db, &self.bucket, budget, &Chooser { choose, up_to }, &mut |leaves| {
+        let budget = ScanBudget { answers: MAX_BUFFERED_BYTES, ..self.workers.into() };
+        let mut unread = Vec::<UnreadRevisions>::new();
+        let mut last_read = Revision(1);
+
+        walk(&self.db, &self.bucket, budget, &SelectionVisitor { choose, up_to }, &mut |leaves| {
             for (_, leaf) in leaves {
-                let is_full = unread.len() == MOST_RANGES;
+                let is_full = unread.len() == MAX_UNREAD_RANGES;
                 match (leaf, unread.last_mut()) {
-                    (Some(Leaf { rows, ends }), range) => {
+                    (Some(SelectedRows { rows, revision_range }), range) => {
                         if let Some(range) = range {
-                            range.last.get_or_insert(ends.0);
+                            range.last.get_or_insert(revision_range.0);
                         }
-                        last = ends.1;
+                        last_read = revision_range.1;
                         rows.into_iter().for_each(&mut *take);
                     }
                     (None, Some(range)) if is_full || range.last.is_none() => range.last = None,
-                    (None, _) => unread.push(UnreadRevisions { first: last, last: None }),
+                    (None, _) => unread.push(UnreadRevisions { first: last_read, last: None }),
                 }
             }
             Ok(ControlFlow::Continue(()))
         })?;
+
         if let Some(Changes { source, after, .. }) = &self.changes {
-            source(up_to, &mut |at, message| {
+            source(up_to, &mut |row_key, message| {
                 let problem = "a change is not a valid KeyValue message";
-                let row = KeyValue::parse(message).ok_or(Error::Stream { problem })?;
-                if (at.main > *after && at.main <= up_to)
-                    && let Some((kept, _)) = choose(at, &row)
+                let kv = KeyValue::parse(message).ok_or(Error::Stream { problem })?;
+                if (row_key.main > *after && row_key.main <= up_to)
+                    && let Some((selected, _)) = choose(row_key, &kv)
                 {
-                    take(kept);
+                    take(selected);
                 }
                 Ok(())
             })?;
         }
+
         unread.retain(|range| range.first <= up_to);
         Ok(unread)
     }
 
-    /// The message of a row of the snapshot.
+    /// Returns the encoded `KeyValue` message of the snapshot's record at revision `at`.
     ///
     /// # Errors
-    /// When a page on the way is damaged or cannot be read.
+    /// Fails if a page on the path to the record is corrupt or unreadable.
     pub fn message(&self, at: RowKey) -> Result<Option<Vec<u8>>> {
         self.db.get(&self.bucket, &at.encode())
     }
 
-    /// The value of one row.
+    /// Returns the etcd value stored in the record at revision `at`.
     ///
     /// # Errors
-    /// When a page on the way is damaged or cannot be read.
+    /// Fails if a page on the path to the record is corrupt or unreadable.
     pub fn value(&self, at: RowKey) -> Result<Option<Vec<u8>>> {
-        let value = |message: &[u8]| KeyValue::parse(message).map(|row| row.value.to_vec());
+        let parse_value = |message: &[u8]| KeyValue::parse(message).map(|kv| kv.value.to_vec());
         let Some(changes) = self.changes.as_ref().filter(|changes| at.main > changes.after) else {
-            return Ok(self.message(at)?.as_deref().and_then(value));
+            return Ok(self.message(at)?.as_deref().and_then(parse_value));
         };
-        let mut found = None;
+
+        let mut value = None;
         (changes.source)(at.main, &mut |row, message| {
             if row == at {
-                found = value(message);
+                value = parse_value(message);
             }
             Ok(())
         })?;
-        Ok(found)
+        Ok(value)
     }
 }
 
-/// What is kept of a leaf that is whole.
-struct Leaf<T> {
+/// The values selected from an intact leaf page.
+struct SelectedRows<T> {
     rows: Vec<T>,
-    /// Its first and last revision.
-    ends: (Revision, Revision),
+    /// The first and last revision in the leaf.
+    revision_range: (Revision, Revision),
 }
 
-struct Chooser<'a, T> {
+/// Applies a [`Choose`] callback to the records of each leaf page, up to the revision `up_to`.
+struct SelectionVisitor<'a, T> {
     choose: &'a Choose<'a, T>,
     up_to: Revision,
 }
 
-impl<T: Send> LeafVisitor for Chooser<'_, T> {
+impl<T: Send> LeafVisitor for SelectionVisitor<'_, T> {
     type ThreadCache = ();
-    type Out = Option<Leaf<T>>;
+    type Out = Option<SelectedRows<T>>;
 
     fn leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Self::Out, usize) {
-        let (mut rows, mut ends, mut heap) = (Vec::new(), None, 0);
+        let mut rows = Vec::new();
+        let mut revision_range = None;
+        let mut heap_bytes = 0;
+
         for element in node.rows() {
-            let parsed = element.ok();
-            let parsed =
-                parsed.and_then(|one| RowKey::parse(one.key).zip(KeyValue::parse(one.value)));
-            let Some((at, row)) = parsed else { return (None, 0) };
-            ends = Some((ends.map_or(at.main, |(first, _)| first), at.main));
-            // The row that raises the revision in a restore has no key.
-            if (at.main <= self.up_to && !row.key.is_empty())
-                && let Some((kept, bytes)) = (self.choose)(at, &row)
+            let parsed = element
+                .ok()
+                .and_then(|element| RowKey::parse(element.key).zip(KeyValue::parse(element.value)));
+            let Some((row_key, kv)) = parsed else { return (None, 0) };
+
+            let first = revision_range.map_or(row_key.main, |(first, _)| first);
+            revision_range = Some((first, row_key.main));
+
+            // The record that a restore writes to bump the revision has an empty key.
+            if (row_key.main <= self.up_to && !kv.key.is_empty())
+                && let Some((selected, selected_bytes)) = (self.choose)(row_key, &kv)
             {
-                rows.push(kept);
-                heap += bytes;
+                rows.push(selected);
+                heap_bytes += selected_bytes;
             }
         }
-        heap += rows.capacity() * size_of::<T>();
-        (Some(Leaf { rows, ends: ends.unwrap_or((Revision(1), Revision(1))) }), heap)
+
+        heap_bytes += rows.capacity() * size_of::<T>();
+        let revision_range = revision_range.unwrap_or((Revision(1), Revision(1)));
+        (Some(SelectedRows { rows, revision_range }), heap_bytes)
     }
 
     fn damaged(&self) -> Option<Self::Out> {
@@ -177,7 +197,7 @@ impl<T: Send> LeafVisitor for Chooser<'_, T> {
     }
 
     fn preload(&self) -> usize {
-        PRELOADED
+        MAX_PRELOAD_BYTES
     }
 }
 
@@ -185,10 +205,10 @@ impl<T: Send> LeafVisitor for Chooser<'_, T> {
 mod tests {
     use super::*;
 
-    /// A file that notes where it is read.
-    struct Recorder(crate::local::LocalFile, std::sync::mpsc::SyncSender<u64>);
+    /// A file that sends the offset of every read to a channel.
+    struct RecordingFile(crate::local::LocalFile, std::sync::mpsc::SyncSender<u64>);
 
-    impl ReadAt for Recorder {
+    impl ReadAt for RecordingFile {
         fn size(&self) -> u64 {
             self.0.size()
         }
@@ -200,14 +220,17 @@ mod tests {
     }
 
     #[test]
-    fn a_search_never_goes_back_in_the_file() {
+    fn select_never_seeks_backward() {
         let (sender, offsets) = std::sync::mpsc::sync_channel(1000);
         let file = crate::local::LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap();
-        let rows = Rows::open(Recorder(file, sender), None, 1).unwrap();
+        let rows = Rows::open(RecordingFile(file, sender), None, 1).unwrap();
         offsets.try_iter().for_each(drop);
-        let mut found = Vec::new();
-        rows.select(&|at, _| Some((at, 0)), &mut |at| found.push(at)).unwrap();
-        assert!(found.len() > 2 && found.is_sorted());
+
+        let mut selected = Vec::new();
+        rows.select(&|row_key, _| Some((row_key, 0)), &mut |row_key| selected.push(row_key))
+            .unwrap();
+
+        assert!(selected.len() > 2 && selected.is_sorted());
         assert!(offsets.try_iter().is_sorted());
     }
 }

@@ -1,4 +1,4 @@
-//! Counts what the structural check reads, bucket by bucket.
+//! Collects statistics for each bucket from the pages that the structural check reads.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use etcdr_schemas::{MemberId, RaftIndex, Revision, Term};
 use prost::Message;
 use serde::Deserialize;
 
-use super::keys::{Keys, Leaf, PrefixNames, TABLE};
-use crate::check::structure::Observe;
+use super::keys::{KeyCounter, LeafStats, MAX_SAMPLED_KEYS, PrefixInterner};
+use crate::check::structure::PageObserver;
 use crate::findings;
 use crate::format::bolt::page::{ELEMENT, HEADER, Node};
 use crate::format::bolt::{Bucket, Root};
@@ -23,17 +23,18 @@ use crate::format::buckets::{self, display};
 use crate::format::membership;
 use crate::format::mvcc::{Combine, RowKey, Sum};
 
-/// Everything that is counted.
+/// The statistics collected from a database for an inspection report.
 #[derive(Debug)]
 pub(super) struct Census {
-    buckets: Vec<(Vec<u8>, Usage)>,
+    /// The name and space usage of each bucket seen so far.
+    buckets: Vec<(Vec<u8>, BucketUsage)>,
     page_size: u64,
-    keys: Keys,
-    records: Records,
-    // CRC over all rows so far: buckets and leaves come in order.
+    keys: KeyCounter,
+    records: SmallBucketRecords,
+    /// The CRC of all bucket names and records so far, which arrive in order.
     sum: Sum,
     combine: Combine,
-    // Pages of the bucket of buckets.
+    /// The number of pages in the root bucket.
     root_pages: u64,
 }
 
@@ -42,104 +43,110 @@ impl Census {
         Self {
             buckets: Vec::new(),
             page_size: u64::from(page_size),
-            keys: Keys::new(TABLE),
-            records: Records::default(),
+            keys: KeyCounter::new(MAX_SAMPLED_KEYS),
+            records: SmallBucketRecords::default(),
             sum: Sum::default(),
             combine: Combine::new(),
             root_pages: 0,
         }
     }
 
-    /// Takes the next leaf of the last bucket.
-    pub(super) fn leaf(&mut self, leaf: &Leaf) {
+    /// Adds the next leaf of the current bucket.
+    pub(super) fn add_leaf(&mut self, leaf: &LeafStats) {
         let Some((name, usage)) = self.buckets.last_mut() else { return };
-        usage.leaf(leaf, self.page_size);
+        usage.add_leaf(leaf, self.page_size);
         self.sum = self.combine.join(self.sum, leaf.sum);
         if name == buckets::KEY {
-            return self.keys.leaf(leaf);
+            return self.keys.add_leaf(leaf);
         }
-        let rows = Node::parse(&leaf.page).into_iter().flat_map(Node::rows);
+
+        let rows = Node::parse(&leaf.page_bytes).into_iter().flat_map(Node::rows);
         for row in rows.map_while(Result::ok) {
-            self.records.row(name, row.key, row.value);
+            self.records.add_record(name, row.key, row.value);
         }
     }
 
-    /// Rows that could be read.
-    pub(super) fn rows(&self) -> u64 {
-        self.buckets.iter().map(|(_, usage)| usage.rows()).sum()
+    /// Returns the number of readable records in all buckets.
+    pub(super) fn row_count(&self) -> u64 {
+        self.buckets.iter().map(|(_, usage)| usage.row_count()).sum()
     }
 
-    /// About how many bytes a defragmented copy has: leaves, branches, metas and root.
-    pub(super) fn defragmented(&self) -> u64 {
-        let pages = |(_, usage): &(_, Usage)| usage.defragmented_pages(self.page_size);
-        let leaves: u64 = self.buckets.iter().map(pages).sum();
-        // A branch holds more than a hundred children; metas and freelist are three pages.
-        (leaves + leaves / 100 + 3 + self.root_pages).saturating_mul(self.page_size)
+    /// Estimates the size of a defragmented copy of the database, including its leaf, branch, meta
+    /// and root pages.
+    pub(super) fn estimate_defragmented_bytes(&self) -> u64 {
+        let bucket_pages =
+            |(_, usage): &(_, BucketUsage)| usage.estimate_defragmented_pages(self.page_size);
+        let leaf_pages: u64 = self.buckets.iter().map(bucket_pages).sum();
+        // A branch has more than 100 children. The meta pages and the freelist take three pages.
+        (leaf_pages + leaf_pages / 100 + 3 + self.root_pages).saturating_mul(self.page_size)
     }
 
-    /// Puts what was counted into the report.
-    pub(super) fn report_to(
+    /// Writes the collected statistics to `report`, listing at most `top` prefixes and lease TTLs.
+    pub(super) fn fill_report(
         self,
         report: &mut InspectReport,
-        names: PrefixNames,
+        prefixes: PrefixInterner,
         top: usize,
-        size: u64,
+        db_size: u64,
     ) {
-        let total_rows = self.rows();
+        let total_rows = self.row_count();
         let totals = self.keys.finish();
         let mut keys = totals.facts;
-        self.records.report_to(report, &mut keys, top);
-        let compact = keys.scheduled_compact_revision.max(keys.finished_compact_revision);
-        keys.compact_revision = compact;
-        let revision = totals.newest_row.max(compact).max(Some(Revision::FIRST));
+        self.records.fill_report(report, &mut keys, top);
+
+        let compact_revision = keys.scheduled_compact_revision.max(keys.finished_compact_revision);
+        keys.compact_revision = compact_revision;
+        let revision = totals.newest_revision.max(compact_revision).max(Some(Revision::FIRST));
         keys.revision = revision.unwrap_or(Revision::FIRST);
-        let total_keys = keys.live_keys + u64::from(totals.empty_key);
+
+        let total_keys = keys.live_keys + u64::from(totals.is_empty_key_live);
         report.status = Some(StatusFacts {
             hash: self.sum.crc(),
-            revision: totals.newest_row.map_or(0, |revision| revision.0),
+            revision: totals.newest_revision.map_or(0, |revision| revision.0),
             total_rows,
             total_keys: (!keys.estimated).then_some(total_keys),
-            total_size: size,
+            total_size: db_size,
         });
+
         if self.buckets.iter().any(|(name, _)| name == buckets::KEY) {
             report.keys = Some(keys);
-            report.prefixes = Some(totals.counts.into_report(names, top));
+            report.prefixes = Some(totals.prefix_counts.into_report(prefixes, top));
         }
-        report.buckets = self.buckets.into_iter().map(|(_, usage)| usage.facts()).collect();
+        report.buckets = self.buckets.into_iter().map(|(_, usage)| usage.into_facts()).collect();
     }
 }
 
-impl Observe for Census {
-    fn root(&mut self, pages: u64) {
-        self.root_pages += pages;
+impl PageObserver for Census {
+    fn observe_root_page(&mut self, page_count: u64) {
+        self.root_pages += page_count;
     }
 
-    fn bucket(&mut self, bucket: &Bucket) {
+    fn observe_bucket(&mut self, bucket: &Bucket) {
         self.sum.feed(&bucket.name);
-        self.buckets.push((bucket.name.clone(), Usage::new(bucket)));
+        self.buckets.push((bucket.name.clone(), BucketUsage::new(bucket)));
     }
 
-    fn branch(&mut self, pages: u64, depth: u32) {
+    fn observe_branch(&mut self, page_count: u64, depth: u32) {
         if let Some((_, usage)) = self.buckets.last_mut() {
-            usage.branch(pages, depth);
+            usage.add_branch(page_count, depth);
         }
     }
 }
 
-// Rows of the small buckets: membership, versions, markers, leases, alarms, users.
+// Records of the buckets other than `key`: members, versions, metadata, leases, alarms and users.
 
-/// Rows of one bucket that are listed.
-const MAX_LISTED: usize = 1024;
-/// Times to live that are counted separately.
+/// The maximum number of records listed per bucket.
+const MAX_LISTED_RECORDS: usize = 1024;
+/// The maximum number of distinct lease TTLs that are counted.
 const MAX_TTLS: usize = 4096;
-/// Largest row of a small bucket that is parsed, in bytes.
-const MAX_ROW: usize = 64 * 1024;
-/// Malformed rows that are listed.
+/// The maximum size of a key or value that is parsed in a bucket other than `key`.
+const MAX_RECORD_BYTES: usize = 64 * 1024;
+/// The maximum number of malformed records reported.
 const MAX_FINDINGS: usize = 20;
-/// Bytes of a row's key in a finding.
-const SHOWN: usize = 64;
+/// The maximum number of bytes of a record's key shown in a finding.
+const MAX_DISPLAYED_KEY_BYTES: usize = 64;
 
-/// A row of bucket `members`.
+/// The JSON value of a record in the `members` bucket.
 #[derive(Debug, Deserialize)]
 struct MemberRow {
     id: u64,
@@ -153,46 +160,52 @@ struct MemberRow {
     learner: bool,
 }
 
-/// The content of the small buckets.
+/// The parsed contents of the buckets other than `key`.
 #[derive(Debug, Default)]
-pub(super) struct Records {
+pub(super) struct SmallBucketRecords {
     cluster: ClusterFacts,
     raft: RaftFacts,
     auth: AuthFacts,
     alarms: Vec<Alarm>,
-    leases: u64,
-    ttls: BTreeMap<i64, u64>,
-    scheduled: Option<Revision>,
-    finished: Option<Revision>,
+    lease_count: u64,
+    leases_by_ttl: BTreeMap<i64, u64>,
+    scheduled_compact_revision: Option<Revision>,
+    finished_compact_revision: Option<Revision>,
     findings: Vec<Finding>,
 }
 
-impl Records {
-    /// Takes one row of a bucket other than `key`.
-    pub(super) fn row(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
-        let taken = if key.len().max(value.len()) > MAX_ROW {
+impl SmallBucketRecords {
+    /// Adds a record from a bucket other than `key`, and reports it if it is malformed.
+    pub(super) fn add_record(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
+        let result = if key.len().max(value.len()) > MAX_RECORD_BYTES {
             Err("the record is larger than any record that etcd writes to this bucket")
         } else {
-            self.take(bucket, key, value)
+            self.parse_record(bucket, key, value)
         };
-        if let Err(problem) = taken
+
+        if let Err(problem) = result
             && self.findings.len() < MAX_FINDINGS
         {
-            let key = display(key.get(..SHOWN).unwrap_or(key));
+            let key = display(key.get(..MAX_DISPLAYED_KEY_BYTES).unwrap_or(key));
             let place = format!("bucket {}, record {key}", display(bucket));
             self.findings.push(findings::ROW.at(place, problem));
         }
     }
 
-    fn take(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn parse_record(
+        &mut self,
+        bucket: &[u8],
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), &'static str> {
         match bucket {
-            buckets::META => self.marker(key, value),
-            buckets::MEMBERS => self.member(key, value),
-            buckets::MEMBERS_REMOVED => self.removed(key),
-            buckets::CLUSTER => self.version(key, value),
-            buckets::LEASE => self.lease(value),
-            buckets::ALARM => self.alarm(key),
-            buckets::AUTH => self.auth(key, value),
+            buckets::META => self.parse_meta(key, value),
+            buckets::MEMBERS => self.parse_member(key, value),
+            buckets::MEMBERS_REMOVED => self.parse_removed_member(key),
+            buckets::CLUSTER => self.parse_cluster_record(key, value),
+            buckets::LEASE => self.parse_lease(value),
+            buckets::ALARM => self.parse_alarm(key),
+            buckets::AUTH => self.parse_auth_setting(key, value),
             buckets::AUTH_USERS => {
                 self.auth.users += 1;
                 Ok(())
@@ -205,25 +218,30 @@ impl Records {
         }
     }
 
-    fn marker(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn parse_meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
         use crate::format::buckets::meta;
         match key {
-            meta::CONSISTENT_INDEX => self.raft.consistent_index = Some(RaftIndex(number(value)?)),
-            meta::TERM => self.raft.term = Some(Term(number(value)?)),
-            meta::CONF_STATE => self.raft.conf_state = Some(text(value)?),
-            meta::STORAGE_VERSION => self.cluster.storage_version = Some(text(value)?),
-            meta::SCHEDULED_COMPACT => self.scheduled = Some(revision(value)?),
-            meta::FINISHED_COMPACT => self.finished = Some(revision(value)?),
+            meta::CONSISTENT_INDEX => {
+                self.raft.consistent_index = Some(RaftIndex(parse_u64(value)?));
+            }
+            meta::TERM => self.raft.term = Some(Term(parse_u64(value)?)),
+            meta::CONF_STATE => self.raft.conf_state = Some(parse_text(value)?),
+            meta::STORAGE_VERSION => self.cluster.storage_version = Some(parse_text(value)?),
+            meta::SCHEDULED_COMPACT => {
+                self.scheduled_compact_revision = Some(parse_revision(value)?);
+            }
+            meta::FINISHED_COMPACT => self.finished_compact_revision = Some(parse_revision(value)?),
             _ => {}
         }
         Ok(())
     }
 
-    fn member(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn parse_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
         let row: MemberRow =
             serde_json::from_slice(value).map_err(|_| "the value is not valid member JSON")?;
-        id(key)?;
-        if self.cluster.members.len() < MAX_LISTED {
+        parse_member_id(key)?;
+
+        if self.cluster.members.len() < MAX_LISTED_RECORDS {
             self.cluster.members.push(Member {
                 id: MemberId(row.id),
                 name: row.name,
@@ -235,17 +253,17 @@ impl Records {
         Ok(())
     }
 
-    fn removed(&mut self, key: &[u8]) -> Result<(), &'static str> {
-        let id = id(key)?;
-        if self.cluster.removed.len() < MAX_LISTED {
+    fn parse_removed_member(&mut self, key: &[u8]) -> Result<(), &'static str> {
+        let id = parse_member_id(key)?;
+        if self.cluster.removed.len() < MAX_LISTED_RECORDS {
             self.cluster.removed.push(id);
         }
         Ok(())
     }
 
-    fn version(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn parse_cluster_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
         match key {
-            buckets::cluster::VERSION => self.cluster.version = Some(text(value)?),
+            buckets::cluster::VERSION => self.cluster.version = Some(parse_text(value)?),
             buckets::cluster::DOWNGRADE => {
                 let parsed = serde_json::from_slice::<Downgrade>(value);
                 self.cluster.downgrade =
@@ -256,44 +274,50 @@ impl Records {
         Ok(())
     }
 
-    fn lease(&mut self, value: &[u8]) -> Result<(), &'static str> {
+    fn parse_lease(&mut self, value: &[u8]) -> Result<(), &'static str> {
         let lease = Lease::decode(value).map_err(|_| "the value is not a valid lease")?;
-        self.leases += 1;
+
+        self.lease_count += 1;
         let ttl = lease.ttl.unwrap_or_default();
-        if self.ttls.len() < MAX_TTLS || self.ttls.contains_key(&ttl) {
-            *self.ttls.entry(ttl).or_default() += 1;
+        if self.leases_by_ttl.len() < MAX_TTLS || self.leases_by_ttl.contains_key(&ttl) {
+            *self.leases_by_ttl.entry(ttl).or_default() += 1;
         }
         Ok(())
     }
 
-    fn alarm(&mut self, key: &[u8]) -> Result<(), &'static str> {
+    fn parse_alarm(&mut self, key: &[u8]) -> Result<(), &'static str> {
         let alarm = AlarmMember::decode(key).map_err(|_| "the key is not a valid alarm")?;
         let kind = match alarm.alarm {
             1 => "NOSPACE".to_owned(),
             2 => "CORRUPT".to_owned(),
             other => other.to_string(),
         };
-        if self.alarms.len() < MAX_LISTED {
+        if self.alarms.len() < MAX_LISTED_RECORDS {
             self.alarms.push(Alarm { member_id: MemberId(alarm.member_id), kind });
         }
         Ok(())
     }
 
-    fn auth(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    fn parse_auth_setting(&mut self, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
         match key {
             b"authEnabled" => match value {
                 [0] => self.auth.enabled = false,
                 [1] => self.auth.enabled = true,
                 _ => return Err("the value is neither 0 nor 1"),
             },
-            b"authRevision" => self.auth.revision = Some(number(value)?),
+            b"authRevision" => self.auth.revision = Some(parse_u64(value)?),
             _ => {}
         }
         Ok(())
     }
 
-    /// Puts what the rows say into the report.
-    pub(super) fn report_to(mut self, report: &mut InspectReport, keys: &mut KeyFacts, top: usize) {
+    /// Writes the parsed contents to `report`, and the compact revisions to `keys`.
+    pub(super) fn fill_report(
+        mut self,
+        report: &mut InspectReport,
+        keys: &mut KeyFacts,
+        top: usize,
+    ) {
         self.cluster.members.sort_by_key(|member| member.id);
         self.cluster.removed.sort();
         let ids: Vec<_> = self.cluster.members.iter().map(|member| member.id).collect();
@@ -301,111 +325,118 @@ impl Records {
             self.cluster.id = Some(membership::cluster_id(&ids));
             self.cluster.id_from = Some("members".to_owned());
         }
+
         report.cluster = self.cluster;
         report.raft = self.raft;
         report.auth = self.auth;
         self.alarms.sort_by_key(|alarm| alarm.member_id);
         report.alarms = self.alarms;
-        report.leases.count = self.leases;
-        let ttl = |(ttl_seconds, count)| LeasesOfTtl { ttl_seconds, count };
-        report.leases.by_ttl = self.ttls.into_iter().map(ttl).collect();
+
+        report.leases.count = self.lease_count;
+        let to_entry = |(ttl_seconds, count)| LeasesOfTtl { ttl_seconds, count };
+        report.leases.by_ttl = self.leases_by_ttl.into_iter().map(to_entry).collect();
         report.leases.by_ttl.sort_by_key(|ttl| (std::cmp::Reverse(ttl.count), ttl.ttl_seconds));
         report.leases.by_ttl.truncate(top);
-        keys.scheduled_compact_revision = self.scheduled;
-        keys.finished_compact_revision = self.finished;
+
+        keys.scheduled_compact_revision = self.scheduled_compact_revision;
+        keys.finished_compact_revision = self.finished_compact_revision;
         report.findings.extend(self.findings);
     }
 }
 
-fn number(value: &[u8]) -> Result<u64, &'static str> {
+fn parse_u64(value: &[u8]) -> Result<u64, &'static str> {
     value.try_into().map(u64::from_be_bytes).map_err(|_| "the value is not 8 bytes long")
 }
 
-fn revision(value: &[u8]) -> Result<Revision, &'static str> {
+fn parse_revision(value: &[u8]) -> Result<Revision, &'static str> {
     RowKey::parse(value).map(|row| row.main).ok_or("the value is not a valid revision")
 }
 
-fn text(value: &[u8]) -> Result<String, &'static str> {
+fn parse_text(value: &[u8]) -> Result<String, &'static str> {
     std::str::from_utf8(value).map(str::to_owned).map_err(|_| "the value is not valid UTF-8")
 }
 
-fn id(key: &[u8]) -> Result<MemberId, &'static str> {
-    let text = std::str::from_utf8(key).ok().and_then(|text| text.parse().ok());
-    text.ok_or("the key is not a valid member ID")
+fn parse_member_id(key: &[u8]) -> Result<MemberId, &'static str> {
+    let id = std::str::from_utf8(key).ok().and_then(|text| text.parse().ok());
+    id.ok_or("the key is not a valid member ID")
 }
 
-// Pages of each bucket, how full they are, and what a defragmented copy would need.
+// The space usage of each bucket, before and after defragmentation.
 
-/// Bytes of a bucket's name that are shown.
-const NAME: usize = 64;
-/// How full a defragmentation makes a page, in percent (FORMATS.md 1.8).
-const DEFRAG_FILL: u64 = 90;
+/// The maximum number of bytes of a bucket name shown in the report.
+const MAX_DISPLAYED_NAME_BYTES: usize = 64;
+/// The percentage to which defragmentation fills each page (FORMATS.md 1.8).
+const DEFRAG_FILL_PERCENT: u64 = 90;
 
-/// The space that one bucket takes.
+/// The space usage of one bucket.
 #[derive(Debug)]
-pub(super) struct Usage {
+pub(super) struct BucketUsage {
     facts: BucketFacts,
-    // Bytes of leaves that fit into one page, with their elements, and of pages for those that do
-    // not.
-    small: u64,
-    large_pages: u64,
-    used: u64,
-    leaf_bytes: u64,
+    /// The size of the records, with their element headers, in leaves that fit in one page.
+    small_leaf_bytes: u64,
+    /// The number of pages taken by leaves that have overflow pages.
+    large_leaf_pages: u64,
+    /// The bytes in use in all leaves, including page and element headers.
+    used_bytes: u64,
+    /// The total size of all leaf pages.
+    allocated_bytes: u64,
 }
 
-impl Usage {
+impl BucketUsage {
     pub(super) fn new(bucket: &Bucket) -> Self {
-        let name = bucket.name.get(..NAME).unwrap_or(&bucket.name);
+        let name = bucket.name.get(..MAX_DISPLAYED_NAME_BYTES).unwrap_or(&bucket.name);
         let inline = matches!(bucket.root, Root::Inline { .. });
         let facts = BucketFacts { name: display(name), inline, ..BucketFacts::default() };
-        Self { facts, small: 0, large_pages: 0, used: 0, leaf_bytes: 0 }
+        Self { facts, small_leaf_bytes: 0, large_leaf_pages: 0, used_bytes: 0, allocated_bytes: 0 }
     }
 
-    /// A branch that spans these pages, with this many levels above it.
-    pub(super) fn branch(&mut self, pages: u64, depth: u32) {
+    /// Counts a branch that spans `page_count` physical pages and has `depth` levels above it.
+    pub(super) fn add_branch(&mut self, page_count: u64, depth: u32) {
         self.facts.branch_pages += 1;
-        self.facts.overflow_pages += pages.saturating_sub(1);
+        self.facts.overflow_pages += page_count.saturating_sub(1);
         self.facts.depth = self.facts.depth.max(depth + 2);
     }
 
-    pub(super) fn leaf(&mut self, leaf: &Leaf, page_size: u64) {
+    pub(super) fn add_leaf(&mut self, leaf: &LeafStats, page_size: u64) {
         self.facts.rows += leaf.rows;
         self.facts.key_bytes += leaf.key_bytes;
         self.facts.value_bytes += leaf.value_bytes;
         if self.facts.inline {
             return;
         }
-        let pages = leaf.size / page_size.max(1);
+
+        let page_count = leaf.size / page_size.max(1);
         self.facts.leaf_pages += 1;
-        self.facts.overflow_pages += pages.saturating_sub(1);
+        self.facts.overflow_pages += page_count.saturating_sub(1);
         self.facts.depth = self.facts.depth.max(1);
-        let payload = leaf.rows * ELEMENT as u64 + leaf.key_bytes + leaf.value_bytes;
-        self.used += HEADER as u64 + payload;
-        self.leaf_bytes += leaf.size;
-        if pages == 1 {
-            self.small += payload;
+
+        let payload_bytes = leaf.rows * ELEMENT as u64 + leaf.key_bytes + leaf.value_bytes;
+        self.used_bytes += HEADER as u64 + payload_bytes;
+        self.allocated_bytes += leaf.size;
+        if page_count == 1 {
+            self.small_leaf_bytes += payload_bytes;
         } else {
-            self.large_pages += pages;
+            self.large_leaf_pages += page_count;
         }
     }
 
-    pub(super) fn rows(&self) -> u64 {
+    pub(super) fn row_count(&self) -> u64 {
         self.facts.rows
     }
 
-    /// About how many pages its rows need when they are written anew, branches not counted.
-    pub(super) fn defragmented_pages(&self, page_size: u64) -> u64 {
-        let room = page_size.saturating_sub(HEADER as u64) * DEFRAG_FILL / 100;
-        self.small.div_ceil(room.max(1)) + self.large_pages
+    /// Estimates the number of leaf pages that the bucket needs after defragmentation.
+    pub(super) fn estimate_defragmented_pages(&self, page_size: u64) -> u64 {
+        let bytes_per_page = page_size.saturating_sub(HEADER as u64) * DEFRAG_FILL_PERCENT / 100;
+        self.small_leaf_bytes.div_ceil(bytes_per_page.max(1)) + self.large_leaf_pages
     }
 
-    pub(super) fn facts(mut self) -> BucketFacts {
-        self.facts.fill_percent = percent(self.used, self.leaf_bytes);
+    pub(super) fn into_facts(mut self) -> BucketFacts {
+        self.facts.fill_percent = percent(self.used_bytes, self.allocated_bytes);
         self.facts
     }
 }
 
-/// A share in percent, with one decimal.
+/// Returns `part` as a percentage of `whole`, rounded to one decimal place.
 pub(super) fn percent(part: u64, whole: u64) -> f64 {
     if whole == 0 {
         return 0.0;

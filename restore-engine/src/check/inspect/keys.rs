@@ -1,8 +1,8 @@
-//! Rows of bucket `key`: how many there are, and which keys are live.
+//! Counts the records and live keys of the `key` bucket, in total and by prefix.
 //!
-//! When there are more keys than a sample has room for, the live numbers are estimates, and the
-//! report says so. With a million keys or so in the sample they are right to a fraction of a
-//! percent.
+//! If there are more keys than fit in memory, the live counts are estimated from a sample, and the
+//! report marks them as estimates. With about a million keys in the sample, the error is a fraction
+//! of a percent.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -16,186 +16,199 @@ use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::buckets::display;
 use crate::format::mvcc::{RowKey, Sum, key_of};
 use crate::scan::fingerprint::{
-    Fingerprint, IdentityHasher, KnownNames, Limits, Names, Part, Slot, thin,
+    Fingerprint, IdentityHasher, InternCache, NameInterner, NameLimits, Part, TableKey, thin,
 };
 
-/// Keys in the table: as many as 2^21 slots hold, 80 MiB.
-pub(super) const TABLE: usize = (1 << 21) / 8 * 7 - 1;
+/// The maximum number of keys in the sample, which fills a hash map of 2^21 slots (80 MiB).
+pub(super) const MAX_SAMPLED_KEYS: usize = (1 << 21) / 8 * 7 - 1;
 
-/// The newest row of a key.
+/// The newest record of a key seen so far.
 #[derive(Debug, Clone, Copy)]
-struct Newest {
+struct NewestRow {
     main: i64,
     sub: u32,
     size: u32,
-    prefix: Id,
-    deletes: bool,
+    prefix: PrefixId,
+    is_tombstone: bool,
 }
 
-/// Counts of the rows so far.
+/// Accumulates statistics about the records of the `key` bucket.
 #[derive(Debug)]
-pub(super) struct Keys {
+pub(super) struct KeyCounter {
     facts: KeyFacts,
-    newest_row: Option<Revision>,
-    sample: Sample<Newest>,
-    empty_key: Slot,
-    // The empty key is no key that anybody can read: a raised revision leaves a row of it.
-    empty: Option<Newest>,
-    counts: Counts,
+    newest_revision: Option<Revision>,
+    sample: KeySample<NewestRow>,
+    empty_key: TableKey,
+    /// The newest record of the empty key, which a revision bump writes. It is tracked separately,
+    /// because clients cannot read that key.
+    empty_key_row: Option<NewestRow>,
+    prefix_counts: PrefixCounts,
 }
 
-/// The counts when all rows were read.
+/// The final statistics for the `key` bucket.
 #[derive(Debug)]
 pub(super) struct KeyTotals {
     pub(super) facts: KeyFacts,
-    /// Highest revision of a row.
-    pub(super) newest_row: Option<Revision>,
-    /// Whether the empty key is live, which the live keys do not count.
-    pub(super) empty_key: bool,
-    pub(super) counts: Counts,
+    /// The highest revision of any record.
+    pub(super) newest_revision: Option<Revision>,
+    /// Whether the empty key is live. It is not included in the count of live keys.
+    pub(super) is_empty_key_live: bool,
+    pub(super) prefix_counts: PrefixCounts,
 }
 
-impl Keys {
+impl KeyCounter {
     pub(super) fn new(capacity: usize) -> Self {
         Self {
             facts: KeyFacts::default(),
-            newest_row: None,
-            sample: Sample::new(capacity),
+            newest_revision: None,
+            sample: KeySample::new(capacity),
             empty_key: Fingerprint::of(b"").slot,
-            empty: None,
-            counts: Counts::default(),
+            empty_key_row: None,
+            prefix_counts: PrefixCounts::default(),
         }
     }
 
-    /// Takes the rows of a leaf.
-    pub(super) fn leaf(&mut self, leaf: &Leaf) {
+    /// Counts the records of a leaf.
+    pub(super) fn add_leaf(&mut self, leaf: &LeafStats) {
         let facts = &mut self.facts;
         facts.revisions += leaf.rows;
         facts.bytes += leaf.key_bytes + leaf.value_bytes;
-        facts.malformed += leaf.malformed.0;
-        leaf.key_rows.iter().for_each(|row| self.row(row));
+        facts.malformed += leaf.malformed_rows;
+        leaf.key_rows.iter().for_each(|row| self.add_row(row));
     }
 
-    fn row(&mut self, row: &KeyRow) {
-        let (main, size) = (Revision(row.main), u64::from(row.size));
+    fn add_row(&mut self, row: &KeyRow) {
+        let main = Revision(row.main);
+        let size = u64::from(row.size);
         let facts = &mut self.facts;
         facts.largest_row = facts.largest_row.max(size);
-        facts.deletions += u64::from(row.deletes);
-        facts.oldest_row = Some(facts.oldest_row.map_or(main, |old| old.min(main)));
-        self.newest_row = self.newest_row.max(Some(main));
-        self.counts.row(row.prefix, size);
-        let KeyRow { key, main, sub, size, prefix, deletes } = *row;
-        let newest = Newest { main, sub, size, prefix, deletes };
-        // Leaves of a damaged tree need not come in order.
-        let newer = |known: &Newest| (known.main, known.sub) >= (main, sub);
+        facts.deletions += u64::from(row.is_tombstone);
+        facts.oldest_row = Some(facts.oldest_row.map_or(main, |oldest| oldest.min(main)));
+        self.newest_revision = self.newest_revision.max(Some(main));
+        self.prefix_counts.add_row(row.prefix, size);
+
+        let KeyRow { key, main, sub, size, prefix, is_tombstone } = *row;
+        let newest = NewestRow { main, sub, size, prefix, is_tombstone };
+        // The leaves of a corrupt tree may arrive out of order.
+        let is_newer = |existing: &NewestRow| (existing.main, existing.sub) >= (main, sub);
         if key != self.empty_key {
-            self.sample.put(key, newest, newer);
-        } else if !self.empty.as_ref().is_some_and(newer) {
-            self.empty = Some(newest);
+            self.sample.insert(key, newest, is_newer);
+        } else if !self.empty_key_row.as_ref().is_some_and(is_newer) {
+            self.empty_key_row = Some(newest);
         }
     }
 
+    /// Computes the totals, scaling the live counts up if the keys were sampled.
     pub(super) fn finish(self) -> KeyTotals {
-        let Self { mut facts, sample, mut counts, .. } = self;
+        let Self { mut facts, sample, mut prefix_counts, .. } = self;
         let halvings = sample.halvings();
-        let weight = 1 << halvings;
-        for newest in sample.values().filter(|newest| !newest.deletes) {
+        let keys_per_sample = 1 << halvings;
+
+        for newest in sample.values().filter(|newest| !newest.is_tombstone) {
             let bytes = u64::from(newest.size) << halvings;
-            facts.live_keys += weight;
+            facts.live_keys += keys_per_sample;
             facts.live_bytes = facts.live_bytes.saturating_add(bytes);
-            counts.live(newest.prefix, weight, bytes);
+            prefix_counts.add_live_keys(newest.prefix, keys_per_sample, bytes);
         }
+
         facts.estimated = halvings > 0;
-        let empty_key = self.empty.is_some_and(|newest| !newest.deletes);
-        KeyTotals { facts, newest_row: self.newest_row, empty_key, counts }
+        let is_empty_key_live = self.empty_key_row.is_some_and(|newest| !newest.is_tombstone);
+        KeyTotals { facts, newest_revision: self.newest_revision, is_empty_key_live, prefix_counts }
     }
 }
 
-// Reads leaves on several threads, and keeps their sums and the figures of each row of bucket
-// `key`.
+// Extraction of statistics from leaf pages, which runs on several threads.
 
-/// Largest leaf of another bucket whose rows are parsed, in bytes.
-const MAX_LEAF: u64 = 4 << 20;
+/// The maximum size of a leaf outside the `key` bucket whose records are parsed.
+const MAX_COPIED_LEAF_BYTES: u64 = 4 << 20;
 
-/// Reads leaves.
+/// Extracts [`LeafStats`] from each leaf page.
 #[derive(Debug)]
-pub(super) struct Reader {
-    pub(super) names: PrefixNames,
+pub(super) struct LeafStatsVisitor {
+    pub(super) prefixes: PrefixInterner,
 }
 
-/// One leaf.
+/// The statistics of one leaf page.
 #[derive(Debug, Default)]
-pub(super) struct Leaf {
-    /// Bytes of the logical page.
+pub(super) struct LeafStats {
+    /// The size of the logical page in bytes, including overflow pages.
     pub(super) size: u64,
     pub(super) rows: u64,
     pub(super) key_bytes: u64,
     pub(super) value_bytes: u64,
-    /// CRC over its rows.
+    /// The CRC of the records in the leaf.
     pub(super) sum: Sum,
-    /// Rows of bucket `key`.
+    /// The parsed records, if the leaf belongs to the `key` bucket.
     pub(super) key_rows: Vec<KeyRow>,
-    /// Rows of bucket `key` that cannot be read: how many, and their bytes.
-    pub(super) malformed: (u64, u64),
-    /// The page itself, of other buckets.
-    pub(super) page: Vec<u8>,
+    /// The number of records of the `key` bucket that cannot be parsed.
+    pub(super) malformed_rows: u64,
+    /// The total size of the malformed records.
+    pub(super) malformed_bytes: u64,
+    /// A copy of the page, if the leaf belongs to a bucket other than `key`.
+    pub(super) page_bytes: Vec<u8>,
 }
 
-/// One row of bucket `key`.
+/// A summary of one record of the `key` bucket.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KeyRow {
-    /// Half of the fingerprint of the user's key. Two keys that share it count as one: among a
-    /// million keys, once in 30 million databases.
-    pub(super) key: Slot,
+    /// A 64-bit fingerprint of the etcd key. Keys that collide are counted as one; with a million
+    /// keys, this happens in one of 30 million databases.
+    pub(super) key: TableKey,
     pub(super) main: i64,
     pub(super) sub: u32,
-    /// Bytes of key and value.
+    /// The combined size of the bbolt key and value, in bytes.
     pub(super) size: u32,
-    pub(super) prefix: Id,
-    pub(super) deletes: bool,
+    pub(super) prefix: PrefixId,
+    pub(super) is_tombstone: bool,
 }
 
-impl LeafVisitor for Reader {
-    type ThreadCache = KnownNames;
-    type Out = Leaf;
+impl LeafVisitor for LeafStatsVisitor {
+    type ThreadCache = InternCache;
+    type Out = LeafStats;
 
-    fn leaf(&self, known: &mut KnownNames, _: u64, node: &Node<'_>) -> (Leaf, usize) {
-        let mut leaf = Leaf { size: node.size(), ..Leaf::default() };
+    fn leaf(&self, cache: &mut InternCache, _: u64, node: &Node<'_>) -> (LeafStats, usize) {
+        let mut leaf = LeafStats { size: node.size(), ..LeafStats::default() };
         leaf.key_rows.reserve_exact(usize::from(node.count()));
+
         for row in node.rows().map_while(Result::ok) {
-            let size = leaf.add(row.key, row.value);
+            let size = leaf.count_row(row.key, row.value);
             match (RowKey::parse(row.key), key_of(row.value)) {
-                (Some(at), Some(key)) => leaf.key_rows.push(KeyRow {
+                (Some(row_key), Some(key)) => leaf.key_rows.push(KeyRow {
                     key: Fingerprint::of(key).slot,
-                    main: at.main.0,
-                    sub: u32::try_from(at.sub).unwrap_or(u32::MAX),
+                    main: row_key.main.0,
+                    sub: u32::try_from(row_key.sub).unwrap_or(u32::MAX),
                     size: u32::try_from(size).unwrap_or(u32::MAX),
-                    prefix: self.names.id(known, key),
-                    deletes: at.tombstone,
+                    prefix: self.prefixes.intern_prefix(cache, key),
+                    is_tombstone: row_key.tombstone,
                 }),
-                _ => leaf.malformed = (leaf.malformed.0 + 1, leaf.malformed.1 + size),
+                _ => {
+                    leaf.malformed_rows += 1;
+                    leaf.malformed_bytes += size;
+                }
             }
         }
-        let heap = leaf.key_rows.capacity() * size_of::<KeyRow>();
-        (leaf, heap)
+
+        let heap_bytes = leaf.key_rows.capacity() * size_of::<KeyRow>();
+        (leaf, heap_bytes)
     }
 
-    fn other(&self, node: &Node<'_>) -> Option<(Leaf, usize)> {
-        let mut leaf = Leaf { size: node.size(), ..Leaf::default() };
+    fn other(&self, node: &Node<'_>) -> Option<(LeafStats, usize)> {
+        let mut leaf = LeafStats { size: node.size(), ..LeafStats::default() };
         for row in node.rows().map_while(Result::ok) {
-            leaf.add(row.key, row.value);
+            leaf.count_row(row.key, row.value);
         }
-        if node.size() <= MAX_LEAF {
-            leaf.page = node.bytes().to_vec();
+
+        if node.size() <= MAX_COPIED_LEAF_BYTES {
+            leaf.page_bytes = node.bytes().to_vec();
         }
-        let heap = leaf.page.len();
-        Some((leaf, heap))
+        let heap_bytes = leaf.page_bytes.len();
+        Some((leaf, heap_bytes))
     }
 }
 
-impl Leaf {
-    /// Counts a row and returns its size.
-    fn add(&mut self, key: &[u8], value: &[u8]) -> u64 {
+impl LeafStats {
+    /// Adds a record to the counts and the CRC, and returns its size in bytes.
+    fn count_row(&mut self, key: &[u8], value: &[u8]) -> u64 {
         self.rows += 1;
         self.key_bytes += key.len() as u64;
         self.value_bytes += value.len() as u64;
@@ -205,50 +218,55 @@ impl Leaf {
     }
 }
 
-// Keys counted by prefix, in a table with a limit.
+// Counts by key prefix, in a table of bounded size.
 
-/// Prefixes that are counted separately.
+/// The maximum number of prefixes that are counted separately.
 const MAX_PREFIXES: usize = 64 * 1024;
-/// Bytes of all prefixes that are kept.
-const MAX_BYTES: usize = 8 << 20;
-/// Bytes of a prefix that are kept.
-const MAX_PREFIX: usize = 512;
+/// The maximum total size of the stored prefixes.
+const MAX_TOTAL_PREFIX_BYTES: usize = 8 << 20;
+/// The maximum length of one prefix.
+const MAX_PREFIX_BYTES: usize = 512;
 
-/// Number of a prefix; 0 stands for all that are not counted separately.
-pub(super) type Id = u32;
+/// The ID of an interned prefix. ID 0 represents all prefixes that are not counted separately.
+pub(super) type PrefixId = u32;
 
-/// The prefixes themselves; threads share them.
+/// A thread-safe table that assigns an ID to each key prefix.
 #[derive(Debug)]
-pub(super) struct PrefixNames {
+pub(super) struct PrefixInterner {
+    /// The number of path segments in a prefix.
     depth: u32,
-    names: Names,
+    names: NameInterner,
 }
 
-impl PrefixNames {
+impl PrefixInterner {
     pub(super) fn new(depth: u32) -> Self {
-        let limits = Limits { names: MAX_PREFIXES, each: MAX_PREFIX, bytes: MAX_BYTES };
-        Self { depth, names: Names::new(limits) }
+        let limits = NameLimits {
+            max_names: MAX_PREFIXES,
+            max_name_bytes: MAX_PREFIX_BYTES,
+            max_total_bytes: MAX_TOTAL_PREFIX_BYTES,
+        };
+        Self { depth, names: NameInterner::new(limits) }
     }
 
-    /// The number of a key's prefix.
-    pub(super) fn id(&self, known: &mut KnownNames, key: &[u8]) -> Id {
-        self.names.number(known, self.prefix(key)).map_or(0, |number| number + 1)
+    /// Returns the ID of the prefix of `key`.
+    pub(super) fn intern_prefix(&self, cache: &mut InternCache, key: &[u8]) -> PrefixId {
+        self.names.intern(cache, self.prefix(key)).map_or(0, |id| id + 1)
     }
 
-    /// The first segments of a key, with the slash behind them; a key that has fewer is in the
-    /// folder that it has, and one without slashes in the empty prefix.
+    /// Returns the first `depth` path segments of a key, including the trailing slash. A shorter
+    /// key is cut after its last slash, and a key without slashes has the empty prefix.
     fn prefix<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let mut end = 0;
         let mut segments = 0;
-        for (at, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'/') {
-            // The slash that a key begins with ends no segment.
-            if at > 0 {
+        for (position, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'/') {
+            // A leading slash does not end a segment.
+            if position > 0 {
                 segments += 1;
             }
-            if segments > self.depth || at >= MAX_PREFIX {
+            if segments > self.depth || position >= MAX_PREFIX_BYTES {
                 break;
             }
-            end = at + 1;
+            end = position + 1;
             if segments == self.depth {
                 break;
             }
@@ -257,113 +275,122 @@ impl PrefixNames {
     }
 }
 
-/// What is counted of each prefix.
+/// The key, record and byte counts for one prefix.
 #[derive(Debug, Clone, Copy, Default)]
-struct Count {
+struct PrefixCount {
     live_keys: u64,
     live_bytes: u64,
     revisions: u64,
     bytes: u64,
 }
 
-/// The counts, by number.
+/// The counts for all prefixes, indexed by prefix ID.
 #[derive(Debug, Default)]
-pub(super) struct Counts(Vec<Count>);
+pub(super) struct PrefixCounts(Vec<PrefixCount>);
 
-impl Counts {
-    fn at(&mut self, id: Id) -> Option<&mut Count> {
+impl PrefixCounts {
+    fn get_mut(&mut self, id: PrefixId) -> Option<&mut PrefixCount> {
         let id = id as usize;
         if self.0.len() <= id && id <= MAX_PREFIXES {
-            self.0.resize(id + 1, Count::default());
+            self.0.resize(id + 1, PrefixCount::default());
         }
         self.0.get_mut(id)
     }
 
-    /// Counts a row.
-    pub(super) fn row(&mut self, id: Id, bytes: u64) {
-        if let Some(count) = self.at(id) {
+    /// Counts one record of `bytes` bytes under the prefix `id`.
+    pub(super) fn add_row(&mut self, id: PrefixId, bytes: u64) {
+        if let Some(count) = self.get_mut(id) {
             count.revisions += 1;
             count.bytes += bytes;
         }
     }
 
-    /// Counts live keys: `keys` of them for one that was kept in a sample.
-    pub(super) fn live(&mut self, id: Id, keys: u64, bytes: u64) {
-        if let Some(count) = self.at(id) {
+    /// Counts `keys` live keys under the prefix `id`. One sampled key can represent several keys.
+    pub(super) fn add_live_keys(&mut self, id: PrefixId, keys: u64, bytes: u64) {
+        if let Some(count) = self.get_mut(id) {
             count.live_keys = count.live_keys.saturating_add(keys);
             count.live_bytes = count.live_bytes.saturating_add(bytes);
         }
     }
 
-    pub(super) fn into_report(self, names: PrefixNames, top: usize) -> Prefixes {
-        let facts = |prefix: String, id: Id| {
+    /// Builds the report, which lists the `top` prefixes by number of records and by size.
+    pub(super) fn into_report(self, prefixes: PrefixInterner, top: usize) -> Prefixes {
+        let to_facts = |prefix: String, id: PrefixId| {
             let count = self.0.get(id as usize).copied().unwrap_or_default();
-            let Count { live_keys, live_bytes, revisions, bytes } = count;
+            let PrefixCount { live_keys, live_bytes, revisions, bytes } = count;
             PrefixFacts { prefix, live_keys, live_bytes, revisions, bytes }
         };
-        let named = (1..).zip(names.names.into_names());
-        let mut all: Vec<_> = named.map(|(id, prefix)| facts(display(&prefix), id)).collect();
-        // A leaf that was read and given up may have named prefixes that nothing counted.
-        all.retain(|one| one.revisions > 0);
-        let count = all.len() as u64;
-        let mut by_bytes = all.clone();
+
+        let named = (1..).zip(prefixes.names.into_names());
+        let mut by_count: Vec<_> =
+            named.map(|(id, prefix)| to_facts(display(&prefix), id)).collect();
+        // A leaf that was read and then discarded may have interned prefixes that were never
+        // counted.
+        by_count.retain(|prefix| prefix.revisions > 0);
+        let count = by_count.len() as u64;
+
+        let mut by_bytes = by_count.clone();
         by_bytes.sort_by(|a, b| (b.bytes, &a.prefix).cmp(&(a.bytes, &b.prefix)));
         by_bytes.truncate(top);
-        all.sort_by(|a, b| (b.revisions, &a.prefix).cmp(&(a.revisions, &b.prefix)));
-        all.truncate(top);
-        let others = Some(facts(String::new(), 0)).filter(|others| others.revisions > 0);
-        Prefixes { depth: names.depth, count, by_count: all, by_bytes, others }
+
+        by_count.sort_by(|a, b| (b.revisions, &a.prefix).cmp(&(a.revisions, &b.prefix)));
+        by_count.truncate(top);
+
+        let others = Some(to_facts(String::new(), 0)).filter(|others| others.revisions > 0);
+        Prefixes { depth: prefixes.depth, count, by_count, by_bytes, others }
     }
 }
 
-// A sample of keys, in memory that does not grow with their number.
-//
-// A damaged database is read once, so keys for which there is no room cannot wait for another
-// pass. Instead half of the keys, chosen by their fingerprints, leave the table, and each of those
-// that stay counts double.
-
-/// A sample of keys, with a value for each.
+/// A sample of keys with a value for each, stored in bounded memory.
+///
+/// A corrupt database is read only once, so keys that do not fit cannot be deferred to another
+/// pass. Instead, half of the keys are evicted based on their fingerprints, and each remaining key
+/// counts double.
 #[derive(Debug)]
-pub(crate) struct Sample<V> {
-    map: HashMap<Slot, V, BuildHasherDefault<IdentityHasher>>,
+pub(crate) struct KeySample<V> {
+    map: HashMap<TableKey, V, BuildHasherDefault<IdentityHasher>>,
     part: Part,
     capacity: usize,
 }
 
-impl<V> Sample<V> {
-    /// A sample of all keys as long as they are not more than `capacity`.
+impl<V> KeySample<V> {
+    /// Creates a sample that includes every key until there are more than `capacity` keys.
     pub(crate) fn new(capacity: usize) -> Self {
         Self { map: HashMap::default(), part: Part::ALL, capacity }
     }
 
-    /// Sets the value of a key, unless the key is not in the sample or its present value is newer.
-    pub(crate) fn put(&mut self, key: Slot, value: V, newer: impl FnOnce(&V) -> bool) {
+    /// Sets the value of a key, unless the key is outside the sample or `is_newer` returns `true`
+    /// for its current value.
+    pub(crate) fn insert(&mut self, key: TableKey, value: V, is_newer: impl FnOnce(&V) -> bool) {
         if !self.part.holds(key) {
             return;
         }
+
         match self.map.entry(key) {
-            Entry::Occupied(mut known) => {
-                if !newer(known.get()) {
-                    known.insert(value);
+            Entry::Occupied(mut entry) => {
+                if !is_newer(entry.get()) {
+                    entry.insert(value);
                 }
             }
-            Entry::Vacant(place) => {
-                place.insert(value);
+            Entry::Vacant(entry) => {
+                entry.insert(value);
             }
         }
-        // No database has enough rows to need more halvings than the limit.
+
+        // No database has enough records to reach the limit on halvings.
         while self.map.len() > self.capacity && self.part.halve().is_some() {
             let part = self.part;
             thin(&mut self.map, |key| part.holds(*key));
         }
     }
 
-    /// How often the sample was halved: each key represents two to the power of it.
+    /// Returns the number of times that the sample was halved. Each sampled key represents
+    /// `2^halvings` keys.
     pub(crate) const fn halvings(&self) -> u32 {
         self.part.halvings()
     }
 
-    /// The values, in no particular order.
+    /// Returns the values in no particular order.
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
         self.map.values()
     }
@@ -378,59 +405,63 @@ mod tests {
     use super::*;
     use crate::scan::fingerprint::Fingerprint;
 
-    fn row(main: i64, key: &str, deletes: bool) -> Leaf {
+    fn single_row_leaf(main: i64, key: &str, is_tombstone: bool) -> LeafStats {
         let key = Fingerprint::of(key.as_bytes()).slot;
-        let row = KeyRow { key, main, sub: 0, size: 10, prefix: 1, deletes };
-        Leaf { rows: 1, key_bytes: 10, key_rows: vec![row], ..Leaf::default() }
+        let row = KeyRow { key, main, sub: 0, size: 10, prefix: 1, is_tombstone };
+        LeafStats { rows: 1, key_bytes: 10, key_rows: vec![row], ..LeafStats::default() }
     }
 
     #[test]
-    fn a_sample_is_near_the_truth_and_says_so() {
-        let mut keys = Keys::new(20_000);
+    fn sampled_count_is_accurate_and_marked_as_estimate() {
+        let mut keys = KeyCounter::new(20_000);
         for number in 0..200_000 {
-            keys.leaf(&row(number + 2, &format!("/k/{number}"), false));
+            keys.add_leaf(&single_row_leaf(number + 2, &format!("/k/{number}"), false));
         }
+
         let totals = keys.finish();
         let facts = totals.facts;
         assert!(facts.estimated && facts.live_keys.abs_diff(200_000) < 10_000, "{facts:?}");
-        assert_eq!((facts.revisions, totals.newest_row), (200_000, Some(Revision(200_001))));
+        assert_eq!((facts.revisions, totals.newest_revision), (200_000, Some(Revision(200_001))));
     }
 
     #[test]
-    fn the_empty_key_is_counted_separately() {
-        let mut keys = Keys::new(TABLE);
-        keys.leaf(&row(5, "", false));
-        keys.leaf(&row(2, "/a", false));
+    fn empty_key_is_counted_separately() {
+        let mut keys = KeyCounter::new(MAX_SAMPLED_KEYS);
+        keys.add_leaf(&single_row_leaf(5, "", false));
+        keys.add_leaf(&single_row_leaf(2, "/a", false));
+
         let totals = keys.finish();
-        assert_eq!((totals.facts.live_keys, totals.empty_key), (1, true));
+        assert_eq!((totals.facts.live_keys, totals.is_empty_key_live), (1, true));
     }
 
     proptest! {
         #[test]
-        fn rows_in_any_order_give_what_a_plain_map_gives(
+        fn live_counts_match_model_in_any_row_order(
             rows in proptest::collection::vec((0u8..40, any::<bool>()), 1..200),
             order in any::<u64>(),
         ) {
             let mut model = HashMap::new();
-            let mut made: Vec<_> = (2i64..).zip(&rows).map(|(main, (key, deletes))| {
-                model.insert(*key, *deletes);
-                row(main, &key.to_string(), *deletes)
+            let mut leaves: Vec<_> = (2i64..).zip(&rows).map(|(main, (key, is_tombstone))| {
+                model.insert(*key, *is_tombstone);
+                single_row_leaf(main, &key.to_string(), *is_tombstone)
             }).collect();
             let scatter = 0x9e37_79b9_7f4a_7c15_u64.cast_signed();
-            made.sort_by_key(|leaf| {
+            leaves.sort_by_key(|leaf| {
                 leaf.key_rows[0].main.wrapping_mul(scatter) ^ order.cast_signed()
             });
-            let mut keys = Keys::new(TABLE);
-            made.iter().for_each(|leaf| keys.leaf(leaf));
+
+            let mut keys = KeyCounter::new(MAX_SAMPLED_KEYS);
+            leaves.iter().for_each(|leaf| keys.add_leaf(leaf));
+
             let facts = keys.finish().facts;
-            let live = model.values().filter(|deletes| !**deletes).count() as u64;
+            let live = model.values().filter(|is_tombstone| !**is_tombstone).count() as u64;
             prop_assert_eq!((facts.live_keys, facts.estimated), (live, false));
             prop_assert_eq!(facts.live_bytes, live * 10);
         }
     }
 
     #[test]
-    fn a_prefix_has_as_many_segments_as_asked() {
+    fn prefix_is_limited_to_requested_depth() {
         let cases: [(&str, u32, &str); 9] = [
             ("/registry/pods/default/a", 2, "/registry/pods/"),
             ("/registry/pods/default/a", 3, "/registry/pods/default/"),
@@ -442,35 +473,39 @@ mod tests {
             ("a/b/c", 0, ""),
             ("", 2, ""),
         ];
-        for (key, depth, want) in cases {
-            let prefix = PrefixNames::new(depth).prefix(key.as_bytes());
-            assert_eq!(prefix, want.as_bytes(), "{key} at {depth}");
+        for (key, depth, expected) in cases {
+            let prefix = PrefixInterner::new(depth).prefix(key.as_bytes());
+            assert_eq!(prefix, expected.as_bytes(), "{key} at {depth}");
         }
     }
 
     #[test]
-    fn what_does_not_fit_is_counted_together() {
-        let (names, mut counts) = (PrefixNames::new(1), Counts::default());
-        let mut known = KnownNames::default();
+    fn prefixes_over_limit_are_counted_together() {
+        let prefixes = PrefixInterner::new(1);
+        let mut counts = PrefixCounts::default();
+        let mut cache = InternCache::default();
         for number in 0..MAX_PREFIXES + 10 {
-            let id = names.id(&mut known, format!("{number}/").as_bytes());
-            counts.row(id, 7);
-            counts.live(id, 1, 7);
+            let id = prefixes.intern_prefix(&mut cache, format!("{number}/").as_bytes());
+            counts.add_row(id, 7);
+            counts.add_live_keys(id, 1, 7);
         }
-        let report = counts.into_report(names, 3);
+
+        let report = counts.into_report(prefixes, 3);
+
         let others = report.others.unwrap();
         assert_eq!((others.revisions, others.bytes, others.live_keys), (10, 70, 10));
         assert_eq!((report.count, report.by_count.len()), (MAX_PREFIXES as u64, 3));
     }
 
     #[test]
-    fn a_sample_that_is_halved_again_and_again_does_not_grow() {
-        let most = 1024 / 8 * 7;
-        let mut sample = Sample::new(most - 1);
+    fn repeated_halving_does_not_grow_sample() {
+        let max_capacity = 1024 / 8 * 7;
+        let mut sample = KeySample::new(max_capacity - 1);
         for key in 0u32..60_000 {
-            sample.put(Fingerprint::of(&key.to_be_bytes()).slot, (), |()| false);
-            assert!(sample.map.capacity() <= most, "{key}: {}", sample.map.capacity());
+            sample.insert(Fingerprint::of(&key.to_be_bytes()).slot, (), |()| false);
+            assert!(sample.map.capacity() <= max_capacity, "{key}: {}", sample.map.capacity());
         }
+
         let estimate = sample.values().count() << sample.halvings();
         assert!(sample.halvings() > 3 && estimate.abs_diff(60_000) < 9000, "{estimate}");
     }

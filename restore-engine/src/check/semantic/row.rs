@@ -1,4 +1,4 @@
-//! The checks of one row of bucket `key` by itself, without the other rows; they run on any thread.
+//! Checks single records of the `key` bucket in isolation. These checks run on any thread.
 
 use std::collections::BTreeMap;
 
@@ -12,198 +12,240 @@ use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::mvcc::{KeyValue, RowKey};
 use crate::kubernetes::{Encoding, ObjectKey, encoding};
-use crate::scan::fingerprint::{Fingerprint, KnownNames, Limits, Names};
-use crate::scan::rows::{Extent, LeafRows};
-use crate::scan::table::{Numbers, RowFacts};
+use crate::scan::fingerprint::{Fingerprint, InternCache, NameInterner, NameLimits};
+use crate::scan::rows::{LeafRows, ScanExtent};
+use crate::scan::table::{NumericFacts, RowFacts};
 use crate::{Error, findings};
 
-/// Resources, and prefixes of other keys, that are counted separately.
+/// The maximum number of key classes that are counted separately. A class is a Kubernetes resource,
+/// or the prefix of a non-Kubernetes key.
 const MAX_CLASSES: usize = 2048;
-/// Namespaces that are counted separately.
+/// The maximum number of namespaces that are counted separately.
 const MAX_NAMESPACES: usize = 4096;
-/// Keys of encryption that are counted separately.
-const MAX_SEALS: usize = 256;
-/// Missing leases that are counted separately.
-const MAX_DANGLING: usize = 1024;
-/// Longest prefix of a key that is no Kubernetes object's.
-const MAX_PREFIX: usize = 64;
-/// Longest name in bytes: a resource with its group is shorter.
-const MAX_NAME: usize = 320;
-/// The label of all names that there was no room for.
-const OTHER: u16 = u16::MAX;
-/// Namespace of what has none.
-pub(super) const NO_NAMESPACE: u16 = OTHER - 1;
+/// The maximum number of encryption-at-rest keys that are counted separately.
+const MAX_ENCRYPTION_KEYS: usize = 256;
+/// The maximum number of missing leases that are counted separately.
+const MAX_MISSING_LEASES: usize = 1024;
+/// The maximum length of the prefix by which a non-Kubernetes key is classified.
+const MAX_PREFIX_BYTES: usize = 64;
+/// The maximum length of an interned name. Any resource name with its API group is shorter.
+const MAX_NAME_BYTES: usize = 320;
+/// The label shared by all names that exceed the limits of their interner.
+const OVERFLOW_LABEL: u16 = u16::MAX;
+/// The namespace label of a key that has no namespace.
+pub(super) const NO_NAMESPACE: u16 = OVERFLOW_LABEL - 1;
 
-/// Labels for the encoding of a value.
-pub(super) mod form {
-    /// Not below a prefix of Kubernetes.
+/// The labels that identify the encoding of a value.
+pub(super) mod encoding_label {
+    /// The key is not under a Kubernetes prefix.
     pub(crate) const NONE: u16 = 0;
     pub(crate) const PROTOBUF: u16 = 1;
     pub(crate) const JSON: u16 = 2;
     pub(crate) const CBOR: u16 = 3;
     pub(crate) const UNKNOWN: u16 = 4;
-    /// The first of the encryption keys.
-    pub(crate) const SEALED: u16 = 5;
+    /// The label of the first encryption-at-rest key. Further keys have consecutive labels.
+    pub(crate) const FIRST_ENCRYPTED: u16 = 5;
 }
 
-/// Labels for the lease of a row.
-pub(super) mod lease {
+/// The labels that identify the lease status of a record.
+pub(super) mod lease_label {
     pub(crate) const NONE: u16 = 0;
     pub(crate) const EXISTS: u16 = 1;
-    /// The first of the leases that do not exist.
-    pub(crate) const DANGLING: u16 = 2;
+    /// The label of the first lease that does not exist. Further missing leases have consecutive
+    /// labels.
+    pub(crate) const FIRST_MISSING: u16 = 2;
 }
 
-/// The facts of a row that the check of its key's history needs.
+/// The data from a record that is needed to check and count the history of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct HistoryFacts {
-    pub(super) create: i64,
+    pub(super) create_revision: i64,
     pub(super) version: i64,
-    pub(super) size: u32,
+    pub(super) value_bytes: u32,
+    /// The label of the Kubernetes resource, or of the prefix for other keys.
     pub(super) class: u16,
+    /// The label of the namespace, or [`NO_NAMESPACE`].
     pub(super) namespace: u16,
-    pub(super) form: u16,
+    /// A label from [`encoding_label`].
+    pub(super) encoding: u16,
+    /// A label from [`lease_label`].
     pub(super) lease: u16,
-    /// Whether it is no change of a key: it cannot be read, or only raises the revision.
-    pub(super) skip: bool,
+    /// Whether the record changes no key, because it is invalid or only bumps the revision.
+    pub(super) is_ignored: bool,
 }
 
-/// Bits of each label in a table's entry. The labels "none" and "other" are the highest numbers of
-/// 16 bits; adding 2 wraps them round to 0 and 1, so that they fit into fewer bits.
-const LABELS: [u32; 4] = [12, 13, 9, 11];
+/// The packed widths of the class, namespace, encoding and lease labels.
+///
+/// [`NO_NAMESPACE`] and [`OVERFLOW_LABEL`] are the two highest 16-bit values. Adding 2 to each
+/// label wraps them around to 0 and 1, so that they fit in fewer bits.
+const LABEL_BITS: [u32; 4] = [12, 13, 9, 11];
 
 impl RowFacts for HistoryFacts {
-    fn numbers(self) -> Numbers {
-        let Self { create, version, size, class, namespace, form, lease, skip } = self;
-        let labels = [class, namespace, form, lease];
-        let labels = labels.iter().zip(LABELS).fold(u64::from(skip), |all, (label, bits)| {
-            all << bits | u64::from(label.wrapping_add(2))
-        });
-        Numbers { create, version, size, labels }
+    fn to_numbers(self) -> NumericFacts {
+        let Self {
+            create_revision,
+            version,
+            value_bytes,
+            class,
+            namespace,
+            encoding,
+            lease,
+            is_ignored,
+        } = self;
+        let labels = [class, namespace, encoding, lease];
+        let labels =
+            labels.iter().zip(LABEL_BITS).fold(u64::from(is_ignored), |packed, (label, bits)| {
+                packed << bits | u64::from(label.wrapping_add(2))
+            });
+        NumericFacts { create_revision, version, value_bytes, labels }
     }
 
-    fn of(numbers: Numbers) -> Self {
-        let Numbers { create, version, size, mut labels } = numbers;
-        let [class, namespace, form, lease] = LABELS;
-        let mut label = |bits: u32| {
-            let label = u16::try_from(labels & ((1 << bits) - 1)).unwrap_or(OTHER);
+    fn from_numbers(numbers: NumericFacts) -> Self {
+        let NumericFacts { create_revision, version, value_bytes, mut labels } = numbers;
+        let [class_bits, namespace_bits, encoding_bits, lease_bits] = LABEL_BITS;
+        let mut pop_label = |bits: u32| {
+            let label = u16::try_from(labels & ((1 << bits) - 1)).unwrap_or(OVERFLOW_LABEL);
             labels >>= bits;
             label.wrapping_sub(2)
         };
-        // The last one that went in comes out first.
-        let (lease, form, namespace, class) =
-            (label(lease), label(form), label(namespace), label(class));
-        Self { create, version, size, class, namespace, form, lease, skip: labels == 1 }
+
+        // The labels are unpacked in the reverse order of packing.
+        let lease = pop_label(lease_bits);
+        let encoding = pop_label(encoding_bits);
+        let namespace = pop_label(namespace_bits);
+        let class = pop_label(class_bits);
+        Self {
+            create_revision,
+            version,
+            value_bytes,
+            class,
+            namespace,
+            encoding,
+            lease,
+            is_ignored: labels == 1,
+        }
     }
 }
 
 impl HistoryFacts {
+    /// The facts of a record that has no value, such as a tombstone.
     const NONE: Self = Self {
-        create: 0,
+        create_revision: 0,
         version: 0,
-        size: 0,
-        class: OTHER,
+        value_bytes: 0,
+        class: OVERFLOW_LABEL,
         namespace: NO_NAMESPACE,
-        form: form::NONE,
-        lease: lease::NONE,
-        skip: false,
+        encoding: encoding_label::NONE,
+        lease: lease_label::NONE,
+        is_ignored: false,
     };
-    const SKIP: Self = Self { skip: true, ..Self::NONE };
+    const IGNORED: Self = Self { is_ignored: true, ..Self::NONE };
 }
 
-/// All names that rows are sorted by.
+/// The interned names by which records are grouped in the statistics.
 #[derive(Debug)]
-pub(super) struct AllNames {
-    /// `pods` or `certificates.cert-manager.io`; prefixes of other keys begin with a space.
-    pub(super) classes: Names,
-    pub(super) namespaces: Names,
-    /// Provider, a space, key.
-    pub(super) seals: Names,
-    /// Ids in hex.
-    pub(super) dangling: Names,
+pub(super) struct NameTables {
+    /// Kubernetes resources, such as `pods` or `certificates.cert-manager.io`, and the prefixes of
+    /// other keys. A prefix is stored with a leading space.
+    pub(super) classes: NameInterner,
+    pub(super) namespaces: NameInterner,
+    /// Encryption-at-rest keys, each stored as the provider and the key name separated by a space.
+    pub(super) encryption_keys: NameInterner,
+    /// The IDs of leases that do not exist, in hexadecimal.
+    pub(super) missing_leases: NameInterner,
 }
 
-impl Default for AllNames {
+impl Default for NameTables {
     fn default() -> Self {
-        let names = |names| Names::new(Limits { names, each: MAX_NAME, bytes: usize::MAX });
+        let new_interner = |max_names| {
+            NameInterner::new(NameLimits {
+                max_names,
+                max_name_bytes: MAX_NAME_BYTES,
+                max_total_bytes: usize::MAX,
+            })
+        };
         Self {
-            classes: names(MAX_CLASSES),
-            namespaces: names(MAX_NAMESPACES),
-            seals: names(MAX_SEALS),
-            dangling: names(MAX_DANGLING),
+            classes: new_interner(MAX_CLASSES),
+            namespaces: new_interner(MAX_NAMESPACES),
+            encryption_keys: new_interner(MAX_ENCRYPTION_KEYS),
+            missing_leases: new_interner(MAX_MISSING_LEASES),
         }
     }
 }
 
-/// Checks rows and collects their facts.
-pub(super) struct Rows<'a> {
-    pub(super) extent: Extent,
-    pub(super) names: &'a AllNames,
-    /// Ids of leases, in order; `None` when there are too many.
-    pub(super) leases: Option<&'a [i64]>,
-    /// Findings are collected in the first pass only: later passes read the rows again.
-    pub(super) first_pass: bool,
+/// Checks each record of a leaf page, and extracts its [`HistoryFacts`].
+pub(super) struct RowChecker<'a> {
+    pub(super) extent: ScanExtent,
+    pub(super) names: &'a NameTables,
+    /// The IDs of all leases in ascending order, or `None` if there are too many.
+    pub(super) lease_ids: Option<&'a [i64]>,
+    /// Whether to collect findings. Later passes read the same records and would report them again.
+    pub(super) is_first_pass: bool,
 }
 
-/// What is kept of a leaf.
-pub(super) struct Leaf {
-    pub(super) rows: LeafRows<HistoryFacts>,
+/// The summary of a leaf page, with the findings for its records.
+pub(super) struct CheckedLeaf {
+    pub(super) summary: LeafRows<HistoryFacts>,
     pub(super) row_findings: RowFindings,
 }
 
-/// What a thread keeps from leaf to leaf.
+/// The per-thread caches for [`NameTables`], and a reusable buffer for building names.
 #[derive(Default)]
-pub(super) struct NameCache {
-    classes: KnownNames,
-    namespaces: KnownNames,
-    seals: KnownNames,
-    dangling: KnownNames,
-    text: String,
+pub(super) struct NameCaches {
+    classes: InternCache,
+    namespaces: InternCache,
+    encryption_keys: InternCache,
+    missing_leases: InternCache,
+    name_buffer: String,
 }
 
-impl LeafVisitor for Rows<'_> {
-    type ThreadCache = NameCache;
-    type Out = Leaf;
+impl LeafVisitor for RowChecker<'_> {
+    type ThreadCache = NameCaches;
+    type Out = CheckedLeaf;
 
-    fn leaf(&self, cache: &mut NameCache, page: u64, node: &Node<'_>) -> (Leaf, usize) {
-        let damaged = |problem| Error::Page { page, offset: 0, problem };
+    fn leaf(&self, cache: &mut NameCaches, page: u64, node: &Node<'_>) -> (CheckedLeaf, usize) {
+        let page_error = |problem| Error::Page { page, offset: 0, problem };
         let mut row_findings = RowFindings::default();
-        let mut facts = |key: RowKey, element: &LeafElement<'_>| {
+        let mut read_facts = |key: RowKey, element: &LeafElement<'_>| {
             let mut report = |kind: FindingKind, message: String| {
-                if self.first_pass {
+                if self.is_first_pass {
                     row_findings.add(kind, key, || message);
                 }
             };
-            Ok(self.row(cache, key, element, &mut report))
+            Ok(self.check_row(cache, key, element, &mut report))
         };
-        let rows = LeafRows::read(node, self.extent, damaged, Some(&mut facts));
-        let weight = rows.weight() + row_findings.weight();
-        (Leaf { rows, row_findings }, weight)
+
+        let summary = LeafRows::from_node(node, self.extent, page_error, Some(&mut read_facts));
+        let heap_bytes = summary.heap_bytes() + row_findings.heap_bytes();
+        (CheckedLeaf { summary, row_findings }, heap_bytes)
     }
 }
 
-type Report<'a> = dyn FnMut(FindingKind, String) + 'a;
+/// A callback that reports a finding for the current record.
+type ReportFinding<'a> = dyn FnMut(FindingKind, String) + 'a;
 
-impl Rows<'_> {
-    fn row(
+impl RowChecker<'_> {
+    /// Checks one record. Returns the fingerprint of its key and the facts for the history check.
+    fn check_row(
         &self,
-        cache: &mut NameCache,
+        cache: &mut NameCaches,
         key: RowKey,
         element: &LeafElement<'_>,
-        report: &mut Report<'_>,
+        report: &mut ReportFinding<'_>,
     ) -> (Fingerprint, HistoryFacts) {
         let Some(kv) = KeyValue::parse(element.value) else {
             report(findings::ROW, "the value is not a valid KeyValue message".to_owned());
-            return (Fingerprint::of(element.key), HistoryFacts::SKIP);
+            return (Fingerprint::of(element.key), HistoryFacts::IGNORED);
         };
+
         let fingerprint = Fingerprint::of(kv.key);
         if element.value.is_empty() && !key.tombstone {
             report(kinds::ROW_BUMP, "the record is empty and only bumps the revision".to_owned());
-            return (fingerprint, HistoryFacts::SKIP);
+            return (fingerprint, HistoryFacts::IGNORED);
         }
         if kv.key.is_empty() {
             report(kinds::KEY_EMPTY, "the record has an empty key".to_owned());
-            return (fingerprint, HistoryFacts::SKIP);
+            return (fingerprint, HistoryFacts::IGNORED);
         }
         if key.tombstone {
             if !kv.is_bare() {
@@ -212,81 +254,96 @@ impl Rows<'_> {
             }
             return (fingerprint, HistoryFacts::NONE);
         }
-        check_numbers(key, &kv, report);
-        (fingerprint, self.facts(cache, &kv))
+
+        check_revisions(key, &kv, report);
+        (fingerprint, self.extract_facts(cache, &kv))
     }
 
-    fn facts(&self, cache: &mut NameCache, kv: &KeyValue<'_>) -> HistoryFacts {
-        let (class, namespace, form) = self.class(cache, kv);
+    fn extract_facts(&self, cache: &mut NameCaches, kv: &KeyValue<'_>) -> HistoryFacts {
+        let (class, namespace, encoding) = self.classify(cache, kv);
         HistoryFacts {
-            create: kv.create_revision.0,
+            create_revision: kv.create_revision.0,
             version: kv.version,
-            size: u32::try_from(kv.value.len()).unwrap_or(u32::MAX),
+            value_bytes: u32::try_from(kv.value.len()).unwrap_or(u32::MAX),
             class,
             namespace,
-            form,
-            lease: self.lease(cache, kv.lease),
-            skip: false,
+            encoding,
+            lease: self.classify_lease(cache, kv.lease),
+            is_ignored: false,
         }
     }
 
-    fn class(&self, cache: &mut NameCache, kv: &KeyValue<'_>) -> (u16, u16, u16) {
+    /// Returns the class, namespace and encoding labels of a record.
+    fn classify(&self, cache: &mut NameCaches, kv: &KeyValue<'_>) -> (u16, u16, u16) {
         let names = self.names;
-        cache.text.clear();
+        cache.name_buffer.clear();
         let Some(object) = ObjectKey::parse(kv.key) else {
-            cache.text.push(' ');
-            cache.text.push_str(prefix(kv.key));
-            let class = label(&names.classes, &mut cache.classes, &cache.text);
-            return (class, NO_NAMESPACE, form::NONE);
+            cache.name_buffer.push(' ');
+            cache.name_buffer.push_str(first_segment(kv.key));
+            let class = intern_label(&names.classes, &mut cache.classes, &cache.name_buffer);
+            return (class, NO_NAMESPACE, encoding_label::NONE);
         };
-        cache.text.push_str(object.resource);
+
+        cache.name_buffer.push_str(object.resource);
         if let Some(group) = object.group {
-            cache.text.push('.');
-            cache.text.push_str(group);
+            cache.name_buffer.push('.');
+            cache.name_buffer.push_str(group);
         }
-        let class = label(&names.classes, &mut cache.classes, &cache.text);
+        let class = intern_label(&names.classes, &mut cache.classes, &cache.name_buffer);
         let namespace = object.namespace.map_or(NO_NAMESPACE, |namespace| {
-            label(&names.namespaces, &mut cache.namespaces, namespace)
+            intern_label(&names.namespaces, &mut cache.namespaces, namespace)
         });
-        let form = match encoding(kv.value) {
-            Encoding::Protobuf { .. } => form::PROTOBUF,
-            Encoding::Json => form::JSON,
-            Encoding::Cbor => form::CBOR,
-            Encoding::Unknown { .. } => form::UNKNOWN,
+
+        let value_encoding = match encoding(kv.value) {
+            Encoding::Protobuf { .. } => encoding_label::PROTOBUF,
+            Encoding::Json => encoding_label::JSON,
+            Encoding::Cbor => encoding_label::CBOR,
+            Encoding::Unknown { .. } => encoding_label::UNKNOWN,
             Encoding::Encrypted { provider, key } => {
-                cache.text.clear();
-                cache.text.push_str(provider);
-                cache.text.push(' ');
-                cache.text.push_str(key);
-                let seal = label(&names.seals, &mut cache.seals, &cache.text);
-                seal.saturating_add(form::SEALED)
+                cache.name_buffer.clear();
+                cache.name_buffer.push_str(provider);
+                cache.name_buffer.push(' ');
+                cache.name_buffer.push_str(key);
+                let key_label = intern_label(
+                    &names.encryption_keys,
+                    &mut cache.encryption_keys,
+                    &cache.name_buffer,
+                );
+                key_label.saturating_add(encoding_label::FIRST_ENCRYPTED)
             }
         };
-        (class, namespace, form)
+        (class, namespace, value_encoding)
     }
 
-    fn lease(&self, cache: &mut NameCache, id: i64) -> u16 {
-        let exists = |leases: &[i64]| leases.binary_search(&id).is_ok();
+    /// Returns the lease label for a lease ID. If there are too many leases to check, every lease
+    /// is assumed to exist.
+    fn classify_lease(&self, cache: &mut NameCaches, id: i64) -> u16 {
+        let exists = |lease_ids: &[i64]| lease_ids.binary_search(&id).is_ok();
         if id == 0 {
-            lease::NONE
-        } else if self.leases.is_none_or(exists) {
-            lease::EXISTS
+            lease_label::NONE
+        } else if self.lease_ids.is_none_or(exists) {
+            lease_label::EXISTS
         } else {
-            let number = label(&self.names.dangling, &mut cache.dangling, &format!("{id:x}"));
-            number.saturating_add(lease::DANGLING)
+            let label = intern_label(
+                &self.names.missing_leases,
+                &mut cache.missing_leases,
+                &format!("{id:x}"),
+            );
+            label.saturating_add(lease_label::FIRST_MISSING)
         }
     }
 }
 
-/// The number of a name, or that of all others.
-fn label(names: &Names, known: &mut KnownNames, name: &str) -> u16 {
-    let number = names.number(known, name.as_bytes());
-    number.and_then(|number| u16::try_from(number).ok()).unwrap_or(OTHER)
+/// Returns the ID of a name, or [`OVERFLOW_LABEL`] if the name exceeds the limits of the interner.
+fn intern_label(names: &NameInterner, cache: &mut InternCache, name: &str) -> u16 {
+    let id = names.intern(cache, name.as_bytes());
+    id.and_then(|id| u16::try_from(id).ok()).unwrap_or(OVERFLOW_LABEL)
 }
 
-/// Checks the numbers of one row that puts a key.
-fn check_numbers(key: RowKey, kv: &KeyValue<'_>, report: &mut Report<'_>) {
-    let (main, create) = (key.main, kv.create_revision);
+/// Checks that the mod revision, create revision and version of a put are valid at its revision.
+fn check_revisions(key: RowKey, kv: &KeyValue<'_>, report: &mut ReportFinding<'_>) {
+    let main = key.main;
+    let create_revision = kv.create_revision;
     if kv.mod_revision != main {
         let message = format!(
             "the stored mod revision ({}) does not match the revision of the record",
@@ -294,59 +351,66 @@ fn check_numbers(key: RowKey, kv: &KeyValue<'_>, report: &mut Report<'_>) {
         );
         report(kinds::ROW_REVISION, message);
     }
+
     let version = kv.version;
-    let sound = version >= 1 && create.0 >= 1 && create <= main;
-    if !sound || (version == 1) != (create == main) {
+    let is_in_range = version >= 1 && create_revision.0 >= 1 && create_revision <= main;
+    if !is_in_range || (version == 1) != (create_revision == main) {
         let message = format!(
-            "version {version} and create revision {create} are not valid at this revision"
+            "version {version} and create revision {create_revision} are not valid at this revision"
         );
         report(kinds::VERSION, message);
     }
 }
 
-/// The first part of a path, with the slash behind it; all such keys without one are together.
-fn prefix(key: &[u8]) -> &str {
-    let head = key.get(..key.len().min(MAX_PREFIX)).unwrap_or_default();
-    let skip = usize::from(head.first() == Some(&b'/'));
-    let slash = head.iter().skip(skip).position(|byte| *byte == b'/');
-    let prefix = slash.and_then(|at| head.get(..=at + skip)).unwrap_or_default();
+/// Returns the first path segment of a key, including the trailing slash, or an empty string if
+/// there is none.
+fn first_segment(key: &[u8]) -> &str {
+    let head = key.get(..key.len().min(MAX_PREFIX_BYTES)).unwrap_or_default();
+    let start = usize::from(head.first() == Some(&b'/'));
+    let slash = head.iter().skip(start).position(|byte| *byte == b'/');
+    let prefix = slash.and_then(|position| head.get(..=position + start)).unwrap_or_default();
     std::str::from_utf8(prefix).unwrap_or_default()
 }
 
-// Findings on rows: the first of each kind in order of revision, and a count of the rest. The
-// order in which threads add them makes no difference.
+// Findings for individual records.
 
-/// Findings of each kind that are listed; the others are counted.
-const EACH: usize = 20;
-/// Bytes that a finding takes, about.
-const WEIGHT: usize = 256;
-/// Bytes of a key that are shown.
-const MAX_KEY: usize = 200;
+/// The maximum number of findings listed per kind. Further findings are only counted.
+const MAX_FINDINGS_PER_KIND: usize = 20;
+/// The approximate heap size of one finding.
+const ESTIMATED_FINDING_BYTES: usize = 256;
+/// The maximum number of bytes of an etcd key shown in a finding.
+const MAX_DISPLAYED_KEY_BYTES: usize = 200;
 
-/// One finding on one row. Only the revision is kept; the user's key is read again for the report.
+/// A finding for one record. Only the revision is stored; the etcd key is read again for the
+/// report.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RowFinding {
     pub(super) row: RowKey,
     pub(super) message: String,
 }
 
+/// The findings of one kind: their total number, and those with the lowest revisions.
 #[derive(Debug)]
 struct KindFindings {
     kind: FindingKind,
     count: u64,
-    first: Vec<RowFinding>,
+    earliest: Vec<RowFinding>,
 }
 
-/// Findings on rows.
+/// The findings for individual records, grouped by kind. For each kind, those with the lowest
+/// revisions are kept and the rest are counted, regardless of the order in which threads add them.
 #[derive(Debug, Default)]
 pub(super) struct RowFindings(BTreeMap<&'static str, KindFindings>);
 
 impl RowFindings {
+    /// Counts a finding. `message` is called only if the finding is among those that are kept.
     pub(super) fn add(&mut self, kind: FindingKind, row: RowKey, message: impl FnOnce() -> String) {
-        let of_kind = self.of(kind);
-        of_kind.count += 1;
-        if of_kind.first.len() < EACH || of_kind.first.last().is_some_and(|last| row < last.row) {
-            of_kind.insert(RowFinding { row, message: message() });
+        let group = self.group_mut(kind);
+        group.count += 1;
+        if group.earliest.len() < MAX_FINDINGS_PER_KIND
+            || group.earliest.last().is_some_and(|last| row < last.row)
+        {
+            group.insert(RowFinding { row, message: message() });
         }
     }
 
@@ -354,48 +418,53 @@ impl RowFindings {
         self.0.is_empty()
     }
 
-    pub(super) fn absorb(&mut self, more: Self) {
-        for more in more.0.into_values() {
-            let of_kind = self.of(more.kind);
-            of_kind.count += more.count;
-            more.first.into_iter().for_each(|finding| of_kind.insert(finding));
+    pub(super) fn merge(&mut self, other: Self) {
+        for other in other.0.into_values() {
+            let group = self.group_mut(other.kind);
+            group.count += other.count;
+            other.earliest.into_iter().for_each(|finding| group.insert(finding));
         }
     }
 
-    pub(super) fn drop_kind(&mut self, kind: FindingKind) {
+    pub(super) fn remove_kind(&mut self, kind: FindingKind) {
         self.0.remove(kind.code);
     }
 
-    /// Bytes on the heap, about.
-    pub(super) fn weight(&self) -> usize {
-        self.0.values().map(|of_kind| of_kind.first.len() * WEIGHT).sum()
+    /// Returns the approximate heap memory used by the findings, in bytes.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.0.values().map(|group| group.earliest.len() * ESTIMATED_FINDING_BYTES).sum()
     }
 
-    fn of(&mut self, kind: FindingKind) -> &mut KindFindings {
+    fn group_mut(&mut self, kind: FindingKind) -> &mut KindFindings {
         self.0.entry(kind.code).or_insert_with(|| KindFindings {
             kind,
             count: 0,
-            first: Vec::new(),
+            earliest: Vec::new(),
         })
     }
 
-    /// Appends them to `findings`, with the keys of their rows.
-    pub(super) fn list<R: ReadAt>(self, db: &Db<R>, bucket: &Bucket, findings: &mut Vec<Finding>) {
-        for of_kind in self.0.into_values() {
-            let listed = of_kind.first.len() as u64;
-            for finding in of_kind.first {
-                let (place, problem) = look_up(db, bucket, finding.row);
-                let message = match of_kind.kind {
+    /// Appends the findings to `findings`, reading the etcd key of each record from `db`.
+    pub(super) fn append_to<R: ReadAt>(
+        self,
+        db: &Db<R>,
+        bucket: &Bucket,
+        findings: &mut Vec<Finding>,
+    ) {
+        for group in self.0.into_values() {
+            let listed = group.earliest.len() as u64;
+            for finding in group.earliest {
+                let (place, problem) = describe_row(db, bucket, finding.row);
+                let message = match group.kind {
                     kinds::KUBERNETES_VALUE => problem.to_owned(),
                     _ => finding.message,
                 };
-                findings.push(of_kind.kind.at(place, message));
+                findings.push(group.kind.at(place, message));
             }
-            if of_kind.count > listed {
+            if group.count > listed {
                 let message = format!(
                     "{} not shown for {}",
-                    counted(of_kind.count - listed, "more finding"),
-                    of_kind.kind.code
+                    counted(group.count - listed, "more finding"),
+                    group.kind.code
                 );
                 findings.push(kinds::MORE.at("bucket key", message));
             }
@@ -405,28 +474,30 @@ impl RowFindings {
 
 impl KindFindings {
     fn insert(&mut self, finding: RowFinding) {
-        let at = self.first.partition_point(|other| *other <= finding);
-        self.first.insert(at, finding);
-        self.first.truncate(EACH);
+        let position = self.earliest.partition_point(|other| *other <= finding);
+        self.earliest.insert(position, finding);
+        self.earliest.truncate(MAX_FINDINGS_PER_KIND);
     }
 }
 
-/// Where a row is, for people; and what is wrong with its value, should Kubernetes have written it.
-fn look_up<R: ReadAt>(db: &Db<R>, bucket: &Bucket, row: RowKey) -> (String, &'static str) {
-    let at = place(row);
+/// Returns the location of a record for display, and the reason why its value is not a valid
+/// Kubernetes value. The reason is empty if the encoding is recognized.
+fn describe_row<R: ReadAt>(db: &Db<R>, bucket: &Bucket, row: RowKey) -> (String, &'static str) {
+    let revision = format_revision(row);
     let value = db.get(bucket, &row.encode()).ok().flatten();
     let Some(kv) = value.as_deref().and_then(KeyValue::parse) else {
-        return (format!("bucket key, {at}"), "");
+        return (format!("bucket key, {revision}"), "");
     };
-    let why = match encoding(kv.value) {
+
+    let problem = match encoding(kv.value) {
         Encoding::Unknown { problem } => problem,
         _ => "",
     };
-    let key = kv.key.get(..MAX_KEY).unwrap_or(kv.key).escape_ascii();
-    (format!("bucket key, {at}, key {key}"), why)
+    let key = kv.key.get(..MAX_DISPLAYED_KEY_BYTES).unwrap_or(kv.key).escape_ascii();
+    (format!("bucket key, {revision}, key {key}"), problem)
 }
 
-fn place(row: RowKey) -> String {
+fn format_revision(row: RowKey) -> String {
     let RowKey { main: Revision(main), sub, tombstone } = row;
     format!("revision {main}.{sub}{}", if tombstone { " (deletion)" } else { "" })
 }
@@ -436,30 +507,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_label_comes_back_from_a_tables_entry() {
-        let most = |names: usize, first: u16| first + u16::try_from(names).unwrap();
-        let classes = [0, most(MAX_CLASSES, 0), OTHER];
-        let namespaces = [0, most(MAX_NAMESPACES, 0), NO_NAMESPACE, OTHER];
-        let forms = [form::NONE, most(MAX_SEALS, form::SEALED), OTHER];
-        let leases = [lease::NONE, most(MAX_DANGLING, lease::DANGLING), OTHER];
+    fn labels_round_trip_through_packed_form() {
+        let max_label = |max_names: usize, first: u16| first + u16::try_from(max_names).unwrap();
+        let classes = [0, max_label(MAX_CLASSES, 0), OVERFLOW_LABEL];
+        let namespaces = [0, max_label(MAX_NAMESPACES, 0), NO_NAMESPACE, OVERFLOW_LABEL];
+        let encodings = [
+            encoding_label::NONE,
+            max_label(MAX_ENCRYPTION_KEYS, encoding_label::FIRST_ENCRYPTED),
+            OVERFLOW_LABEL,
+        ];
+        let leases = [
+            lease_label::NONE,
+            max_label(MAX_MISSING_LEASES, lease_label::FIRST_MISSING),
+            OVERFLOW_LABEL,
+        ];
+
         for class in classes {
             for namespace in namespaces {
-                for form in forms {
-                    for (lease, skip) in leases.into_iter().zip([false, true, false]) {
-                        let (create, version, size) = (7, 3, 100);
+                for encoding in encodings {
+                    for (lease, is_ignored) in leases.into_iter().zip([false, true, false]) {
+                        let create_revision = 7;
+                        let version = 3;
+                        let value_bytes = 100;
                         let facts = HistoryFacts {
-                            create,
+                            create_revision,
                             version,
-                            size,
+                            value_bytes,
                             class,
                             namespace,
-                            form,
+                            encoding,
                             lease,
-                            skip,
+                            is_ignored,
                         };
-                        let numbers = facts.numbers();
+                        let numbers = facts.to_numbers();
                         assert!(numbers.labels < 1 << 46, "{facts:?}");
-                        assert_eq!(HistoryFacts::of(numbers), facts);
+                        assert_eq!(HistoryFacts::from_numbers(numbers), facts);
                     }
                 }
             }
@@ -467,8 +549,8 @@ mod tests {
     }
 
     #[test]
-    fn other_keys_are_sorted_by_the_first_part_of_their_path() {
-        for (key, want) in [
+    fn non_kubernetes_keys_are_grouped_by_first_segment() {
+        for (key, expected) in [
             ("/calico/v1/host", "/calico/"),
             ("calico/host", "calico/"),
             ("compact_rev_key", ""),
@@ -476,27 +558,31 @@ mod tests {
             ("//a", "//"),
             ("", ""),
         ] {
-            assert_eq!(prefix(key.as_bytes()), want, "{key}");
+            assert_eq!(first_segment(key.as_bytes()), expected, "{key}");
         }
-        assert_eq!(prefix(b"\xff/x"), "");
-        assert_eq!(prefix(&[b'a'; 100]), "");
+        assert_eq!(first_segment(b"\xff/x"), "");
+        assert_eq!(first_segment(&[b'a'; 100]), "");
     }
 
     #[test]
-    fn the_first_are_kept_in_any_order_and_all_are_counted() {
+    fn earliest_findings_are_kept_regardless_of_insertion_order() {
         let mut orders: Vec<Vec<i64>> = vec![(0..100).collect(), (0..100).rev().collect()];
         orders.push((0..100).map(|n| n * 37 % 100).collect());
+
         for order in orders {
-            let (mut row_findings, mut others) = (RowFindings::default(), RowFindings::default());
+            let mut row_findings = RowFindings::default();
+            let mut others = RowFindings::default();
             for (number, main) in order.into_iter().enumerate() {
                 let row_findings = if number % 3 == 0 { &mut row_findings } else { &mut others };
                 let row = RowKey::put(Revision(main), 0);
                 row_findings.add(kinds::VERSION, row, || main.to_string());
             }
-            row_findings.absorb(others);
-            let of_kind = row_findings.0.values().next().unwrap();
-            let mains: Vec<_> = of_kind.first.iter().map(|finding| finding.row.main.0).collect();
-            assert_eq!((mains, of_kind.count), ((0..20).collect(), 100));
+
+            row_findings.merge(others);
+            let group = row_findings.0.values().next().unwrap();
+            let revisions: Vec<_> =
+                group.earliest.iter().map(|finding| finding.row.main.0).collect();
+            assert_eq!((revisions, group.count), ((0..20).collect(), 100));
         }
     }
 }

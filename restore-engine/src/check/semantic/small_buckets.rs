@@ -1,4 +1,5 @@
-//! The buckets besides `key`: leases, alarms, users, members, and what the cluster says of itself.
+//! Checks the buckets other than `key`: leases, alarms, authentication, members and cluster
+//! metadata.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -17,113 +18,127 @@ use crate::format::buckets::{self, meta};
 use crate::format::facts::ImageFacts;
 use crate::format::fields::{Fields, Value};
 use crate::format::membership::MemberRow;
-use crate::scan::key_hash::NEVER;
+use crate::scan::key_hash::NEVER_COMPACTED;
 use crate::{Result, findings};
 
-/// Leases whose ids are kept, 8 bytes each.
+/// The maximum number of lease IDs kept in memory. Each takes 8 bytes.
 const MAX_LEASES: usize = 4 << 20;
-/// Findings of each bucket that are listed; the others are counted.
-const EACH: u64 = 20;
-/// Bytes of a key that are shown.
-const MAX_SHOWN: usize = 100;
-/// Roles and users that are compared.
-const MAX_NAMES: usize = 64 * 1024;
+/// The maximum number of findings listed per bucket. Further findings are only counted.
+const MAX_FINDINGS_PER_BUCKET: u64 = 20;
+/// The maximum number of bytes of a key or bucket name shown in a finding.
+const MAX_DISPLAYED_KEY_BYTES: usize = 100;
+/// The maximum number of roles, and of role grants to users, that are cross-checked.
+const MAX_AUTH_ENTRIES: usize = 64 * 1024;
 
-/// What the small buckets hold.
+/// A summary of the buckets other than `key`, with the problems found in them.
 #[derive(Debug, Default)]
 pub(super) struct SmallBuckets {
-    /// Ids of all leases, in order; `None` when there are too many.
-    pub(super) leases: Option<Vec<i64>>,
+    /// The IDs of all leases in ascending order, or `None` if there are too many.
+    pub(super) lease_ids: Option<Vec<i64>>,
     pub(super) lease_count: u64,
     pub(super) auth: AuthSummary,
     pub(super) findings: Vec<Finding>,
 }
 
-/// What is wrong with a row.
-type Problem = (FindingKind, String);
+/// The kind and message of a finding for one record.
+type RecordProblem = (FindingKind, String);
 
-/// Reads all buckets but `key`.
-pub(super) fn read<R: ReadAt>(db: &Db<R>, all: &[Bucket]) -> Result<SmallBuckets> {
-    read_with(db, all, MAX_LEASES)
+/// Reads and checks all buckets except `key` and `meta`.
+pub(super) fn read<R: ReadAt>(db: &Db<R>, all_buckets: &[Bucket]) -> Result<SmallBuckets> {
+    read_with_lease_limit(db, all_buckets, MAX_LEASES)
 }
 
-fn read_with<R: ReadAt>(db: &Db<R>, all: &[Bucket], max_leases: usize) -> Result<SmallBuckets> {
-    let mut small_buckets = SmallBuckets { leases: Some(Vec::new()), ..SmallBuckets::default() };
-    let mut users = Users::default();
-    let mut members = 0u64;
-    for bucket in all {
+fn read_with_lease_limit<R: ReadAt>(
+    db: &Db<R>,
+    all_buckets: &[Bucket],
+    max_leases: usize,
+) -> Result<SmallBuckets> {
+    let mut small_buckets = SmallBuckets { lease_ids: Some(Vec::new()), ..SmallBuckets::default() };
+    let mut auth = AuthChecker::default();
+    let mut member_count = 0u64;
+
+    for bucket in all_buckets {
         if !buckets::ALL.contains(&bucket.name.as_slice()) {
             let message = "this bucket is not used by any supported etcd version".to_owned();
-            small_buckets
-                .findings
-                .push(kinds::BUCKET_UNKNOWN.at(place(&bucket.name, None), message));
+            let place = format_location(&bucket.name, None);
+            small_buckets.findings.push(kinds::BUCKET_UNKNOWN.at(place, message));
             continue;
         }
-        let mut problems = 0;
+
+        let mut problem_count = 0;
         db.scan(bucket, &mut |key, value| {
             let problem = match bucket.name.as_slice() {
-                buckets::LEASE => lease(&mut small_buckets, max_leases, key, value),
-                buckets::ALARM => alarm(key),
-                buckets::AUTH => users.setting(key, value),
-                buckets::AUTH_USERS => users.user(key, value),
-                buckets::AUTH_ROLES => users.role(key, value),
+                buckets::LEASE => check_lease(&mut small_buckets, max_leases, key, value),
+                buckets::ALARM => check_alarm(key),
+                buckets::AUTH => auth.check_setting(key, value),
+                buckets::AUTH_USERS => auth.check_user(key, value),
+                buckets::AUTH_ROLES => auth.check_role(key, value),
                 buckets::MEMBERS => {
-                    members += 1;
-                    member(key, value)
+                    member_count += 1;
+                    check_member(key, value)
                 }
-                buckets::MEMBERS_REMOVED => removed(key),
-                buckets::CLUSTER => cluster(key, value),
-                // Bucket `key` has its own reader, `meta` is judged as a whole.
+                buckets::MEMBERS_REMOVED => check_removed_member(key),
+                buckets::CLUSTER => check_cluster_record(key, value),
+                // `RowChecker` handles the `key` bucket, and `MetaChecker` the `meta` bucket.
                 _ => return Ok(ControlFlow::Break(())),
             };
             if let Some((kind, message)) = problem {
-                problems += 1;
-                if problems <= EACH {
-                    small_buckets.findings.push(kind.at(place(&bucket.name, Some(key)), message));
+                problem_count += 1;
+                if problem_count <= MAX_FINDINGS_PER_BUCKET {
+                    let place = format_location(&bucket.name, Some(key));
+                    small_buckets.findings.push(kind.at(place, message));
                 }
             }
             Ok(ControlFlow::Continue(()))
         })?;
-        if problems > EACH {
-            let message = format!("{} not shown", counted(problems - EACH, "more finding"));
-            small_buckets.findings.push(kinds::MORE.at(place(&bucket.name, None), message));
+
+        if problem_count > MAX_FINDINGS_PER_BUCKET {
+            let omitted = problem_count - MAX_FINDINGS_PER_BUCKET;
+            let message = format!("{} not shown", counted(omitted, "more finding"));
+            let place = format_location(&bucket.name, None);
+            small_buckets.findings.push(kinds::MORE.at(place, message));
         }
     }
-    if members == 0 {
+
+    if member_count == 0 {
         let message = "the database lists no members, so etcd 3.6 will fail to start".to_owned();
         small_buckets.findings.push(kinds::MEMBER_NONE.at("bucket members", message));
     }
-    // Keys are in order of unsigned numbers; the binary search compares signed ones.
-    small_buckets.leases.iter_mut().for_each(|leases| leases.sort_unstable());
-    users.judge(&mut small_buckets);
+
+    // bbolt orders the IDs as unsigned numbers, but the binary search compares them as signed.
+    small_buckets.lease_ids.iter_mut().for_each(|lease_ids| lease_ids.sort_unstable());
+    auth.finish(&mut small_buckets);
     Ok(small_buckets)
 }
 
-fn place(bucket: &[u8], key: Option<&[u8]>) -> String {
-    let shown = |bytes: &[u8]| buckets::display(bytes.get(..MAX_SHOWN).unwrap_or(bytes));
+fn format_location(bucket: &[u8], key: Option<&[u8]>) -> String {
+    let display =
+        |bytes: &[u8]| buckets::display(bytes.get(..MAX_DISPLAYED_KEY_BYTES).unwrap_or(bytes));
     match key {
-        Some(key) => format!("bucket {}, record {}", shown(bucket), shown(key)),
-        None => format!("bucket {}", shown(bucket)),
+        Some(key) => format!("bucket {}, record {}", display(bucket), display(key)),
+        None => format!("bucket {}", display(bucket)),
     }
 }
 
-fn lease(
+/// Checks a record of the `lease` bucket, and adds its ID to `small_buckets`.
+fn check_lease(
     small_buckets: &mut SmallBuckets,
     max_leases: usize,
     key: &[u8],
     value: &[u8],
-) -> Option<Problem> {
-    let bad = |message: &str| Some((kinds::LEASE_ROW, message.to_owned()));
+) -> Option<RecordProblem> {
+    let invalid = |message: &str| Some((kinds::LEASE_ROW, message.to_owned()));
     let Some(id) = key.try_into().ok().map(i64::from_be_bytes) else {
-        return bad("the key is not a valid lease ID");
+        return invalid("the key is not a valid lease ID");
     };
+
     small_buckets.lease_count += 1;
-    match &mut small_buckets.leases {
-        Some(leases) if leases.len() < max_leases => {
-            leases.push(id);
+    match &mut small_buckets.lease_ids {
+        Some(lease_ids) if lease_ids.len() < max_leases => {
+            lease_ids.push(id);
         }
         Some(_) => {
-            small_buckets.leases = None;
+            small_buckets.lease_ids = None;
             let message = format!(
                 "lease references were not checked, because there are more than {max_leases} leases"
             );
@@ -131,18 +146,23 @@ fn lease(
         }
         None => {}
     }
+
     match disk::Lease::decode(value) {
-        Err(_) => bad("the value is not a valid lease"),
+        Err(_) => invalid("the value is not a valid lease"),
         Ok(lease) if lease.id.unwrap_or_default() != id => {
-            bad("the lease ID in the value does not match the key")
+            invalid("the lease ID in the value does not match the key")
         }
-        Ok(lease) if lease.ttl.unwrap_or_default() <= 0 => bad("the lease TTL is zero or negative"),
+        Ok(lease) if lease.ttl.unwrap_or_default() <= 0 => {
+            invalid("the lease TTL is zero or negative")
+        }
         Ok(_) => None,
     }
 }
 
-fn alarm(key: &[u8]) -> Option<Problem> {
-    let (mut member, mut alarm) = (0, 0);
+/// Reports an active or invalid alarm. The whole alarm is encoded in the key of its record.
+fn check_alarm(key: &[u8]) -> Option<RecordProblem> {
+    let mut member = 0;
+    let mut alarm = 0;
     for field in Fields::of(key) {
         match field {
             Some((1, Value::Varint(id))) => member = id,
@@ -153,6 +173,7 @@ fn alarm(key: &[u8]) -> Option<Problem> {
             Some(_) => {}
         }
     }
+
     match alarm {
         1 => Some((kinds::ALARM_NOSPACE, format!("member {member:x} has an active NOSPACE alarm"))),
         2 => Some((kinds::ALARM_CORRUPT, format!("member {member:x} has an active CORRUPT alarm"))),
@@ -160,7 +181,7 @@ fn alarm(key: &[u8]) -> Option<Problem> {
     }
 }
 
-fn member(key: &[u8], value: &[u8]) -> Option<Problem> {
+fn check_member(key: &[u8], value: &[u8]) -> Option<RecordProblem> {
     let Ok(row) = serde_json::from_slice::<MemberRow>(value) else {
         return Some((kinds::MEMBER_ROW, "the value is not valid member JSON".to_owned()));
     };
@@ -172,81 +193,83 @@ fn member(key: &[u8], value: &[u8]) -> Option<Problem> {
     })
 }
 
-fn removed(key: &[u8]) -> Option<Problem> {
+fn check_removed_member(key: &[u8]) -> Option<RecordProblem> {
     let id = std::str::from_utf8(key).ok().and_then(|text| u64::from_str_radix(text, 16).ok());
     id.is_none().then(|| (kinds::MEMBER_ROW, "the key is not a valid member ID".to_owned()))
 }
 
+/// The JSON value of the downgrade record in the `cluster` bucket.
 #[derive(Deserialize)]
-struct Downgrade {
+struct DowngradeJson {
     #[serde(rename = "target-version", default)]
     target: String,
     #[serde(default)]
     enabled: bool,
 }
 
-fn cluster(key: &[u8], value: &[u8]) -> Option<Problem> {
-    let bad = |message: &str| Some((kinds::CLUSTER_ROW, message.to_owned()));
+fn check_cluster_record(key: &[u8], value: &[u8]) -> Option<RecordProblem> {
+    let invalid = |message: &str| Some((kinds::CLUSTER_ROW, message.to_owned()));
     match key {
         buckets::cluster::VERSION => {
             let text = std::str::from_utf8(value).ok();
             match text.and_then(|text| text.parse::<EtcdVersion>().ok()) {
                 Some(_) => None,
-                None => bad("the value is not a valid version"),
+                None => invalid("the value is not a valid version"),
             }
         }
-        buckets::cluster::DOWNGRADE => match serde_json::from_slice::<Downgrade>(value) {
-            Ok(Downgrade { target, enabled: true }) => {
+        buckets::cluster::DOWNGRADE => match serde_json::from_slice::<DowngradeJson>(value) {
+            Ok(DowngradeJson { target, enabled: true }) => {
                 let target: String = target.chars().take(40).collect();
                 Some((kinds::DOWNGRADE, format!("a downgrade to {target} was in progress")))
             }
             Ok(_) => None,
-            Err(_) => bad("the value is not valid downgrade JSON"),
+            Err(_) => invalid("the value is not valid downgrade JSON"),
         },
         _ => None,
     }
 }
 
-/// Users and roles.
+/// Checks the users, roles and authentication settings, and the references between them.
 #[derive(Default)]
-struct Users {
-    enabled: bool,
-    users: u64,
+struct AuthChecker {
+    is_enabled: bool,
+    user_count: u64,
     role_count: u64,
     roles: BTreeSet<Vec<u8>>,
-    /// Roles that users name, with one user each.
-    named: Vec<(Vec<u8>, Vec<u8>)>,
-    root_user: bool,
+    /// The role name and user name of each role granted to a user.
+    role_grants: Vec<(Vec<u8>, Vec<u8>)>,
+    has_root_user: bool,
     root_has_role: bool,
 }
 
-const ROOT: &[u8] = b"root";
+/// The name of both the root user and the root role.
+const ROOT_NAME: &[u8] = b"root";
 
-impl Users {
-    fn setting(&mut self, key: &[u8], value: &[u8]) -> Option<Problem> {
-        let good = match key {
+impl AuthChecker {
+    fn check_setting(&mut self, key: &[u8], value: &[u8]) -> Option<RecordProblem> {
+        let is_valid = match key {
             b"authEnabled" => {
-                self.enabled = value == [1];
+                self.is_enabled = value == [1];
                 value.len() == 1 && matches!(value, [0 | 1])
             }
             b"authRevision" => value.len() == 8,
             _ => true,
         };
-        (!good).then(|| {
+        (!is_valid).then(|| {
             (kinds::AUTH_ROW, "the value is not a valid authentication setting".to_owned())
         })
     }
 
-    fn user(&mut self, key: &[u8], value: &[u8]) -> Option<Problem> {
-        self.users += 1;
+    fn check_user(&mut self, key: &[u8], value: &[u8]) -> Option<RecordProblem> {
+        self.user_count += 1;
         let mut name: &[u8] = b"";
         for field in Fields::of(value) {
             match field {
                 Some((1, Value::Bytes(bytes))) => name = bytes,
                 Some((3, Value::Bytes(role))) => {
-                    self.root_has_role |= key == ROOT && role == ROOT;
-                    if self.named.len() < MAX_NAMES {
-                        self.named.push((role.to_vec(), key.to_vec()));
+                    self.root_has_role |= key == ROOT_NAME && role == ROOT_NAME;
+                    if self.role_grants.len() < MAX_AUTH_ENTRIES {
+                        self.role_grants.push((role.to_vec(), key.to_vec()));
                     }
                 }
                 Some((1 | 3, _)) | None => {
@@ -255,17 +278,19 @@ impl Users {
                 Some(_) => {}
             }
         }
-        self.root_user |= key == ROOT;
+
+        self.has_root_user |= key == ROOT_NAME;
         (name != key).then(|| {
             (kinds::AUTH_ROW, "the user name in the value does not match the key".to_owned())
         })
     }
 
-    fn role(&mut self, key: &[u8], value: &[u8]) -> Option<Problem> {
+    fn check_role(&mut self, key: &[u8], value: &[u8]) -> Option<RecordProblem> {
         self.role_count += 1;
-        if self.roles.len() < MAX_NAMES {
+        if self.roles.len() < MAX_AUTH_ENTRIES {
             self.roles.insert(key.to_vec());
         }
+
         let mut name: &[u8] = b"";
         for field in Fields::of(value) {
             match field {
@@ -278,31 +303,40 @@ impl Users {
                 Some(_) => {}
             }
         }
+
         (name != key).then(|| {
             (kinds::AUTH_ROW, "the role name in the value does not match the key".to_owned())
         })
     }
 
-    fn judge(self, small_buckets: &mut SmallBuckets) {
-        small_buckets.auth =
-            AuthSummary { enabled: self.enabled, users: self.users, roles: self.role_count };
-        let complete = self.roles.len() < MAX_NAMES;
-        // The role root is built in: etcd gives it whether its row exists or not.
-        let missing = self
-            .named
+    /// Stores the authentication summary in `small_buckets`, and reports missing roles and a
+    /// missing root user.
+    fn finish(self, small_buckets: &mut SmallBuckets) {
+        small_buckets.auth = AuthSummary {
+            enabled: self.is_enabled,
+            users: self.user_count,
+            roles: self.role_count,
+        };
+
+        let has_all_roles = self.roles.len() < MAX_AUTH_ENTRIES;
+        // The root role is built in, so it is valid even without a record.
+        let dangling_grants = self
+            .role_grants
             .iter()
-            .filter(|(role, _)| complete && role != ROOT && !self.roles.contains(role));
-        let mut listed = BTreeSet::new();
-        for (role, user) in missing {
-            if listed.len() >= 20 || !listed.insert(role) {
+            .filter(|(role, _)| has_all_roles && role != ROOT_NAME && !self.roles.contains(role));
+
+        let mut reported_roles = BTreeSet::new();
+        for (role, user) in dangling_grants {
+            if reported_roles.len() >= 20 || !reported_roles.insert(role) {
                 continue;
             }
             let message =
                 format!("the user has role {}, which does not exist", buckets::display(role));
-            let place = place(buckets::AUTH_USERS, Some(user));
+            let place = format_location(buckets::AUTH_USERS, Some(user));
             small_buckets.findings.push(kinds::AUTH_ROLE_MISSING.at(place, message));
         }
-        if self.enabled && !(self.root_user && self.root_has_role) {
+
+        if self.is_enabled && !(self.has_root_user && self.root_has_role) {
             let message = "authentication is enabled, but there is no root user with the root role"
                 .to_owned();
             small_buckets.findings.push(kinds::AUTH_ROOT_MISSING.at("bucket auth", message));
@@ -310,99 +344,116 @@ impl Users {
     }
 }
 
-// Checks bucket `meta`: its rows against each other, against the rows of bucket `key` and against
-// the manifest.
-
-/// The facts from bucket `meta`, and the manifest to compare them with.
-pub(super) struct MetaBucket<'a> {
+/// Checks the records of the `meta` bucket against each other, against the `key` bucket and against
+/// the snapshot manifest.
+pub(super) struct MetaChecker<'a> {
     pub(super) facts: &'a ImageFacts,
     pub(super) manifest: Option<&'a Manifest>,
 }
 
+/// The JSON value of the raft configuration in the `meta` bucket.
 #[derive(Deserialize)]
-struct Voters {
+struct ConfStateJson {
     #[serde(default)]
     voters: Vec<u64>,
 }
 
-impl MetaBucket<'_> {
-    /// Compact revision as HashKV counts; -1 when nothing was ever compacted.
-    pub(super) fn compact(&self) -> i64 {
-        self.facts.compact_revision.map_or(NEVER, |revision| revision.0)
+impl MetaChecker<'_> {
+    /// Returns the compact revision that HashKV uses, or -1 if there was no compaction.
+    pub(super) fn compact_revision(&self) -> i64 {
+        self.facts.compact_revision.map_or(NEVER_COMPACTED, |revision| revision.0)
     }
 
-    pub(super) fn finished(&self) -> i64 {
-        self.facts.finished_compact.map_or(NEVER, |revision| revision.0)
+    /// Returns the revision of the last finished compaction, or -1 if there is none.
+    pub(super) fn finished_compact_revision(&self) -> i64 {
+        self.facts.finished_compact.map_or(NEVER_COMPACTED, |revision| revision.0)
     }
 
-    /// The hash that the live members gave, when the image can be asked for the same.
-    pub(super) fn recorded(&self) -> Option<Result<OfflineHash, Finding>> {
+    /// Returns the HashKV value that the snapshot manifest records from the live members, if any.
+    /// Returns a finding instead if that value cannot be computed from this database.
+    pub(super) fn expected_hash(&self) -> Option<Result<OfflineHash, Finding>> {
         let hash = self.manifest?.hash_kv.as_ref()?;
-        let compact = self.compact();
-        let refuse = |why: String| {
+        let compact = self.compact_revision();
+        let not_comparable = |reason: String| {
             let message = format!(
-                "cannot compare with the HashKV that the members reported at revision {}: {why}",
+                "cannot compare with the HashKV that the members reported at revision {}: {reason}",
                 hash.revision
             );
             Some(Err(kinds::HASH_NOT_COMPARED.at("bucket key", message)))
         };
+
         if hash.compact_revision != compact {
-            return refuse(format!(
+            return not_comparable(format!(
                 "that hash was computed with compact revision {}, but the snapshot's compact \
                  revision is {compact}",
                 hash.compact_revision
             ));
         }
         if hash.revision.0 < compact || hash.revision > self.facts.revision {
-            return refuse(format!(
+            return not_comparable(format!(
                 "the snapshot only covers revisions {compact} to {}",
                 self.facts.revision
             ));
         }
-        let (revision, compact_revision, hash) = (hash.revision, hash.compact_revision, hash.hash);
-        Some(Ok(OfflineHash { revision, compact_revision, hash }))
+
+        Some(Ok(OfflineHash {
+            revision: hash.revision,
+            compact_revision: hash.compact_revision,
+            hash: hash.hash,
+        }))
     }
 
-    pub(super) fn findings<R: ReadAt>(&self, db: &Db<R>, all: &[Bucket]) -> Result<Vec<Finding>> {
-        let mut found = Vec::new();
-        self.manifest(&mut found);
-        self.compaction(&mut found);
+    /// Runs all checks of the `meta` bucket, and returns their findings.
+    pub(super) fn check<R: ReadAt>(
+        &self,
+        db: &Db<R>,
+        all_buckets: &[Bucket],
+    ) -> Result<Vec<Finding>> {
+        let mut findings = Vec::new();
+        self.check_manifest(&mut findings);
+        self.check_compaction(&mut findings);
+
         let place = |key: &[u8]| format!("bucket meta, record {}", buckets::display(key));
         let facts = self.facts;
         if facts.raft_index.unwrap_or_default().0 == 0 {
             let message = "the consistent index is missing or zero; etcd would either fail to \
                 start or reapply its WAL from the beginning";
-            found.push(kinds::META_INDEX.at(place(meta::CONSISTENT_INDEX), message));
+            findings.push(kinds::META_INDEX.at(place(meta::CONSISTENT_INDEX), message));
         }
         if facts.raft_term.is_some_and(|term| term.0 == 0) {
-            found.push(kinds::META_TERM.at(place(meta::TERM), "the raft term is zero"));
+            findings.push(kinds::META_TERM.at(place(meta::TERM), "the raft term is zero"));
         }
+
         let version = facts.storage_version.as_deref().map(str::parse::<EtcdVersion>);
-        if version.is_some_and(|version| {
-            !version.is_ok_and(|version| version.major == 3 && (5..=7).contains(&version.minor))
-        }) {
+        let is_known =
+            |version: EtcdVersion| version.major == 3 && (5..=7).contains(&version.minor);
+        if version.is_some_and(|parsed| !parsed.is_ok_and(is_known)) {
             let message = format!(
                 "unknown storage version {:?}",
                 facts.storage_version.as_deref().unwrap_or_default()
             );
-            found.push(kinds::META_STORAGE_VERSION.at(place(meta::STORAGE_VERSION), message));
+            findings.push(kinds::META_STORAGE_VERSION.at(place(meta::STORAGE_VERSION), message));
         }
-        if let Some(bucket) = all.iter().find(|bucket| bucket.name == buckets::META)
+
+        if let Some(bucket) = all_buckets.iter().find(|bucket| bucket.name == buckets::META)
             && let Some(value) = db.get(bucket, meta::CONF_STATE)?
-            && !serde_json::from_slice::<Voters>(&value).is_ok_and(|state| !state.voters.is_empty())
+            && !serde_json::from_slice::<ConfStateJson>(&value)
+                .is_ok_and(|state| !state.voters.is_empty())
         {
-            found.push(
+            findings.push(
                 kinds::META_CONF_STATE
                     .at(place(meta::CONF_STATE), "the raft configuration lists no voting members"),
             );
         }
-        Ok(found)
+        Ok(findings)
     }
 
-    fn compaction(&self, found: &mut Vec<Finding>) {
+    fn check_compaction(&self, findings: &mut Vec<Finding>) {
         let facts = self.facts;
-        let (scheduled, finished) = (facts.scheduled_compact, facts.finished_compact);
+        let scheduled = facts.scheduled_compact;
+        let finished = facts.finished_compact;
         let place = "bucket meta, record scheduledCompactRev";
+
         if let (Some(scheduled), Some(finished)) = (scheduled, finished)
             && finished > scheduled
         {
@@ -410,81 +461,94 @@ impl MetaBucket<'_> {
                 "the last finished compaction (revision {finished}) is newer than the last \
                  scheduled one (revision {scheduled})"
             );
-            found.push(kinds::COMPACTION_ORDER.at(place, message));
+            findings.push(kinds::COMPACTION_ORDER.at(place, message));
         }
+
         if scheduled > finished {
-            let at = scheduled.unwrap_or_default();
-            let message = format!("the compaction at revision {at} was still in progress");
-            found.push(kinds::UNFINISHED.at(place, message));
+            let revision = scheduled.unwrap_or_default();
+            let message = format!("the compaction at revision {revision} was still in progress");
+            findings.push(kinds::UNFINISHED.at(place, message));
         }
+
         let last = facts.last_row.unwrap_or(Revision::FIRST);
         let Some(compact) = facts.compact_revision.filter(|compact| *compact > last) else {
             return;
         };
+
         let message = format!(
             "the compact revision ({compact}) is newer than the last stored revision ({last})"
         );
-        if self.keeps_last_deletions() {
-            found.push(kinds::COMPACTION_BEYOND.at(place, message));
+        if self.keeps_tombstones_at_compact_revision() {
+            findings.push(kinds::COMPACTION_BEYOND.at(place, message));
         } else {
             let message = message + ", because the revisions in between were deletions";
-            found.push(kinds::COMPACTION_TAIL.at(place, message));
+            findings.push(kinds::COMPACTION_TAIL.at(place, message));
         }
     }
 
-    /// Whether the server was one that keeps a deletion at the compact revision itself, so that
-    /// there is always a row at it (FORMATS.md 2.3).
-    fn keeps_last_deletions(&self) -> bool {
-        let server = self.manifest.and_then(|manifest| manifest.source.server_version.as_deref());
-        let server = server.and_then(|text| text.parse::<EtcdVersion>().ok());
-        let by_server = server.is_some_and(|version| match version.minor {
+    /// Returns `true` if the etcd version that wrote the database keeps a tombstone at exactly the
+    /// compact revision. Such a database always has a record at that revision (FORMATS.md 2.3).
+    fn keeps_tombstones_at_compact_revision(&self) -> bool {
+        let server_version =
+            self.manifest.and_then(|manifest| manifest.source.server_version.as_deref());
+        let server_version = server_version.and_then(|text| text.parse::<EtcdVersion>().ok());
+        let server_keeps_tombstones = server_version.is_some_and(|version| match version.minor {
             ..4 => false,
             4 => version.patch >= 34,
             5 => version.patch >= 16,
             6.. => true,
         });
-        by_server || self.facts.storage_version.is_some()
+        server_keeps_tombstones || self.facts.storage_version.is_some()
     }
 
-    fn manifest(&self, found: &mut Vec<Finding>) {
+    /// Reports each value in the snapshot manifest that differs from the database.
+    fn check_manifest(&self, findings: &mut Vec<Finding>) {
         let Some(manifest) = self.manifest else { return };
         let facts = self.facts;
-        let shown = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
-        let text = |value: Option<Revision>| shown(value.map(|value| value.to_string()));
-        let rows = [
+        let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
+        let format_revision =
+            |value: Option<Revision>| or_none(value.map(|value| value.to_string()));
+        let comparisons = [
             ("revision", manifest.revision.to_string(), facts.revision.to_string()),
-            ("compact revision", text(manifest.compact_revision), text(facts.compact_revision)),
+            (
+                "compact revision",
+                format_revision(manifest.compact_revision),
+                format_revision(facts.compact_revision),
+            ),
             ("database size", manifest.db_size.to_string(), facts.db_size.to_string()),
             (
                 "raft index",
-                shown(manifest.raft_index.map(|index| index.0.to_string())),
-                shown(facts.raft_index.map(|index| index.0.to_string())),
+                or_none(manifest.raft_index.map(|index| index.0.to_string())),
+                or_none(facts.raft_index.map(|index| index.0.to_string())),
             ),
             (
                 "raft term",
-                shown(manifest.raft_term.map(|term| term.0.to_string())),
-                shown(facts.raft_term.map(|term| term.0.to_string())),
+                or_none(manifest.raft_term.map(|term| term.0.to_string())),
+                or_none(facts.raft_term.map(|term| term.0.to_string())),
             ),
             (
                 "storage version",
-                shown(manifest.source.storage_version.clone()),
-                shown(facts.storage_version.clone()),
+                or_none(manifest.source.storage_version.clone()),
+                or_none(facts.storage_version.clone()),
             ),
         ];
-        for (what, said, is) in rows {
-            if said != is {
-                let said: String = said.chars().take(80).collect();
+
+        for (field, expected, actual) in comparisons {
+            if expected != actual {
+                let expected: String = expected.chars().take(80).collect();
                 let message = format!(
-                    "{what} mismatch: {said} in the snapshot manifest, {is} in the snapshot data"
+                    "{field} mismatch: {expected} in the snapshot manifest, {actual} in the \
+                     snapshot data"
                 );
-                found.push(kinds::MANIFEST_DIFFERS.at("the snapshot manifest", message));
+                findings.push(kinds::MANIFEST_DIFFERS.at("the snapshot manifest", message));
             }
         }
     }
 }
 
-/// The finding for a row that cannot be read or follows another one of the same revision.
-pub(super) fn row_error(error: &crate::Error) -> Option<Finding> {
+/// Converts the error for an unreadable or duplicate record into a finding. Returns `None` for
+/// other errors.
+pub(super) fn row_error_to_finding(error: &crate::Error) -> Option<Finding> {
     let crate::Error::Row { bucket, key, .. } = error else { return None };
     let place = format!("bucket {bucket}, record {key}");
     let kind =
@@ -507,12 +571,18 @@ mod tests {
             let lease = disk::Lease { id: Some(id), ttl: Some(60), remaining_ttl: None };
             writer.row(&id.to_be_bytes(), &lease.encode_to_vec()).unwrap();
         }
+
         let db = Db::open(writer.finish().unwrap().into_inner()).unwrap();
         let buckets = db.buckets().unwrap();
-        let all = read_with(&db, &buckets, 4).unwrap();
-        assert_eq!((all.leases.unwrap(), all.lease_count), (vec![-5, 1, 2, 3], 4));
-        let some = read_with(&db, &buckets, 3).unwrap();
-        assert_eq!((some.leases, some.lease_count), (None, 4));
-        assert!(some.findings.iter().any(|finding| finding.code == "lease.unchecked"));
+
+        let within_limit = read_with_lease_limit(&db, &buckets, 4).unwrap();
+        assert_eq!(
+            (within_limit.lease_ids.unwrap(), within_limit.lease_count),
+            (vec![-5, 1, 2, 3], 4)
+        );
+
+        let over_limit = read_with_lease_limit(&db, &buckets, 3).unwrap();
+        assert_eq!((over_limit.lease_ids, over_limit.lease_count), (None, 4));
+        assert!(over_limit.findings.iter().any(|finding| finding.code == "lease.unchecked"));
     }
 }

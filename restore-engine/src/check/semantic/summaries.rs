@@ -1,12 +1,14 @@
-//! The rows of a database, checked while its bytes pass once, and kept in some 22 bytes each until
-//! the tree says which of them count, and in which order.
+//! Checks and summarizes the records of a database in one streaming pass.
+//!
+//! Each record is kept as a summary of about 22 bytes until the B+tree is known, which determines
+//! the leaves that are in use and their order.
 
 use std::path::Path;
 
 use etcdr_schemas::{ReadAt, Revision};
 use prost::encoding::encode_varint;
 
-use super::row::{HistoryFacts, Leaf, NameCache, RowFindings, Rows};
+use super::row::{CheckedLeaf, HistoryFacts, NameCaches, RowChecker, RowFindings};
 use crate::Result;
 use crate::check::structure::Outline;
 use crate::disk::scratch::Scratch;
@@ -16,146 +18,162 @@ use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::mvcc::{RowKey, Sum};
 use crate::scan::rows::LeafRows;
-use crate::scan::table::{RowSummary, varints};
+use crate::scan::table::{RowSummary, decode_varints};
 use crate::stream::intake::{Shape, Sink};
 
-/// Memory of them and the outline after which both are given up: 8 GB of pods without a scratch
-/// file. The table of keys and the buffers come on top.
-const MAX_BYTES: usize = 140 << 20;
+/// The combined memory use above which the summaries and the outline are abandoned. This is enough
+/// for 8 GB of pods without a scratch file. It excludes the key table and the buffers.
+const MAX_MEMORY_BYTES: usize = 140 << 20;
 
-/// Bytes of the scratch file that are read at once: those of a dozen leaves.
-const READ_AHEAD: u64 = 2 << 10;
-/// Most bytes of the length before a summary.
-const LENGTH: u64 = 5;
+/// The minimum size of a read from the scratch file, which covers about a dozen leaves.
+const READ_AHEAD_BYTES: u64 = 2 << 10;
+/// The maximum size of the varint that precedes each summary and holds its length.
+const MAX_LENGTH_PREFIX_BYTES: u64 = 5;
 
-/// What is kept of the leaves that have no finding. Each summary begins with its length.
-pub(super) struct Summaries {
-    /// The page of each, ascending, and where it begins.
-    starts: Vec<(u32, u32)>,
-    /// The first `spilled` bytes of them.
+/// The encoded summaries of the leaves that have no findings, each prefixed with its length.
+pub(super) struct LeafSummaries {
+    /// The page number and byte offset of each summary, sorted by page number once the stream ends.
+    offsets: Vec<(u32, u32)>,
+    /// The file that holds the first `spilled_bytes` bytes of the summaries.
     scratch: Scratch,
-    spilled: u64,
-    /// The others.
+    spilled_bytes: u64,
+    /// The summaries that have not been spilled to the scratch file.
     bytes: Vec<u8>,
-    /// How many bytes are kept in memory as long as the scratch file has room.
-    spill_at: usize,
+    /// The number of bytes in memory above which the summaries are spilled to the scratch file.
+    spill_threshold: usize,
 }
 
-impl Summaries {
-    fn new(spill_at: usize, scratch_dir: Option<&Path>) -> Self {
+impl LeafSummaries {
+    fn new(spill_threshold: usize, scratch_dir: Option<&Path>) -> Self {
         let scratch = Scratch::new(scratch_dir);
-        Self { starts: Vec::new(), scratch, spilled: 0, bytes: Vec::new(), spill_at }
+        Self { offsets: Vec::new(), scratch, spilled_bytes: 0, bytes: Vec::new(), spill_threshold }
     }
 
-    fn insert(&mut self, page: u64, leaf: &Leaf, buffer: &mut Vec<u8>) -> Option<()> {
-        let Leaf { rows: leaf, row_findings } = leaf;
-        let start = self.spilled + self.bytes.len() as u64;
-        let start = (page.try_into().ok()?, start.try_into().ok()?);
+    /// Stores the summary of a leaf. Returns `None` if the leaf has a finding or cannot be
+    /// represented exactly.
+    fn insert(&mut self, page: u64, leaf: &CheckedLeaf, buffer: &mut Vec<u8>) -> Option<()> {
+        let CheckedLeaf { summary: leaf, row_findings } = leaf;
+        let offset = self.spilled_bytes + self.bytes.len() as u64;
+        let index_entry = (page.try_into().ok()?, offset.try_into().ok()?);
         let is_exact = leaf.rows.iter().all(|row| row.sub < u32::MAX);
         if leaf.error.is_some() || !row_findings.is_empty() || !is_exact {
             return None;
         }
+
         buffer.clear();
-        let head = [
+        let header = [
             leaf.sum.crc().into(),
             leaf.sum.len(),
-            leaf.compacted.into(),
-            leaf.ends_after.into(),
+            leaf.compacted_rows.into(),
+            leaf.has_later_rows.into(),
             leaf.rows.len() as u64,
         ];
-        head.into_iter().for_each(|number| encode_varint(number, buffer));
-        let mut last = 0;
+        header.into_iter().for_each(|number| encode_varint(number, buffer));
+
+        let mut previous_revision = 0;
         for row in &leaf.rows {
-            row.encode(std::mem::replace(&mut last, row.main), buffer);
+            row.encode(std::mem::replace(&mut previous_revision, row.main), buffer);
         }
-        self.starts.push(start);
+
+        self.offsets.push(index_entry);
         encode_varint(buffer.len() as u64, &mut self.bytes);
         self.bytes.extend_from_slice(buffer);
         Some(())
     }
 
-    /// Moves the summaries from memory to the scratch file, when they are many.
-    fn spill(&mut self) {
-        if self.bytes.len() <= self.spill_at {
+    /// Moves the summaries from memory to the scratch file if they exceed the spill threshold.
+    fn spill_if_needed(&mut self) {
+        if self.bytes.len() <= self.spill_threshold {
             return;
         }
+
         if self.scratch.append(&self.bytes).is_some() {
-            self.spilled += self.bytes.len() as u64;
+            self.spilled_bytes += self.bytes.len() as u64;
             self.bytes.clear();
         } else {
-            self.spill_at = usize::MAX;
+            self.spill_threshold = usize::MAX;
         }
     }
 
-    /// `None` also when the scratch file cannot be read: the leaf itself is read then.
+    /// Returns the summary of a leaf, or `None` if there is none or the scratch file cannot be
+    /// read. The caller then reads the leaf itself.
     fn get(&self, page: u64, window: &mut Window) -> Option<LeafRows<HistoryFacts>> {
-        let at = self.starts.binary_search_by_key(&page, |(page, _)| (*page).into()).ok()?;
-        let bytes = &mut self.summary(self.starts.get(at)?.1.into(), window)?;
-        let [_, crc, len, compacted, ends_after, count] = varints(bytes)?;
+        let index = self.offsets.binary_search_by_key(&page, |(page, _)| (*page).into()).ok()?;
+        let bytes = &mut self.bytes_at(self.offsets.get(index)?.1.into(), window)?;
+        let [_, crc, len, compacted_rows, has_later_rows, count] = decode_varints(bytes)?;
+
         let mut leaf = LeafRows {
             rows: Vec::with_capacity(u16::try_from(count).ok()?.into()),
             sum: Sum::new(crc.try_into().ok()?, len),
-            compacted: compacted.try_into().ok()?,
-            ends_after: ends_after == 1,
+            compacted_rows: compacted_rows.try_into().ok()?,
+            has_later_rows: has_later_rows == 1,
             ..LeafRows::default()
         };
-        let mut last = 0;
+
+        let mut previous_revision = 0;
         for _ in 0..count {
             let RowSummary { fingerprint, main, sub, tombstone, facts } =
-                RowSummary::decode(last, bytes)?;
+                RowSummary::decode(previous_revision, bytes)?;
             leaf.push(
                 RowKey { main: Revision(main), sub: sub.into(), tombstone },
                 fingerprint,
                 facts,
             );
-            last = main;
+            previous_revision = main;
         }
         Some(leaf)
     }
 
-    /// Bytes that begin with the whole summary at `start`.
-    fn summary<'a>(&'a self, start: u64, window: &'a mut Window) -> Option<&'a [u8]> {
-        if let Some(start) = start.checked_sub(self.spilled) {
+    /// Returns a slice that starts with the complete summary at offset `start`.
+    fn bytes_at<'a>(&'a self, start: u64, window: &'a mut Window) -> Option<&'a [u8]> {
+        if let Some(start) = start.checked_sub(self.spilled_bytes) {
             return self.bytes.get(start.try_into().ok()?..);
         }
-        let [len] = varints(&mut self.read(start, LENGTH, window)?)?;
-        self.read(start, len.checked_add(LENGTH)?, window)
+        let [len] =
+            decode_varints(&mut self.read_spilled(start, MAX_LENGTH_PREFIX_BYTES, window)?)?;
+        self.read_spilled(start, len.checked_add(MAX_LENGTH_PREFIX_BYTES)?, window)
     }
 
-    /// `len` bytes of the scratch file, or those up to its end.
-    fn read<'a>(&self, start: u64, len: u64, window: &'a mut Window) -> Option<&'a [u8]> {
-        let left = self.spilled - start;
-        if window.slice(start, len.min(left)).is_none() {
-            window.fill(&self.scratch, start, len.max(READ_AHEAD).min(left)).ok()?;
+    /// Reads `len` bytes from the scratch file, or fewer if the file ends first.
+    fn read_spilled<'a>(&self, start: u64, len: u64, window: &'a mut Window) -> Option<&'a [u8]> {
+        let remaining = self.spilled_bytes - start;
+        if window.slice(start, len.min(remaining)).is_none() {
+            window.fill(&self.scratch, start, len.max(READ_AHEAD_BYTES).min(remaining)).ok()?;
         }
-        window.slice(start, len.min(left))
+        window.slice(start, len.min(remaining))
     }
 }
 
-/// Makes the outline and the summaries of the bytes that pass.
+/// A sink that builds the outline and the leaf summaries from a stream of database bytes.
 pub(super) struct Summarizer<'a> {
-    rows: Rows<'a>,
-    cache: NameCache,
+    checker: RowChecker<'a>,
+    cache: NameCaches,
     outline: Outline,
-    summaries: Summaries,
+    summaries: LeafSummaries,
     buffer: Vec<u8>,
 }
 
 impl<'a> Summarizer<'a> {
-    /// Summaries beyond `spill_at` bytes go into a file in `scratch_dir`.
-    pub(super) fn new(rows: Rows<'a>, spill_at: usize, scratch_dir: Option<&Path>) -> Self {
+    /// Creates a summarizer that spills to a file in `scratch_dir` when the summaries exceed
+    /// `spill_threshold` bytes.
+    pub(super) fn new(
+        checker: RowChecker<'a>,
+        spill_threshold: usize,
+        scratch_dir: Option<&Path>,
+    ) -> Self {
         Self {
-            rows,
-            cache: NameCache::default(),
+            checker,
+            cache: NameCaches::default(),
             outline: Outline::default(),
-            summaries: Summaries::new(spill_at, scratch_dir),
+            summaries: LeafSummaries::new(spill_threshold, scratch_dir),
             buffer: Vec::new(),
         }
     }
 
-    /// `None` where it was given up.
-    pub(super) fn finish(mut self) -> Option<(Db<Outline>, Summaries)> {
-        self.summaries.starts.sort_unstable();
+    /// Returns the outline as a database together with the summaries, or `None` if they were
+    /// abandoned.
+    pub(super) fn finish(mut self) -> Option<(Db<Outline>, LeafSummaries)> {
+        self.summaries.offsets.sort_unstable();
         Some((self.outline.open()?, self.summaries))
     }
 }
@@ -167,45 +185,51 @@ impl Sink for Summarizer<'_> {
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.outline.push(bytes, &mut |header, node| {
-            let (leaf, _) = self.rows.leaf(&mut self.cache, header.id, node);
+            let (leaf, _) = self.checker.leaf(&mut self.cache, header.id, node);
             self.summaries.insert(header.id, &leaf, &mut self.buffer);
         });
-        self.summaries.spill();
-        let own = self.summaries.bytes.len() + size_of_val(self.summaries.starts.as_slice());
-        if self.outline.memory().is_none_or(|outline| outline + own > MAX_BYTES) {
-            (self.outline, self.summaries) = (Outline::default(), Summaries::new(0, None));
+        self.summaries.spill_if_needed();
+
+        let summary_bytes =
+            self.summaries.bytes.len() + size_of_val(self.summaries.offsets.as_slice());
+        let outline_bytes = self.outline.memory_bytes();
+        if outline_bytes.is_none_or(|bytes| bytes + summary_bytes > MAX_MEMORY_BYTES) {
+            self.outline = Outline::default();
+            self.summaries = LeafSummaries::new(0, None);
         }
         Ok(())
     }
 }
 
-/// Visits the leaves of `db`, or with summaries those of its outline.
-pub(super) struct Visitor<'a, R> {
-    pub(super) rows: Rows<'a>,
+/// Checks the leaves of `db`. If `summaries` is set, visits the leaves of the outline instead, and
+/// reads `db` only for leaves without a summary.
+pub(super) struct SummaryVisitor<'a, R> {
+    pub(super) checker: RowChecker<'a>,
     pub(super) db: &'a Db<R>,
-    pub(super) summaries: Option<&'a Summaries>,
+    pub(super) summaries: Option<&'a LeafSummaries>,
 }
 
-impl<R: ReadAt> LeafVisitor for Visitor<'_, R> {
-    /// Names, pages of the database, and bytes of the scratch file.
-    type ThreadCache = (NameCache, Window, Window);
-    type Out = Leaf;
+impl<R: ReadAt> LeafVisitor for SummaryVisitor<'_, R> {
+    /// The name caches, a read buffer for the database, and a read buffer for the scratch file.
+    type ThreadCache = (NameCaches, Window, Window);
+    type Out = CheckedLeaf;
 
     fn leaf(
         &self,
-        (cache, window, spilled): &mut Self::ThreadCache,
+        (cache, db_window, scratch_window): &mut Self::ThreadCache,
         page: u64,
         node: &Node<'_>,
-    ) -> (Leaf, usize) {
-        let Some(summaries) = self.summaries else { return self.rows.leaf(cache, page, node) };
-        let rows = match summaries.get(page, spilled) {
-            Some(rows) => rows,
-            None => match self.db.load(window, page, 0) {
-                Ok(real) => return self.rows.leaf(cache, page, &real),
+    ) -> (CheckedLeaf, usize) {
+        let Some(summaries) = self.summaries else { return self.checker.leaf(cache, page, node) };
+
+        let summary = match summaries.get(page, scratch_window) {
+            Some(summary) => summary,
+            None => match self.db.load(db_window, page, 0) {
+                Ok(real_node) => return self.checker.leaf(cache, page, &real_node),
                 Err(error) => LeafRows { error: Some(error), ..LeafRows::default() },
             },
         };
-        let weight = rows.weight();
-        (Leaf { rows, row_findings: RowFindings::default() }, weight)
+        let heap_bytes = summary.heap_bytes();
+        (CheckedLeaf { summary, row_findings: RowFindings::default() }, heap_bytes)
     }
 }

@@ -1,246 +1,278 @@
-//! What the check found: a bounded list, and a count of the rest.
+//! Collects the findings of the structural check in a bounded list, and counts the rest.
 
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
 
 use super::TreeId;
-use super::page::Cut;
+use super::page::Cutoff;
 use crate::findings;
 use crate::format::bolt::Problem;
 use crate::format::buckets::display;
 use crate::format::mvcc::RowKey;
 
-/// Findings that are listed; the others are counted.
+/// The maximum number of findings listed. Further findings are only counted.
 const MAX_FINDINGS: usize = 100;
 
+/// The findings of the structural check, and the subtrees that they made unreadable.
 #[derive(Debug)]
-pub(super) struct Findings {
+pub(super) struct FindingCollector {
     page_size: u64,
-    names: Vec<Vec<u8>>,
-    list: Vec<Finding>,
-    more: u64,
-    lost: Vec<Lost>,
-    lost_parts: u64,
+    bucket_names: Vec<Vec<u8>>,
+    listed: Vec<Finding>,
+    omitted_count: u64,
+    lost_subtrees: Vec<LostSubtree>,
+    lost_subtree_count: u64,
 }
 
-impl Findings {
+impl FindingCollector {
     pub(super) fn new(page_size: u32) -> Self {
         Self {
             page_size: u64::from(page_size),
-            names: Vec::new(),
-            list: Vec::new(),
-            more: 0,
-            lost: Vec::new(),
-            lost_parts: 0,
+            bucket_names: Vec::new(),
+            listed: Vec::new(),
+            omitted_count: 0,
+            lost_subtrees: Vec::new(),
+            lost_subtree_count: 0,
         }
     }
 
-    /// Takes the name of the next bucket, which places of findings contain.
-    pub(super) fn name(&mut self, name: Vec<u8>) {
-        self.names.push(name);
+    /// Registers the name of the next bucket, for use in the locations of findings.
+    pub(super) fn push_bucket_name(&mut self, name: Vec<u8>) {
+        self.bucket_names.push(name);
     }
 
-    /// A defect of a page that belongs to no bucket, or to all.
-    pub(super) fn page(&mut self, page: u64, problem: Problem) {
-        self.add(page, String::new(), problem);
+    /// Reports a problem in a page that does not belong to a particular bucket.
+    pub(super) fn add_page_problem(&mut self, page: u64, problem: Problem) {
+        self.add_finding(page, String::new(), problem);
     }
 
-    /// A defect of a page of a tree.
-    pub(super) fn at(&mut self, page: u64, tree: TreeId, problem: Problem) {
-        let suffix = self.bucket(tree);
-        self.add(page, suffix, problem);
+    /// Reports a problem in a page of a B+tree.
+    pub(super) fn add_tree_problem(&mut self, page: u64, tree: TreeId, problem: Problem) {
+        let suffix = self.bucket_suffix(tree);
+        self.add_finding(page, suffix, problem);
     }
 
-    /// A page whose reading ends early, if it does; `bounds` are those of the whole page.
-    pub(super) fn cut(&mut self, page: u64, tree: TreeId, cut: Option<&Cut>, bounds: Bounds<'_>) {
-        let Some(cut) = cut else { return };
-        let bounds = bounds.after(cut.after.as_deref(), cut.rows);
-        self.lost(page, tree, cut.problem, bounds);
+    /// Reports the unreadable remainder of a page, if there is one. `bounds` is the key range of
+    /// the whole page.
+    pub(super) fn add_cutoff(
+        &mut self,
+        page: u64,
+        tree: TreeId,
+        cutoff: Option<&Cutoff>,
+        bounds: LostKeyRange<'_>,
+    ) {
+        let Some(cutoff) = cutoff else { return };
+        let bounds = bounds.after(cutoff.last_readable_key.as_deref(), cutoff.is_in_leaf);
+        self.add_lost_subtree(page, tree, cutoff.problem, bounds);
     }
 
-    /// A defect of a page of a tree that keeps what is below it from being read: keys between
-    /// `bounds`.
-    pub(super) fn lost(&mut self, page: u64, tree: TreeId, problem: Problem, bounds: Bounds<'_>) {
-        self.lose(tree, bounds);
-        self.at(page, tree, problem);
+    /// Reports a problem in a B+tree page that makes the keys in `bounds` unreadable.
+    pub(super) fn add_lost_subtree(
+        &mut self,
+        page: u64,
+        tree: TreeId,
+        problem: Problem,
+        bounds: LostKeyRange<'_>,
+    ) {
+        self.record_lost_subtree(tree, bounds);
+        self.add_tree_problem(page, tree, problem);
     }
 
-    /// A page that one branch should not name, and whose keys are lost.
-    pub(super) fn child(
+    /// Reports an invalid reference from the branch `parent` to `page`, which makes the keys in
+    /// `bounds` unreadable.
+    pub(super) fn add_lost_child(
         &mut self,
         page: u64,
         parent: u64,
         tree: TreeId,
         problem: Problem,
-        bounds: Bounds<'_>,
+        bounds: LostKeyRange<'_>,
     ) {
-        self.lose(tree, bounds);
-        let suffix = format!(" below page {parent}{}", self.bucket(tree));
-        self.add(page, suffix, problem);
+        self.record_lost_subtree(tree, bounds);
+        let suffix = format!(" below page {parent}{}", self.bucket_suffix(tree));
+        self.add_finding(page, suffix, problem);
     }
 
-    /// Records a loss, which the next finding reports.
-    fn lose(&mut self, tree: TreeId, bounds: Bounds<'_>) {
-        self.lost_parts += 1;
-        if self.list.len() < MAX_FINDINGS {
-            self.lost.push(Lost::new(self.list.len(), tree, bounds));
+    /// Records a lost subtree and links it to the next finding that is added.
+    fn record_lost_subtree(&mut self, tree: TreeId, bounds: LostKeyRange<'_>) {
+        self.lost_subtree_count += 1;
+        if self.listed.len() < MAX_FINDINGS {
+            self.lost_subtrees.push(LostSubtree::new(self.listed.len(), tree, bounds));
         }
     }
 
-    /// Parts of trees that could not be read.
-    pub(super) const fn lost_parts(&self) -> u64 {
-        self.lost_parts
+    /// Returns the number of subtrees that could not be read.
+    pub(super) const fn lost_subtree_count(&self) -> u64 {
+        self.lost_subtree_count
     }
 
-    /// The losses that are listed; the findings say what was found out about them later.
-    pub(super) fn losses(&mut self) -> &mut [Lost] {
-        &mut self.lost
+    /// Returns the lost subtrees of the listed findings, so that the caller can add page counts to
+    /// them.
+    pub(super) fn lost_subtrees_mut(&mut self) -> &mut [LostSubtree] {
+        &mut self.lost_subtrees
     }
 
-    pub(super) fn all(&mut self, page: u64, tree: TreeId, problems: &[Problem]) {
+    pub(super) fn add_tree_problems(&mut self, page: u64, tree: TreeId, problems: &[Problem]) {
         for problem in problems {
-            self.at(page, tree, *problem);
+            self.add_tree_problem(page, tree, *problem);
         }
     }
 
-    pub(super) fn into_list(mut self) -> Vec<Finding> {
-        for lost in &self.lost {
-            if let Some(finding) = self.list.get_mut(lost.finding()) {
-                finding.message.push_str(&lost.sentence());
+    /// Returns the findings, with a description of each lost subtree appended to its message.
+    pub(super) fn into_findings(mut self) -> Vec<Finding> {
+        for subtree in &self.lost_subtrees {
+            if let Some(finding) = self.listed.get_mut(subtree.finding_index()) {
+                finding.message.push_str(&subtree.message_suffix());
             }
         }
-        if self.more > 0 {
-            let message = format!("{} not shown", counted(self.more, "more finding"));
-            self.list.push(findings::MORE.at("database", message));
+
+        if self.omitted_count > 0 {
+            let message = format!("{} not shown", counted(self.omitted_count, "more finding"));
+            self.listed.push(findings::MORE.at("database", message));
         }
-        self.list
+        self.listed
     }
 
-    fn bucket(&self, tree: TreeId) -> String {
-        let name = tree.index().and_then(|index| self.names.get(index));
+    /// Formats the part of a finding's location that names the bucket.
+    fn bucket_suffix(&self, tree: TreeId) -> String {
+        let name = tree.bucket_index().and_then(|bucket_index| self.bucket_names.get(bucket_index));
         name.map_or_else(
             || ", root bucket".to_owned(),
             |name| format!(", bucket {}", display(name.get(..64).unwrap_or(name))),
         )
     }
 
-    fn add(&mut self, page: u64, suffix: String, problem: Problem) {
-        if self.list.len() >= MAX_FINDINGS {
-            self.more += 1;
+    fn add_finding(&mut self, page: u64, suffix: String, problem: Problem) {
+        if self.listed.len() >= MAX_FINDINGS {
+            self.omitted_count += 1;
             return;
         }
+
         let offset = page.saturating_mul(self.page_size);
         let place = format!("page {page} (byte {offset}){suffix}");
-        self.list.push(problem.kind().at(place, problem.to_string()));
+        self.listed.push(problem.kind().at(place, problem.to_string()));
     }
 }
 
-// What is lost below a page that cannot be read: which keys, and how many pages.
+// The key ranges and page counts of lost subtrees.
 //
-// The branch that names a page also says which keys are below it, so the range is known even when
-// the page is not.
+// A branch stores the key range of each child, so the range is known even if the child is
+// unreadable.
 
-/// Bytes of a bound that are kept and shown.
-const SHOWN: usize = 80;
-/// Keys that are lost.
+/// The maximum number of bytes of a boundary key that are stored and displayed.
+const MAX_BOUND_BYTES: usize = 80;
+
+/// A range of keys that cannot be read. A bound of `None` means that the range is open at that end.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Bounds<'a> {
+pub(super) struct LostKeyRange<'a> {
     lower: Option<&'a [u8]>,
     upper: Option<&'a [u8]>,
-    rows: bool,
+    /// Whether the range consists of records within one leaf, rather than whole pages.
+    is_in_leaf: bool,
 }
 
-impl<'a> Bounds<'a> {
-    /// All of a tree.
-    pub(super) const ALL: Self = Self { lower: None, upper: None, rows: false };
+impl<'a> LostKeyRange<'a> {
+    /// The range that covers an entire tree.
+    pub(super) const ALL: Self = Self { lower: None, upper: None, is_in_leaf: false };
 
-    /// What a branch says is below one of its children: from `lower` to before `upper`.
-    pub(super) const fn below(lower: Option<&'a [u8]>, upper: Option<&'a [u8]>) -> Self {
-        Self { lower, upper, rows: false }
+    /// Creates the range of one child of a branch, from `lower` (inclusive) to `upper` (exclusive).
+    pub(super) const fn new(lower: Option<&'a [u8]>, upper: Option<&'a [u8]>) -> Self {
+        Self { lower, upper, is_in_leaf: false }
     }
 
-    /// The part of it after a key, of the rows of a leaf or below a branch.
-    pub(super) fn after(self, key: Option<&'a [u8]>, rows: bool) -> Self {
-        Self { lower: key.or(self.lower), rows, ..self }
+    /// Returns the part of this range that follows `key`.
+    pub(super) fn after(self, key: Option<&'a [u8]>, is_in_leaf: bool) -> Self {
+        Self { lower: key.or(self.lower), is_in_leaf, ..self }
     }
 }
 
-/// One loss, and the finding that reports it.
+/// A part of a B+tree that cannot be read, linked to the finding that reports it.
 #[derive(Debug)]
-pub(super) struct Lost {
-    finding: usize,
+pub(super) struct LostSubtree {
+    finding_index: usize,
     tree: TreeId,
     lower: Option<Vec<u8>>,
     upper: Option<Vec<u8>>,
-    rows: bool,
-    pages: u64,
-    exact: bool,
+    is_in_leaf: bool,
+    /// The number of stray pages that may belong to the subtree.
+    page_count: u64,
+    /// Whether `page_count` excludes free pages. Otherwise, it is an upper bound.
+    is_exact: bool,
 }
 
-impl Lost {
-    pub(super) fn new(finding: usize, tree: TreeId, bounds: Bounds<'_>) -> Self {
-        let keep = |key: &[u8]| key.get(..SHOWN).unwrap_or(key).to_vec();
-        let (lower, upper) = (bounds.lower.map(keep), bounds.upper.map(keep));
-        Self { finding, tree, lower, upper, rows: bounds.rows, pages: 0, exact: false }
+impl LostSubtree {
+    pub(super) fn new(finding_index: usize, tree: TreeId, bounds: LostKeyRange<'_>) -> Self {
+        let truncate = |key: &[u8]| key.get(..MAX_BOUND_BYTES).unwrap_or(key).to_vec();
+        let lower = bounds.lower.map(truncate);
+        let upper = bounds.upper.map(truncate);
+        Self {
+            finding_index,
+            tree,
+            lower,
+            upper,
+            is_in_leaf: bounds.is_in_leaf,
+            page_count: 0,
+            is_exact: false,
+        }
     }
 
-    /// Sets whether its pages can be distinguished from free ones; otherwise their number is an
+    /// Sets whether lost pages can be distinguished from free pages. If not, the page count is an
     /// upper bound.
-    pub(super) const fn set_exact(&mut self, exact: bool) {
-        self.exact = exact;
+    pub(super) const fn set_exact(&mut self, is_exact: bool) {
+        self.is_exact = is_exact;
     }
 
-    /// Counts pages that may be below it.
-    pub(super) const fn add_pages(&mut self, pages: u64) {
-        self.pages = self.pages.saturating_add(pages);
+    /// Adds to the number of stray pages that may belong to this subtree.
+    pub(super) const fn add_pages(&mut self, page_count: u64) {
+        self.page_count = self.page_count.saturating_add(page_count);
     }
 
-    pub(super) const fn finding(&self) -> usize {
-        self.finding
+    pub(super) const fn finding_index(&self) -> usize {
+        self.finding_index
     }
 
-    /// Whether a page may be one of those that are lost: its first key, and whether it lists
-    /// buckets.
-    pub(super) fn covers(&self, key: &[u8], buckets: bool) -> bool {
-        let in_bounds = self.lower.as_deref().is_none_or(|lower| key >= lower)
-            && self.upper.as_deref().is_none_or(|upper| key < upper);
-        let revision = RowKey::parse(key).is_some();
-        !self.rows
+    /// Returns `true` if a stray page that starts with `first_key` may belong to this subtree.
+    pub(super) fn may_contain(&self, first_key: &[u8], lists_buckets: bool) -> bool {
+        let in_bounds = self.lower.as_deref().is_none_or(|lower| first_key >= lower)
+            && self.upper.as_deref().is_none_or(|upper| first_key < upper);
+        let is_revision = RowKey::parse(first_key).is_some();
+
+        !self.is_in_leaf
             && in_bounds
-            && (self.tree.is_root() || revision == self.tree.is_key() && !buckets)
+            && (self.tree.is_root() || is_revision == self.tree.is_key_bucket() && !lists_buckets)
     }
 
-    /// What is appended to the finding's message.
-    pub(super) fn sentence(&self) -> String {
-        let mut text = format!("; unreadable as a result: {}", self.range());
-        if self.pages > 0 {
-            let most = if self.exact { "" } else { "at most " };
-            let s = if self.pages == 1 { "" } else { "s" };
-            text.push_str(&format!(" ({most}{} child page{s})", self.pages));
+    /// Returns the description of the lost keys that is appended to the finding's message.
+    pub(super) fn message_suffix(&self) -> String {
+        let mut text = format!("; unreadable as a result: {}", self.describe_range());
+        if self.page_count > 0 {
+            let qualifier = if self.is_exact { "" } else { "at most " };
+            let plural_suffix = if self.page_count == 1 { "" } else { "s" };
+            text.push_str(&format!(" ({qualifier}{} child page{plural_suffix})", self.page_count));
         }
         text
     }
 
-    fn range(&self) -> String {
-        let what = match self.tree {
+    fn describe_range(&self) -> String {
+        let noun = match self.tree {
             tree if tree.is_root() => "buckets",
-            tree if tree.is_key() => "revisions",
+            tree if tree.is_key_bucket() => "revisions",
             _ => "keys",
         };
-        let from = if self.rows { "after" } else { "from" };
-        let show = |key: &Vec<u8>| self.bound(key);
-        match (self.lower.as_ref().map(show), self.upper.as_ref().map(show)) {
-            (None, None) => format!("all {what}"),
-            (Some(lower), None) => format!("{what} {from} {lower} onward"),
-            (None, Some(upper)) => format!("{what} before {upper}"),
+        let preposition = if self.is_in_leaf { "after" } else { "from" };
+        let format_key = |key: &Vec<u8>| self.format_bound(key);
+        match (self.lower.as_ref().map(format_key), self.upper.as_ref().map(format_key)) {
+            (None, None) => format!("all {noun}"),
+            (Some(lower), None) => format!("{noun} {preposition} {lower} onward"),
+            (None, Some(upper)) => format!("{noun} before {upper}"),
             (Some(lower), Some(upper)) => {
-                format!("{what} {from} {lower} up to but not including {upper}")
+                format!("{noun} {preposition} {lower} up to but not including {upper}")
             }
         }
     }
 
-    fn bound(&self, key: &[u8]) -> String {
-        match RowKey::parse(key).filter(|_| self.tree.is_key()) {
+    fn format_bound(&self, key: &[u8]) -> String {
+        match RowKey::parse(key).filter(|_| self.tree.is_key_bucket()) {
             Some(RowKey { main, sub: 0, .. }) => main.to_string(),
             Some(RowKey { main, sub, .. }) => format!("{main}/{sub}"),
             None => format!("{:?}", display(key)),

@@ -1,51 +1,54 @@
-//! The checks of one page by itself, given its tree and the bounds of its keys; they run on any
-//! thread.
+//! Checks a single page, given its tree and the bounds of its keys. These checks run on any thread.
 
 use crate::format::bolt::page::{self, MAX_DEPTH, Node};
 use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::bolt::{Bucket, Problem, bucket_of};
 use crate::format::mvcc::RowKey;
 
-/// bbolt's branches split at one page; even keys of 32 KiB cannot make one as large as this.
-const MAX_BRANCH: u64 = 4 << 20;
+/// The maximum size of a branch page. bbolt splits a branch that exceeds one page, so even 32 KiB
+/// keys cannot produce a branch this large.
+const MAX_BRANCH_BYTES: u64 = 4 << 20;
 
-/// What ends the reading of a page early.
-pub(super) struct Cut {
+/// A problem that makes the rest of a page unreadable.
+pub(super) struct Cutoff {
     pub(super) problem: Problem,
-    /// The last key before it; of a branch, what is below that one can be read.
-    pub(super) after: Option<Vec<u8>>,
-    /// Whether rows of a leaf are cut off, and not what is below a branch.
-    pub(super) rows: bool,
+    /// The last key before the problem. In a branch, the subtree under this key is still readable.
+    pub(super) last_readable_key: Option<Vec<u8>>,
+    /// Whether the unreadable part consists of the records of a leaf, rather than the children of a
+    /// branch.
+    pub(super) is_in_leaf: bool,
 }
 
-impl Cut {
-    /// Nothing of a page can be used.
-    const fn whole(problem: Problem) -> Self {
-        Self { problem, after: None, rows: false }
+impl Cutoff {
+    /// Creates a cutoff that makes the entire page unusable.
+    const fn whole_page(problem: Problem) -> Self {
+        Self { problem, last_readable_key: None, is_in_leaf: false }
     }
 }
 
-/// The result of examining one page.
+/// The result of checking one page.
 pub(super) struct PageResult<O> {
-    pub(super) cut: Option<Cut>,
+    pub(super) cutoff: Option<Cutoff>,
     pub(super) problems: Vec<Problem>,
     pub(super) content: PageContent<O>,
 }
 
+/// The data that the structural check extracts from a page.
 pub(super) enum PageContent<O> {
-    /// A page that cannot be followed.
-    Nothing,
-    /// A leaf, with the result of the visitor.
+    /// A page that is corrupt, or a leaf that the visitor ignores.
+    Skipped,
+    /// A leaf page, with the result of the visitor.
     Leaf(O),
-    /// A leaf of the bucket of buckets.
-    Names(Vec<Result<Bucket, Problem>>),
-    /// A branch.
+    /// A leaf page of the root bucket, with the buckets that it lists.
+    Buckets(Vec<Result<Bucket, Problem>>),
+    /// A branch page, with its children.
     Branch(Children),
 }
 
-/// The children of a branch, and the lower bounds of their keys.
+/// The children of a branch page, each with the lower bound of its keys.
 #[derive(Default)]
 pub(super) struct Children {
+    /// The page number of each child, and the offset in `keys` at which its key ends.
     items: Vec<(u64, usize)>,
     keys: Vec<u8>,
 }
@@ -66,139 +69,158 @@ impl Children {
     }
 }
 
-/// Examines one page of a batch. Returns the result and the bytes of heap that it takes.
-pub(super) fn examine<L: LeafVisitor>(
+/// Checks the page at `index` in a batch. Returns the result and its heap size in bytes.
+pub(super) fn check_page<L: LeafVisitor>(
     visitor: &L,
     cache: &mut L::ThreadCache,
-    batch: &Batch,
+    batch: &PageBatch,
     index: usize,
     depth: u32,
     node: &Node<'_>,
 ) -> (PageResult<L::Out>, usize) {
-    let mut result = PageResult { cut: None, problems: Vec::new(), content: PageContent::Nothing };
+    let mut result =
+        PageResult { cutoff: None, problems: Vec::new(), content: PageContent::Skipped };
     let Some(item) = batch.get(index) else { return (result, 0) };
     let (lower, upper) = batch.bounds(item);
-    let mut weight = 0;
+
+    let mut heap_bytes = 0;
     if depth > 0 && node.count() == 0 {
-        result.cut = Some(Cut::whole(Problem::Empty));
+        result.cutoff = Some(Cutoff::whole_page(Problem::Empty));
     } else if node.is_leaf() {
-        let found = leaf(node, item.tree, lower, upper);
-        (result.cut, result.problems) = (found.cut, found.problems);
-        let out = if item.tree.is_root() {
-            result.content = PageContent::Names(names(item.page, node));
+        let defects = check_leaf(node, item.tree, lower, upper);
+        result.cutoff = defects.cutoff;
+        result.problems = defects.problems;
+
+        let output = if item.tree.is_root() {
+            result.content = PageContent::Buckets(parse_buckets(item.page, node));
             None
-        } else if item.tree.is_key() {
+        } else if item.tree.is_key_bucket() {
             Some(visitor.leaf(cache, item.page, node))
         } else {
             visitor.other(node)
         };
-        if let Some((out, heap)) = out {
-            (result.content, weight) = (PageContent::Leaf(out), heap);
+        if let Some((output, output_bytes)) = output {
+            result.content = PageContent::Leaf(output);
+            heap_bytes = output_bytes;
         }
     } else if depth + 1 >= MAX_DEPTH {
-        result.cut = Some(Cut::whole(Problem::Depth(MAX_DEPTH)));
-    } else if node.size() > MAX_BRANCH {
-        result.cut = Some(Cut::whole(Problem::PageSize(node.size())));
+        result.cutoff = Some(Cutoff::whole_page(Problem::Depth(MAX_DEPTH)));
+    } else if node.size() > MAX_BRANCH_BYTES {
+        result.cutoff = Some(Cutoff::whole_page(Problem::PageSize(node.size())));
     } else if node.count() == 0 {
-        result.cut = Some(Cut::whole(Problem::Empty));
+        result.cutoff = Some(Cutoff::whole_page(Problem::Empty));
     } else {
-        let children = branch(node, lower, upper, &mut result);
-        weight = children.items.len() * size_of::<(u64, usize)>() + children.keys.len();
+        let children = check_branch(node, lower, upper, &mut result);
+        heap_bytes = children.items.len() * size_of::<(u64, usize)>() + children.keys.len();
         result.content = PageContent::Branch(children);
     }
-    weight += result.problems.len() * size_of::<Problem>();
-    (result, weight)
+
+    heap_bytes += result.problems.len() * size_of::<Problem>();
+    (result, heap_bytes)
 }
 
-fn branch<O>(
+/// Checks the elements of a branch page, adds any problems to `result`, and returns the readable
+/// children.
+fn check_branch<O>(
     node: &Node<'_>,
     lower: Option<&[u8]>,
     upper: Option<&[u8]>,
     result: &mut PageResult<O>,
 ) -> Children {
-    let mut order = KeyOrder::new(lower, upper);
+    let mut order = KeyOrderChecker::new(lower, upper);
     let mut children = Children::default();
+
     for (index, child) in (0..).zip(node.children()) {
         match child {
             Ok(child) => {
-                order.key(index, child.key);
+                order.check_key(index, child.key);
                 children.push(child.child, child.key);
             }
             Err(problem) => {
-                result.cut = Some(Cut { problem, after: order.last_key(), rows: false });
+                result.cutoff = Some(Cutoff {
+                    problem,
+                    last_readable_key: order.last_key(),
+                    is_in_leaf: false,
+                });
                 break;
             }
         }
     }
-    if result.cut.is_none() && !node.is_dense(children.keys.len()) {
+
+    if result.cutoff.is_none() && !node.is_dense(children.keys.len()) {
         result.problems.push(Problem::Gap);
     }
     result.problems.extend(order.finish());
     children
 }
 
-fn names(page: u64, node: &Node<'_>) -> Vec<Result<Bucket, Problem>> {
-    // A row that cannot be read is among the leaf's own problems.
+/// Parses the buckets listed in a leaf of the root bucket.
+fn parse_buckets(page: u64, node: &Node<'_>) -> Vec<Result<Bucket, Problem>> {
+    // Stop at the first unreadable element, which `check_leaf` already reports.
     let rows = (0..).zip(node.rows()).map_while(|(index, row)| Some((index, row.ok()?)));
     rows.map(|(index, row)| bucket_of(page, index, row)).collect()
 }
 
-/// What is wrong with a leaf.
+/// The problems found in a leaf page.
 pub(super) struct LeafProblems {
-    pub(super) cut: Option<Cut>,
+    pub(super) cutoff: Option<Cutoff>,
     pub(super) problems: Vec<Problem>,
 }
 
-/// Checks the rows of one leaf.
-pub(super) fn leaf(
+/// Checks the elements of a leaf page, whose keys must be at least `lower` and less than `upper`.
+pub(super) fn check_leaf(
     node: &Node<'_>,
     tree: TreeId,
     lower: Option<&[u8]>,
     upper: Option<&[u8]>,
 ) -> LeafProblems {
-    let mut order = KeyOrder::new(lower, upper);
-    let (mut cut, mut data) = (None, 0);
-    let mut rows = RowChecks::new(tree);
+    let mut order = KeyOrderChecker::new(lower, upper);
+    let mut cutoff = None;
+    let mut data_bytes = 0;
+    let mut elements = ElementChecker::new(tree);
+
     for (index, row) in (0..).zip(node.rows()) {
         match row {
             Ok(row) => {
-                data += row.key.len() + row.value.len();
-                order.key(index, row.key);
-                rows.row(index, row);
+                data_bytes += row.key.len() + row.value.len();
+                order.check_key(index, row.key);
+                elements.check_element(index, row);
             }
             Err(problem) => {
-                cut = Some(Cut { problem, after: order.last_key(), rows: true });
+                cutoff =
+                    Some(Cutoff { problem, last_readable_key: order.last_key(), is_in_leaf: true });
                 break;
             }
         }
     }
-    let gap = cut.is_none() && !node.is_dense(data);
+
+    let has_gap = cutoff.is_none() && !node.is_dense(data_bytes);
     let mut problems = order.finish();
-    problems.extend(rows.found);
-    problems.extend(gap.then_some(Problem::Gap));
-    LeafProblems { cut, problems }
+    problems.extend(elements.first_problem);
+    problems.extend(has_gap.then_some(Problem::Gap));
+    LeafProblems { cutoff, problems }
 }
 
-/// Checks that the keys of one page are in order and lie between the bounds that the parent gives.
-/// Each defect is reported once for a page.
-struct KeyOrder<'a> {
+/// Checks that the keys of a page are in order and within the bounds set by its parent. Each kind
+/// of problem is reported at most once per page.
+struct KeyOrderChecker<'a> {
     lower: Option<&'a [u8]>,
     upper: Option<&'a [u8]>,
     last: Option<(u16, &'a [u8])>,
-    unordered: Option<Problem>,
-    below: bool,
+    order_problem: Option<Problem>,
+    is_below_lower_bound: bool,
 }
 
-impl<'a> KeyOrder<'a> {
+impl<'a> KeyOrderChecker<'a> {
     fn new(lower: Option<&'a [u8]>, upper: Option<&'a [u8]>) -> Self {
-        Self { lower, upper, last: None, unordered: None, below: false }
+        Self { lower, upper, last: None, order_problem: None, is_below_lower_bound: false }
     }
 
-    fn key(&mut self, index: u16, key: &'a [u8]) {
+    fn check_key(&mut self, index: u16, key: &'a [u8]) {
         match self.last {
-            None => self.below = self.lower.is_some_and(|lower| key < lower),
+            None => self.is_below_lower_bound = self.lower.is_some_and(|lower| key < lower),
             Some((_, last)) if key <= last => {
-                self.unordered = self.unordered.or(Some(Problem::KeyOrder(index)));
+                self.order_problem = self.order_problem.or(Some(Problem::KeyOrder(index)));
             }
             Some(_) => {}
         }
@@ -209,32 +231,39 @@ impl<'a> KeyOrder<'a> {
         self.last.map(|(_, key)| key.to_vec())
     }
 
-    // When keys are in order, the last one shows whether all are below the bound.
+    /// Returns the problems found.
     fn finish(self) -> Vec<Problem> {
-        let beyond = self.last.zip(self.upper).filter(|((_, key), upper)| key >= upper);
-        let beyond = beyond.map(|((index, _), _)| Problem::KeyBeyondNext(index));
-        let below = self.below.then_some(Problem::KeyBelowParent);
-        [self.unordered, below, beyond].into_iter().flatten().collect()
+        // If the keys are in order, only the last one needs to be compared with the upper bound.
+        let above_upper = match (self.last, self.upper) {
+            (Some((index, key)), Some(upper)) if key >= upper => {
+                Some(Problem::KeyBeyondNext(index))
+            }
+            _ => None,
+        };
+        let below_lower = self.is_below_lower_bound.then_some(Problem::KeyBelowParent);
+        [self.order_problem, below_lower, above_upper].into_iter().flatten().collect()
     }
 }
 
-/// Checks what kind of rows a bucket has. The first defect of a page is reported.
-struct RowChecks {
+/// Checks that the elements of a leaf are valid for its bucket. Only the first problem in a page is
+/// reported.
+struct ElementChecker {
     tree: TreeId,
-    found: Option<Problem>,
+    first_problem: Option<Problem>,
 }
 
-impl RowChecks {
+impl ElementChecker {
     const fn new(tree: TreeId) -> Self {
-        Self { tree, found: None }
+        Self { tree, first_problem: None }
     }
 
-    fn row(&mut self, index: u16, row: page::LeafElement<'_>) {
-        if self.tree.is_root() || self.found.is_some() {
+    fn check_element(&mut self, index: u16, row: page::LeafElement<'_>) {
+        if self.tree.is_root() || self.first_problem.is_some() {
             return;
         }
-        self.found = match row.flags {
-            0 if self.tree.is_key() && RowKey::parse(row.key).is_none() => {
+
+        self.first_problem = match row.flags {
+            0 if self.tree.is_key_bucket() && RowKey::parse(row.key).is_none() => {
                 Some(Problem::Revision(index))
             }
             0 => None,
@@ -244,117 +273,126 @@ impl RowChecks {
     }
 }
 
-// Pages that are still to be checked, with the bounds of their keys.
+// Batches of pages that are waiting to be checked.
 
-/// Pages that are read together at most: their leaves are 1 GiB of an ordinary database.
-const BATCH: usize = 256 * 1024;
-/// Bytes of keys that are kept with them at most.
-const KEYS: usize = 16 << 20;
+/// The maximum number of pages in a batch. In a typical database, this is 1 GiB of leaves.
+const MAX_BATCH_PAGES: usize = 256 * 1024;
+/// The maximum total size of the boundary keys stored in a batch.
+const MAX_BATCH_KEY_BYTES: usize = 16 << 20;
 
-/// Which tree a page belongs to.
+/// Identifies the B+tree that a page belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TreeId {
-    bucket: u16,
-    key: bool,
+    bucket_index: u16,
+    is_key_bucket: bool,
 }
 
 impl TreeId {
-    /// The bucket of buckets.
-    pub(super) const ROOT: Self = Self { bucket: u16::MAX, key: false };
+    /// The tree of the root bucket, which lists all other buckets.
+    pub(super) const ROOT: Self = Self { bucket_index: u16::MAX, is_key_bucket: false };
 
-    pub(super) const fn new(bucket: u16, key: bool) -> Self {
-        Self { bucket, key }
+    pub(super) const fn new(bucket_index: u16, is_key_bucket: bool) -> Self {
+        Self { bucket_index, is_key_bucket }
     }
 
     pub(super) fn is_root(self) -> bool {
         self == Self::ROOT
     }
 
-    pub(super) const fn is_key(self) -> bool {
-        self.key
+    pub(super) const fn is_key_bucket(self) -> bool {
+        self.is_key_bucket
     }
 
-    pub(super) fn index(self) -> Option<usize> {
-        (!self.is_root()).then_some(usize::from(self.bucket))
+    /// Returns the position of the bucket in the root bucket, or `None` for the root bucket itself.
+    pub(super) fn bucket_index(self) -> Option<usize> {
+        (!self.is_root()).then_some(usize::from(self.bucket_index))
     }
 }
 
+/// The location of a key in the key buffer of a [`PageBatch`].
 #[derive(Debug, Clone, Copy)]
-struct Span {
+struct KeySpan {
     start: u32,
     len: u32,
 }
 
-impl Span {
+impl KeySpan {
+    /// The empty span, which represents a missing bound.
     const NONE: Self = Self { start: 0, len: 0 };
 }
 
-/// One page that is still to be checked.
+/// A page that is waiting to be checked, with the bounds of its keys.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Item {
+pub(super) struct PendingPage {
     pub(super) page: u64,
     pub(super) tree: TreeId,
-    lower: Span,
-    upper: Span,
+    lower: KeySpan,
+    upper: KeySpan,
 }
 
-/// Pages that are still to be checked. Keys are kept once: the lower bound of a page is the upper
-/// bound of its left neighbour.
+/// A batch of pages that are waiting to be checked. Each boundary key is stored once, because the
+/// lower bound of a page is the upper bound of its left sibling.
 #[derive(Debug, Default)]
-pub(super) struct Batch {
-    items: Vec<Item>,
+pub(super) struct PageBatch {
+    items: Vec<PendingPage>,
     keys: Vec<u8>,
-    // The last page of the branch that is being added, whose upper bound is not known yet.
-    open: bool,
+    /// Whether the upper bound of the most recently added page is still unknown.
+    is_last_page_open: bool,
 }
 
-impl Batch {
+impl PageBatch {
+    /// Appends a page. Its lower bound becomes the upper bound of its left sibling.
     pub(super) fn push(&mut self, page: u64, tree: TreeId, lower: Option<&[u8]>) {
-        let lower = lower.map_or(Span::NONE, |key| self.keep(key));
-        self.close(lower);
-        self.items.push(Item { page, tree, lower, upper: Span::NONE });
-        self.open = true;
+        let lower = lower.map_or(KeySpan::NONE, |key| self.store_key(key));
+        self.set_last_upper_bound(lower);
+        self.items.push(PendingPage { page, tree, lower, upper: KeySpan::NONE });
+        self.is_last_page_open = true;
     }
 
-    /// A child that is not added still bounds its left neighbour.
+    /// Skips a child that will not be checked. Its lower bound still becomes the upper bound of its
+    /// left sibling.
     pub(super) fn skip(&mut self, lower: &[u8]) {
-        if self.open {
-            let lower = self.keep(lower);
-            self.close(lower);
+        if self.is_last_page_open {
+            let lower = self.store_key(lower);
+            self.set_last_upper_bound(lower);
         }
     }
 
-    pub(super) fn end_of_branch(&mut self, upper: Option<&[u8]>) {
-        if self.open {
-            let upper = upper.map_or(Span::NONE, |key| self.keep(key));
-            self.close(upper);
+    /// Ends the children of a branch. The last child inherits the upper bound of the branch.
+    pub(super) fn end_branch(&mut self, upper: Option<&[u8]>) {
+        if self.is_last_page_open {
+            let upper = upper.map_or(KeySpan::NONE, |key| self.store_key(key));
+            self.set_last_upper_bound(upper);
         }
     }
 
-    fn close(&mut self, upper: Span) {
-        if let (true, Some(last)) = (self.open, self.items.last_mut()) {
+    fn set_last_upper_bound(&mut self, upper: KeySpan) {
+        if self.is_last_page_open
+            && let Some(last) = self.items.last_mut()
+        {
             last.upper = upper;
         }
-        self.open = false;
+        self.is_last_page_open = false;
     }
 
-    fn keep(&mut self, key: &[u8]) -> Span {
+    fn store_key(&mut self, key: &[u8]) -> KeySpan {
         let span = u32::try_from(self.keys.len()).ok().zip(u32::try_from(key.len()).ok());
         self.keys.extend_from_slice(key);
-        span.map_or(Span::NONE, |(start, len)| Span { start, len })
+        span.map_or(KeySpan::NONE, |(start, len)| KeySpan { start, len })
     }
 
     pub(super) fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// Whether the batch must be checked before more is added; items and keys may take `room` bytes
-    /// each.
-    pub(super) fn is_full(&self, room: usize) -> bool {
-        self.items.len() >= BATCH.min(room / size_of::<Item>()) || self.keys.len() >= KEYS.min(room)
+    /// Returns `true` if the batch must be checked before more pages are added. The page entries
+    /// and the keys may each use up to `max_bytes`.
+    pub(super) fn is_full(&self, max_bytes: usize) -> bool {
+        self.items.len() >= MAX_BATCH_PAGES.min(max_bytes / size_of::<PendingPage>())
+            || self.keys.len() >= MAX_BATCH_KEY_BYTES.min(max_bytes)
     }
 
-    pub(super) fn get(&self, index: usize) -> Option<&Item> {
+    pub(super) fn get(&self, index: usize) -> Option<&PendingPage> {
         self.items.get(index)
     }
 
@@ -362,27 +400,28 @@ impl Batch {
         self.items.iter().map(|item| item.page).collect()
     }
 
-    /// The bounds of an item's keys: at least the first, below the second.
-    pub(super) fn bounds(&self, item: &Item) -> (Option<&[u8]>, Option<&[u8]>) {
-        (self.slice(item.lower), self.slice(item.upper))
+    /// Returns the inclusive lower bound and the exclusive upper bound of a page's keys.
+    pub(super) fn bounds(&self, item: &PendingPage) -> (Option<&[u8]>, Option<&[u8]>) {
+        (self.key_at(item.lower), self.key_at(item.upper))
     }
 
-    fn slice(&self, span: Span) -> Option<&[u8]> {
+    fn key_at(&self, span: KeySpan) -> Option<&[u8]> {
         let start = usize::try_from(span.start).ok()?;
         let end = start.checked_add(usize::try_from(span.len).ok()?)?;
         self.keys.get(start..end).filter(|key| !key.is_empty())
     }
 }
 
-/// One bit for a page.
+/// A set of page numbers, stored as one bit per page.
 #[derive(Debug)]
-pub(super) struct Bits {
+pub(super) struct PageBitmap {
     words: Vec<u64>,
     len: u64,
 }
 
-impl Bits {
-    /// `len` is a number of pages that the file has been found to hold.
+impl PageBitmap {
+    /// Creates an empty set for `len` pages. The caller must have checked that the file is that
+    /// large.
     pub(super) fn new(len: u64) -> Self {
         let words = usize::try_from(len.div_ceil(64)).unwrap_or(usize::MAX);
         Self { words: vec![0; words], len }
@@ -392,22 +431,24 @@ impl Bits {
         self.len
     }
 
-    /// Sets a bit; false when it was set already.
-    pub(super) fn set(&mut self, page: u64) -> bool {
+    /// Adds a page to the set. Returns `false` if it was already present or is beyond the end of
+    /// the bitmap.
+    pub(super) fn insert(&mut self, page: u64) -> bool {
         let index = usize::try_from(page / 64).unwrap_or(usize::MAX);
         let Some(word) = self.words.get_mut(index) else { return false };
-        let bit = 1 << (page % 64);
-        let fresh = *word & bit == 0;
-        *word |= bit;
-        fresh
+
+        let mask = 1 << (page % 64);
+        let was_clear = *word & mask == 0;
+        *word |= mask;
+        was_clear
     }
 
-    /// Number of bits that are set.
+    /// Returns the number of pages in the set.
     pub(super) fn count(&self) -> u64 {
         self.words.iter().map(|word| u64::from(word.count_ones())).sum()
     }
 
-    pub(super) fn get(&self, page: u64) -> bool {
+    pub(super) fn contains(&self, page: u64) -> bool {
         let index = usize::try_from(page / 64).unwrap_or(usize::MAX);
         self.words.get(index).is_some_and(|word| word >> (page % 64) & 1 == 1)
     }

@@ -1,13 +1,13 @@
-//! Pages that no tree reaches, and what they hold; the stored freelist that names some of them.
+//! Scans the stray pages that no B+tree references, and checks the stored freelist.
 //!
-//! They are read only when something is lost: one pass finds those that look like pages of trees
-//! and hold keys of a lost range. Without a stored freelist, old copies on free pages cannot be
-//! distinguished from lost pages, and the number is an upper bound.
+//! Stray pages are read only if a subtree was lost. A single pass finds those that look like B+tree
+//! pages and have keys in a lost range. Without a stored freelist, stale data on free pages cannot
+//! be distinguished from lost pages, so the count is an upper bound.
 
 use etcdr_schemas::{ReadAt, Revision};
 
-use super::findings::Findings;
-use super::page::Bits;
+use super::findings::FindingCollector;
+use super::page::PageBitmap;
 use crate::Result;
 use crate::format::bolt::db::Window;
 use crate::format::bolt::page::{
@@ -17,228 +17,265 @@ use crate::format::bolt::{Db, Problem, read as read_bytes};
 use crate::format::buckets;
 use crate::format::mvcc::RowKey;
 
-/// Bytes that are read at once.
-const CHUNK: u64 = 1 << 20;
-/// Roots that are listed.
+/// The size of each read when scanning for stray pages.
+const READ_CHUNK_BYTES: u64 = 1 << 20;
+/// The maximum number of candidate root pages reported.
 const MAX_ROOTS: usize = 16;
 
-/// What is on pages that no tree reaches.
+/// A summary of the pages that no B+tree references.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Strays {
-    /// Those that look like a page of a tree, overflow included.
-    pub(crate) pages: u64,
-    /// Rows on those that look like leaves of bucket `key`.
-    pub(crate) revisions: u64,
-    /// Highest revision of these rows.
+pub(crate) struct StrayPages {
+    /// The number of stray pages that look like B+tree pages, including their overflow pages.
+    pub(crate) tree_pages: u64,
+    /// The number of records on stray pages that look like leaves of the `key` bucket.
+    pub(crate) key_bucket_rows: u64,
+    /// The highest revision on the stray leaves of the `key` bucket.
     pub(crate) newest: Option<Revision>,
-    /// Those that look like the root: leaves that list buckets of etcd.
+    /// The stray pages that look like the root, because they are leaves that list etcd's buckets.
     pub(crate) roots: Vec<u64>,
 }
 
-/// One page that looks like a page of a tree.
-struct Stray<'a> {
+/// An unreferenced page that looks like a B+tree page.
+struct StrayPage<'a> {
     header: Header,
-    key: &'a [u8],
-    buckets: bool,
-    newest: Option<Revision>,
+    first_key: &'a [u8],
+    /// Whether the page is a leaf that lists etcd's buckets.
+    lists_buckets: bool,
+    /// The highest revision on the page, if it looks like a leaf of the `key` bucket.
+    newest_revision: Option<Revision>,
 }
 
-impl<'a> Stray<'a> {
-    /// Parses the first page of what may be a logical page.
+impl<'a> StrayPage<'a> {
+    /// Parses one physical page. Returns `None` unless it looks like the start of a leaf or a
+    /// branch.
     fn parse(id: u64, bytes: &'a [u8]) -> Option<Self> {
         let header = Header::parse(bytes).filter(|header| header.id == id)?;
         if !matches!(header.flags, LEAF | BRANCH) {
             return None;
         }
-        let last = usize::from(header.count.checked_sub(1)?);
-        let leaf = header.flags == LEAF;
-        let (flags, key) = element(bytes, 0, leaf)?;
-        let buckets = leaf && flags == BUCKET_FLAG && buckets::ALL.contains(&key);
-        let revision = |key| RowKey::parse(key).map(|row| row.main);
-        let newest = if leaf && !buckets {
-            let last = element(bytes, last, leaf).and_then(|(_, key)| revision(key));
-            revision(key).map(|first| last.unwrap_or(first))
+
+        let last_index = usize::from(header.count.checked_sub(1)?);
+        let is_leaf = header.flags == LEAF;
+        let (flags, first_key) = parse_element(bytes, 0, is_leaf)?;
+        let lists_buckets = is_leaf && flags == BUCKET_FLAG && buckets::ALL.contains(&first_key);
+
+        let parse_revision = |key| RowKey::parse(key).map(|row| row.main);
+        let newest_revision = if is_leaf && !lists_buckets {
+            let last =
+                parse_element(bytes, last_index, is_leaf).and_then(|(_, key)| parse_revision(key));
+            parse_revision(first_key).map(|first| last.unwrap_or(first))
         } else {
             None
         };
-        Some(Self { header, key, buckets, newest })
+        Some(Self { header, first_key, lists_buckets, newest_revision })
     }
 }
 
-/// Flags and key of an element, as far as they lie in these bytes.
-fn element(bytes: &[u8], index: usize, leaf: bool) -> Option<(u32, &[u8])> {
-    let at = HEADER + index * ELEMENT;
-    let field = |offset| page::u32_at(bytes, at + offset);
-    let (flags, pos, size) =
-        if leaf { (field(0)?, field(4)?, field(8)?) } else { (0, field(0)?, field(4)?) };
-    let start = at.checked_add(usize::try_from(pos).ok()?)?;
-    let key = bytes.get(start..start.checked_add(usize::try_from(size).ok()?)?)?;
+/// Returns the flags and key of the element at `index`, or `None` if the key is empty or lies
+/// outside `bytes`.
+fn parse_element(bytes: &[u8], index: usize, is_leaf: bool) -> Option<(u32, &[u8])> {
+    let element_offset = HEADER + index * ELEMENT;
+    let field = |offset| page::u32_at(bytes, element_offset + offset);
+    let (flags, key_offset, key_len) =
+        if is_leaf { (field(0)?, field(4)?, field(8)?) } else { (0, field(0)?, field(4)?) };
+
+    let start = element_offset.checked_add(usize::try_from(key_offset).ok()?)?;
+    let key = bytes.get(start..start.checked_add(usize::try_from(key_len).ok()?)?)?;
     (!key.is_empty()).then_some((flags, key))
 }
 
-/// Reads the pages that no tree reaches, and adds to each loss how many of them may be below it.
-pub(super) fn count_lost<R: ReadAt>(
+/// Scans the stray pages, and counts for each lost subtree the pages that may belong to it.
+pub(super) fn count_lost_pages<R: ReadAt>(
     db: &Db<R>,
-    reached: &Bits,
-    free: Option<&Bits>,
-    findings: &mut Findings,
-) -> Result<Strays> {
-    let mut strays = Strays::default();
-    let skip = |page| reached.get(page) || free.is_some_and(|free| free.get(page));
-    let losses = findings.losses();
-    losses.iter_mut().for_each(|lost| lost.set_exact(free.is_some()));
-    let mut count = |stray: &Stray<'_>| {
-        let pages = u64::from(stray.header.overflow) + 1;
-        for lost in losses.iter_mut().filter(|lost| lost.covers(stray.key, stray.buckets)) {
-            lost.add_pages(pages);
+    used_pages: &PageBitmap,
+    free_pages: Option<&PageBitmap>,
+    findings: &mut FindingCollector,
+) -> Result<StrayPages> {
+    let mut strays = StrayPages::default();
+    let should_skip = |page| {
+        used_pages.contains(page) || free_pages.is_some_and(|free_pages| free_pages.contains(page))
+    };
+
+    let lost_subtrees = findings.lost_subtrees_mut();
+    lost_subtrees.iter_mut().for_each(|subtree| subtree.set_exact(free_pages.is_some()));
+    let mut attribute_page = |stray: &StrayPage<'_>| {
+        let page_count = u64::from(stray.header.overflow) + 1;
+        for subtree in lost_subtrees
+            .iter_mut()
+            .filter(|subtree| subtree.may_contain(stray.first_key, stray.lists_buckets))
+        {
+            subtree.add_pages(page_count);
         }
     };
-    let pages = db.meta().high_water_mark;
-    scan_pages(db.source(), db.page_size(), pages, &skip, &mut strays, &mut count)?;
+
+    let page_count = db.meta().high_water_mark;
+    scan_pages(
+        db.source(),
+        db.page_size(),
+        page_count,
+        &should_skip,
+        &mut strays,
+        &mut attribute_page,
+    )?;
     Ok(strays)
 }
 
-/// The strays of a file without a usable meta page: all of its pages.
+/// Scans a file that has no usable meta page, treating all of its pages as stray pages.
 ///
 /// # Errors
-/// When the medium fails.
-pub(crate) fn strays<R: ReadAt>(source: &R, page_size: u32) -> Result<Strays> {
-    let mut strays = Strays::default();
-    let pages = source.size() / u64::from(page_size.max(1));
-    scan_pages(source, page_size, pages, &|_| false, &mut strays, &mut |_| {})?;
+/// Fails if the file cannot be read.
+pub(crate) fn strays<R: ReadAt>(source: &R, page_size: u32) -> Result<StrayPages> {
+    let mut strays = StrayPages::default();
+    let page_count = source.size() / u64::from(page_size.max(1));
+    scan_pages(source, page_size, page_count, &|_| false, &mut strays, &mut |_| {})?;
     Ok(strays)
 }
 
+/// Adds each page that looks like a B+tree page to `strays`, and passes it to `visit`.
 fn scan_pages<R: ReadAt>(
     source: &R,
     page_size: u32,
-    pages: u64,
-    skip: &dyn Fn(u64) -> bool,
-    strays: &mut Strays,
-    visit: &mut dyn FnMut(&Stray<'_>),
+    page_count: u64,
+    should_skip: &dyn Fn(u64) -> bool,
+    strays: &mut StrayPages,
+    visit: &mut dyn FnMut(&StrayPage<'_>),
 ) -> Result<()> {
-    let size = u64::from(page_size.max(1));
-    let step = (CHUNK / size).max(1);
+    let page_bytes = u64::from(page_size.max(1));
+    let pages_per_read = (READ_CHUNK_BYTES / page_bytes).max(1);
     let mut bytes = Vec::new();
-    let mut first = 0;
-    while first < pages {
-        let end = first.saturating_add(step).min(pages);
-        if !(first..end).all(skip) {
-            bytes.resize(usize::try_from((end - first) * size).unwrap_or_default(), 0);
-            read_bytes(source, &mut bytes, first * size)?;
-            let each = bytes.chunks(usize::try_from(size).unwrap_or(usize::MAX));
-            for (id, page) in (first..end).zip(each).filter(|(id, _)| !skip(*id)) {
-                if let Some(stray) = Stray::parse(id, page) {
-                    strays.note(id, &stray, pages);
+    let mut start = 0;
+
+    while start < page_count {
+        let end = start.saturating_add(pages_per_read).min(page_count);
+        if !(start..end).all(should_skip) {
+            bytes.resize(usize::try_from((end - start) * page_bytes).unwrap_or_default(), 0);
+            read_bytes(source, &mut bytes, start * page_bytes)?;
+            let pages = bytes.chunks(usize::try_from(page_bytes).unwrap_or(usize::MAX));
+            for (id, page) in (start..end).zip(pages).filter(|(id, _)| !should_skip(*id)) {
+                if let Some(stray) = StrayPage::parse(id, page) {
+                    strays.add_page(id, &stray, page_count);
                     visit(&stray);
                 }
             }
         }
-        first = end;
+        start = end;
     }
     Ok(())
 }
 
-impl Strays {
-    fn note(&mut self, id: u64, stray: &Stray<'_>, pages: u64) {
-        let span = (u64::from(stray.header.overflow) + 1).min(pages - id);
-        self.pages = self.pages.saturating_add(span);
-        if stray.newest.is_some() {
-            self.revisions = self.revisions.saturating_add(u64::from(stray.header.count));
-            self.newest = self.newest.max(stray.newest);
+impl StrayPages {
+    fn add_page(&mut self, id: u64, stray: &StrayPage<'_>, page_count: u64) {
+        let spanned_pages = (u64::from(stray.header.overflow) + 1).min(page_count - id);
+        self.tree_pages = self.tree_pages.saturating_add(spanned_pages);
+
+        if stray.newest_revision.is_some() {
+            self.key_bucket_rows =
+                self.key_bucket_rows.saturating_add(u64::from(stray.header.count));
+            self.newest = self.newest.max(stray.newest_revision);
         }
-        if stray.buckets && self.roots.len() < MAX_ROOTS {
+        if stray.lists_buckets && self.roots.len() < MAX_ROOTS {
             self.roots.push(id);
         }
     }
 }
 
-// A stored freelist: what it names, and how that fits what the trees use. etcd on Linux stores
-// none.
+// Checks of the stored freelist. On Linux, etcd does not store a freelist.
 
-/// Value of the count that says that the first entry is the count.
-const LONG: u16 = 0xFFFF;
-/// Entries that are read at once.
-const STEP: u64 = 8192;
+/// The element count in a freelist header that indicates that the first entry holds the real count.
+const EXTENDED_COUNT_MARKER: u16 = 0xFFFF;
+/// The number of freelist entries read at a time.
+const FREELIST_ENTRIES_PER_READ: u64 = 8192;
 
-/// Reads the freelist if one is stored, and marks its pages as used.
+/// Reads the stored freelist, and marks the pages that store it as used. Returns the set of free
+/// pages, or `None` if there is no usable freelist.
 pub(super) fn read_freelist<R: ReadAt>(
     db: &Db<R>,
     window: &mut Window,
-    reached: &mut Bits,
-    findings: &mut Findings,
-) -> Result<Option<Bits>> {
+    used_pages: &mut PageBitmap,
+    findings: &mut FindingCollector,
+) -> Result<Option<PageBitmap>> {
     let Some(id) = db.meta().freelist else { return Ok(None) };
     let (header, len) = match db.logical(window, id, 0)? {
         Ok((header, _)) if header.flags != FREELIST => {
-            findings.page(id, Problem::Kind(header.flags));
+            findings.add_page_problem(id, Problem::Kind(header.flags));
             return Ok(None);
         }
-        Ok(found) => found,
+        Ok(logical_page) => logical_page,
         Err(problem) => {
-            findings.page(id, problem);
+            findings.add_page_problem(id, problem);
             return Ok(None);
         }
     };
+
     for page in id..id + len / u64::from(db.page_size()) {
-        reached.set(page);
+        used_pages.insert(page);
     }
-    let mut at = id * u64::from(db.page_size()) + HEADER as u64;
-    let mut room = (len - HEADER as u64) / 8;
+
+    let mut offset = id * u64::from(db.page_size()) + HEADER as u64;
+    let mut capacity = (len - HEADER as u64) / 8;
     let mut count = u64::from(header.count);
-    if header.count == LONG {
+    if header.count == EXTENDED_COUNT_MARKER {
         let mut raw = [0; 8];
-        read_bytes(db.source(), &mut raw, at)?;
+        read_bytes(db.source(), &mut raw, offset)?;
         count = u64::from_le_bytes(raw);
-        at += 8;
-        room -= 1;
+        offset += 8;
+        capacity -= 1;
     }
-    if count > room {
-        findings.page(id, Problem::FreelistCount);
+    if count > capacity {
+        findings.add_page_problem(id, Problem::FreelistCount);
         return Ok(None);
     }
-    entries(db, id, at, count, findings).map(Some)
+
+    read_freelist_entries(db, id, offset, count, findings).map(Some)
 }
 
-fn entries<R: ReadAt>(
+/// Reads `count` freelist entries at `offset`, and reports those that are out of range, duplicated
+/// or out of order.
+fn read_freelist_entries<R: ReadAt>(
     db: &Db<R>,
     id: u64,
-    mut at: u64,
+    mut offset: u64,
     mut count: u64,
-    findings: &mut Findings,
-) -> Result<Bits> {
-    let mut free = Bits::new(db.meta().high_water_mark);
-    let mut last = 0;
-    let mut ordered = true;
+    findings: &mut FindingCollector,
+) -> Result<PageBitmap> {
+    let mut free_pages = PageBitmap::new(db.meta().high_water_mark);
+    let mut previous = 0;
+    let mut is_ordered = true;
     let mut raw = Vec::new();
+
     while count > 0 {
-        let step = count.min(STEP);
-        raw.resize(usize::try_from(step * 8).unwrap_or_default(), 0);
-        read_bytes(db.source(), &mut raw, at)?;
+        let batch_len = count.min(FREELIST_ENTRIES_PER_READ);
+        raw.resize(usize::try_from(batch_len * 8).unwrap_or_default(), 0);
+        read_bytes(db.source(), &mut raw, offset)?;
         for entry in raw.chunks_exact(8) {
             let page = u64::from_le_bytes(entry.try_into().unwrap_or_default());
-            if !(2..free.len()).contains(&page) {
-                findings.page(id, Problem::FreelistRange(page));
-            } else if !free.set(page) {
-                findings.page(id, Problem::FreelistDuplicate(page));
-            } else if page < last && ordered {
-                ordered = false;
-                findings.page(id, Problem::FreelistOrder(page));
+            if !(2..free_pages.len()).contains(&page) {
+                findings.add_page_problem(id, Problem::FreelistRange(page));
+            } else if !free_pages.insert(page) {
+                findings.add_page_problem(id, Problem::FreelistDuplicate(page));
+            } else if page < previous && is_ordered {
+                is_ordered = false;
+                findings.add_page_problem(id, Problem::FreelistOrder(page));
             }
-            last = page;
+            previous = page;
         }
-        at += step * 8;
-        count -= step;
+
+        offset += batch_len * 8;
+        count -= batch_len;
     }
-    Ok(free)
+    Ok(free_pages)
 }
 
-/// Every page is either used or free.
-pub(super) fn compare_freelist(free: &Bits, reached: &Bits, findings: &mut Findings) {
-    for page in 2..reached.len() {
-        match (reached.get(page), free.get(page)) {
-            (true, true) => findings.page(page, Problem::FreelistReachable),
-            (false, false) => findings.page(page, Problem::Unreachable),
+/// Reports each page that is both used and free, or neither.
+pub(super) fn compare_freelist(
+    free_pages: &PageBitmap,
+    used_pages: &PageBitmap,
+    findings: &mut FindingCollector,
+) {
+    for page in 2..used_pages.len() {
+        match (used_pages.contains(page), free_pages.contains(page)) {
+            (true, true) => findings.add_page_problem(page, Problem::FreelistReachable),
+            (false, false) => findings.add_page_problem(page, Problem::Unreachable),
             _ => {}
         }
     }
