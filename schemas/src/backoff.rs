@@ -1,24 +1,30 @@
-//! Pauses between tries: anything up to a limit that doubles, so that those who failed together do
-//! not come back together.
+//! Exponential backoff between retries.
+//!
+//! Each delay is random, so that clients that failed at the same time do not retry at the same
+//! time.
 
 use std::time::Duration;
 
-/// How long to wait before something is tried again: capped exponential, with full jitter.
+/// A retry delay policy: capped exponential backoff with full jitter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// Most of the first pause.
+    /// The maximum delay before the first retry.
     pub first: Duration,
-    /// Most of any pause.
+    /// The maximum delay before any retry.
     pub most: Duration,
 }
 
 impl Backoff {
-    /// The pause after so many tries that failed, the first of them being 1. `random` is anything:
-    /// the share of the limit that is waited.
+    /// Returns the delay before the next attempt, given the number of `failures` so far (1 after
+    /// the first attempt).
+    ///
+    /// `random` is an arbitrary number. The delay is `random / u32::MAX` times the current limit.
     #[must_use]
-    pub fn pause(&self, failed: u32, random: u32) -> Duration {
-        let doubled = self.first.saturating_mul(1 << failed.saturating_sub(1).min(16));
-        doubled.min(self.most).mul_f64(f64::from(random) / f64::from(u32::MAX))
+    pub fn pause(&self, failures: u32, random: u32) -> Duration {
+        let doublings = failures.saturating_sub(1).min(16);
+        let limit = self.first.saturating_mul(1 << doublings).min(self.most);
+
+        limit.mul_f64(f64::from(random) / f64::from(u32::MAX))
     }
 }
 
@@ -27,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_double_up_to_the_longest_and_pauses_are_random_below() {
+    fn delay_is_a_random_fraction_of_a_capped_doubling_limit() {
         let second = Duration::from_secs(1);
         let backoff = Backoff { first: second, most: 5 * second };
         let cases = [
@@ -35,13 +41,18 @@ mod tests {
             (u32::MAX / 2, [0.5, 0.5, 1.0, 2.0, 2.5, 2.5]),
             (0, [0.0; 6]),
         ];
-        for (random, want) in cases {
-            for (failed, want) in [0, 1, 2, 3, 4, u32::MAX].into_iter().zip(want) {
-                let pause = backoff.pause(failed, random).as_secs_f64();
-                assert!((pause - want).abs() < 1e-6, "{failed} {random}: {pause}, not {want}");
+
+        for (random, expected) in cases {
+            for (failures, expected) in [0, 1, 2, 3, 4, u32::MAX].into_iter().zip(expected) {
+                let delay = backoff.pause(failures, random).as_secs_f64();
+                assert!(
+                    (delay - expected).abs() < 1e-6,
+                    "{failures} {random}: {delay}, not {expected}"
+                );
             }
         }
-        let never = Backoff { first: Duration::ZERO, most: second };
-        assert_eq!(never.pause(3, u32::MAX), Duration::ZERO);
+
+        let no_delay = Backoff { first: Duration::ZERO, most: second };
+        assert_eq!(no_delay.pause(3, u32::MAX), Duration::ZERO);
     }
 }

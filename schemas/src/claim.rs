@@ -1,8 +1,9 @@
-//! Who takes a tick: small objects that agents write where there is none.
+//! Lock records ("claims"), which assign each scheduled run to one agent.
 //!
-//! A tick's claims are numbered from 0. Whoever writes the next number holds the tick; a holder
-//! shows that it is alive by writing the next number again, so that renewing and taking over
-//! contend for the same key, and the store decides. No clock but that of the observer is needed.
+//! The records of a run are numbered from 0 and created with conditional writes. The agent that
+//! creates the next record holds the lock. The holder renews the lock in the same way, so a renewal
+//! and a takeover compete for the same object key, and the storage backend accepts only one of
+//! them. An agent needs only its own clock to detect a stale lock.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{MemberId, SnapshotId};
 
-/// Upper bound of a claim, in bytes.
+/// The maximum size of a lock record, in bytes.
 pub const MAX_CLAIM_BYTES: u64 = 64 << 10;
 
 /// A lock record, which assigns a scheduled run to one agent.
@@ -25,12 +26,12 @@ pub struct ClaimRecord {
     pub member: Option<MemberId>,
     /// When the record was written, by the agent's clock. Informational only.
     pub written_at: DateTime<Utc>,
-    /// How far the work is.
+    /// The progress of the scheduled run.
     #[serde(flatten)]
     pub stage: ClaimStage,
 }
 
-/// How far the work on a tick is.
+/// The progress of a scheduled run, as recorded by the lock holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "stage", rename_all = "snake_case")]
 pub enum ClaimStage {
@@ -55,7 +56,7 @@ pub enum ClaimStage {
 }
 
 impl ClaimStage {
-    /// Whether the holder is still at it, as far as it says.
+    /// Returns `true` if the lock holder has recorded neither success nor failure yet.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         matches!(self, Self::Working | Self::Committing { .. })

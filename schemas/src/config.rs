@@ -1,9 +1,9 @@
-//! `etcdr.yaml`: one file for the agent and the command line, so that a restore uses what the
-//! backups used.
+//! The configuration file, `etcdr.yaml`.
 //!
-//! Every key has a default, except the repository's URL. Unknown keys are refused with the nearest
-//! name. Secrets are in files or in the environment, never in here: the file can be shown to
-//! anybody.
+//! The agent and the command line share one file, so that a restore uses the same settings as the
+//! backups. Every setting except the repository URL has a default. An unknown setting is rejected,
+//! and the error suggests the most similar name. Secrets are kept in separate files or in the
+//! environment, so the configuration is safe to share.
 
 use chrono::{DateTime, Utc};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -97,11 +97,12 @@ impl Default for Config {
     }
 }
 
-// How etcd is reached.
+// The connection to etcd.
 
-/// `etcd: none` is read as this endpoint.
+/// The endpoint value that represents `etcd: none` (monitor-only mode).
 const NO_ETCD: &str = "none";
 
+/// Returns the JSON Schema of the `etcd` setting, which is either a section or `none`.
 fn etcd_or_none(generator: &mut SchemaGenerator) -> Schema {
     json_schema!({ "anyOf": [generator.subschema_for::<EtcdConfig>(), { "const": NO_ETCD }] })
 }
@@ -159,19 +160,20 @@ impl Default for EtcdConfig {
     }
 }
 
-// Where snapshots are kept, and the keys.
+// Repositories and their keys.
 
-/// What the repository of the section `repository` is called beside the names of `repositories`.
+/// The name of the primary repository, which the `repository` section configures.
 pub const PRIMARY: &str = "primary";
 
-/// Before a URL: it is a folder of snapshot files that another program writes.
+/// The URL prefix that marks a location of external snapshots (files written by another tool).
 pub const FILES: &str = "files+";
 
 /// The primary repository, where snapshots are stored.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RepositoryConfig {
-    /// Its name, where it was chosen from `repositories`, or the URL that was typed; no key.
+    /// The name of the selected entry of `repositories`, or the URL given on the command line.
+    /// Empty by default, which means the primary repository. This field cannot be set in the file.
     #[serde(skip)]
     pub name: String,
     /// The repository URL: `file:///path`, `s3://bucket/prefix`, `gs://…` or `az://…`. Required.
@@ -294,69 +296,78 @@ impl Default for CopyConfig {
 }
 
 impl CopyConfig {
-    /// Whether the repository contains external snapshots (files written by other tools).
+    /// Returns `true` if the repository contains external snapshots (files written by other tools).
     #[must_use]
     pub fn has_files(&self) -> bool {
         self.files || self.url.starts_with(FILES)
     }
 
-    /// Its URL as it is typed.
-    fn typed_url(&self) -> String {
+    /// Returns the URL in its command-line form, with the `files+` prefix for external snapshots.
+    fn command_line_url(&self) -> String {
         let prefix = if self.files && !self.url.starts_with(FILES) { FILES } else { "" };
         format!("{prefix}{}", self.url)
     }
 }
 
 impl Config {
-    /// Whether there is a member to save from.
+    /// Returns `true` if an etcd member is configured, and `false` in monitor-only mode.
     #[must_use]
     pub fn has_etcd(&self) -> bool {
         self.etcd.endpoint != NO_ETCD
     }
 
-    /// The further repositories that etcdr writes.
+    /// Returns the secondary repositories that etcdr can write to.
     pub fn copies(&self) -> impl Iterator<Item = &CopyConfig> {
-        self.repositories.iter().filter(|one| !one.has_files() && !one.url.is_empty())
+        self.repositories
+            .iter()
+            .filter(|repository| !repository.has_files() && !repository.url.is_empty())
     }
 
-    /// The configuration with another repository as the one that is worked on: one of
-    /// `repositories`, by its name or URL. The one before it is among the others then.
+    /// Returns a copy of the configuration with another repository as the active one.
+    ///
+    /// `name` is the name or URL of an entry of `repositories`. That entry moves into the
+    /// `repository` section, and the previously active repository moves into `repositories`.
+    /// Returns `None` if no entry matches.
     #[must_use]
     pub fn with_repository(&self, name: &str) -> Option<Self> {
-        let meant =
-            |one: &CopyConfig| one.name == name || one.url == name || one.typed_url() == name;
-        let at = self.repositories.iter().position(meant)?;
+        let index = self.repositories.iter().position(|entry| {
+            entry.name == name || entry.url == name || entry.command_line_url() == name
+        })?;
+
         let mut config = self.clone();
-        let chosen = config.repositories.remove(at);
+        let selected = config.repositories.remove(index);
         config.repositories.insert(0, self.worked_on());
-        let primary = config.repositories.iter().find(|one| one.name == PRIMARY);
-        let public_key = if chosen.name == PRIMARY {
+
+        let primary = config.repositories.iter().find(|entry| entry.name == PRIMARY);
+        let inherited_public_key = if selected.name == PRIMARY {
             None
         } else {
             primary.and_then(|primary| primary.public_key.clone())
         };
+
         config.repository = RepositoryConfig {
-            url: chosen.typed_url(),
-            name: chosen.name,
-            credentials_file: chosen.credentials_file,
-            cacert: chosen.cacert,
-            public_key: chosen.public_key.or(public_key),
+            url: selected.command_line_url(),
+            name: selected.name,
+            credentials_file: selected.credentials_file,
+            cacert: selected.cacert,
+            public_key: selected.public_key.or(inherited_public_key),
             ..self.repository.clone()
         };
-        config.retention = chosen.retention;
+        config.retention = selected.retention;
+
         Some(config)
     }
 
-    /// The repository that is worked on, as one of the others.
+    /// Returns the active repository (the `repository` section) as an entry for `repositories`.
     #[must_use]
     pub fn worked_on(&self) -> CopyConfig {
-        let now = self.repository.clone();
+        let active = self.repository.clone();
         CopyConfig {
-            name: now.called().to_owned(),
-            url: now.url,
-            credentials_file: now.credentials_file,
-            cacert: now.cacert,
-            public_key: now.public_key,
+            name: active.called().to_owned(),
+            url: active.url,
+            credentials_file: active.credentials_file,
+            cacert: active.cacert,
+            public_key: active.public_key,
             retention: self.retention.clone(),
             ..CopyConfig::default()
         }
@@ -364,20 +375,20 @@ impl Config {
 }
 
 impl RepositoryConfig {
-    /// Whether the repository contains external snapshots (files written by other tools).
+    /// Returns `true` if the repository contains external snapshots (files written by other tools).
     #[must_use]
     pub fn has_files(&self) -> bool {
         self.url.starts_with(FILES)
     }
 
-    /// Its name, for people.
+    /// Returns the repository's display name, which is [`PRIMARY`] if `name` is empty.
     #[must_use]
     pub fn called(&self) -> &str {
         if self.name.is_empty() { PRIMARY } else { &self.name }
     }
 
-    /// Whether it is one of `repositories`: neither the section `repository` nor a URL that was
-    /// typed.
+    /// Returns `true` if this repository was selected from `repositories`, and `false` for the
+    /// primary repository or a URL given on the command line.
     #[must_use]
     pub fn is_copy(&self) -> bool {
         self.called() != PRIMARY && !self.name.contains([':', '/'])
@@ -392,7 +403,7 @@ pub struct RestoreConfig {
     pub identities: Vec<String>,
 }
 
-// Who is told what.
+// Notifications.
 
 /// A webhook that is called when a drill fails and when drills succeed again. The process that runs
 /// the drill sends the request.

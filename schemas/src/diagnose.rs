@@ -1,4 +1,4 @@
-//! What every error must be able to answer, and the exit codes of the command line.
+//! The trait through which every error explains itself, and the exit codes of the command line.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -7,39 +7,40 @@ use std::io;
 
 use crate::{Message, MessagePart};
 
-/// Exit codes of `etcdr`. They are a contract: see `docs/cli.md`.
+/// The exit codes of `etcdr`. They are a stable contract, documented in `docs/cli.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ExitCode {
-    /// The work is done.
+    /// The command succeeded.
     Done = 0,
-    /// The work failed.
+    /// The command failed.
     Failed = 1,
-    /// The command line is wrong.
+    /// The command line is invalid.
     Usage = 2,
-    /// The work is done, and something needs a look.
+    /// The command succeeded, but something needs attention.
     Warnings = 3,
-    /// There is no repository at that URL.
+    /// There is no repository at the given URL.
     RepositoryMissing = 10,
-    /// Someone else has claimed this.
+    /// Another process holds the lock.
     Claimed = 11,
-    /// A key is wrong or missing: identity, recipient or signing key.
+    /// A decryption key, recipient or signing key is wrong or missing.
     Key = 12,
-    /// Stored data is damaged.
+    /// Stored data is corrupt.
     Damaged = 20,
-    /// The repository does not hold what was asked for.
+    /// The repository does not contain the requested snapshot or recovery point.
     NotCovered = 21,
     /// The configuration is invalid.
     Config = 64,
-    /// Stopped by a signal.
+    /// The command was interrupted by a signal.
     Interrupted = 130,
 }
 
 impl ExitCode {
-    /// That of a command or call that has failed, by its number.
+    /// Converts the numeric exit code of a failed command or request. Zero and unknown numbers
+    /// become [`Self::Failed`].
     #[must_use]
     pub fn of_failure(number: u32) -> Self {
-        let all = [
+        let failure_codes = [
             Self::Usage,
             Self::Warnings,
             Self::RepositoryMissing,
@@ -50,46 +51,48 @@ impl ExitCode {
             Self::Config,
             Self::Interrupted,
         ];
-        all.into_iter().find(|code| *code as u32 == number).unwrap_or(Self::Failed)
+        failure_codes.into_iter().find(|code| *code as u32 == number).unwrap_or(Self::Failed)
     }
 }
 
-/// An error that can be explained to someone who was paged at 3 am.
+/// An error that can explain its consequences and the next step to an operator.
 ///
-/// The `Display` text says what happened, [`Diagnose::diagnosis`] what follows from it. Each error
-/// enum answers in one exhaustive match, so that a new variant cannot be forgotten.
+/// The `Display` text describes what happened, and [`Diagnose::diagnosis`] describes the
+/// consequences. Each error enum implements that method as one exhaustive match, so that a new
+/// variant cannot be overlooked.
 pub trait Diagnose: Error {
-    /// Permanence, exit code, what is safe, and what to do next.
+    /// Returns the error's diagnosis: whether a retry can help, the exit code, which data is safe
+    /// and what to do next.
     fn diagnosis(&self) -> Diagnosis;
 
-    /// Whether repeating the attempt can never help.
+    /// Returns `true` if retrying cannot help.
     fn is_permanent(&self) -> bool {
         self.diagnosis().permanent
     }
 
-    /// The exit code that this error ends the process with.
+    /// Returns the process exit code for this error.
     fn exit_code(&self) -> ExitCode {
         self.diagnosis().code
     }
 }
 
-/// What an error means for the person who reads it, and for the code that may try again.
+/// The consequences of an error, for the operator and for retry logic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnosis {
-    /// Whether repeating the attempt can never help.
+    /// Whether the error is permanent, so that retrying cannot help.
     pub permanent: bool,
-    /// The exit code of a process that ends with it.
+    /// The process exit code for the error.
     pub code: ExitCode,
-    /// What can be relied upon all the same: which data was not touched, what still exists.
+    /// A description of the data that the error left unchanged or intact.
     pub safe: Cow<'static, str>,
-    /// What to do next.
+    /// The recommended next step.
     pub next: Cow<'static, str>,
-    /// The parts of `next`; empty if it is plain text.
+    /// `next` split into text, code and commands; empty if it is plain text.
     pub next_parts: Vec<MessagePart>,
 }
 
 impl Diagnosis {
-    /// Of an error that comes again whenever the same is tried.
+    /// Creates the diagnosis of an error that would occur again on every retry.
     pub fn permanent(
         code: ExitCode,
         safe: impl Into<Cow<'static, str>>,
@@ -99,26 +102,26 @@ impl Diagnosis {
         Self { permanent: true, code, safe: safe.into(), next: next.into(), next_parts }
     }
 
-    /// Returns what to do next, with typed commands.
+    /// Returns the recommended next step as a message with structured commands.
     #[must_use]
     pub fn advice(&self) -> Message {
         Message::from_fields(&self.next, &self.next_parts)
     }
 
-    /// Replaces what to do next.
+    /// Replaces the recommended next step.
     #[must_use]
     pub fn with_advice(self, advice: Message) -> Self {
         Self { permanent: self.permanent, ..Self::permanent(self.code, self.safe, advice) }
     }
 
-    /// Of an error of which only the text is known.
+    /// Creates the diagnosis of an error for which only a message is available.
     #[must_use]
     pub fn unknown() -> Self {
         let next = "Run the command again with ETCDR_LOG=debug for more details.";
         Self::permanent(ExitCode::Failed, "Nothing was changed by this command.", next)
     }
 
-    /// Of an error that another try may not meet.
+    /// Creates the diagnosis of an error that may not occur again on a retry.
     pub fn transient(
         code: ExitCode,
         safe: impl Into<Cow<'static, str>>,
@@ -127,14 +130,17 @@ impl Diagnosis {
         Self { permanent: false, ..Self::permanent(code, safe, next) }
     }
 
-    /// This diagnosis with another answer to what is safe: whoever did the work knows that best.
+    /// Replaces the description of the data that is safe. The code that ran the operation can
+    /// describe this best.
     #[must_use]
     pub fn with_safe(self, safe: impl Into<Cow<'static, str>>) -> Self {
         Self { safe: safe.into(), ..self }
     }
 
-    /// Of an error that was caused by `source`. Where `source` carries an error of ours, that one
-    /// knows permanence, exit code and the next step better; what is safe stays.
+    /// Refines the diagnosis with the I/O error that caused the failure.
+    ///
+    /// If `source` wraps an etcdr error, that error determines the permanence, the exit code and
+    /// the next step. `safe` stays unchanged.
     #[must_use]
     pub fn caused_by(self, source: &io::Error) -> Self {
         match carried(source) {
@@ -156,50 +162,53 @@ impl Diagnose for serde_json::Error {
     }
 }
 
-/// An error of ours on its way through a reader or writer, whose methods can only fail with an
-/// [`io::Error`]. The crate between the two ends repeats its diagnosis without knowing its type.
-struct Carried(Box<dyn Diagnose + Send + Sync>);
+/// An etcdr error wrapped in an [`io::Error`], the only error type that readers and writers can
+/// return. An intermediate crate can report the diagnosis without depending on the error's type.
+struct WrappedError(Box<dyn Diagnose + Send + Sync>);
 
-impl fmt::Debug for Carried {
+impl fmt::Debug for WrappedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.0, f)
     }
 }
 
-impl fmt::Display for Carried {
+impl fmt::Display for WrappedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
     }
 }
 
-impl Error for Carried {
+impl Error for WrappedError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.0.source()
     }
 }
 
-/// Wraps an error of ours for a reader or writer; [`uncarry`] gets it back.
+/// Wraps an etcdr error in an [`io::Error`], so that a reader or writer can return it. [`uncarry`]
+/// reverses this.
 pub fn carry(error: impl Diagnose + Send + Sync + 'static) -> io::Error {
-    io::Error::other(Carried(Box::new(error)))
+    io::Error::other(WrappedError(Box::new(error)))
 }
 
-/// The error of ours that `error` carries, if it does.
+/// Returns the etcdr error that `error` wraps, if any.
 #[must_use]
 pub fn carried(error: &io::Error) -> Option<&(dyn Diagnose + Send + Sync + 'static)> {
-    error.get_ref()?.downcast_ref::<Carried>().map(|carried| carried.0.as_ref())
+    error.get_ref()?.downcast_ref::<WrappedError>().map(|wrapper| wrapper.0.as_ref())
 }
 
-/// Takes an error of type `T` back out.
+/// Extracts the etcdr error of type `T` that `error` wraps.
 ///
 /// # Errors
-/// `error` unchanged, when it carries none or one of another type.
+/// Returns `error` unchanged if it does not wrap an error of type `T`.
 pub fn uncarry<T: Diagnose + 'static>(error: io::Error) -> Result<T, io::Error> {
-    let is_ours = carried(&error).is_some_and(|inner| (inner as &(dyn Error + 'static)).is::<T>());
-    if !is_ours {
+    let has_expected_type =
+        carried(&error).is_some_and(|inner| (inner as &(dyn Error + 'static)).is::<T>());
+    if !has_expected_type {
         return Err(error);
     }
-    let inner: Box<dyn Error + Send + Sync> = error.downcast::<Carried>()?.0;
-    inner.downcast::<T>().map(|ours| *ours).map_err(io::Error::other)
+
+    let inner: Box<dyn Error + Send + Sync> = error.downcast::<WrappedError>()?.0;
+    inner.downcast::<T>().map(|boxed| *boxed).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -227,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_reader_carried_speaks_for_itself_but_not_for_what_is_safe() {
+    fn wrapped_error_overrides_all_diagnosis_fields_except_safe() {
         let outer = Diagnosis::transient(ExitCode::Failed, "The target.", "Try again.");
         let diagnosis = outer.clone().caused_by(&carry(WrongKey));
         assert_eq!(
@@ -238,11 +247,13 @@ mod tests {
     }
 
     #[test]
-    fn an_error_comes_back_as_what_it_was() {
+    fn wrapped_error_is_recovered_only_as_its_own_type() {
         assert!(uncarry::<WrongKey>(carry(WrongKey)).is_ok());
-        let other = uncarry::<FullDisk>(carry(WrongKey)).expect_err("it is another type");
-        assert_eq!(other.to_string(), "the key is wrong");
-        assert!(carried(&other).is_some_and(|error| error.exit_code() == ExitCode::Key));
+
+        let wrong_type = uncarry::<FullDisk>(carry(WrongKey)).expect_err("it is another type");
+        assert_eq!(wrong_type.to_string(), "the key is wrong");
+        assert!(carried(&wrong_type).is_some_and(|error| error.exit_code() == ExitCode::Key));
+
         let plain = uncarry::<WrongKey>(io::Error::other("plain")).expect_err("it carries none");
         assert!(carried(&plain).is_none());
     }

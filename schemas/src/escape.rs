@@ -1,39 +1,44 @@
-//! Text of anybody's, made safe for a terminal and for one line of a log.
+//! Escapes untrusted text so that it is safe to print to a terminal or a log line.
 //!
-//! Names, addresses and messages come from etcd, from manifests and from stores, and may hold
-//! anything: an escape sequence that erases what was said, a line feed that forges a row, a mark
-//! that turns the direction of what follows. People are shown such characters as `\u{1b}`. Programs
-//! get JSON, which is exact.
+//! Names, addresses and messages from etcd, manifests and storage backends may contain anything:
+//! an escape sequence that erases earlier output, a newline that forges a table row, or a mark that
+//! reverses the text direction. Human-readable output shows such characters in the form `\u{1b}`.
+//! JSON output keeps the exact text.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// The text with every character that is not seen as itself written out; one line.
+/// Escapes all control and invisible characters, including newlines, so that the result is one
+/// line.
 #[must_use]
 pub fn escape(text: &str) -> Cow<'_, str> {
-    replaced(text, is_hidden)
+    escape_matching(text, is_hidden)
 }
 
-/// The same for a text of many lines, whose line feeds are meant.
+/// Escapes control and invisible characters like [`escape`], but preserves newlines.
 #[must_use]
 pub fn escape_lines(text: &str) -> Cow<'_, str> {
-    replaced(text, |char| char != '\n' && is_hidden(char))
+    escape_matching(text, |char| char != '\n' && is_hidden(char))
 }
 
-/// Both ends of a text that is too long for a sentence or a table, else the text: a recipient that
-/// withstands quantum computers has 2,000 characters.
+/// Replaces the middle of `text` with an ellipsis if it is too long for a sentence or a table.
+///
+/// For example, a post-quantum age recipient has 2,000 characters.
 #[must_use]
 pub fn shortened(text: &str) -> Cow<'_, str> {
-    const LONG: usize = 120;
+    const MAX_CHARS: usize = 120;
+
     let count = text.chars().count();
-    if count <= LONG {
+    if count <= MAX_CHARS {
         return Cow::Borrowed(text);
     }
-    let (head, tail) = (text.chars().take(24), text.chars().skip(count - 12));
+
+    let head = text.chars().take(24);
+    let tail = text.chars().skip(count - 12);
     Cow::Owned(head.chain(['…']).chain(tail).collect())
 }
 
-/// Escapes every text in a report, names of fields of a map included.
+/// Escapes every string in a JSON value, including the field names of objects.
 pub fn escape_all(value: &mut serde_json::Value) {
     use serde_json::Value::{Array, Object, String};
     match value {
@@ -45,25 +50,27 @@ pub fn escape_all(value: &mut serde_json::Value) {
         Array(values) => values.iter_mut().for_each(escape_all),
         Object(fields) => {
             fields.values_mut().for_each(escape_all);
-            let foreign = |name: &std::string::String| name.chars().any(is_hidden);
-            if fields.keys().any(foreign) {
-                let taken = std::mem::take(fields).into_iter();
-                fields.extend(taken.map(|(name, value)| (escape(&name).into_owned(), value)));
+
+            let needs_escaping = |name: &std::string::String| name.chars().any(is_hidden);
+            if fields.keys().any(needs_escaping) {
+                let entries = std::mem::take(fields).into_iter();
+                fields.extend(entries.map(|(name, value)| (escape(&name).into_owned(), value)));
             }
         }
         _ => {}
     }
 }
 
-/// Whether a character controls how text is shown instead of being shown: control characters,
-/// separators of lines, and Unicode's format characters, among them those that turn its direction.
+/// Returns `true` if a character is invisible or affects how other text is displayed: a control
+/// character, a line separator, or a Unicode format character such as a direction override.
 #[must_use]
 pub fn is_hidden(char: char) -> bool {
-    char.is_control() || matches!(char, '\u{2028}' | '\u{2029}') || is_format(char)
+    char.is_control() || matches!(char, '\u{2028}' | '\u{2029}') || is_format_char(char)
 }
 
-/// Unicode's category Cf, and fillers that are as invisible.
-const fn is_format(char: char) -> bool {
+/// Returns `true` for characters in Unicode category Cf (format), and for equally invisible
+/// fillers.
+const fn is_format_char(char: char) -> bool {
     matches!(
         char,
         '\u{ad}'
@@ -92,14 +99,16 @@ const fn is_format(char: char) -> bool {
     )
 }
 
-fn replaced(text: &str, hidden: impl Fn(char) -> bool) -> Cow<'_, str> {
-    if !text.chars().any(&hidden) {
+/// Replaces each character for which `needs_escaping` returns `true` with an escape sequence.
+fn escape_matching(text: &str, needs_escaping: impl Fn(char) -> bool) -> Cow<'_, str> {
+    if !text.chars().any(&needs_escaping) {
         return Cow::Borrowed(text);
     }
+
     let mut escaped = String::with_capacity(text.len() + 16);
     for char in text.chars() {
         match char {
-            char if !hidden(char) => escaped.push(char),
+            char if !needs_escaping(char) => escaped.push(char),
             '\n' => escaped.push_str("\\n"),
             '\r' => escaped.push_str("\\r"),
             '\t' => escaped.push_str("\\t"),
@@ -110,7 +119,7 @@ fn replaced(text: &str, hidden: impl Fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// A key of etcd as text. Bytes that are none are written as `\xNN`.
+/// Converts an etcd key to text, writing bytes that are not valid UTF-8 as `\xNN`.
 #[must_use]
 pub fn key_text(key: &[u8]) -> String {
     let mut text = String::new();
@@ -126,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_seen_as_itself_is_written_out() {
+    fn control_and_invisible_characters_are_escaped() {
         let cases = [
             ("etcd-1 ü 漢 e\u{301} 'it\\'s'", "etcd-1 ü 漢 e\u{301} 'it\\'s'"),
             ("m\u{1b}[2K\rsignature good", "m\\u{1b}[2K\\rsignature good"),
@@ -142,12 +151,13 @@ mod tests {
             assert_eq!(escape(text), escaped);
             assert_eq!(escape(&escape(text)), escaped, "once is enough");
         }
+
         assert_eq!(escape_lines("a\u{1b}\nb\r\n"), "a\\u{1b}\nb\\r\n");
         assert!(matches!(escape("plain"), Cow::Borrowed(_)));
     }
 
     #[test]
-    fn every_text_of_a_report_is_escaped() {
+    fn escape_all_covers_nested_strings_and_field_names() {
         let mut value = serde_json::json!({
             "a\n": ["x\u{1b}", {"b": "y\n"}, 7, null, true, 0.5],
             "plain": u64::MAX,

@@ -1,4 +1,4 @@
-//! A hold: a snapshot that no retention deletes while it holds.
+//! Holds, which protect snapshots and recovery points from deletion by the retention policy.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -9,7 +9,8 @@ use crate::ids::SnapshotId;
 use crate::revision::Revision;
 use crate::stream::HistoryId;
 
-/// Upper bound of a hold's size in bytes; a larger object is not read, and holds.
+/// The maximum size of a hold, in bytes. A larger object is not read, but still protects its
+/// snapshot.
 pub const MAX_HOLD_BYTES: u64 = 64 << 10;
 
 /// A hold, which protects a snapshot from deletion. Stored as `<cluster>/holds/<id>.json`. Unknown
@@ -84,16 +85,16 @@ pub struct HeldMoments {
 }
 
 impl Hold {
-    /// The last moment of each who holds some.
+    /// Returns the range of protected recovery points for each individual hold that has one.
     pub fn moments(&self) -> impl Iterator<Item = HeldMoments> {
-        let own = self.stream.and_then(|stream| stream.moments);
-        let own = own.filter(|_| self.holders.is_empty());
-        self.holders.iter().filter_map(|one| one.moments).chain(own)
+        let combined = self.stream.and_then(|stream| stream.moments);
+        let combined = combined.filter(|_| self.holders.is_empty());
+        self.holders.iter().filter_map(|holder| holder.moments).chain(combined)
     }
 
-    /// Whether it still holds.
+    /// Returns `true` if the hold has not expired at `now`.
     #[must_use]
     pub fn holds(&self, now: DateTime<Utc>) -> bool {
-        self.expires_at.is_none_or(|end| now < end)
+        self.expires_at.is_none_or(|expires_at| now < expires_at)
     }
 }

@@ -1,4 +1,4 @@
-//! Identifiers: snapshots and clusters of a repository, members and clusters of etcd.
+//! Identifiers of snapshots, audits, drills, clusters and etcd members, and raft indexes and terms.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::revision::Revision;
 
-/// Text that is not the identifier it should be.
+/// An error from parsing an identifier.
 #[derive(Debug, thiserror::Error)]
 #[error("{text:?} is not {expected}")]
 pub struct ParseIdError {
@@ -19,15 +19,15 @@ pub struct ParseIdError {
 
 impl ParseIdError {
     fn new(text: &str, expected: &'static str) -> Self {
-        // Hostile input may be long; an error line need not be.
+        // Truncate the input, which is untrusted and may be very long.
         Self { text: text.chars().take(120).collect(), expected }
     }
 }
 
-/// Name of a snapshot in a repository: `20261122T070000Z-r00000000000000012345-1a2b3c4d`.
+/// The ID of a snapshot in a repository, such as `20261122T070000Z-r00000000000000012345-1a2b3c4d`.
 ///
-/// Capture time (UTC, seconds), revision (20 digits), 8 random hex digits. Sorting the text sorts
-/// by time, and time and revision can be read off a listing.
+/// An ID consists of the start time (UTC, whole seconds), the revision (20 digits) and 8 random hex
+/// digits. IDs sort by time as text, and a listing shows the time and revision of each snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId {
     time: DateTime<Utc>,
@@ -35,32 +35,33 @@ pub struct SnapshotId {
     nonce: u32,
 }
 
-const ID_TIME: &str = "%Y%m%dT%H%M%SZ";
+/// The `strftime` format of the timestamp in an ID.
+const ID_TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 impl SnapshotId {
-    /// Length of the text in bytes.
+    /// The length of an ID in text form, in bytes.
     pub const LEN: usize = 16 + 1 + 21 + 1 + 8;
 
-    /// Builds an id; parts of a second are dropped.
+    /// Creates an ID, truncating `time` to whole seconds.
     #[must_use]
     pub fn new(time: DateTime<Utc>, revision: Revision, nonce: u32) -> Self {
         let time = DateTime::from_timestamp(time.timestamp(), 0).unwrap_or(time);
         Self { time, revision, nonce }
     }
 
-    /// When the capture began.
+    /// Returns the time at which the snapshot started.
     #[must_use]
     pub const fn time(&self) -> DateTime<Utc> {
         self.time
     }
 
-    /// The revision that the image holds.
+    /// Returns the revision of the snapshot data.
     #[must_use]
     pub const fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Its random part.
+    /// Returns the random part of the ID.
     #[must_use]
     pub const fn nonce(&self) -> u32 {
         self.nonce
@@ -69,7 +70,13 @@ impl SnapshotId {
 
 impl fmt::Display for SnapshotId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-r{:020}-{:08x}", self.time.format(ID_TIME), self.revision.0, self.nonce)
+        write!(
+            f,
+            "{}-r{:020}-{:08x}",
+            self.time.format(ID_TIME_FORMAT),
+            self.revision.0,
+            self.nonce
+        )
     }
 }
 
@@ -77,37 +84,42 @@ impl FromStr for SnapshotId {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let error = || {
+        let invalid_id = || {
             ParseIdError::new(
                 text,
                 "a snapshot ID such as 20261122T070000Z-r00000000000000012345-1a2b3c4d",
             )
         };
+
         let mut parts = text.split('-');
         let (Some(time), Some(revision), Some(nonce), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(error());
+            return Err(invalid_id());
         };
-        let time = NaiveDateTime::parse_from_str(time, ID_TIME).map_err(|_| error())?.and_utc();
-        let digits = revision.strip_prefix('r').ok_or_else(error)?;
-        let revision = digits.parse::<Revision>().map_err(|_| error())?;
-        let nonce = u32::from_str_radix(nonce, 16).map_err(|_| error())?;
+
+        let time = NaiveDateTime::parse_from_str(time, ID_TIME_FORMAT)
+            .map_err(|_| invalid_id())?
+            .and_utc();
+        let digits = revision.strip_prefix('r').ok_or_else(invalid_id)?;
+        let revision = digits.parse::<Revision>().map_err(|_| invalid_id())?;
+        let nonce = u32::from_str_radix(nonce, 16).map_err(|_| invalid_id())?;
+
         let id = Self { time, revision, nonce };
-        // Only the canonical spelling: one snapshot, one key.
-        if id.to_string() == text { Ok(id) } else { Err(error()) }
+        // Accept only the canonical form, so that each snapshot has exactly one object key.
+        if id.to_string() == text { Ok(id) } else { Err(invalid_id()) }
     }
 }
 
-/// Name of a cluster in a repository: the first part of every key of its snapshots.
+/// The name of a cluster in a repository, which is the first segment of its object keys.
 ///
-/// 1 to 100 characters of `a-z A-Z 0-9 . _ -`, beginning with a letter or digit, so that it is one
-/// harmless path segment on every store.
+/// A name has 1 to 100 characters from `a-z A-Z 0-9 . _ -` and starts with a letter or digit, so
+/// it is a single, safe path segment on every storage backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterName(String);
 
 impl ClusterName {
-    /// The name as text.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -130,10 +142,11 @@ impl FromStr for ClusterName {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let ok = (1..=100).contains(&text.len())
+        let is_valid = (1..=100).contains(&text.len())
             && text.starts_with(|c: char| c.is_ascii_alphanumeric())
             && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
-        if ok {
+
+        if is_valid {
             Ok(Self(text.to_owned()))
         } else {
             Err(ParseIdError::new(
@@ -145,8 +158,10 @@ impl FromStr for ClusterName {
     }
 }
 
-macro_rules! text_serde {
-    ($name:ident, $schema:expr) => {
+/// Implements `Serialize`, `Deserialize` and `JsonSchema` for a type that is stored as a string
+/// matching `$pattern`.
+macro_rules! impl_string_serde {
+    ($name:ident, $pattern:expr) => {
         impl Serialize for $name {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.collect_str(self)
@@ -165,20 +180,22 @@ macro_rules! text_serde {
             }
 
             fn json_schema(_: &mut SchemaGenerator) -> Schema {
-                json_schema!({ "type": "string", "pattern": $schema })
+                json_schema!({ "type": "string", "pattern": $pattern })
             }
         }
     };
 }
 
-text_serde!(SnapshotId, "^[0-9]{8}T[0-9]{6}Z-r[0-9]{20}-[0-9a-f]{8}$");
-text_serde!(ClusterName, "^[A-Za-z0-9][A-Za-z0-9._-]{0,99}$");
+impl_string_serde!(SnapshotId, "^[0-9]{8}T[0-9]{6}Z-r[0-9]{20}-[0-9a-f]{8}$");
+impl_string_serde!(ClusterName, "^[A-Za-z0-9][A-Za-z0-9._-]{0,99}$");
 
-macro_rules! run_id {
+/// Defines the ID type for one run of an operation, such as an audit or a drill.
+macro_rules! define_run_id {
     ($(#[$doc:meta])* $name:ident, $expected:literal) => {
         $(#[$doc])*
-        /// `20261122T070000Z-1a2b3c4d`, its start (UTC, seconds) and 8 random hex digits. Sorting
-        /// the text sorts by time.
+        ///
+        /// An ID such as `20261122T070000Z-1a2b3c4d` consists of the start time (UTC, whole
+        /// seconds) and 8 random hex digits. IDs sort by time as text.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name {
             time: DateTime<Utc>,
@@ -186,14 +203,14 @@ macro_rules! run_id {
         }
 
         impl $name {
-            /// Builds an id; parts of a second are dropped.
+            /// Creates an ID, truncating `time` to whole seconds.
             #[must_use]
             pub fn new(time: DateTime<Utc>, nonce: u32) -> Self {
                 let time = DateTime::from_timestamp(time.timestamp(), 0).unwrap_or(time);
                 Self { time, nonce }
             }
 
-            /// When the run began.
+            /// Returns the time at which the run started.
             #[must_use]
             pub const fn time(&self) -> DateTime<Utc> {
                 self.time
@@ -202,7 +219,7 @@ macro_rules! run_id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{}-{:08x}", self.time.format(ID_TIME), self.nonce)
+                write!(f, "{}-{:08x}", self.time.format(ID_TIME_FORMAT), self.nonce)
             }
         }
 
@@ -210,36 +227,39 @@ macro_rules! run_id {
             type Err = ParseIdError;
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
-                let error = || ParseIdError::new(text, $expected);
-                let (time, nonce) = text.split_once('-').ok_or_else(error)?;
-                let time = NaiveDateTime::parse_from_str(time, ID_TIME).map_err(|_| error())?;
-                let nonce = u32::from_str_radix(nonce, 16).map_err(|_| error())?;
+                let invalid_id = || ParseIdError::new(text, $expected);
+                let (time, nonce) = text.split_once('-').ok_or_else(invalid_id)?;
+                let time = NaiveDateTime::parse_from_str(time, ID_TIME_FORMAT)
+                    .map_err(|_| invalid_id())?;
+                let nonce = u32::from_str_radix(nonce, 16).map_err(|_| invalid_id())?;
+
                 let id = Self { time: time.and_utc(), nonce };
-                if id.to_string() == text { Ok(id) } else { Err(error()) }
+                if id.to_string() == text { Ok(id) } else { Err(invalid_id()) }
             }
         }
 
-        text_serde!($name, "^[0-9]{8}T[0-9]{6}Z-[0-9a-f]{8}$");
+        impl_string_serde!($name, "^[0-9]{8}T[0-9]{6}Z-[0-9a-f]{8}$");
     };
 }
 
-run_id!(
-    /// Name of an audit:
+define_run_id!(
+    /// The ID of an audit.
     AuditId,
     "an audit ID such as 20261122T070000Z-1a2b3c4d"
 );
-run_id!(
-    /// Name of a drill:
+define_run_id!(
+    /// The ID of a drill.
     DrillId,
     "a drill ID such as 20261122T070000Z-1a2b3c4d"
 );
 
-macro_rules! hex_id {
+/// Defines a 64-bit etcd ID type that is written in hexadecimal.
+macro_rules! define_hex_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         ///
-        /// Printed as etcdctl does, in lower-case hex without padding, and as a string in JSON,
-        /// because values above 2^53 do not survive as numbers.
+        /// The ID is printed in lowercase hex without padding, as etcdctl prints it. In JSON it is
+        /// a string, because many parsers lose precision on numbers above 2^53.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(pub u64);
 
@@ -253,23 +273,23 @@ macro_rules! hex_id {
             type Err = ParseIdError;
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
-                let plain = text.bytes().all(|b| b.is_ascii_hexdigit());
-                let value = plain.then(|| u64::from_str_radix(text, 16).ok()).flatten();
-                let error = || ParseIdError::new(text, "a 64-bit hexadecimal ID");
-                value.map(Self).ok_or_else(error)
+                let is_hex = text.bytes().all(|b| b.is_ascii_hexdigit());
+                let value = is_hex.then(|| u64::from_str_radix(text, 16).ok()).flatten();
+                let invalid_id = || ParseIdError::new(text, "a 64-bit hexadecimal ID");
+                value.map(Self).ok_or_else(invalid_id)
             }
         }
 
-        text_serde!($name, "^[0-9a-f]{1,16}$");
+        impl_string_serde!($name, "^[0-9a-f]{1,16}$");
     };
 }
 
-hex_id!(
-    /// Id of an etcd member.
+define_hex_id!(
+    /// The ID of an etcd member.
     MemberId
 );
-hex_id!(
-    /// Id of an etcd cluster.
+define_hex_id!(
+    /// The ID of an etcd cluster.
     ClusterId
 );
 
@@ -317,17 +337,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_id_of_the_design_prints_and_parses() {
+    fn snapshot_id_round_trips_through_text() {
         let time = Utc.with_ymd_and_hms(2026, 11, 22, 7, 0, 0).unwrap();
         let id = SnapshotId::new(time, Revision(12345), 0x1a2b_3c4d);
         let text = "20261122T070000Z-r00000000000000012345-1a2b3c4d";
+
         assert_eq!(id.to_string(), text);
         assert_eq!(text.len(), SnapshotId::LEN);
         assert_eq!(text.parse::<SnapshotId>().unwrap(), id);
     }
 
     #[test]
-    fn only_the_canonical_spelling_is_an_id() {
+    fn snapshot_id_rejects_non_canonical_text() {
         let cases = [
             "",
             "latest",
@@ -344,12 +365,13 @@ mod tests {
     }
 
     #[test]
-    fn cluster_names_are_one_harmless_path_segment() {
+    fn cluster_name_must_be_one_safe_path_segment() {
         for text in ["default", "prod-eu.1", "A_b"] {
             assert!(text.parse::<ClusterName>().is_ok(), "{text:?}");
         }
-        let long = "x".repeat(101);
-        for text in ["", ".", "..", "a/b", "-a", "a b", "é", "a\0", long.as_str()] {
+
+        let too_long = "x".repeat(101);
+        for text in ["", ".", "..", "a/b", "-a", "a b", "é", "a\0", too_long.as_str()] {
             assert!(text.parse::<ClusterName>().is_err(), "{text:?}");
         }
     }
@@ -371,6 +393,7 @@ mod tests {
                 DateTime::from_timestamp(seconds, 0).unwrap(), Revision(r), 7);
             prop_assert_eq!(id(a).to_string().cmp(&id(b).to_string()), id(a).cmp(&id(b)));
             prop_assert_eq!(id(a).to_string().parse::<SnapshotId>().unwrap(), id(a));
+
             let audit = |seconds| AuditId::new(DateTime::from_timestamp(seconds, 0).unwrap(), 7);
             prop_assert_eq!(
                 audit(a).to_string().cmp(&audit(b).to_string()), audit(a).cmp(&audit(b)));

@@ -1,21 +1,23 @@
-//! What long reading needs of its caller: bytes at any offset, and somebody to tell how far it is.
+//! Traits for long-running reads: random access to bytes, and progress reporting.
 
 use std::io;
 
-// Positioned reading: the border between those who hold bytes and those who understand them.
+// Random access, which separates the code that stores bytes from the code that interprets them.
 
-/// Bytes that can be read at any offset: a local file, a sealed image, a slice.
+/// A source of bytes that can be read at any offset, such as a local file, encrypted snapshot data
+/// or a slice.
 ///
-/// The repository implements it for encrypted images, the restore engine for local files, and
-/// neither needs to know the other.
+/// The `repository` crate implements this trait for encrypted snapshot data, and the restore engine
+/// implements it for local files, so neither crate depends on the other.
 pub trait ReadAt: Send + Sync {
-    /// Total number of bytes.
+    /// Returns the total size, in bytes.
     fn size(&self) -> u64;
 
-    /// Fills `buf` from `offset`.
+    /// Fills `buf` with the bytes that start at `offset`.
     ///
     /// # Errors
-    /// `UnexpectedEof` when the range goes past the end; whatever the medium reports otherwise.
+    /// Returns `UnexpectedEof` if the range extends past the end, or any error from the underlying
+    /// storage.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 }
 
@@ -27,6 +29,7 @@ impl ReadAt for [u8] {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let start = usize::try_from(offset).map_err(|_| io::ErrorKind::UnexpectedEof)?;
         let end = start.checked_add(buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+
         buf.copy_from_slice(self.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
@@ -62,30 +65,30 @@ impl<T: ReadAt + ?Sized> ReadAt for Box<T> {
     }
 }
 
-// Progress of long work, reported by the libraries and drawn only by the command line.
+// Progress reporting. The libraries report progress, and only the command line displays it.
 
-/// Where long work reports how far it is. Implementations must be cheap: `advance` is called for
-/// every chunk.
+/// A receiver of progress updates from a long-running operation. Implementations must be cheap,
+/// because `advance` is called for every chunk.
 pub trait Progress: Send + Sync {
-    /// A stage begins. `total` is in bytes where it is known.
+    /// Starts a stage. `total` is the size of the stage in bytes, if known.
     fn begin(&self, stage: &'static str, total: Option<u64>);
 
-    /// `bytes` more of the current stage are done.
+    /// Records that the current stage has processed `bytes` more bytes.
     fn advance(&self, bytes: u64);
 
-    /// The current stage is over.
+    /// Ends the current stage.
     fn end(&self);
 
-    /// Whether the work may go on. It asks as often as it advances.
+    /// Checks whether the operation may continue. An operation calls this as often as `advance`.
     ///
     /// # Errors
-    /// When the work is to end; it then ends with this error.
+    /// Returns an error if the operation must stop. The operation then fails with that error.
     fn go_on(&self) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// Draws nothing.
+/// A [`Progress`] implementation that ignores all updates.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Hidden;
 

@@ -1,9 +1,8 @@
-//! The ledger: what was deleted on purpose, so that a gap in the chain of manifests, or in what is
-//! archived between them, is distinguished from a loss.
+//! The deletion log ("ledger"), which records intentionally deleted snapshots and archived changes.
 //!
-//! A page of it is written before the manifests that it lists are deleted. Whoever reads it trusts
-//! it as far as it can: an entry explains a gap only when its digest is exactly the one that is
-//! missed.
+//! The log distinguishes an intentional gap in the manifest chain or the change archive from data
+//! loss. A page is written before the manifests that it lists are deleted. Readers place limited
+//! trust in the log: an entry explains a gap only if its checksum is exactly the missing one.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -15,16 +14,16 @@ use crate::ids::{ClusterId, ClusterName, SnapshotId};
 use crate::revision::Revision;
 use crate::stream::HistoryId;
 
-/// The format of a page that this version writes and the only one that it reads.
+/// The page format version that this build writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
 
-/// Most entries of one page; a run that deletes more writes several.
+/// The maximum number of entries in a page. A run that deletes more writes several pages.
 pub const MAX_ENTRIES: usize = 1_000;
 
-/// Most characters of a reason that are kept.
+/// The maximum length of a deletion reason, in characters. Longer reasons are truncated.
 pub const MAX_REASON: usize = 200;
 
-/// Upper bound of a page's size in bytes; a larger object is not read.
+/// The maximum size of a page, in bytes. A larger object is not read.
 pub const MAX_PAGE_BYTES: u64 = 4 << 20;
 
 /// A page of the deletion log, stored as `<cluster>/pruned/<time>-<nonce>.json`. It lists the
@@ -100,52 +99,58 @@ pub struct LedgerChanges {
     pub extra: Map<String, Value>,
 }
 
-/// A page that cannot be used.
+/// An error from parsing a deletion log page.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LedgerError {
-    /// A later format.
+    /// The page has an unsupported format version.
     #[error("unsupported deletion log format {0}: this version of etcdr reads format {FORMAT}")]
     UnknownFormat(u64),
-    /// Not a page, or not one of this cluster.
+    /// The data is not a valid page, or the page belongs to another cluster.
     #[error("invalid file in the log of deleted snapshots: {0}")]
     Malformed(String),
 }
 
 impl LedgerPage {
-    /// The JSON that is stored, ending with a newline.
+    /// Serializes the page to its stored form: JSON followed by a newline.
     ///
     /// # Errors
-    /// Never for a page that was built or parsed here; the error of serde_json otherwise.
+    /// Returns any error from serde_json. This does not happen for a page that etcdr built or
+    /// parsed.
     pub fn to_json(&self) -> Result<Vec<u8>, serde_json::Error> {
         let mut json = serde_json::to_vec(self)?;
         json.push(b'\n');
         Ok(json)
     }
 
-    /// Parses stored bytes of a page of `cluster`. The format number is read first, so that a
-    /// page of a later version is called that and not malformed.
+    /// Parses a stored page of `cluster`. The format version is read first, so that a page from a
+    /// newer version is reported as unsupported rather than malformed.
     ///
     /// # Errors
-    /// [`LedgerError`] for a later format, for another cluster's page, and for what is none.
+    /// Returns [`LedgerError`] if the format is unsupported, the page belongs to another cluster or
+    /// the data is not a valid page.
     pub fn from_json(cluster: &ClusterName, bytes: &[u8]) -> Result<Self, LedgerError> {
+        /// The format version alone, which can be read from an object of any version.
         #[derive(Deserialize)]
         struct Probe {
             format: u64,
         }
+
         let malformed = |error: serde_json::Error| LedgerError::Malformed(error.to_string());
         let probe: Probe = serde_json::from_slice(bytes).map_err(malformed)?;
         if probe.format != u64::from(FORMAT) {
             return Err(LedgerError::UnknownFormat(probe.format));
         }
+
         let page: Self = serde_json::from_slice(bytes).map_err(malformed)?;
         if page.cluster != *cluster {
             return Err(LedgerError::Malformed(format!("it belongs to cluster {}", page.cluster)));
         }
         if page.snapshots.len() > MAX_ENTRIES || page.changes.len() > MAX_ENTRIES {
-            let text = format!("it lists more than {MAX_ENTRIES} snapshots or timelines");
-            return Err(LedgerError::Malformed(text));
+            let message = format!("it lists more than {MAX_ENTRIES} snapshots or timelines");
+            return Err(LedgerError::Malformed(message));
         }
+
         Ok(page)
     }
 }
@@ -154,11 +159,11 @@ impl LedgerPage {
 mod tests {
     use super::*;
 
-    fn page(count: u32) -> LedgerPage {
+    fn sample_page(count: u32) -> LedgerPage {
         let time = DateTime::from_timestamp(1_700_000_000, 0).unwrap();
-        let entry = |n: u32| LedgerEntry {
-            id: SnapshotId::new(time, Revision(n.into()), n),
-            manifest_sha256: Sha256Digest::of(&n.to_le_bytes()),
+        let entry = |index: u32| LedgerEntry {
+            id: SnapshotId::new(time, Revision(index.into()), index),
+            manifest_sha256: Sha256Digest::of(&index.to_le_bytes()),
             previous_manifest_sha256: Some(Sha256Digest::of(b"before")),
             cluster_id: None,
             imported: false,
@@ -168,6 +173,7 @@ mod tests {
             reason: "\u{1}".repeat(MAX_REASON),
             extra: Map::new(),
         };
+
         LedgerPage {
             format: FORMAT,
             cluster: ClusterName::default(),
@@ -175,10 +181,10 @@ mod tests {
             written_at: time,
             snapshots: (0..count).map(entry).collect(),
             changes: (0..count)
-                .map(|n| LedgerChanges {
+                .map(|index| LedgerChanges {
                     history: HistoryId {
                         cluster_id: ClusterId(u64::MAX),
-                        number: u16::try_from(n).unwrap(),
+                        number: u16::try_from(index).unwrap(),
                     },
                     until: Revision(i64::MAX),
                     noted_at: time,
@@ -190,18 +196,21 @@ mod tests {
     }
 
     #[test]
-    fn a_full_page_is_read_again_and_a_stranger_is_not() {
-        let (cluster, full) = (ClusterName::default(), page(1_000));
+    fn full_page_round_trips_and_invalid_pages_are_rejected() {
+        let cluster = ClusterName::default();
+        let full = sample_page(1_000);
         let json = full.to_json().unwrap();
         assert!((json.len() as u64) < MAX_PAGE_BYTES, "{}", json.len());
         assert_eq!(LedgerPage::from_json(&cluster, &json).unwrap(), full);
-        let other: ClusterName = "other".parse().unwrap();
-        let later = String::from_utf8(page(1).to_json().unwrap()).unwrap();
-        let later = later.replacen("\"format\":1", "\"format\":2", 1);
-        let too_many = page(1_001).to_json().unwrap();
+
+        let other_cluster: ClusterName = "other".parse().unwrap();
+        let newer_format = String::from_utf8(sample_page(1).to_json().unwrap()).unwrap();
+        let newer_format = newer_format.replacen("\"format\":1", "\"format\":2", 1);
+        let too_many = sample_page(1_001).to_json().unwrap();
+
         for (cluster, bytes, expected) in [
-            (&other, json.as_slice(), "belongs to cluster default"),
-            (&cluster, later.as_bytes(), "format 2"),
+            (&other_cluster, json.as_slice(), "belongs to cluster default"),
+            (&cluster, newer_format.as_bytes(), "format 2"),
             (&cluster, too_many.as_slice(), "more than 1000"),
             (&cluster, b"{", "invalid file"),
             (&cluster, b"[]", "invalid file"),
@@ -212,10 +221,12 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_later_versions_are_kept() {
-        let (cluster, mut page) = (ClusterName::default(), page(1));
+    fn unknown_fields_are_preserved() {
+        let cluster = ClusterName::default();
+        let mut page = sample_page(1);
         page.extra.insert("note".to_owned(), Value::from("x"));
         page.snapshots[0].extra.insert("note".to_owned(), Value::from("y"));
+
         assert_eq!(LedgerPage::from_json(&cluster, &page.to_json().unwrap()).unwrap(), page);
     }
 }

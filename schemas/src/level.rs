@@ -1,4 +1,4 @@
-//! How deep a snapshot is verified: the configuration sets it, and reports repeat it.
+//! Verification levels, which the configuration and the reports share.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,11 +23,11 @@ pub enum Level {
 }
 
 impl Level {
-    /// All levels, shallowest first.
+    /// All levels, from the least to the most thorough.
     pub const ALL: [Self; 5] =
         [Self::Manifest, Self::Object, Self::Content, Self::Structure, Self::Semantic];
 
-    /// The name in CLI, config and reports.
+    /// Returns the name used on the command line, in the configuration and in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -1,54 +1,55 @@
-//! Contracts: what the crates of etcdr, its files and its callers agree on.
+//! The types that etcdr's crates, stored files and callers share.
 //!
-//! A type is here when it crosses the border of a crate, or when it outlives a process: as an
-//! object in a repository, a line of a configuration, a JSON report on stdout. Everything else
+//! A type belongs here if it crosses a crate boundary or outlives a process, for example as an
+//! object in a repository, a configuration setting or a JSON report on stdout. Every other type
 //! belongs to the crate that uses it.
 //!
 //! The layers, in reading order:
 //!
-//! - [`ids`], [`revision`], [`digest`], [`version`], [`units`]: newtypes for everything that could
-//!   be confused. Each is parsed once, at the border, and in one canonical spelling.
-//! - [`manifest`], [`claim`], [`pause`], [`hold`], [`ledger`], [`repository`]: what is stored. The
-//!   manifest comes first; `docs/format.md` describes all of them for other programs.
-//! - [`config`]: the file of the agent and the command line, from YAML to checked values.
+//! - [`ids`], [`revision`], [`digest`], [`version`], [`units`]: newtypes for values that are easy
+//!   to confuse, and time zones. Each value is parsed once, at the boundary, and has one canonical
+//!   text form.
+//! - [`manifest`], [`claim`], [`pause`], [`hold`], [`ledger`], [`repository`]: the stored formats.
+//!   `docs/format.md` specifies all of them for other programs.
+//! - [`config`]: the configuration file of the agent and the command line, and its validation.
 //! - [`report`]: the JSON result of every command, and the [`report::Finding`]s of checks.
-//! - [`mod@message`]: text for the user with typed commands in it.
+//! - [`mod@message`]: user-facing text that contains structured commands.
 //! - [`notice`]: warnings and notes with stable codes.
-//! - [`zone`]: time zones.
-//! - [`mod@escape`]: text of anybody's, made safe for a terminal.
-//! - [`secrets`]: the one filter that texts pass before they are shown, stored or sent.
-//! - [`diagnose`], [`progress`], [`read_at`]: the traits between crates that must not know one
-//!   another. They say how an error is explained, how work reports its progress, and how bytes are
-//!   read at an offset.
-//! - [`pb`]: the protobuf messages of etcd that we use, and of the agent's admin API. The `.proto`
-//!   files are our own, with etcd's field numbers; the generated code is committed.
+//! - [`mod@escape`]: escaping of untrusted text for terminals.
+//! - [`secrets`]: redaction of secrets from text before it is displayed, stored or sent.
+//! - [`diagnose`], [`io`]: traits that let independent crates explain errors, report progress and
+//!   read bytes at an offset.
+//! - [`pb`]: the protobuf messages of etcd that etcdr uses, and the messages of the agent's admin
+//!   API. The `.proto` files were written for etcdr, with etcd's field numbers. The generated code
+//!   is committed.
 //!
-//! What always holds:
+//! Invariants:
 //!
-//! - Nothing here does I/O, waits, or asks for the time or for randomness.
-//! - Manifests, pages of the ledger and `etcdr.json` have a format number. It is read before
-//!   anything else, so that an object of a later format is called that and not damaged. Unknown
-//!   fields of these and of holds are kept and written back, because an old program may write an
-//!   object of a newer one again.
-//! - The JSON Schemas under `schemas/json` and the code under `src/pb` are generated from these
-//!   sources, and `tests/generated.rs` compares them. Comments of reported types become
-//!   descriptions there: they are part of the contract. Reports gain fields and never lose one.
-//! - Input may be hostile. Each stored object has an upper bound of its size, and a manifest whose
-//!   parts contradict one another is not parsed at all.
+//! - This crate does no I/O, never waits, and uses neither a clock nor random numbers.
+//! - Manifests, deletion log pages and `etcdr.json` have a format version. The version is read
+//!   first, so that an object in a newer format is reported as unsupported rather than corrupt.
+//!   Unknown fields in these objects and in holds are preserved, because an older version of etcdr
+//!   may rewrite an object that a newer version created.
+//! - The JSON Schemas under `schemas/json` and the code under `src/pb` are generated, and
+//!   `tests/generated.rs` checks that they are up to date. Doc comments on reported types become
+//!   schema descriptions, so they are part of the contract. Reports may gain fields, but never
+//!   lose one.
+//! - All input is untrusted. Each stored object has a size limit, and a manifest with inconsistent
+//!   fields fails to parse.
 //!
-//! Begin with [`manifest::Manifest`]: most other types are parts of it or refer to it.
+//! Start with [`manifest::Manifest`]: most other types are parts of it or refer to it.
 //!
 //! ```
 //! use etcdr_schemas::{Revision, SnapshotId, config};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // An id sorts by time and carries the revision, so that a listing of keys says both.
+//! // Snapshot IDs sort by time and contain the revision, so a listing of keys shows both.
 //! let id: SnapshotId = "20261122T070000Z-r00000000000000012345-1a2b3c4d".parse()?;
 //! assert_eq!(id.revision(), Revision(12_345));
-//! // One snapshot has one spelling, and so one key.
+//! // Only the canonical form is accepted, so each snapshot has exactly one object key.
 //! assert!("20261122T070000Z-r12345-1A2B3C4D".parse::<SnapshotId>().is_err());
 //!
-//! // A configuration is checked as a whole, and unknown keys are named with the nearest one.
+//! // An unknown setting is reported along with the most similar valid name.
 //! let problems = config::parse(serde_json::json!({ "repositry": {} })).unwrap_err();
 //! assert_eq!(
 //!     problems[0].to_string(),

@@ -1,7 +1,7 @@
-//! The manifest: the commit point of a snapshot, format 1.
+//! The snapshot manifest (format 1), which is the commit point of a snapshot.
 //!
-//! A snapshot exists when, and only when, its manifest exists. Everything that a restore must know
-//! before it touches the image is in here, and `docs/format.md` describes it for other programs.
+//! A snapshot exists if and only if its manifest exists. The manifest has everything that a restore
+//! needs before it reads the snapshot data. `docs/format.md` specifies it for other programs.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -14,10 +14,10 @@ use crate::ids::{ClusterId, ClusterName, MemberId, RaftIndex, SnapshotId, Term};
 use crate::revision::Revision;
 use crate::{Message, Notice, NoticeKind, Subcommand, message};
 
-/// The manifest format that this version writes and the only one that it reads.
+/// The manifest format version that this build writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
 
-/// Upper bound of a manifest's size in bytes; a larger object is refused unread.
+/// The maximum size of a manifest, in bytes. A larger object is rejected without being read.
 pub const MAX_MANIFEST_BYTES: u64 = 4 << 20;
 
 /// A snapshot manifest. Unknown fields are preserved when it is rewritten.
@@ -276,13 +276,13 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// Returns whether a database has reached its quota, so that the cluster refuses writes.
+    /// Returns `true` if a database has reached its quota, so that the cluster rejects writes.
     #[must_use]
     pub fn is_no_space(&self) -> bool {
         self.kind == "NOSPACE"
     }
 
-    /// Returns what to do about the alarm.
+    /// Returns the recommended action for the alarm.
     #[must_use]
     pub fn advice(&self) -> Message {
         if self.is_no_space() {
@@ -303,76 +303,85 @@ impl Alarm {
         }
     }
 
-    /// Returns the alarm as a warning, with its effect and advice if etcd refuses writes.
+    /// Returns the alarm as a warning. For a NOSPACE alarm, the warning includes its effect and
+    /// advice.
     #[must_use]
     pub fn notice(&self) -> Notice {
-        let raised = format!("member {} has an active {} alarm", self.member_id, self.kind);
+        let summary = format!("member {} has an active {} alarm", self.member_id, self.kind);
         NoticeKind::EtcdAlarm.with(if self.is_no_space() {
-            message![raised, ", so etcd is rejecting writes. "].then(self.advice())
+            message![summary, ", so etcd is rejecting writes. "].then(self.advice())
         } else {
-            raised.into()
+            summary.into()
         })
     }
 }
 
-/// A manifest that cannot be used.
+/// An error from parsing a snapshot manifest.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ManifestError {
-    /// A later format.
+    /// The manifest has an unsupported format version.
     #[error("unsupported manifest format {0}: this version of etcdr reads format {FORMAT}")]
     UnknownFormat(u64),
-    /// Not a manifest.
+    /// The data is not a valid manifest.
     #[error("invalid snapshot manifest: {0}")]
     Malformed(String),
 }
 
 impl Manifest {
-    /// The JSON that is stored, ending with a newline.
+    /// Serializes the manifest to its stored form: JSON followed by a newline.
     ///
     /// # Errors
-    /// Never for a manifest that was built or parsed here; the error of serde_json otherwise.
+    /// Returns any error from serde_json. This does not happen for a manifest that etcdr built or
+    /// parsed.
     pub fn to_json(&self) -> Result<Vec<u8>, serde_json::Error> {
         let mut json = serde_json::to_vec_pretty(self)?;
         json.push(b'\n');
         Ok(json)
     }
 
-    /// Parses stored bytes. The format number is read first, so that a manifest of a later
-    /// version is called that and not malformed.
+    /// Parses a stored manifest. The format version is read first, so that a manifest from a newer
+    /// version is reported as unsupported rather than malformed.
     ///
     /// # Errors
-    /// [`ManifestError`] for a later format, for JSON that is not a manifest, and for a manifest
-    /// whose parts contradict one another.
+    /// Returns [`ManifestError`] if the format is unsupported, the data is not a manifest or its
+    /// fields are inconsistent.
     pub fn from_json(bytes: &[u8]) -> Result<Self, ManifestError> {
+        /// The format version alone, which can be read from an object of any version.
         #[derive(Deserialize)]
         struct Probe {
             format: u64,
         }
+
         let malformed = |error: serde_json::Error| ManifestError::Malformed(error.to_string());
         let probe: Probe = serde_json::from_slice(bytes).map_err(malformed)?;
         if probe.format != u64::from(FORMAT) {
             return Err(ManifestError::UnknownFormat(probe.format));
         }
+
         let manifest: Self = serde_json::from_slice(bytes).map_err(malformed)?;
         manifest.check_consistency()?;
         Ok(manifest)
     }
 
-    /// The hashes that the members were compared by, whatever they cover.
+    /// Returns the hashes by which the members were compared: the full HashKV if there is one, or
+    /// else the cached compaction hashes.
     #[must_use]
     pub fn compared(&self) -> Option<&HashKv> {
         let cached = self.agreement.as_ref().and_then(|agreement| agreement.compared.as_ref());
         self.hash_kv.as_ref().or(cached)
     }
 
-    /// The last full comparison of its cluster that it knows of; one of 0.1 was compared fully
-    /// where it has `hash_kv`.
+    /// Returns the last full comparison of the cluster's members that this manifest records.
+    ///
+    /// A manifest from etcdr 0.1 has no `agreement`, and records a full comparison if it has
+    /// `hash_kv`.
     #[must_use]
     pub fn last_full(&self) -> Option<FullAgreement> {
         if let Some(agreement) = &self.agreement {
             return agreement.last_full.clone();
         }
+
         self.hash_kv.as_ref().map(|hash| FullAgreement {
             snapshot: self.id,
             at: self.started_at,
@@ -382,20 +391,21 @@ impl Manifest {
         })
     }
 
-    /// Parts that must agree: hostile or damaged manifests are refused before their numbers are
-    /// used.
+    /// Checks that related fields agree, so that a forged or corrupt manifest is rejected before
+    /// its values are used.
     fn check_consistency(&self) -> Result<(), ManifestError> {
-        let fail = |text: String| Err(ManifestError::Malformed(text));
+        let malformed = |message: String| Err(ManifestError::Malformed(message));
         if self.id.revision() != self.revision {
-            return fail(format!(
+            return malformed(format!(
                 "snapshot ID {} does not match revision {}",
                 self.id, self.revision
             ));
         }
-        let trailer = Sha256Digest::LEN as u64;
-        if self.image.plain_size != self.db_size.saturating_add(trailer) {
-            return fail(format!(
-                "plain_size {} does not equal db_size {} plus the {trailer}-byte checksum",
+
+        let trailer_len = Sha256Digest::LEN as u64;
+        if self.image.plain_size != self.db_size.saturating_add(trailer_len) {
+            return malformed(format!(
+                "plain_size {} does not equal db_size {} plus the {trailer_len}-byte checksum",
                 self.image.plain_size, self.db_size
             ));
         }
@@ -403,7 +413,7 @@ impl Manifest {
     }
 }
 
-// How the members of a cluster were compared when a snapshot was taken.
+// The consistency check between members.
 
 /// The consistency check between members that ran before a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -468,7 +478,7 @@ pub struct ComputedHashes {
     pub members: Vec<MemberId>,
 }
 
-// The list of the digests of an image's pieces, as its manifest names it.
+// The chunk checksums of the snapshot data.
 
 /// An object that lists the SHA-256 of each chunk of the stored snapshot data: the age header, then
 /// every `piece_size` bytes after it. Readers verify each chunk before using it.
@@ -486,7 +496,7 @@ pub struct PieceList {
     pub piece_size: u32,
 }
 
-// Questions to etcd that got no answer: a save asks them, and does not depend on them.
+// Optional etcd queries that failed during a save.
 
 /// An optional etcd query that failed while a snapshot was taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

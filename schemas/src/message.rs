@@ -1,4 +1,4 @@
-//! Text for the user with typed commands in it.
+//! User-facing text that contains structured commands.
 //!
 //! Libraries build a [`Message`] with [`message!`](crate::message!). The command line and the
 //! status page render it, and adapt its commands without searching the text.
@@ -87,7 +87,7 @@ impl Message {
         &self.0
     }
 
-    /// Returns whether the message has no content.
+    /// Returns `true` if the message has no content.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -116,20 +116,20 @@ impl Message {
     /// that does not fit is dropped, because a partial command could do something else.
     #[must_use]
     pub fn truncated(self, max_chars: usize) -> Self {
-        let mut kept = Self::default();
+        let mut truncated = Self::default();
         let mut remaining = max_chars;
 
         for part in self.0 {
             let Some(rest) = remaining.checked_sub(part.to_string().chars().count()) else {
                 if let MessagePart::Text(text) = part {
-                    return kept.then(text.chars().take(remaining).collect::<String>());
+                    return truncated.then(text.chars().take(remaining).collect::<String>());
                 }
                 break;
             };
             remaining = rest;
-            kept.0.push(part);
+            truncated.0.push(part);
         }
-        kept
+        truncated
     }
 }
 

@@ -1,4 +1,6 @@
-//! What a node does, and what leads from one to the other. docs/node.md shows the same table.
+//! The phases of the supervisor (`etcdr node`) and the transitions between them.
+//!
+//! `docs/node.md` has the same transition table.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -26,7 +28,7 @@ pub enum NodePhase {
 }
 
 impl NodePhase {
-    /// As it is written in reports.
+    /// Returns the name used in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -43,7 +45,8 @@ impl NodePhase {
 
 use NodePhase::{Checking, Joining, Recovering, Resting, Running, Stopping, Waiting};
 
-/// Everything that leads from one phase to another. From each of them a node can also be stopped.
+/// All phase transitions, as `(from, condition, to)`. In addition, every phase can change to
+/// `Stopping`.
 pub const TRANSITIONS: &[(NodePhase, &str, NodePhase)] = &[
     (Checking, "the data is intact, or this is the first start", Running),
     (Checking, "an etcd started by a previous supervisor is still using the data", Running),
@@ -71,11 +74,11 @@ pub const TRANSITIONS: &[(NodePhase, &str, NodePhase)] = &[
 ];
 
 impl NodePhase {
-    /// Whether one phase may follow another.
+    /// Returns `true` if the supervisor may change from this phase to `next`.
     #[must_use]
     pub fn may_become(self, next: Self) -> bool {
         next == self
             || next == Stopping
-            || TRANSITIONS.iter().any(|row| (row.0, row.2) == (self, next))
+            || TRANSITIONS.iter().any(|&(from, _, to)| (from, to) == (self, next))
     }
 }

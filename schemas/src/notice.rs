@@ -1,7 +1,7 @@
 //! Warnings and notes as typed values with stable codes.
 //!
 //! Create a [`Notice`] where the condition is detected, with [`NoticeKind::with`], and pass it on
-//! as a value. Decide by its code or level, never by its text.
+//! as a value. Code must branch on a notice's code or level, never on its text.
 //!
 //! Reports and some public structs also expose the texts in fields such as `warnings` and `notes`.
 //! They implement [`HasNotices`], which derives those fields from the notices. A type without such
@@ -49,19 +49,19 @@ impl NoticeKind {
 }
 
 impl Notice {
-    /// Returns whether the notice is of this kind.
+    /// Returns `true` if the notice is of the given kind.
     #[must_use]
     pub fn is(&self, kind: NoticeKind) -> bool {
         self.code == kind.code()
     }
 
-    /// Returns whether the notice is a warning.
+    /// Returns `true` if the notice is a warning.
     #[must_use]
     pub fn is_warning(&self) -> bool {
         self.level == NoticeLevel::Warning
     }
 
-    /// Returns `text` with typed commands.
+    /// Returns `text` as a message with structured commands.
     #[must_use]
     pub fn message(&self) -> Message {
         Message::from_fields(&self.text, &self.text_parts)
@@ -73,7 +73,7 @@ impl Notice {
         Self { level: NoticeLevel::Warning, ..self }
     }
 
-    /// Puts `prefix` before the text.
+    /// Inserts `prefix` before the text.
     #[must_use]
     pub fn prefixed(self, prefix: impl Into<Message>) -> Self {
         let (text, text_parts) = prefix.into().then(self.message()).into_fields();
@@ -87,7 +87,8 @@ impl Notice {
 /// from the notices. Implement it with [`has_notices!`](crate::has_notices!).
 pub trait HasNotices: Sized {
     /// Returns one notice for each entry of the string fields, in the order they were added. An
-    /// entry without a typed counterpart, as in the JSON of an older version, is unclassified.
+    /// entry without a matching notice, as in JSON from an older version, gets an `unclassified`
+    /// code.
     fn notices(&self) -> Vec<Notice>;
 
     /// Replaces all notices. A notice is dropped if the type has no string field for it.
@@ -147,6 +148,7 @@ macro_rules! has_notices {
 /// A string field that [`has_notices!`](crate::has_notices!) can derive from notices.
 #[doc(hidden)]
 pub trait TextField {
+    /// Builds the field from the texts of the notices at `level`.
     fn from_notices(notices: &[Notice], level: NoticeLevel) -> Self;
 }
 
@@ -163,19 +165,20 @@ impl TextField for Option<String> {
     }
 }
 
-/// Returns exactly one notice for each string of `fields`, with its code from `typed` if present.
+/// Returns exactly one notice for each string in `fields`: the matching notice from `notices` if
+/// there is one, or else an unclassified notice.
 #[doc(hidden)]
 #[must_use]
-pub fn reconcile(typed: &[Notice], fields: &[(NoticeLevel, &[String])]) -> Vec<Notice> {
+pub fn reconcile(notices: &[Notice], fields: &[(NoticeLevel, &[String])]) -> Vec<Notice> {
     let mut pending: Vec<_> =
         fields.iter().map(|(level, texts)| (*level, texts.iter().peekable())).collect();
-    let mut notices = Vec::new();
+    let mut reconciled = Vec::new();
 
-    for notice in typed {
+    for notice in notices {
         if let Some((_, texts)) = pending.iter_mut().find(|(level, _)| *level == notice.level)
             && texts.next_if_eq(&&notice.text).is_some()
         {
-            notices.push(notice.clone());
+            reconciled.push(notice.clone());
         }
     }
 
@@ -184,7 +187,7 @@ pub fn reconcile(typed: &[Notice], fields: &[(NoticeLevel, &[String])]) -> Vec<N
             NoticeLevel::Warning => NoticeKind::WarningUnclassified,
             NoticeLevel::Note => NoticeKind::NoteUnclassified,
         };
-        notices.extend(texts.map(|text| kind.with(text.clone())));
+        reconciled.extend(texts.map(|text| kind.with(text.clone())));
     }
-    notices
+    reconciled
 }

@@ -1,14 +1,15 @@
-//! A pause of schedules for all agents of a cluster: small objects beside the claims.
+//! Pause records, which pause schedules for all agents of a cluster.
 //!
-//! The changes of one etcd cluster's pause are numbered from 0, and each object holds the whole
-//! state after its change: only the newest one counts. Agents write the next number only where
-//! there is none, so that of two who change the pause at once the later one builds on the other's.
+//! The records are stored next to the locks, and are numbered from 0 for each etcd cluster. Each
+//! record has the complete state after one change, so only the newest record applies. An agent
+//! creates the next record with a conditional write. If two agents make a change at the same time,
+//! the second agent therefore builds on the first agent's record.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Upper bound of a record, in bytes.
+/// The maximum size of a pause record, in bytes.
 pub const MAX_PAUSE_BYTES: u64 = 256 << 10;
 
 /// The schedules that are paused for all agents, as of one change.
@@ -37,9 +38,10 @@ pub struct SharedPause {
     pub since: DateTime<Utc>,
 }
 
-/// The pause among these that holds for a schedule.
+/// Returns the pause that applies to `schedule`, preferring one that names the schedule over one
+/// for all schedules.
 #[must_use]
 pub fn holding<'a>(pauses: &'a [SharedPause], schedule: &str) -> Option<&'a SharedPause> {
-    let own = pauses.iter().find(|one| one.schedule.as_deref() == Some(schedule));
-    own.or_else(|| pauses.iter().find(|one| one.schedule.is_none()))
+    let specific = pauses.iter().find(|pause| pause.schedule.as_deref() == Some(schedule));
+    specific.or_else(|| pauses.iter().find(|pause| pause.schedule.is_none()))
 }

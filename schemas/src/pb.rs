@@ -1,6 +1,7 @@
-//! Protobuf messages of etcd and of the agent's own admin API, generated from `proto/*.proto` by
-//! `tests/generated.rs` and committed, so that nobody needs protoc. `bytes` fields are
-//! [`bytes::Bytes`].
+//! Protobuf messages of etcd and of the agent's admin API.
+//!
+//! `tests/generated.rs` generates the code from `proto/*.proto`. The code is committed, so a build
+//! does not need protoc. `bytes` fields have the type [`bytes::Bytes`].
 
 /// Messages of etcd's gRPC API.
 #[allow(missing_docs, clippy::all, unreachable_pub)]
@@ -20,5 +21,5 @@ pub mod admin {
     include!("pb/admin.rs");
 }
 
-/// The admin API as an encoded `FileDescriptorSet`: what reflection answers with.
+/// The encoded `FileDescriptorSet` of the admin API, which gRPC reflection serves.
 pub const ADMIN_DESCRIPTOR: &[u8] = include_bytes!("pb/admin.bin");

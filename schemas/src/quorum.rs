@@ -1,4 +1,4 @@
-//! Whether a cluster has quorum, and the one sentence that says that it has none.
+//! The quorum status of a cluster, and the standard wording for reporting it.
 
 use std::fmt;
 
@@ -17,7 +17,8 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Returns how many members respond, such as `2 of 3 members reachable`, if they are known.
+    /// Returns a summary such as `2 of 3 members reachable`, or `None` if the member list is
+    /// unknown.
     #[must_use]
     pub fn responding(&self) -> Option<String> {
         let Self { answering, voters, .. } = *self;
@@ -25,7 +26,8 @@ impl Quorum {
     }
 }
 
-/// `no quorum: 1 of 3 members reachable`, or how many of them there are where it is held.
+/// Formats the status as `quorum: 2 of 3 members reachable` or `no quorum: 1 of 3 members
+/// reachable`.
 impl fmt::Display for Quorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { held, answering, voters } = *self;
@@ -36,8 +38,10 @@ impl fmt::Display for Quorum {
                 "no quorum: the reachable member has no leader"
             });
         };
-        let lost = if held { "quorum" } else { "no quorum" };
-        write!(f, "{lost}: {responding}")?;
+
+        let label = if held { "quorum" } else { "no quorum" };
+        write!(f, "{label}: {responding}")?;
+
         if !held && answering.saturating_mul(2) > voters {
             f.write_str(", but no leader is elected")
         } else {
@@ -51,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quorum_that_is_lost_is_said_in_one_sentence() {
+    fn display_reports_quorum_and_reachable_members() {
         let cases = [
             ((false, 1, 3), "no quorum: 1 of 3 members reachable"),
             ((false, 2, 5), "no quorum: 2 of 5 members reachable"),
@@ -60,6 +64,7 @@ mod tests {
             ((false, 1, 0), "no quorum: the reachable member has no leader"),
             ((true, 2, 3), "quorum: 2 of 3 members reachable"),
         ];
+
         for ((held, answering, voters), text) in cases {
             assert_eq!(Quorum { held, answering, voters }.to_string(), text);
         }

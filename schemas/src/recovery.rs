@@ -1,6 +1,7 @@
-//! How the nodes of a cluster that has lost its quorum for good agree on a new one: small objects
-//! in the repository, under the id of the lost cluster. A cluster that was recovered has a new id,
-//! and so what was declared before means nothing for it.
+//! The records that supervisors use to agree on a new cluster after a permanent loss of quorum.
+//!
+//! The records are stored in the repository under the ID of the lost cluster. A recovered cluster
+//! has a new ID, so earlier records do not apply to it.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -9,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ClusterId, MemberId, RaftIndex, SnapshotId};
 use crate::manifest::Member;
 
-/// Upper bound of each of these objects, in bytes.
+/// The maximum size of a loss declaration or a recovery plan, in bytes.
 pub const MAX_RECOVERY_BYTES: u64 = 256 << 10;
 
-/// The format number of these objects.
+/// The format version of loss declarations and recovery plans.
 pub const RECOVERY_FORMAT: u32 = 1;
 
 /// A declaration that a member's data is lost, written after its supervisor has checked the disk.

@@ -1,5 +1,7 @@
-//! JSON results of the commands. Each carries `"schema": "etcdr/<thing>/v1"`, has its JSON Schema
-//! under `schemas/json`, and gains fields within v1 but never loses or changes one.
+//! The JSON reports that commands print.
+//!
+//! Each report has a `"schema": "etcdr/<name>/v1"` field and a JSON Schema under `schemas/json`.
+//! Within v1, a report may gain fields, but existing fields are never removed or changed.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -115,12 +117,12 @@ pub struct Report<T> {
     pub body: T,
 }
 
-/// What a report is called.
+/// A report type that has a schema name.
 pub trait Named {
-    /// The `<thing>` of `etcdr/<thing>/v1`.
+    /// The `<name>` part of the schema name `etcdr/<name>/v1`.
     const THING: &'static str;
 
-    /// Puts the schema's name in front.
+    /// Wraps the value in a [`Report`] that is tagged with its schema name.
     fn report(self) -> Report<Self>
     where
         Self: Sized,
@@ -129,15 +131,16 @@ pub trait Named {
     }
 }
 
-macro_rules! named {
-    ($($type:ty => $thing:literal,)*) => {
+/// Implements [`Named`] for each report type in a table.
+macro_rules! impl_named {
+    ($($type:ty => $name:literal,)*) => {
         $(impl Named for $type {
-            const THING: &'static str = $thing;
+            const THING: &'static str = $name;
         })*
     };
 }
 
-named! {
+impl_named! {
     InitReport => "init",
     KeygenReport => "keygen",
     SnapshotReport => "snapshot",
@@ -184,7 +187,7 @@ named! {
     ErrorReport => "error",
 }
 
-/// `etcdr init`.
+/// The report of `etcdr init`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct InitReport {
     /// The repository URL, with secrets removed.
@@ -199,7 +202,7 @@ pub struct InitReport {
     pub conditional_writes: Option<bool>,
 }
 
-/// `etcdr keygen`.
+/// The report of `etcdr keygen`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KeygenReport {
     /// The age recipient (public key).
@@ -210,7 +213,7 @@ pub struct KeygenReport {
     pub files: Vec<String>,
 }
 
-/// Any command that failed, with `--output json`.
+/// The report that a failed command prints with `--output json`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ErrorReport {
     /// The error message.

@@ -1,4 +1,4 @@
-//! `etcdr.json`: the object that makes a prefix a repository.
+//! Repository metadata: `etcdr.json`, which marks a prefix as a repository, and related records.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::ids::{ClusterName, MemberId};
 
-/// The repository format that this version writes and the only one that it opens.
+/// The repository format version that this build writes, and the only one that it opens.
 pub const FORMAT: u32 = 1;
 
 /// The contents of `etcdr.json`.
@@ -58,7 +58,7 @@ impl fmt::Display for AgentRecipients {
                 "does not encrypt its snapshots, so anyone with read access to the repository \
                  can read them",
             ),
-            list => write!(f, "encrypts to {}", list.join(", ")),
+            recipients => write!(f, "encrypts to {}", recipients.join(", ")),
         }
     }
 }

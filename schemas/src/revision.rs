@@ -1,4 +1,4 @@
-//! etcd's revision: the counter that every write to the key space advances.
+//! etcd's revision, the counter that every write to the key space increments.
 
 use std::fmt;
 use std::str::FromStr;
@@ -28,13 +28,13 @@ use serde::{Deserialize, Serialize};
 pub struct Revision(pub i64);
 
 impl Revision {
-    /// The revision of a store that nobody has written to.
+    /// The revision of a new cluster, before the first write.
     pub const FIRST: Self = Self(1);
 
-    /// `self + by`, or `None` past `i64::MAX`.
+    /// Adds `delta` to the revision, returning `None` on overflow.
     #[must_use]
-    pub fn checked_add(self, by: i64) -> Option<Self> {
-        self.0.checked_add(by).map(Self)
+    pub fn checked_add(self, delta: i64) -> Option<Self> {
+        self.0.checked_add(delta).map(Self)
     }
 }
 
@@ -48,9 +48,9 @@ impl FromStr for Revision {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse::<u64>().and_then(|n| {
+        text.parse::<u64>().and_then(|number| {
             // A number above i64::MAX gets the same error as one above u64::MAX.
-            if i64::try_from(n).is_ok() {
+            if i64::try_from(number).is_ok() {
                 text.parse().map(Self)
             } else {
                 text.parse::<i64>().map(Self)

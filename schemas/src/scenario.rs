@@ -1,4 +1,4 @@
-//! What a drill rehearses: the configuration names it, and reports do.
+//! Drill scenarios, which the configuration and the reports share.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ pub enum DrillScenario {
 }
 
 impl DrillScenario {
-    /// As it is typed.
+    /// Returns the name used on the command line and in the configuration.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -1,229 +1,266 @@
-//! The one filter that texts pass before they are shown, stored or sent, so that no error repeats a
-//! secret.
+//! Redacts secrets from text before it is displayed, stored or sent, so that no error leaks one.
 //!
-//! It knows secrets by their form (age identities, minisign and PEM keys, access keys, what stands
-//! before the `@` of an address and in its query), and those that this process was given. Whoever
-//! reads a password, a token or a secret address says it to [`remember`]. The list belongs to the
-//! process, because a line of its log may hold a secret of any part of it.
+//! Some secrets are recognized by their format: age identities, minisign and PEM keys, access keys,
+//! and credentials in the user info or query of a URL. Others are recognized by their value: code
+//! that reads a password, a token or a secret URL registers it with [`remember`]. The registry is
+//! global, because a log line may contain a secret from any part of the process.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::{PoisonError, RwLock};
 
-/// What stands in the place of a secret.
-const HIDDEN: &str = "…";
+/// The placeholder that replaces a secret.
+const REDACTED: &str = "…";
 
-/// Secrets that this process was given.
-static KNOWN: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
+/// The secrets that were registered with [`remember`], including their escaped forms.
+static REGISTERED_SECRETS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
-/// Least length of a secret that is searched for: a shorter one would be found in other words.
-const MIN_KNOWN: usize = 8;
-/// A run of characters as long as this that looks random may be a credential.
-const MIN_SECRET: usize = 20;
-/// Least length of an access key of AWS.
-const MIN_KEY_ID: usize = 16;
-/// How minisign's secret keys begin in base64: algorithm, with or without a passphrase, checksum.
-const MINISIGN: [&str; 2] = ["RWRTY0Iy", "RWQAAEIy"];
+/// The minimum length of a registered secret. A shorter one would also match inside other words.
+const MIN_REGISTERED_SECRET_LEN: usize = 8;
+/// The minimum length at which a random-looking string is treated as a credential.
+const MIN_CREDENTIAL_LEN: usize = 20;
+/// The minimum length of an AWS access key ID.
+const MIN_AWS_KEY_ID_LEN: usize = 16;
+/// The base64 prefixes of minisign secret keys, with and without a passphrase. They encode the
+/// signature, key derivation and checksum algorithms.
+const MINISIGN_KEY_PREFIXES: [&str; 2] = ["RWRTY0Iy", "RWQAAEIy"];
 
-/// Hides this secret from now on, in each form in which texts hold it. One that could be an
-/// ordinary word is not searched for: it would be missed in each sentence that has the word.
+/// Registers each line of `secret` for redaction, both verbatim and in its escaped forms.
+///
+/// A line that is short or could be an ordinary word is ignored, because redacting it would remove
+/// that word from every message.
 pub fn remember(secret: &str) {
-    let mut known = KNOWN.write().unwrap_or_else(PoisonError::into_inner);
+    let mut registered = REGISTERED_SECRETS.write().unwrap_or_else(PoisonError::into_inner);
+
     for line in secret.lines().map(str::trim) {
         let is_word = line.chars().all(|c| c.is_ascii_lowercase() || c == '-' || c == '_');
-        if line.len() < MIN_KNOWN || is_word || known.contains(line) {
+        if line.len() < MIN_REGISTERED_SECRET_LEN || is_word || registered.contains(line) {
             continue;
         }
-        // As logs and JSON quote it, and as HTML does.
+
+        // Also register the escaped forms that appear in logs, JSON and HTML.
         let quoted = line.escape_debug().to_string();
         let html = line.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
         let html = html.replace('"', "&quot;").replace('\'', "&#39;");
-        known.extend([line.to_owned(), quoted, html]);
+        registered.extend([line.to_owned(), quoted, html]);
     }
 }
 
-/// A text for people, without secrets.
+/// Redacts secrets from human-readable text.
 #[must_use]
 pub fn hide(text: &str) -> Cow<'_, str> {
-    by_form(by_value(text, |_, _| true))
+    redact_by_format(redact_registered(text, |_, _| true))
 }
 
-/// The same for a document in JSON. A string that is a known secret as a whole is a name that is
-/// spelled alike, and stays: others find the document by it.
+/// Redacts secrets from a JSON document.
+///
+/// A JSON string that exactly equals a registered secret is kept. Such a string is a name that
+/// happens to match the secret, and other programs need it to identify the document.
 #[must_use]
 pub fn hide_in_json(json: &str) -> Cow<'_, str> {
-    by_form(by_value(json, |before, after| {
-        let begins = before.ends_with('"') && !before.ends_with("\\\"");
-        !(begins && after.starts_with('"'))
+    redact_by_format(redact_registered(json, |before, after| {
+        let starts_string = before.ends_with('"') && !before.ends_with("\\\"");
+        !(starts_string && after.starts_with('"'))
     }))
 }
 
-/// A text that a store or its library wrote, who may repeat any credential: without whatever looks
-/// like one, and without the queries of addresses, which may be signed.
+/// Redacts secrets from a message written by a storage backend or its client library.
+///
+/// Such a message may echo any credential. In addition to what [`hide`] redacts, this function
+/// therefore redacts random-looking strings, and URL queries, which may contain a signature.
 #[must_use]
 pub fn hide_in_answer(text: &str) -> Cow<'_, str> {
-    map(hide(text), without_random)
+    map_cow(hide(text), redact_random_strings_and_queries)
 }
 
-fn map<'a>(text: Cow<'a, str>, change: impl Fn(&str) -> Cow<'_, str>) -> Cow<'a, str> {
+/// Applies `transform` to `text`. Borrowed text stays borrowed if `transform` does not change it.
+fn map_cow<'a>(text: Cow<'a, str>, transform: impl Fn(&str) -> Cow<'_, str>) -> Cow<'a, str> {
     match text {
-        Cow::Borrowed(text) => change(text),
-        Cow::Owned(text) => Cow::Owned(change(&text).into_owned()),
+        Cow::Borrowed(text) => transform(text),
+        Cow::Owned(text) => Cow::Owned(transform(&text).into_owned()),
     }
 }
 
-/// Without the secrets of this process, where `counts` says so of what is around one.
-fn by_value(text: &str, counts: impl Fn(&str, &str) -> bool) -> Cow<'_, str> {
-    let known = KNOWN.read().unwrap_or_else(PoisonError::into_inner);
-    let mut found: Vec<&String> = known.iter().filter(|one| text.contains(one.as_str())).collect();
-    // One may be a part of another.
-    found.sort_by_key(|one| std::cmp::Reverse(one.len()));
-    found.into_iter().fold(Cow::Borrowed(text), |text, secret| {
-        let mut clean = String::with_capacity(text.len());
+/// Redacts each occurrence of a registered secret for which `should_redact` returns `true`, given
+/// the text before and after the occurrence.
+fn redact_registered(text: &str, should_redact: impl Fn(&str, &str) -> bool) -> Cow<'_, str> {
+    let registered = REGISTERED_SECRETS.read().unwrap_or_else(PoisonError::into_inner);
+    let mut secrets: Vec<&String> =
+        registered.iter().filter(|secret| text.contains(secret.as_str())).collect();
+    // Redact the longest secrets first, because one secret may contain another.
+    secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+
+    secrets.into_iter().fold(Cow::Borrowed(text), |text, secret| {
+        let mut output = String::with_capacity(text.len());
         let mut rest = &*text;
         while let Some((before, after)) = rest.split_once(secret.as_str()) {
-            clean.push_str(before);
-            clean.push_str(if counts(&clean, after) { HIDDEN } else { secret });
+            output.push_str(before);
+            output.push_str(if should_redact(&output, after) { REDACTED } else { secret });
             rest = after;
         }
-        clean.push_str(rest);
-        Cow::Owned(clean)
+        output.push_str(rest);
+        Cow::Owned(output)
     })
 }
 
-fn by_form(text: Cow<'_, str>) -> Cow<'_, str> {
-    let text = map(map(text, without_pem), |text| {
-        words(text, |c| c.is_ascii_alphanumeric() || "+/=-_".contains(c), shown_of_key)
-    });
-    map(text, |text| {
-        words(text, |c| !c.is_whitespace() && !"\"'`<>#".contains(c), shown_of_address)
-    })
+/// Redacts the secrets that have a recognizable format: keys, and credentials in URLs.
+fn redact_by_format(text: Cow<'_, str>) -> Cow<'_, str> {
+    let is_key_char = |c: char| c.is_ascii_alphanumeric() || "+/=-_".contains(c);
+    let is_url_char = |c: char| !c.is_whitespace() && !"\"'`<>#".contains(c);
+
+    let text = map_cow(text, redact_pem_keys);
+    let text = map_cow(text, |text| replace_words(text, is_key_char, redact_key));
+    map_cow(text, |text| replace_words(text, is_url_char, redact_url))
 }
 
-/// Without the content of PEM blocks that are private keys, whether their lines are real or written
-/// as `\n`.
-fn without_pem(text: &str) -> Cow<'_, str> {
-    const MARK: &str = "PRIVATE KEY-----";
-    if !text.contains(MARK) {
+/// Redacts the body of each PEM private key, whether its line breaks are real or escaped as `\n`.
+fn redact_pem_keys(text: &str) -> Cow<'_, str> {
+    const PEM_MARKER: &str = "PRIVATE KEY-----";
+    if !text.contains(PEM_MARKER) {
         return Cow::Borrowed(text);
     }
-    let (mut clean, mut rest) = (String::with_capacity(text.len()), text);
-    while let Some((before, key)) = rest.split_once(MARK) {
-        if key.starts_with(HIDDEN) {
-            clean.extend([before, MARK]);
+
+    let mut output = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some((before, key)) = rest.split_once(PEM_MARKER) {
+        if key.starts_with(REDACTED) {
+            output.extend([before, PEM_MARKER]);
             rest = key;
             continue;
         }
-        // One that was cut ends with the string that it is in.
-        let end = key.find(MARK).map(|at| at + MARK.len()).or_else(|| key.find('"'));
-        clean.extend([before, MARK, HIDDEN]);
-        rest = end.and_then(|end| key.get(end..)).unwrap_or_default();
+
+        // A truncated key has no end marker, so it extends to the end of its quoted string.
+        let key_end =
+            key.find(PEM_MARKER).map(|start| start + PEM_MARKER.len()).or_else(|| key.find('"'));
+        output.extend([before, PEM_MARKER, REDACTED]);
+        rest = key_end.and_then(|end| key.get(end..)).unwrap_or_default();
     }
-    clean.push_str(rest);
-    Cow::Owned(clean)
+
+    output.push_str(rest);
+    Cow::Owned(output)
 }
 
-/// The text with each run of characters that are `part` of one as `shown` gives it.
-fn words(
+/// Replaces each word for which `replace` returns a value. A word is a run of characters that
+/// satisfy `is_word_char`.
+fn replace_words(
     text: &str,
-    part: impl Fn(char) -> bool + Copy,
-    shown: impl Fn(&str) -> Option<String>,
+    is_word_char: impl Fn(char) -> bool + Copy,
+    replace: impl Fn(&str) -> Option<String>,
 ) -> Cow<'_, str> {
-    let (mut clean, mut rest) = (String::new(), text);
-    while let Some(start) = rest.find(part) {
-        let (before, from) = rest.split_at(start);
-        let (word, after) = from.split_at(from.find(|c| !part(c)).unwrap_or(from.len()));
-        clean.push_str(before);
-        match shown(word) {
-            Some(shown) => clean.push_str(&shown),
-            None => clean.push_str(word),
+    let mut output = String::new();
+    let mut rest = text;
+
+    while let Some(start) = rest.find(is_word_char) {
+        let (before, tail) = rest.split_at(start);
+        let word_len = tail.find(|c| !is_word_char(c)).unwrap_or(tail.len());
+        let (word, after) = tail.split_at(word_len);
+
+        output.push_str(before);
+        match replace(word) {
+            Some(replacement) => output.push_str(&replacement),
+            None => output.push_str(word),
         }
         rest = after;
     }
-    clean.push_str(rest);
-    if clean == text { Cow::Borrowed(text) } else { Cow::Owned(clean) }
+
+    output.push_str(rest);
+    if output == text { Cow::Borrowed(text) } else { Cow::Owned(output) }
 }
 
-/// What is shown of a word that is a key by its form, or ends with one; `None` for others.
-fn shown_of_key(word: &str) -> Option<String> {
-    let until = |end: usize| Some(format!("{}{HIDDEN}", word.get(..end)?));
-    let upper = word.to_ascii_uppercase();
-    for begin in ["AGE-SECRET-KEY-", "AGE-PLUGIN-"] {
-        // A shorter one is how such keys are spoken of.
-        let end = upper.find(begin).map(|at| at + begin.len());
-        if let Some(end) = end.filter(|end| word.len() >= end + MIN_SECRET) {
-            return until(end);
+/// Returns the redacted form of a word that is or ends with an age, minisign or AWS key. Returns
+/// `None` for any other word.
+fn redact_key(word: &str) -> Option<String> {
+    let redact_from = |index: usize| Some(format!("{}{REDACTED}", word.get(..index)?));
+
+    let uppercase = word.to_ascii_uppercase();
+    for prefix in ["AGE-SECRET-KEY-", "AGE-PLUGIN-"] {
+        // A prefix that is followed by only a few characters is a mention of the format, not a key.
+        let prefix_end = uppercase.find(prefix).map(|start| start + prefix.len());
+        if let Some(prefix_end) = prefix_end.filter(|end| word.len() >= end + MIN_CREDENTIAL_LEN) {
+            return redact_from(prefix_end);
         }
     }
-    if let Some(at) = MINISIGN.iter().find_map(|begin| word.find(begin)) {
-        return until(at);
+
+    if let Some(start) = MINISIGN_KEY_PREFIXES.iter().find_map(|prefix| word.find(prefix)) {
+        return redact_from(start);
     }
-    for begin in ["AKIA", "ASIA"] {
-        let is_part = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit();
-        if let Some(at) = word.find(begin)
-            && word.get(at..)?.chars().take_while(|c| is_part(*c)).count() >= MIN_KEY_ID
+
+    for prefix in ["AKIA", "ASIA"] {
+        let is_id_char = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit();
+        if let Some(start) = word.find(prefix)
+            && word.get(start..)?.chars().take_while(|c| is_id_char(*c)).count()
+                >= MIN_AWS_KEY_ID_LEN
         {
-            return until(at);
+            return redact_from(start);
         }
     }
     None
 }
 
-/// What is shown of an address with a password or a token: `https://…@host/path?token=…`.
-fn shown_of_address(word: &str) -> Option<String> {
+/// Returns the redacted form of a URL with a password or a token, such as
+/// `https://…@host/path?token=…`. Returns `None` for any other word.
+fn redact_url(word: &str) -> Option<String> {
     let (scheme, rest) = word.split_once("://")?;
-    let (place, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
-    let (authority, path) = place.split_at(place.find('/').unwrap_or(place.len()));
+    let (location, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
+    let (authority, path) = location.split_at(location.find('/').unwrap_or(location.len()));
+
     let host = match authority.rsplit_once('@') {
-        Some((user, host)) if user.contains(':') => format!("{HIDDEN}@{host}"),
+        Some((user_info, host)) if user_info.contains(':') => format!("{REDACTED}@{host}"),
         _ => authority.to_owned(),
     };
-    let names = ["token", "sig", "secret", "pass", "key", "cred"];
-    let shown_of_pair = |pair: &str| match pair.split_once('=') {
-        Some((name, _)) if names.iter().any(|part| name.to_ascii_lowercase().contains(part)) => {
-            format!("{name}={HIDDEN}")
-        }
-        _ => pair.to_owned(),
+
+    let keywords = ["token", "sig", "secret", "pass", "key", "cred"];
+    let is_sensitive =
+        |name: &str| keywords.iter().any(|keyword| name.to_ascii_lowercase().contains(keyword));
+    let redact_parameter = |parameter: &str| match parameter.split_once('=') {
+        Some((name, _)) if is_sensitive(name) => format!("{name}={REDACTED}"),
+        _ => parameter.to_owned(),
     };
-    let query: Vec<_> = query.split('&').map(shown_of_pair).collect();
-    let shown = format!("{scheme}://{host}{path}{}", query.join("&"));
-    (shown != word).then_some(shown)
+    let parameters: Vec<_> = query.split('&').map(redact_parameter).collect();
+
+    let redacted = format!("{scheme}://{host}{path}{}", parameters.join("&"));
+    (redacted != word).then_some(redacted)
 }
 
-/// A text in which runs of characters that look random are left out, and what follows the `?` of an
-/// address.
-fn without_random(text: &str) -> Cow<'_, str> {
-    let is_part = |c: char| c.is_ascii_alphanumeric() || "+/=_-%".contains(c);
-    let mut clean = String::with_capacity(text.len());
+/// Redacts every random-looking string, and the whole query of every URL.
+fn redact_random_strings_and_queries(text: &str) -> Cow<'_, str> {
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || "+/=_-%".contains(c);
+    let mut output = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(start) = rest.find(|c: char| is_part(c) || c == '?') {
-        let (before, from) = rest.split_at(start);
-        clean.push_str(before);
-        let query = from.starts_with('?') && from.contains('=') && !from.starts_with("? ");
-        let ends = |c: char| if query { c.is_whitespace() || c == '"' } else { !is_part(c) };
-        let end = from.find(ends).unwrap_or(from.len());
-        // A `?` that ends a sentence.
+
+    while let Some(start) = rest.find(|c: char| is_word_char(c) || c == '?') {
+        let (before, tail) = rest.split_at(start);
+        output.push_str(before);
+
+        let is_query = tail.starts_with('?') && tail.contains('=') && !tail.starts_with("? ");
+        let is_delimiter =
+            |c: char| if is_query { c.is_whitespace() || c == '"' } else { !is_word_char(c) };
+        let end = tail.find(is_delimiter).unwrap_or(tail.len());
+        // A `?` that ends a sentence is itself a delimiter. Consume it so that the loop advances.
         let end = if end == 0 { 1 } else { end };
-        let (run, after) = from.split_at(end);
-        if query || is_random(run) {
-            clean.push_str(HIDDEN);
+        let (word, after) = tail.split_at(end);
+
+        if is_query || looks_random(word) {
+            output.push_str(REDACTED);
         } else {
-            clean.push_str(run);
+            output.push_str(word);
         }
         rest = after;
     }
-    clean.push_str(rest);
-    if clean == text { Cow::Borrowed(text) } else { Cow::Owned(clean) }
+
+    output.push_str(rest);
+    if output == text { Cow::Borrowed(text) } else { Cow::Owned(output) }
 }
 
-/// Keys and tokens mix digits with letters of both cases; names, times and paths do not for long.
-fn is_random(run: &str) -> bool {
-    run.split(['/', '-', '_', '%', '=']).any(|part| {
-        let has = |test: fn(&char) -> bool| part.chars().any(|c| test(&c));
-        part.len() >= MIN_SECRET
-            && has(char::is_ascii_lowercase)
-            && has(char::is_ascii_uppercase)
-            && has(char::is_ascii_digit)
+/// Returns `true` if `word` has a long part that mixes digits with lowercase and uppercase letters.
+/// Keys and tokens have such parts, but names, timestamps and paths do not.
+fn looks_random(word: &str) -> bool {
+    word.split(['/', '-', '_', '%', '=']).any(|part| {
+        let has_char = |predicate: fn(&char) -> bool| part.chars().any(|c| predicate(&c));
+        part.len() >= MIN_CREDENTIAL_LEN
+            && has_char(char::is_ascii_lowercase)
+            && has_char(char::is_ascii_uppercase)
+            && has_char(char::is_ascii_digit)
     })
 }
 
@@ -231,17 +268,19 @@ fn is_random(run: &str) -> bool {
 mod tests {
     use super::*;
 
-    const AGE: &str = "AGE-SECRET-KEY-1QQPZRY9X8GF2TVDW0S3JN54KHCE6MUA7LQQPZRY9X8GF2TVDW0S3JN54K";
+    const AGE_IDENTITY: &str =
+        "AGE-SECRET-KEY-1QQPZRY9X8GF2TVDW0S3JN54KHCE6MUA7LQQPZRY9X8GF2TVDW0S3JN54K";
 
     #[test]
-    fn keys_are_known_by_their_form() {
+    fn keys_are_redacted_by_their_format() {
         let minisign = format!("RWRTY0Iy{}", "aB3/".repeat(51));
         let pem = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEE\n-----END EC PRIVATE KEY-----";
         let plugin = "AGE-PLUGIN-YUBIKEY-1QQPZRY9X8GF2TVDW0S3JN54KHCE6MUA7L";
-        for (text, want) in [
-            (format!("cannot read {AGE}: no"), "cannot read AGE-SECRET-KEY-…: no"),
-            (format!("{AGE}\n{AGE}"), "AGE-SECRET-KEY-…\nAGE-SECRET-KEY-…"),
-            (AGE.to_lowercase(), "age-secret-key-…"),
+
+        for (text, expected) in [
+            (format!("cannot read {AGE_IDENTITY}: no"), "cannot read AGE-SECRET-KEY-…: no"),
+            (format!("{AGE_IDENTITY}\n{AGE_IDENTITY}"), "AGE-SECRET-KEY-…\nAGE-SECRET-KEY-…"),
+            (AGE_IDENTITY.to_lowercase(), "age-secret-key-…"),
             (format!("/opt/{plugin}"), "/opt/AGE-PLUGIN-…"),
             (format!("{minisign}: no such file"), "…: no such file"),
             (format!("x {pem} y"), "x -----BEGIN EC PRIVATE KEY-----… y"),
@@ -255,9 +294,10 @@ mod tests {
                 "GET http://h/m?a=1&Token=…&b=2 failed"
             }),
         ] {
-            assert_eq!(hide(&text), want);
-            assert_eq!(hide(&hide(&text)), want, "once is enough");
+            assert_eq!(hide(&text), expected);
+            assert_eq!(hide(&hide(&text)), expected, "once is enough");
         }
+
         for text in [
             "a line of it is not an age identity (AGE-SECRET-KEY-…)",
             "age1qqpzry9x8gf2tvdw0s3jn54khce6mua7lqqpzry9x8gf2tvdw0s3jn54khce6mua7l",
@@ -270,24 +310,26 @@ mod tests {
     }
 
     #[test]
-    fn what_was_remembered_is_hidden_and_ordinary_words_are_not() {
+    fn registered_secrets_are_redacted_unless_short_or_ordinary_words() {
         remember("pass-word-1234\nsec\"ond-line-5\n");
         remember("kubernetes");
         remember("short1");
-        for (text, want) in [
+
+        for (text, expected) in [
             ("\"pass-word-1234\" is no file", "\"…\" is no file"),
             ("x=pass-word-1234,pass-word-1234", "x=…,…"),
             ("error=\"sec\\\"ond-line-5\"", "error=\"…\""),
             ("kubernetes short1", "kubernetes short1"),
         ] {
-            assert_eq!(hide(text), want);
+            assert_eq!(hide(text), expected);
         }
+
         let json = r#"{"cluster":"pass-word-1234","error":"\"pass-word-1234\" is bad"}"#;
         assert_eq!(hide_in_json(json), r#"{"cluster":"pass-word-1234","error":"\"…\" is bad"}"#);
     }
 
     #[test]
-    fn what_looks_random_in_an_answer_is_not_repeated() {
+    fn random_strings_and_queries_in_storage_responses_are_redacted() {
         let token = "FwoGZXIvYXdzEBYaDKq4x2bQ7mXb9CzP1iLGAc0example==";
         let cases = [
             (format!("The token {token} is bad"), "The token … is bad".to_owned()),
@@ -303,8 +345,9 @@ mod tests {
             ),
             ("is it?".to_owned(), "is it?".to_owned()),
         ];
-        for (text, want) in cases {
-            assert_eq!(hide_in_answer(&text), want);
+
+        for (text, expected) in cases {
+            assert_eq!(hide_in_answer(&text), expected);
         }
     }
 }

@@ -1,5 +1,8 @@
-//! The stream: every change of a cluster between its snapshots, in segments. `docs/format.md` has
-//! their bytes.
+//! The stored formats of the change archive ("stream"), which records every change between
+//! snapshots.
+//!
+//! Changes are stored in segments, and segments belong to a timeline ("history"). `docs/format.md`
+//! specifies the byte layout.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,33 +17,36 @@ use crate::ids::{ClusterId, ClusterName, MemberId, SnapshotId};
 use crate::manifest::Dissent;
 use crate::revision::Revision;
 
-/// The format number of segments and histories.
+/// The format version of segments and timeline records.
 pub const STREAM_FORMAT: u32 = 1;
 
-/// Upper bound of the lines before the body of a segment, in bytes.
+/// The maximum size of the header lines that precede a segment's body, in bytes.
 pub const MAX_HEAD_BYTES: usize = 8192;
 
-/// Longest answer of a watch that is read, in bytes. No change of a segment is larger.
+/// The maximum size of a watch response that etcdr reads, in bytes. No change in a segment is
+/// larger.
 pub const MAX_CHANGES_BYTES: usize = 64 << 20;
 
-/// Upper bound of a block of a segment, unpacked, in bytes: a change is never split, and its place
-/// takes a few bytes.
+/// The maximum uncompressed size of a block in a segment, in bytes. A change is never split, so a
+/// block must fit the largest change plus a few bytes of metadata.
 pub const MAX_BLOCK_BYTES: usize = MAX_CHANGES_BYTES + 64;
 
-/// Upper bound of a segment in bytes, both as it is stored and unpacked.
+/// The maximum size of a segment, both stored and uncompressed, in bytes.
 pub const MAX_SEGMENT_BYTES: u64 = 256 << 20;
 
-/// One line of revisions in which a revision means one thing only: a restore begins another one,
-/// also where the id of the cluster stays.
+/// The ID of a timeline: a sequence of revisions in which each revision identifies exactly one
+/// state.
+///
+/// A restore starts a new timeline, even if the cluster ID stays the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HistoryId {
-    /// The etcd cluster.
+    /// The etcd cluster ID.
     pub cluster_id: ClusterId,
-    /// Its number among those of the cluster, from 0.
+    /// The sequence number of the timeline within the cluster, starting at 0.
     pub number: u16,
 }
 
-/// The text is no history.
+/// An error from parsing a timeline ID.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid timeline ID: expected a cluster ID (16 hex digits), a hyphen and four digits")]
 pub struct ParseHistoryError;
@@ -55,11 +61,13 @@ impl FromStr for HistoryId {
     type Err = ParseHistoryError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parsed = text.split_once('-').and_then(|(id, number)| {
-            let cluster_id = ClusterId(u64::from_str_radix(id, 16).ok()?);
-            Some(Self { cluster_id, number: number.parse().ok()? })
-        });
-        parsed.filter(|parsed| parsed.to_string() == text).ok_or(ParseHistoryError)
+        let (cluster_id, number) = text.split_once('-').ok_or(ParseHistoryError)?;
+        let cluster_id = u64::from_str_radix(cluster_id, 16).map_err(|_| ParseHistoryError)?;
+        let number = number.parse().map_err(|_| ParseHistoryError)?;
+
+        // Accept only the canonical form.
+        let id = Self { cluster_id: ClusterId(cluster_id), number };
+        if id.to_string() == text { Ok(id) } else { Err(ParseHistoryError) }
     }
 }
 
@@ -268,11 +276,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_has_one_spelling() {
+    fn timeline_id_accepts_only_the_canonical_form() {
         let history = HistoryId { cluster_id: ClusterId(0xcdf8), number: 7 };
         let text = history.to_string();
         assert_eq!(text, "000000000000cdf8-0007");
         assert_eq!(text.parse::<HistoryId>().unwrap(), history);
+
         for text in ["", "cdf8-0007", "000000000000CDF8-0007", "000000000000cdf8-7"] {
             assert!(text.parse::<HistoryId>().is_err(), "{text}");
         }

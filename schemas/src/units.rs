@@ -1,4 +1,4 @@
-//! Times and sizes as people write them in a file or type them.
+//! Durations, sizes and time zones, as written in the configuration and on the command line.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,36 +11,37 @@ use jiff::{Timestamp, civil};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// A length of time as Go tools write it: `300ms`, `5s`, `2m`, `1h30m`, and `7d`, `2w`, `1y` (365
-/// days) besides. A bare number is seconds.
+/// A duration in Go's notation (`300ms`, `5s`, `2m`, `1h30m`), extended with `7d`, `2w` and `1y`
+/// (365 days). A number without a unit is in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Span(pub Duration);
 
-/// A number of bytes: `1024`, `512KiB`, `50MiB`, `2GB`.
+/// A size in bytes, written as `1024`, `512KiB`, `50MiB` or `2GB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Size(pub u64);
 
-/// Why a text is neither a time nor a size.
+/// An error from parsing a duration or a size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
-    /// Not a time.
+    /// The text is not a valid duration.
     #[error("invalid duration {0:?}: expected a value such as 300ms, 5s, 1h30m or 7d")]
     Time(String),
-    /// A time in a unit that nobody knows.
+    /// The duration has an unknown unit.
     #[error("unknown time unit {0:?}: use ms, s, m, h, d, w or y")]
     TimeUnit(String),
-    /// Not a size.
+    /// The text is not a valid size.
     #[error("invalid size {0:?}: expected a value such as 50GiB")]
     Size(String),
-    /// A size in a unit that nobody knows.
+    /// The size has an unknown unit.
     #[error("unknown size unit {0:?}: use KiB, MiB, GiB, TiB, KB, MB, GB or TB")]
     SizeUnit(String),
-    /// A size beyond 64 bits.
+    /// The size does not fit in 64 bits.
     #[error("size {0:?} is too large")]
     TooLarge(String),
 }
 
-const TIMES: [(&str, u64); 8] = [
+/// The suffix of each time unit, and its length in milliseconds.
+const TIME_UNITS: [(&str, u64); 8] = [
     ("y", 365 * 86_400_000),
     ("w", 7 * 86_400_000),
     ("d", 86_400_000),
@@ -52,25 +53,25 @@ const TIMES: [(&str, u64); 8] = [
 ];
 
 impl Span {
-    /// So many seconds.
+    /// Creates a span from a number of seconds.
     #[must_use]
     pub const fn seconds(seconds: u64) -> Self {
         Self(Duration::from_secs(seconds))
     }
 
-    /// So many minutes.
+    /// Creates a span from a number of minutes.
     #[must_use]
     pub const fn minutes(minutes: u64) -> Self {
         Self::seconds(minutes * 60)
     }
 
-    /// So many hours.
+    /// Creates a span from a number of hours.
     #[must_use]
     pub const fn hours(hours: u64) -> Self {
         Self::minutes(hours * 60)
     }
 
-    /// So many days of 24 hours.
+    /// Creates a span from a number of 24-hour days.
     #[must_use]
     pub const fn days(days: u64) -> Self {
         Self::hours(days * 24)
@@ -81,37 +82,46 @@ impl FromStr for Span {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let bad = || UnitError::Time(text.to_owned());
-        let (mut rest, mut total) = (text.trim(), Duration::ZERO);
+        let invalid_duration = || UnitError::Time(text.to_owned());
+        let mut rest = text.trim();
         if rest.is_empty() {
-            return Err(bad());
+            return Err(invalid_duration());
         }
+
+        let mut total = Duration::ZERO;
         while !rest.is_empty() {
-            let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-            let (digits, after) = rest.split_at(number);
-            let end = after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len());
-            let (unit, later) = after.split_at(end);
-            let value: f64 = digits.parse().map_err(|_| bad())?;
-            let known = TIMES.iter().find(|(name, _)| *name == unit);
-            let millis = known.ok_or_else(|| UnitError::TimeUnit(unit.to_owned()))?;
-            let part = Duration::try_from_secs_f64(value * millis.1 as f64 / 1000.0);
-            total = total.checked_add(part.map_err(|_| bad())?).ok_or_else(bad)?;
-            rest = later;
+            let digits_end =
+                rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+            let (digits, after_digits) = rest.split_at(digits_end);
+            let unit_end =
+                after_digits.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after_digits.len());
+            let (unit, after_unit) = after_digits.split_at(unit_end);
+
+            let value: f64 = digits.parse().map_err(|_| invalid_duration())?;
+            let Some(&(_, unit_millis)) = TIME_UNITS.iter().find(|(name, _)| *name == unit) else {
+                return Err(UnitError::TimeUnit(unit.to_owned()));
+            };
+
+            let seconds = value * unit_millis as f64 / 1000.0;
+            let part = Duration::try_from_secs_f64(seconds).map_err(|_| invalid_duration())?;
+            total = total.checked_add(part).ok_or_else(invalid_duration)?;
+            rest = after_unit;
         }
         Ok(Self(total))
     }
 }
 
 impl fmt::Display for Span {
-    /// The units from days down that are needed; `0s` for nothing.
+    /// Writes each nonzero unit from days down to milliseconds, or `0s` for a zero duration.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut rest = self.0.as_millis();
-        if rest == 0 {
+        let mut remaining_millis = self.0.as_millis();
+        if remaining_millis == 0 {
             return f.write_str("0s");
         }
-        for (unit, millis) in &TIMES[2..7] {
-            let count = rest / u128::from(*millis);
-            rest %= u128::from(*millis);
+
+        for (unit, unit_millis) in &TIME_UNITS[2..7] {
+            let count = remaining_millis / u128::from(*unit_millis);
+            remaining_millis %= u128::from(*unit_millis);
             if count > 0 {
                 write!(f, "{count}{unit}")?;
             }
@@ -120,7 +130,8 @@ impl fmt::Display for Span {
     }
 }
 
-const SIZES: [(&str, u64); 14] = [
+/// The lowercase suffix of each size unit, and its size in bytes.
+const SIZE_UNITS: [(&str, u64); 14] = [
     ("tib", 1 << 40),
     ("gib", 1 << 30),
     ("mib", 1 << 20),
@@ -138,7 +149,7 @@ const SIZES: [(&str, u64); 14] = [
 ];
 
 impl Size {
-    /// So many MiB.
+    /// Creates a size from a number of mebibytes.
     #[must_use]
     pub const fn mib(count: u64) -> Self {
         Self(count << 20)
@@ -149,30 +160,35 @@ impl FromStr for Size {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (digits, unit) = text.split_at(split);
+        let digits_end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+        let (digits, unit) = text.split_at(digits_end);
         let number: u64 = digits.parse().map_err(|_| UnitError::Size(text.to_owned()))?;
+
         let unit = unit.trim().to_ascii_lowercase();
-        let known = SIZES.iter().find(|(name, _)| *name == unit);
-        let (_, bytes) = known.ok_or(UnitError::SizeUnit(unit))?;
-        let total = number.checked_mul(*bytes);
+        let unit_entry = SIZE_UNITS.iter().find(|(name, _)| *name == unit);
+        let (_, unit_bytes) = unit_entry.ok_or(UnitError::SizeUnit(unit))?;
+
+        let total = number.checked_mul(*unit_bytes);
         total.map(Self).ok_or_else(|| UnitError::TooLarge(text.to_owned()))
     }
 }
 
 impl fmt::Display for Size {
-    /// The largest binary unit that divides it.
+    /// Writes the size in the largest binary unit that divides it evenly.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-        match names.iter().find(|(_, unit)| self.0 > 0 && self.0.is_multiple_of(*unit)) {
-            Some((name, unit)) => write!(f, "{}{name}", self.0 / unit),
+        let units = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+        match units.iter().find(|(_, unit_bytes)| self.0 > 0 && self.0.is_multiple_of(*unit_bytes))
+        {
+            Some((name, unit_bytes)) => write!(f, "{}{name}", self.0 / unit_bytes),
             None => write!(f, "{}", self.0),
         }
     }
 }
 
-macro_rules! written_as_text {
-    ($type:ident, $name:literal, $about:literal, $example:literal) => {
+/// Implements `Serialize`, `Deserialize` and `JsonSchema` for a type that is written as a string
+/// and can also be read from a number.
+macro_rules! impl_unit_serde {
+    ($type:ident, $name:literal, $description:literal, $example:literal) => {
         impl Serialize for $type {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.collect_str(self)
@@ -183,14 +199,15 @@ macro_rules! written_as_text {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 #[derive(Deserialize)]
                 #[serde(untagged)]
-                enum Written {
+                enum NumberOrText {
                     Number(u64),
                     Text(String),
                 }
-                let text = match Written::deserialize(deserializer) {
-                    Ok(Written::Number(number)) => number.to_string(),
-                    Ok(Written::Text(text)) => text,
-                    Err(_) => return Err(de::Error::custom(concat!("expected ", $about))),
+
+                let text = match NumberOrText::deserialize(deserializer) {
+                    Ok(NumberOrText::Number(number)) => number.to_string(),
+                    Ok(NumberOrText::Text(text)) => text,
+                    Err(_) => return Err(de::Error::custom(concat!("expected ", $description))),
                 };
                 text.parse().map_err(de::Error::custom)
             }
@@ -204,7 +221,7 @@ macro_rules! written_as_text {
             fn json_schema(_: &mut SchemaGenerator) -> Schema {
                 json_schema!({
                     "type": ["string", "integer"],
-                    "description": $about,
+                    "description": $description,
                     "examples": [$example]
                 })
             }
@@ -212,78 +229,88 @@ macro_rules! written_as_text {
     };
 }
 
-written_as_text!(
+impl_unit_serde!(
     Span,
     "Span",
     "a duration such as 300ms, 5s, 1h30m or 7d, or a number of seconds",
     "5m"
 );
-written_as_text!(
+impl_unit_serde!(
     Size,
     "Size",
     "a size such as 512KiB, 50MiB or 2GB, or a number of bytes",
     "50MiB"
 );
 
-// Time zones, and what the clocks in them show.
+// Time zones.
 //
-// The rules of all zones are part of the program: an image without files of zones needs none, and
-// all agents of one version agree on when a schedule fires.
+// The time zone database is compiled into the binary. A container image therefore needs no zoneinfo
+// files, and all agents of the same version agree on when a schedule fires.
 
-/// A time zone, by its name in the IANA database: `UTC`, `Europe/Berlin`.
+/// A time zone from the IANA database, such as `UTC` or `Europe/Berlin`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Zone(TimeZone);
 
-/// There is no zone of this name.
+/// The error for a time zone name that is not in the IANA database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("unknown time zone: expected an IANA name such as UTC or Europe/Berlin")]
 pub struct UnknownZone;
 
-/// The moments at which a clock shows a time.
+/// The UTC times that correspond to a local time in a time zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shown {
-    /// One.
+    /// The local time occurs exactly once.
     Once(DateTime<Utc>),
-    /// Two: the clock is put back between them.
+    /// The local time occurs twice, because the clocks are set back in between.
     Twice(DateTime<Utc>, DateTime<Utc>),
-    /// None: the clock is put forward over it, at this moment.
+    /// The local time is skipped because the clocks are set forward. The value is the time of that
+    /// transition.
     Never(DateTime<Utc>),
 }
 
 impl Zone {
-    /// Coordinated universal time.
+    /// Coordinated Universal Time.
     pub const UTC: Self = Self(TimeZone::UTC);
 
-    /// What the clock shows at a moment. Outside of the years -9999 to 9999 it shows UTC.
+    /// Converts a UTC time to local time. Outside the years -9999 to 9999, the result stays in UTC.
     #[must_use]
-    pub fn local(&self, at: DateTime<Utc>) -> DateTime<FixedOffset> {
-        let offset = Timestamp::from_second(at.timestamp()).map(|at| self.0.to_offset(at));
-        let seconds = offset.map_or(0, Offset::seconds);
-        FixedOffset::east_opt(seconds).map_or(at.fixed_offset(), |offset| at.with_timezone(&offset))
+    pub fn local(&self, time: DateTime<Utc>) -> DateTime<FixedOffset> {
+        let offset =
+            Timestamp::from_second(time.timestamp()).map(|timestamp| self.0.to_offset(timestamp));
+        let offset_seconds = offset.map_or(0, Offset::seconds);
+
+        match FixedOffset::east_opt(offset_seconds) {
+            Some(offset) => time.with_timezone(&offset),
+            None => time.fixed_offset(),
+        }
     }
 
-    /// The moments at which the clock shows a time, in whole seconds. `None` outside of the years
-    /// -9999 to 9999.
+    /// Returns the UTC times that correspond to a local time, in whole seconds. Returns `None`
+    /// outside the years -9999 to 9999.
     #[must_use]
-    pub fn moments(&self, shown: NaiveDateTime) -> Option<Shown> {
-        let utc = shown.and_utc();
-        let civil = TimeZone::UTC.to_datetime(Timestamp::from_second(utc.timestamp()).ok()?);
-        let with = |offset: Offset| {
-            utc.checked_sub_signed(TimeDelta::seconds(i64::from(offset.seconds())))
+    pub fn moments(&self, local_time: NaiveDateTime) -> Option<Shown> {
+        let as_utc = local_time.and_utc();
+        let civil = TimeZone::UTC.to_datetime(Timestamp::from_second(as_utc.timestamp()).ok()?);
+        let apply_offset = |offset: Offset| {
+            as_utc.checked_sub_signed(TimeDelta::seconds(i64::from(offset.seconds())))
         };
-        Some(match self.offset(civil) {
-            AmbiguousOffset::Unambiguous { offset } => Shown::Once(with(offset)?),
-            AmbiguousOffset::Fold { before, after } => Shown::Twice(with(before)?, with(after)?),
+
+        Some(match self.offset_at(civil) {
+            AmbiguousOffset::Unambiguous { offset } => Shown::Once(apply_offset(offset)?),
+            AmbiguousOffset::Fold { before, after } => {
+                Shown::Twice(apply_offset(before)?, apply_offset(after)?)
+            }
             AmbiguousOffset::Gap { before, .. } => {
-                // With the offset from before, the time lies after the change, or is it.
-                let after = Timestamp::from_second(with(before)?.timestamp() + 1).ok()?;
-                let change = self.0.preceding(after).next()?.timestamp();
-                Shown::Never(DateTime::from_timestamp(change.as_second(), 0)?)
+                // With the offset from before the gap, the time falls at or after the transition.
+                let after = Timestamp::from_second(apply_offset(before)?.timestamp() + 1).ok()?;
+                let transition = self.0.preceding(after).next()?.timestamp();
+                Shown::Never(DateTime::from_timestamp(transition.as_second(), 0)?)
             }
         })
     }
 
-    fn offset(&self, civil: civil::DateTime) -> AmbiguousOffset {
+    /// Returns the UTC offsets that can apply to a local time.
+    fn offset_at(&self, civil: civil::DateTime) -> AmbiguousOffset {
         self.0.to_ambiguous_timestamp(civil).offset()
     }
 }
@@ -301,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_go_tools_and_print_as_they_are_read() {
+    fn durations_use_go_notation_and_round_trip() {
         let cases = [
             ("300ms", 300, "300ms"),
             ("5s", 5_000, "5s"),
@@ -312,12 +339,14 @@ mod tests {
             ("1.5", 1_500, "1s500ms"),
             ("0", 0, "0s"),
         ];
-        for (text, millis, shown) in cases {
+
+        for (text, millis, formatted) in cases {
             let span: Span = text.parse().unwrap();
             assert_eq!(span.0, Duration::from_millis(millis), "{text}");
-            assert_eq!(span.to_string(), shown);
-            assert_eq!(shown.parse::<Span>().unwrap(), span);
+            assert_eq!(span.to_string(), formatted);
+            assert_eq!(formatted.parse::<Span>().unwrap(), span);
         }
+
         for text in ["", "s", "5q", "-1s", "1e300h", "NaN", "5s5", "999999999999999999999y"] {
             let parsed = text.parse::<Span>();
             assert!(parsed.is_err() || text == "5s5", "{text:?}");
@@ -331,47 +360,50 @@ mod tests {
             ("50MiB", 50 << 20, "50MiB"),
             ("2GB", 2_000_000_000, "1953125KiB"),
         ];
-        for (text, bytes, shown) in cases {
+
+        for (text, bytes, formatted) in cases {
             let size: Size = text.parse().unwrap();
-            assert_eq!((size.0, size.to_string().as_str()), (bytes, shown));
+            assert_eq!((size.0, size.to_string().as_str()), (bytes, formatted));
         }
+
         for text in ["", "MiB", "5 parsec", "-1", "99999999999TiB"] {
             assert!(text.parse::<Size>().is_err(), "{text:?}");
         }
     }
 
-    fn utc(text: &str) -> DateTime<Utc> {
+    fn parse_utc(text: &str) -> DateTime<Utc> {
         DateTime::parse_from_rfc3339(text).unwrap().to_utc()
     }
 
     #[test]
-    fn clocks_are_put_forward_and_back() {
+    fn local_times_handle_daylight_saving_transitions() {
         let berlin: Zone = "Europe/Berlin".parse().unwrap();
-        for (shown, want) in [
-            ("2026-01-15T12:00:00", Shown::Once(utc("2026-01-15T11:00:00Z"))),
-            ("2026-07-15T12:00:00", Shown::Once(utc("2026-07-15T10:00:00Z"))),
-            // From 2:00 to 3:00 on 29 March, and from 3:00 to 2:00 on 25 October.
-            ("2026-03-29T01:59:59", Shown::Once(utc("2026-03-29T00:59:59Z"))),
-            ("2026-03-29T02:00:00", Shown::Never(utc("2026-03-29T01:00:00Z"))),
-            ("2026-03-29T02:59:59", Shown::Never(utc("2026-03-29T01:00:00Z"))),
-            ("2026-03-29T03:00:00", Shown::Once(utc("2026-03-29T01:00:00Z"))),
+        for (local_time, expected) in [
+            ("2026-01-15T12:00:00", Shown::Once(parse_utc("2026-01-15T11:00:00Z"))),
+            ("2026-07-15T12:00:00", Shown::Once(parse_utc("2026-07-15T10:00:00Z"))),
+            // Clocks go from 2:00 to 3:00 on March 29, and from 3:00 to 2:00 on October 25.
+            ("2026-03-29T01:59:59", Shown::Once(parse_utc("2026-03-29T00:59:59Z"))),
+            ("2026-03-29T02:00:00", Shown::Never(parse_utc("2026-03-29T01:00:00Z"))),
+            ("2026-03-29T02:59:59", Shown::Never(parse_utc("2026-03-29T01:00:00Z"))),
+            ("2026-03-29T03:00:00", Shown::Once(parse_utc("2026-03-29T01:00:00Z"))),
             (
                 "2026-10-25T02:30:00",
-                Shown::Twice(utc("2026-10-25T00:30:00Z"), utc("2026-10-25T01:30:00Z")),
+                Shown::Twice(parse_utc("2026-10-25T00:30:00Z"), parse_utc("2026-10-25T01:30:00Z")),
             ),
-            // The rules go on where the tables of changes end.
-            ("2126-07-15T12:00:00", Shown::Once(utc("2126-07-15T10:00:00Z"))),
+            // The rules still apply after the last transition listed in the database.
+            ("2126-07-15T12:00:00", Shown::Once(parse_utc("2126-07-15T10:00:00Z"))),
         ] {
-            assert_eq!(berlin.moments(shown.parse().unwrap()), Some(want), "{shown}");
+            assert_eq!(berlin.moments(local_time.parse().unwrap()), Some(expected), "{local_time}");
         }
-        let local = berlin.local(utc("2026-07-15T22:30:00Z"));
+
+        let local = berlin.local(parse_utc("2026-07-15T22:30:00Z"));
         assert_eq!(local.to_rfc3339(), "2026-07-16T00:30:00+02:00");
         assert_eq!(Zone::UTC.local(DateTime::<Utc>::MAX_UTC), DateTime::<Utc>::MAX_UTC);
         assert_eq!(berlin.moments(NaiveDateTime::MAX), None);
     }
 
     #[test]
-    fn names_are_those_of_the_database() {
+    fn zone_accepts_only_iana_names() {
         assert_eq!("UTC".parse(), Ok(Zone::UTC));
         for name in ["America/New_York", "Asia/Kolkata", "Etc/GMT+5", "Africa/Casablanca"] {
             name.parse::<Zone>().unwrap();

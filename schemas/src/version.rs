@@ -1,4 +1,5 @@
-//! etcd versions: the exact ones that servers report, and the minors that a restore can target.
+//! etcd versions: the exact versions that servers report, and the minor versions that a restore can
+//! target.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,19 +7,19 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The version a server or binary reports, e.g. `3.5.30`. A suffix such as `-rc.1` or `+git` is
-/// ignored.
+/// The version that an etcd server or binary reports, such as `3.5.30`. A suffix such as `-rc.1` or
+/// `+git` is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EtcdVersion {
-    /// 3 for every etcd that we know.
+    /// The major version, which is 3 for every supported etcd.
     pub major: u16,
-    /// 4, 5, 6, 7.
+    /// The minor version, such as 5 in `3.5.30`.
     pub minor: u16,
-    /// Patch level.
+    /// The patch version, such as 30 in `3.5.30`.
     pub patch: u16,
 }
 
-/// The text is not `major.minor.patch`.
+/// An error from parsing an etcd version that is not of the form `major.minor.patch`.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid etcd version {0:?}: expected a value such as 3.5.30")]
 pub struct ParseVersionError(String);
@@ -27,16 +28,18 @@ impl FromStr for EtcdVersion {
     type Err = ParseVersionError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let error = || ParseVersionError(text.chars().take(40).collect());
-        let core = text.trim_start_matches('v').split(['-', '+']).next().unwrap_or_default();
-        let mut parts = core.split('.').map(str::parse::<u16>);
-        let mut part = || parts.next().and_then(Result::ok);
+        let invalid_version = || ParseVersionError(text.chars().take(40).collect());
+        let without_suffix =
+            text.trim_start_matches('v').split(['-', '+']).next().unwrap_or_default();
+        let mut parts = without_suffix.split('.').map(str::parse::<u16>);
+        let mut next_part = || parts.next().and_then(Result::ok);
+
         let version = Self {
-            major: part().ok_or_else(error)?,
-            minor: part().ok_or_else(error)?,
-            patch: part().unwrap_or(0),
+            major: next_part().ok_or_else(invalid_version)?,
+            minor: next_part().ok_or_else(invalid_version)?,
+            patch: next_part().unwrap_or(0),
         };
-        if parts.next().is_some() { Err(error()) } else { Ok(version) }
+        if parts.next().is_some() { Err(invalid_version()) } else { Ok(version) }
     }
 }
 
@@ -69,10 +72,10 @@ pub enum TargetVersion {
 }
 
 impl TargetVersion {
-    /// All targets, oldest first.
+    /// All supported target versions, oldest first.
     pub const ALL: [Self; 4] = [Self::V3_4, Self::V3_5, Self::V3_6, Self::V3_7];
 
-    /// The minor number.
+    /// Returns the minor version number.
     #[must_use]
     pub const fn minor(self) -> u16 {
         match self {
@@ -90,7 +93,7 @@ impl fmt::Display for TargetVersion {
     }
 }
 
-/// The text is none of the targets.
+/// An error from parsing a version that is not a supported restore target.
 #[derive(Debug, thiserror::Error)]
 #[error("unsupported etcd version {0:?}: expected 3.4, 3.5, 3.6 or 3.7")]
 pub struct ParseTargetError(String);
@@ -118,9 +121,10 @@ mod tests {
             ("3.7.0-rc.1", "3.7.0"),
             ("3.6", "3.6.0"),
         ];
-        for (text, want) in cases {
-            assert_eq!(text.parse::<EtcdVersion>().unwrap().to_string(), want);
+        for (text, expected) in cases {
+            assert_eq!(text.parse::<EtcdVersion>().unwrap().to_string(), expected);
         }
+
         for text in ["", "3", "a.b.c", "3.5.1.2", "99999999.1.1"] {
             assert!(text.parse::<EtcdVersion>().is_err(), "{text:?}");
         }

@@ -1,5 +1,6 @@
-//! Bounded fuzzing of the contracts, and of etcd's answers; the same bodies run under libFuzzer in
-//! `fuzz`.
+//! Bounded fuzz tests of the parsers for stored formats and etcd responses.
+//!
+//! The `fuzz` directory runs the same targets under libFuzzer.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on panics")]
 
@@ -22,9 +23,9 @@ targets! {
     replies: nothing_to_fix, 10_000;
 }
 
-/// `ETCDR_BLESS=1` makes the corpus of answers anew.
+/// Checks the seed corpus of etcd responses. Set `ETCDR_BLESS=1` to regenerate it.
 #[test]
-fn the_corpus_of_answers_is_what_we_write() {
+fn response_corpus_is_up_to_date() {
     let member = pb::Member {
         id: 0xc8d9_246c_ed79_69c0,
         name: "m0".into(),
@@ -37,13 +38,14 @@ fn the_corpus_of_answers_is_what_we_write() {
         leases: (1..4).map(|id| pb::LeaseStatus { id }).collect(),
         ..Default::default()
     };
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/replies");
+
+    let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/replies");
     for (name, bytes) in [("members", members.encode_to_vec()), ("leases", leases.encode_to_vec())]
     {
         if std::env::var_os("ETCDR_BLESS").is_some() {
-            std::fs::create_dir_all(&dir).unwrap();
-            std::fs::write(dir.join(name), &bytes).unwrap();
+            std::fs::create_dir_all(&corpus_dir).unwrap();
+            std::fs::write(corpus_dir.join(name), &bytes).unwrap();
         }
-        assert!(std::fs::read(dir.join(name)).unwrap() == bytes, "{name}");
+        assert!(std::fs::read(corpus_dir.join(name)).unwrap() == bytes, "{name}");
     }
 }

@@ -1,4 +1,4 @@
-//! Notices and messages: codes are stable, and string fields always match the typed values.
+//! Tests that notice codes are stable, and that string fields always match the structured values.
 #![allow(missing_docs, clippy::unwrap_used, reason = "a test, its helpers too")]
 
 use std::collections::BTreeSet;
@@ -26,14 +26,15 @@ fn codes_are_unique_and_pinned() {
     assert!(NoticeKind::ALL.is_sorted_by(|a, b| a.code() < b.code()), "unsorted or duplicate");
 }
 
+/// A minimal report type that implements `HasNotices`.
 #[derive(Default)]
-struct Outcome {
+struct SampleReport {
     warnings: Vec<String>,
     notes: Vec<String>,
     notices: Vec<Notice>,
 }
 
-has_notices!(Outcome { warnings: Warning, notes: Note });
+has_notices!(SampleReport { warnings: Warning, notes: Note });
 
 fn codes(notices: &[Notice]) -> Vec<&str> {
     notices.iter().map(|notice| notice.code.as_str()).collect()
@@ -41,41 +42,41 @@ fn codes(notices: &[Notice]) -> Vec<&str> {
 
 #[test]
 fn string_fields_and_notices_match_after_every_change() {
-    type Case = (fn(&mut Outcome), &'static [&'static str]);
+    type Case = (fn(&mut SampleReport), &'static [&'static str]);
     let cases: [Case; 7] = [
         (|_| {}, &["etcd.alarm", "get.key"]),
         (
-            |outcome| outcome.add_notice(NoticeKind::HoldMissing.with("a")),
+            |report| report.add_notice(NoticeKind::HoldMissing.with("a")),
             &["etcd.alarm", "get.key", "hold.missing"],
         ),
         (
-            |outcome| outcome.prepend_notices([NoticeKind::HoldMissing.with("c")]),
+            |report| report.prepend_notices([NoticeKind::HoldMissing.with("c")]),
             &["hold.missing", "etcd.alarm", "get.key"],
         ),
         (
-            |outcome| outcome.set_notices(vec![NoticeKind::GetKey.with("c").into_warning()]),
+            |report| report.set_notices(vec![NoticeKind::GetKey.with("c").into_warning()]),
             &["get.key"],
         ),
-        // Programs that were written before `notices` existed change the string fields.
+        // Code that does not use `notices` changes the string fields directly.
         (
-            |outcome| outcome.warnings.push("c".to_owned()),
+            |report| report.warnings.push("c".to_owned()),
             &["etcd.alarm", "get.key", "warning.unclassified"],
         ),
-        (|outcome| outcome.warnings.clear(), &["get.key"]),
-        (|outcome| outcome.notices.clear(), &["warning.unclassified", "note.unclassified"]),
+        (|report| report.warnings.clear(), &["get.key"]),
+        (|report| report.notices.clear(), &["warning.unclassified", "note.unclassified"]),
     ];
 
     for (change, expected) in cases {
         let initial = [NoticeKind::EtcdAlarm.with("a"), NoticeKind::GetKey.with("b")];
-        let mut outcome = Outcome::default().with_notices(initial);
-        change(&mut outcome);
+        let mut report = SampleReport::default().with_notices(initial);
+        change(&mut report);
 
         let texts = |level| -> Vec<String> {
-            outcome.notices_at(level).into_iter().map(|notice| notice.text).collect()
+            report.notices_at(level).into_iter().map(|notice| notice.text).collect()
         };
-        assert_eq!(codes(&outcome.notices()), expected);
-        assert_eq!(texts(NoticeLevel::Warning), outcome.warnings);
-        assert_eq!(texts(NoticeLevel::Note), outcome.notes);
+        assert_eq!(codes(&report.notices()), expected);
+        assert_eq!(texts(NoticeLevel::Warning), report.warnings);
+        assert_eq!(texts(NoticeLevel::Note), report.notes);
     }
 }
 
@@ -92,7 +93,7 @@ fn json_without_the_typed_fields_is_read() {
 }
 
 #[test]
-fn a_notice_has_this_json() {
+fn notice_round_trips_through_the_expected_json() {
     let command = Subcommand::SnapshotHold.command().value("my name").args(["--release"]);
     let notice = NoticeKind::HoldMissing.with(message!["Run ", command, Message::code("x")]);
 

@@ -1,4 +1,4 @@
-//! The agent's process, and what it says to those who watch.
+//! Settings for the agent process, monitoring, etcd maintenance and the supervisor.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What is saved and when, what is kept, and how it is proven.
+//! Settings for snapshots, retention, continuous backup and drills.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use crate::TargetVersion;
 use crate::scenario::DrillScenario;
 use crate::units::{Size, Span};
 
-// When snapshots are taken.
+// Snapshot schedules.
 
 /// A snapshot schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -60,7 +60,7 @@ pub enum OnStart {
     Overdue,
 }
 
-// How a snapshot is taken without harm to etcd.
+// Limits that protect etcd while a snapshot is taken.
 
 /// Limits and retries for taking snapshots.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -149,7 +149,7 @@ impl Default for BackOff {
     }
 }
 
-// How often, and at what cost, the members are compared.
+// Consistency checks between members.
 
 /// The consistency check between members that runs before a snapshot. The hashes that etcd caches
 /// at compaction are compared for every snapshot. A full HashKV blocks writes on the member, so
@@ -180,7 +180,7 @@ impl Default for AgreementConfig {
     }
 }
 
-// Which snapshots are kept, and when the others go.
+// Retention and pruning.
 
 /// A retention policy. A snapshot is kept if any keep rule matches it. If no rule is set, all
 /// snapshots are kept.
@@ -229,7 +229,7 @@ impl Default for PruneConfig {
     }
 }
 
-// Continuous archiving: what changes between two snapshots.
+// Continuous backup of the changes between snapshots.
 
 /// Continuous backup: every change reaches the repository within seconds, so you can restore to any
 /// revision or point in time.
@@ -275,7 +275,7 @@ impl Default for StreamConfig {
     }
 }
 
-// Drills: restores that are rehearsed, so that a backup is believed because it was restored.
+// Drills, which verify a backup by restoring it.
 
 /// Drills: automated restore tests in a sandbox. `etcdr drill` uses these settings unless a flag
 /// overrides them. Run drills on a host that does not run etcd. An agent runs drills only if `cron`

@@ -1,4 +1,4 @@
-//! From any document to a configuration, or to every problem that can be named at once.
+//! Parses and validates a configuration document, reporting as many problems at once as possible.
 
 use std::fmt;
 
@@ -20,9 +20,9 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A problem at a path.
-    pub fn new(path: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { path: path.into(), what: what.into() }
+    /// Creates a problem with the setting at `path`.
+    pub fn new(path: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { path: path.into(), what: message.into() }
     }
 }
 
@@ -35,34 +35,41 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Most unknown keys that are reported.
-const MAX_PROBLEMS: usize = 50;
+/// The maximum number of unknown settings to report.
+const MAX_UNKNOWN_SETTINGS: usize = 50;
 
-/// Reads a document. Whether a repository must be named depends on who asks, and is checked there.
+/// Parses and validates a configuration document.
+///
+/// The repository URL may be missing. Callers that need a repository check for it.
 ///
 /// # Errors
-/// All unknown keys with their nearest names; else the first value of a wrong type; else every
-/// value that is out of its bounds.
+/// Returns the problems from the first stage that fails: all unknown settings, each with the most
+/// similar name; the first value of the wrong type; or all values that are out of range.
 pub fn parse(document: Value) -> Result<Config, Vec<Problem>> {
     let document = without_empty_sections(document);
     let schema = schema_for!(Config).to_value();
-    // Before the types: a misspelt key explains a missing one, and serde would stop at the first.
-    let mut unknown = Vec::new();
-    find_unknown(&schema, &schema, &document, &mut String::new(), &mut unknown);
-    if !unknown.is_empty() {
-        return Err(unknown);
+
+    // Check the names before the types. A misspelled setting explains a missing one, and serde
+    // would stop at the first error.
+    let mut unknown_settings = Vec::new();
+    find_unknown_settings(&schema, &schema, &document, &mut String::new(), &mut unknown_settings);
+    if !unknown_settings.is_empty() {
+        return Err(unknown_settings);
     }
+
     let config: Config = serde_path_to_error::deserialize(document).map_err(|error| {
         let path = error.path().to_string();
         let path = if path == "." { String::new() } else { path };
         vec![Problem::new(path, error.into_inner().to_string())]
     })?;
-    let problems = bounds(&config);
+
+    let problems = validate_values(&config);
     if problems.is_empty() { Ok(config) } else { Err(problems) }
 }
 
-/// The document without sections in which nothing is said, e.g. because all their keys are
-/// comments: they mean the defaults, and so does an empty file. `etcd: none` becomes a section.
+/// Removes empty sections, such as those whose settings are all commented out, so that their
+/// defaults apply. An empty file is treated in the same way. Also expands `etcd: none` to a
+/// section.
 pub(super) fn without_empty_sections(mut document: Value) -> Value {
     let schema = schema_for!(Config).to_value();
     if document.is_null() {
@@ -71,77 +78,89 @@ pub(super) fn without_empty_sections(mut document: Value) -> Value {
     if let Some(etcd) = document.get_mut("etcd").filter(|etcd| **etcd == NO_ETCD) {
         *etcd = serde_json::json!({ "endpoint": NO_ETCD });
     }
-    drop_empty(&schema, &schema, &mut document);
+
+    remove_empty_sections(&schema, &schema, &mut document);
     document
 }
 
-fn drop_empty(root: &Value, schema: &Value, value: &mut Value) {
-    let schema = resolve(root, schema);
-    let known = schema.get("properties").and_then(Value::as_object);
-    let (Some(fields), Some(known)) = (value.as_object_mut(), known) else { return };
-    fields.retain(|name, inner| {
-        let Some(schema) = known.get(name) else { return true };
-        drop_empty(root, schema, inner);
-        !(inner.is_null() && resolve(root, schema).get("properties").is_some())
+/// Recursively removes the fields of `value` that are `null` but that `schema` defines as sections.
+fn remove_empty_sections(root: &Value, schema: &Value, value: &mut Value) {
+    let schema = resolve_schema(root, schema);
+    let properties = schema.get("properties").and_then(Value::as_object);
+    let (Some(fields), Some(properties)) = (value.as_object_mut(), properties) else { return };
+
+    fields.retain(|name, field_value| {
+        let Some(schema) = properties.get(name) else { return true };
+        remove_empty_sections(root, schema, field_value);
+        !(field_value.is_null() && resolve_schema(root, schema).get("properties").is_some())
     });
 }
 
-/// Compares the keys of a value with those that its schema knows.
-fn find_unknown(
+/// Recursively adds a problem for each setting in `value` that `schema` does not define.
+fn find_unknown_settings(
     root: &Value,
     schema: &Value,
     value: &Value,
     path: &mut String,
-    found: &mut Vec<Problem>,
+    problems: &mut Vec<Problem>,
 ) {
-    let schema = resolve(root, schema);
+    let schema = resolve_schema(root, schema);
     match value {
         Value::Object(fields) => {
-            let Some(known) = schema.get("properties").and_then(Value::as_object) else { return };
-            for (name, inner) in fields {
-                let length = path.len();
+            let Some(properties) = schema.get("properties").and_then(Value::as_object) else {
+                return;
+            };
+
+            for (name, field_value) in fields {
+                let parent_len = path.len();
                 if !path.is_empty() {
                     path.push('.');
                 }
                 path.push_str(name);
-                match known.get(name) {
-                    Some(schema) => find_unknown(root, schema, inner, path, found),
-                    None if found.len() < MAX_PROBLEMS => {
-                        found.push(Problem::new(path.clone(), unknown(name, known.keys())));
+
+                match properties.get(name) {
+                    Some(schema) => {
+                        find_unknown_settings(root, schema, field_value, path, problems);
+                    }
+                    None if problems.len() < MAX_UNKNOWN_SETTINGS => {
+                        let message = unknown_setting_message(name, properties.keys());
+                        problems.push(Problem::new(path.clone(), message));
                     }
                     None => {}
                 }
-                path.truncate(length);
+                path.truncate(parent_len);
             }
         }
         Value::Array(items) => {
             let Some(schema) = schema.get("items") else { return };
-            for (at, item) in items.iter().enumerate() {
-                let length = path.len();
-                path.push_str(&format!("[{at}]"));
-                find_unknown(root, schema, item, path, found);
-                path.truncate(length);
+
+            for (index, item) in items.iter().enumerate() {
+                let parent_len = path.len();
+                path.push_str(&format!("[{index}]"));
+                find_unknown_settings(root, schema, item, path, problems);
+                path.truncate(parent_len);
             }
         }
         _ => {}
     }
 }
 
-/// Follows `$ref`, and the one alternative of an optional value that is an object.
-fn resolve<'a>(root: &'a Value, mut schema: &'a Value) -> &'a Value {
-    // Bounded, because references could form a circle.
+/// Returns the schema that `schema` refers to, by following `$ref` directly or through the `anyOf`
+/// of an optional section.
+fn resolve_schema<'a>(root: &'a Value, mut schema: &'a Value) -> &'a Value {
+    // The loop is bounded because references could form a cycle.
     for _ in 0..8 {
-        if let Some(name) = schema.get("$ref").and_then(Value::as_str) {
-            let Some(target) = name.strip_prefix('#').and_then(|at| root.pointer(at)) else {
+        if let Some(reference) = schema.get("$ref").and_then(Value::as_str) {
+            let Some(target) =
+                reference.strip_prefix('#').and_then(|pointer| root.pointer(pointer))
+            else {
                 break;
             };
             schema = target;
-        } else if let Some(one) = schema
-            .get("anyOf")
-            .and_then(Value::as_array)
-            .and_then(|all| all.iter().find(|one| one.get("$ref").is_some()))
+        } else if let Some(choices) = schema.get("anyOf").and_then(Value::as_array)
+            && let Some(choice) = choices.iter().find(|choice| choice.get("$ref").is_some())
         {
-            schema = one;
+            schema = choice;
         } else {
             break;
         }
@@ -149,85 +168,104 @@ fn resolve<'a>(root: &'a Value, mut schema: &'a Value) -> &'a Value {
     schema
 }
 
-fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a String>) -> String {
-    let nearest = known
-        .map(|known| (strsim::damerau_levenshtein(name, known), known))
+/// Returns the error message for an unknown setting, with a suggestion if a valid name is similar.
+fn unknown_setting_message<'a>(
+    name: &str,
+    valid_names: impl Iterator<Item = &'a String>,
+) -> String {
+    let nearest = valid_names
+        .map(|candidate| (strsim::damerau_levenshtein(name, candidate), candidate))
         .min()
-        .filter(|(distance, known)| *distance <= 3.min(known.len() / 2 + 1));
+        .filter(|(distance, candidate)| *distance <= 3.min(candidate.len() / 2 + 1));
+
     match nearest {
-        Some((_, known)) => format!("unknown setting; did you mean {known}?"),
+        Some((_, suggestion)) => format!("unknown setting; did you mean {suggestion}?"),
         None => "unknown setting".to_owned(),
     }
 }
 
-/// What the types cannot express. Cron fields and time zones are checked by the code that follows
-/// them.
-fn bounds(config: &Config) -> Vec<Problem> {
+/// Checks the constraints that the types cannot express. Cron expressions and time zones are
+/// validated by the code that uses them.
+fn validate_values(config: &Config) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut wrong = |bad: bool, path: &str, what: &str| {
-        if bad {
-            problems.push(Problem::new(path, what));
+    let mut reject_if = |is_invalid: bool, path: &str, message: &str| {
+        if is_invalid {
+            problems.push(Problem::new(path, message));
         }
     };
+
     let level = config.repository.compression_level;
-    wrong(!(1..=19).contains(&level), "repository.compression_level", "must be between 1 and 19");
+    reject_if(
+        !(1..=19).contains(&level),
+        "repository.compression_level",
+        "must be between 1 and 19",
+    );
     let repository = &config.repository;
-    wrong(
+    reject_if(
         !repository.trust.is_empty() && repository.public_key.is_none(),
         "repository.trust",
         "requires repository.public_key to be set",
     );
-    let relative = config.files.iter().any(|path| !path.starts_with('/'));
-    wrong(relative, "files", "all paths must be absolute");
-    wrong(config.capture.nice > 19, "capture.nice", "must be between 0 and 19");
+
+    let has_relative_path = config.files.iter().any(|path| !path.starts_with('/'));
+    reject_if(has_relative_path, "files", "all paths must be absolute");
+    reject_if(config.capture.nice > 19, "capture.nice", "must be between 0 and 19");
+
     let drills = &config.drills;
-    wrong(drills.nice > 19, "drills.nice", "must be between 0 and 19");
-    wrong(![1, 3].contains(&drills.members), "drills.members", "must be 1 or 3");
-    wrong(
+    reject_if(drills.nice > 19, "drills.nice", "must be between 0 and 19");
+    reject_if(![1, 3].contains(&drills.members), "drills.members", "must be 1 or 3");
+    reject_if(
         drills.scenarios.is_empty(),
         "drills.scenarios",
         "must not be empty; for example, use [latest]",
     );
-    let rate = config.capture.rate_limit;
-    wrong(
-        rate.is_some_and(|rate| rate.0 < 64 << 10),
+
+    let rate_limit = config.capture.rate_limit;
+    reject_if(
+        rate_limit.is_some_and(|rate_limit| rate_limit.0 < 64 << 10),
         "capture.rate_limit",
         "must be at least 64KiB per second",
     );
-    let spool = config.capture.spool.as_ref().map(|spool| spool.max_size.0);
-    wrong(
-        spool.is_some_and(|size| size < 16 << 20),
+    let spool_size = config.capture.spool.as_ref().map(|spool| spool.max_size.0);
+    reject_if(
+        spool_size.is_some_and(|size| size < 16 << 20),
         "capture.spool.max_size",
         "must be at least 16MiB",
     );
+
     let admin = &config.agent.admin;
-    let tcp = !admin.listen.is_empty() && !admin.listen.starts_with("unix:");
-    let files = admin.cacert.is_some() && admin.cert.is_some() && admin.key.is_some();
-    wrong(
-        tcp && !files,
+    let is_tcp = !admin.listen.is_empty() && !admin.listen.starts_with("unix:");
+    let has_tls_files = admin.cacert.is_some() && admin.cert.is_some() && admin.key.is_some();
+    reject_if(
+        is_tcp && !has_tls_files,
         "agent.admin.listen",
         "listening on a TCP address requires mutual TLS; set cacert, cert and key",
     );
-    for (path, span) in spans(config) {
-        wrong(span.0.is_zero(), path, "must be greater than zero");
+
+    for (path, span) in nonzero_durations(config) {
+        reject_if(span.0.is_zero(), path, "must be greater than zero");
     }
-    let share = config
+
+    let fragmentation = config
         .maintenance
         .defragment
         .as_ref()
         .map_or(0.5, |defragment| defragment.min_fragmentation);
     let path = "maintenance.defragment.min_fragmentation";
-    wrong(!(0.0..=1.0).contains(&share), path, "must be between 0 and 1");
+    reject_if(!(0.0..=1.0).contains(&fragmentation), path, "must be between 0 and 1");
+
     let interval = config.stream.interval.0.as_secs_f64();
-    wrong(!(1.0..=60.0).contains(&interval), "stream.interval", "must be between 1s and 60s");
+    reject_if(!(1.0..=60.0).contains(&interval), "stream.interval", "must be between 1s and 60s");
     let memory = config.stream.memory.0;
-    wrong(memory > 128 << 20, "stream.memory", "must be at most 128MiB");
-    names(config, &mut problems);
-    copies(config, &mut problems);
+    reject_if(memory > 128 << 20, "stream.memory", "must be at most 128MiB");
+
+    validate_names(config, &mut problems);
+    validate_repositories(config, &mut problems);
     problems
 }
 
-fn spans(config: &Config) -> [(&'static str, Span); 20] {
+/// Returns the path and value of each duration setting that must be greater than zero.
+fn nonzero_durations(config: &Config) -> [(&'static str, Span); 20] {
     [
         ("etcd.dial_timeout", config.etcd.dial_timeout),
         ("etcd.command_timeout", config.etcd.command_timeout),
@@ -252,218 +290,250 @@ fn spans(config: &Config) -> [(&'static str, Span); 20] {
     ]
 }
 
-/// Most further repositories.
+/// The maximum number of secondary repositories that snapshots are replicated to.
 const MAX_COPIES: usize = 16;
-/// Most of them together with those that are only read.
+/// The maximum number of entries in `repositories`, including those that are only read.
 const MAX_REPOSITORIES: usize = 256;
 
-fn names(config: &Config, problems: &mut Vec<Problem>) {
-    let schedules: Vec<_> = config.schedules.iter().map(|one| one.name.as_str()).collect();
-    let repositories: Vec<_> = config.repositories.iter().map(|one| one.name.as_str()).collect();
-    for (list, names) in [("schedules", schedules), ("repositories", repositories)] {
-        for (at, name) in names.iter().enumerate() {
-            let path = format!("{list}[{at}].name");
-            let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-            let begins = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-            if name.len() > 40 || !begins || !name.chars().all(fits) {
-                let what = "must consist of 1 to 40 letters, digits, hyphens or underscores, \
+/// Checks that the names of schedules and repositories are well formed and unique.
+fn validate_names(config: &Config, problems: &mut Vec<Problem>) {
+    let schedules: Vec<_> =
+        config.schedules.iter().map(|schedule| schedule.name.as_str()).collect();
+    let repositories: Vec<_> =
+        config.repositories.iter().map(|repository| repository.name.as_str()).collect();
+
+    for (list_name, names) in [("schedules", schedules), ("repositories", repositories)] {
+        for (index, name) in names.iter().enumerate() {
+            let path = format!("{list_name}[{index}].name");
+            let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+            let has_valid_start = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+
+            if name.len() > 40 || !has_valid_start || !name.chars().all(is_name_char) {
+                let message = "must consist of 1 to 40 letters, digits, hyphens or underscores, \
                      and start with a letter or digit";
-                problems.push(Problem::new(path, what));
-            } else if names.iter().take(at).any(|other| other == name) {
+                problems.push(Problem::new(path, message));
+            } else if names.iter().take(index).any(|other| other == name) {
                 problems.push(Problem::new(
                     path,
-                    format!("the name {name} is used more than once in {list}"),
+                    format!("the name {name} is used more than once in {list_name}"),
                 ));
             }
         }
     }
 }
 
-/// What is wrong with the further repositories.
-fn copies(config: &Config, problems: &mut Vec<Problem>) {
-    let written = config.has_etcd() && config.copies().count() > MAX_COPIES;
-    let most = if written { MAX_COPIES } else { MAX_REPOSITORIES };
-    if config.repositories.len() > most {
-        let what = format!("must have at most {most} entries");
-        problems.push(Problem::new("repositories", what));
+/// Checks the number of secondary repositories and the settings of each.
+fn validate_repositories(config: &Config, problems: &mut Vec<Problem>) {
+    let has_too_many_copies = config.has_etcd() && config.copies().count() > MAX_COPIES;
+    let max_entries = if has_too_many_copies { MAX_COPIES } else { MAX_REPOSITORIES };
+    if config.repositories.len() > max_entries {
+        let message = format!("must have at most {max_entries} entries");
+        problems.push(Problem::new("repositories", message));
     }
-    for (at, one) in config.repositories.iter().enumerate() {
-        let mut wrong = |key: &str, what: &str| {
-            problems.push(Problem::new(format!("repositories[{at}].{key}"), what));
+
+    for (index, repository) in config.repositories.iter().enumerate() {
+        let mut reject = |key: &str, message: &str| {
+            problems.push(Problem::new(format!("repositories[{index}].{key}"), message));
         };
-        let earlier = config.repositories.iter().take(at).map(|other| &other.url);
-        if one.name == PRIMARY {
-            wrong(
+        let earlier_urls = config.repositories.iter().take(index).map(|other| &other.url);
+
+        if repository.name == PRIMARY {
+            reject(
                 "name",
                 "this name is reserved for the `repository` section; choose another name",
             );
         }
-        if one.url.is_empty() {
-            wrong("url", "must be set, for example to s3://bucket/prefix");
-        } else if earlier.chain([&config.repository.url]).any(|url| *url == one.url)
-            && one.credentials_file.is_none()
+        if repository.url.is_empty() {
+            reject("url", "must be set, for example to s3://bucket/prefix");
+        } else if earlier_urls.chain([&config.repository.url]).any(|url| *url == repository.url)
+            && repository.credentials_file.is_none()
         {
-            wrong(
+            reject(
                 "url",
                 "another repository has the same URL; use a different URL, or set \
                  credentials_file if this repository is on a different server",
             );
         }
-        if one.has_files() && one.retention != Default::default() {
-            wrong(
+        if repository.has_files() && repository.retention != Default::default() {
+            reject(
                 "retention",
                 "cannot be set for external snapshots, because etcdr never deletes them",
             );
         }
-        if one.within.0.is_zero() {
-            wrong("within", "must be greater than zero");
+        if repository.within.0.is_zero() {
+            reject("within", "must be greater than zero");
         }
     }
 }
 
 impl LogFormat {
-    /// Whether lines are JSON.
+    /// Returns `true` if each log line is a JSON object.
     #[must_use]
     pub const fn is_json(self) -> bool {
         matches!(self, Self::Json)
     }
 }
 
-// Values as Helm, Ansible and people write them: quoted numbers, `1e+06`, a version without
-// quotes, a list whose entries are all comments. Where the meaning is plain, each becomes the
-// value that its key takes. Everything else stays as it is, for the errors of
-// [`parse`](crate::config::parse).
+// Normalization of values as Helm, Ansible and people write them: quoted numbers, `1e+06`, an
+// unquoted version, or a list whose entries are all commented out.
 
-/// The document with the values that its keys take. `text` gives what stands in the file for the
-/// value at a path, where the value does not tell it: `3.10` is the number 3.1 for YAML, and `no`
-/// is false, also where a name is meant.
+/// Converts each value in `document` to the type that its setting expects, if the meaning is
+/// unambiguous. Other values are left unchanged, so that [`parse`] reports them.
+///
+/// `source_text` returns the original text of the value at a path, if YAML parsing has lost it.
+/// For example, YAML reads `3.10` as the number 3.1 and `no` as `false`, even where a name is
+/// expected.
 #[must_use]
-pub fn understood(mut document: Value, text: &dyn Fn(&str) -> Option<String>) -> Value {
+pub fn understood(mut document: Value, source_text: &dyn Fn(&str) -> Option<String>) -> Value {
     let schema = schema_for!(Config).to_value();
-    Reader { root: &schema, text }.correct(&schema, &mut document, &mut String::new());
+    let normalizer = ValueNormalizer { root_schema: &schema, source_text };
+
+    normalizer.normalize(&schema, &mut document, &mut String::new());
     document
 }
 
-struct Reader<'a> {
-    root: &'a Value,
-    text: &'a dyn Fn(&str) -> Option<String>,
+/// A recursive pass that converts the values of a document to the types in its JSON Schema.
+struct ValueNormalizer<'a> {
+    /// The schema of the whole configuration, against which `$ref` is resolved.
+    root_schema: &'a Value,
+    /// A function that returns the original YAML text of the value at a path.
+    source_text: &'a dyn Fn(&str) -> Option<String>,
 }
 
-impl Reader<'_> {
-    fn correct(&self, schema: &Value, value: &mut Value, path: &mut String) {
-        let schema = resolve(self.root, schema);
-        let length = path.len();
+impl ValueNormalizer<'_> {
+    /// Converts `value` and its children to the types that `schema` expects. `path` is the location
+    /// of `value` in the document.
+    fn normalize(&self, schema: &Value, value: &mut Value, path: &mut String) {
+        let schema = resolve_schema(self.root_schema, schema);
+        let parent_len = path.len();
+
         if let Value::Object(fields) = value {
-            fields.retain(|name, inner| {
-                let known = schema.get("properties").and_then(|known| known.get(name));
-                let any = schema.get("additionalProperties").filter(|any| any.is_object());
-                let Some(schema) = known.or(any) else { return true };
-                path.push_str(if length == 0 { "" } else { "." });
+            fields.retain(|name, field_value| {
+                let property = schema.get("properties").and_then(|properties| properties.get(name));
+                let additional =
+                    schema.get("additionalProperties").filter(|schema| schema.is_object());
+                let Some(schema) = property.or(additional) else { return true };
+
+                path.push_str(if parent_len == 0 { "" } else { "." });
                 path.push_str(name);
-                self.correct(schema, inner, path);
-                path.truncate(length);
-                !(inner.is_null() && resolve(self.root, schema).get("items").is_some())
+                self.normalize(schema, field_value, path);
+                path.truncate(parent_len);
+
+                // Remove a list that is `null`, so that its default applies.
+                !(field_value.is_null()
+                    && resolve_schema(self.root_schema, schema).get("items").is_some())
             });
         } else if let Some(schema) = schema.get("items") {
-            // One value in the place of a list is a list of one.
+            // A single value where a list is expected becomes a list with one item.
             if matches!(value, Value::String(_) | Value::Number(_)) {
-                self.correct(schema, value, path);
+                self.normalize(schema, value, path);
                 *value = Value::Array(vec![value.take()]);
             } else if let Value::Array(items) = value {
-                for (at, item) in items.iter_mut().enumerate() {
-                    path.push_str(&format!("[{at}]"));
-                    self.correct(schema, item, path);
-                    path.truncate(length);
+                for (index, item) in items.iter_mut().enumerate() {
+                    path.push_str(&format!("[{index}]"));
+                    self.normalize(schema, item, path);
+                    path.truncate(parent_len);
                 }
             }
-        } else if let Some(meant) = Takes::of(schema).meant(value, || (self.text)(path)) {
-            *value = meant;
+        } else if let Some(converted) =
+            AcceptedTypes::from_schema(schema).convert(value, || (self.source_text)(path))
+        {
+            *value = converted;
         }
     }
 }
 
-/// Kinds of values that a key takes.
+/// The JSON scalar types that a setting accepts.
 #[derive(Default)]
-struct Takes {
-    text: bool,
-    whole: bool,
+struct AcceptedTypes {
+    string: bool,
+    integer: bool,
     number: bool,
-    switch: bool,
+    boolean: bool,
 }
 
-impl Takes {
-    fn of(schema: &Value) -> Self {
-        let mut takes = Self::default();
+impl AcceptedTypes {
+    /// Collects the types that `schema` or any of its alternatives allows.
+    fn from_schema(schema: &Value) -> Self {
+        let mut accepted = Self::default();
         let choices = ["anyOf", "oneOf"].iter().filter_map(|name| schema.get(name)?.as_array());
-        for one in std::iter::once(schema).chain(choices.flatten()) {
-            let kinds = match one.get("type") {
-                Some(Value::Array(kinds)) => kinds.as_slice(),
-                Some(kind) => std::slice::from_ref(kind),
+
+        for choice in std::iter::once(schema).chain(choices.flatten()) {
+            let type_names = match choice.get("type") {
+                Some(Value::Array(type_names)) => type_names.as_slice(),
+                Some(type_name) => std::slice::from_ref(type_name),
                 None => &[],
             };
-            for kind in kinds.iter().filter_map(Value::as_str) {
-                match kind {
-                    "string" => takes.text = true,
-                    "integer" => takes.whole = true,
-                    "number" => takes.number = true,
-                    "boolean" => takes.switch = true,
+            for type_name in type_names.iter().filter_map(Value::as_str) {
+                match type_name {
+                    "string" => accepted.string = true,
+                    "integer" => accepted.integer = true,
+                    "number" => accepted.number = true,
+                    "boolean" => accepted.boolean = true,
                     _ => {}
                 }
             }
         }
-        takes
+        accepted
     }
 
-    /// What is meant, where it is not what is there.
-    fn meant(&self, value: &Value, text: impl FnOnce() -> Option<String>) -> Option<Value> {
+    /// Converts `value` to an accepted type. Returns `None` if the value should stay unchanged.
+    fn convert(
+        &self,
+        value: &Value,
+        source_text: impl FnOnce() -> Option<String>,
+    ) -> Option<Value> {
         match value {
-            Value::String(given) if !self.text => self.read(given.trim()),
-            // Go's templates write large numbers so, and nobody else does.
-            Value::String(given) if self.whole && given.contains("e+") => whole(given),
-            // Of a flag of etcd, which may be a name: `0012`.
-            Value::Number(number) if self.whole && !number.is_f64() => {
-                text().filter(|_| self.switch).map(Value::from)
+            Value::String(text) if !self.string => self.parse_scalar(text.trim()),
+            // Only Go templates write large integers in this exponent notation.
+            Value::String(text) if self.integer && text.contains("e+") => parse_integer(text),
+            // Only etcd flags accept both integers and booleans. Their value may be a name such as
+            // `0012`, so the original text is kept.
+            Value::Number(number) if self.integer && !number.is_f64() => {
+                source_text().filter(|_| self.boolean).map(Value::from)
             }
-            Value::Number(number) if self.whole => {
-                let given = text().unwrap_or_else(|| number.to_string());
-                let meant = (!self.switch || given.contains("e+")).then(|| whole(&given)).flatten();
-                meant.or_else(|| self.text.then(|| given.into()))
+            Value::Number(number) if self.integer => {
+                let text = source_text().unwrap_or_else(|| number.to_string());
+                let integer =
+                    if !self.boolean || text.contains("e+") { parse_integer(&text) } else { None };
+                integer.or_else(|| self.string.then(|| text.into()))
             }
-            Value::Number(number) if self.text => {
-                Some(text().unwrap_or_else(|| number.to_string()).into())
+            Value::Number(number) if self.string => {
+                Some(source_text().unwrap_or_else(|| number.to_string()).into())
             }
-            Value::Bool(switch) if self.text && !self.switch => {
-                Some(text().unwrap_or_else(|| switch.to_string()).into())
+            Value::Bool(boolean) if self.string && !self.boolean => {
+                Some(source_text().unwrap_or_else(|| boolean.to_string()).into())
             }
             _ => None,
         }
     }
 
-    /// A text in the place of a number or a switch.
-    fn read(&self, text: &str) -> Option<Value> {
-        let lower = text.to_ascii_lowercase();
-        match lower.as_str() {
-            "true" | "yes" | "on" if self.switch => Some(true.into()),
-            "false" | "no" | "off" if self.switch => Some(false.into()),
-            _ if self.whole => whole(text),
+    /// Parses a string that was given for a boolean or numeric setting.
+    fn parse_scalar(&self, text: &str) -> Option<Value> {
+        let lowercase = text.to_ascii_lowercase();
+        match lowercase.as_str() {
+            "true" | "yes" | "on" if self.boolean => Some(true.into()),
+            "false" | "no" | "off" if self.boolean => Some(false.into()),
+            _ if self.integer => parse_integer(text),
             _ if self.number => Number::from_f64(text.parse().ok()?).map(Value::Number),
             _ => None,
         }
     }
 }
 
-/// The largest whole number below which a float has each of them.
-const EXACT: f64 = 9_007_199_254_740_992.0;
+/// The limit (2^53) below which an `f64` represents every integer exactly.
+const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_992.0;
 
-/// A whole number in any decimal spelling: `14`, `08`, `1e+06`, `8.589934592e+09`.
-fn whole(text: &str) -> Option<Value> {
+/// Parses a non-negative integer in any decimal notation: `14`, `08`, `1e+06`, `8.589934592e+09`.
+fn parse_integer(text: &str) -> Option<Value> {
     if let Ok(number) = text.parse::<u64>() {
         return Some(number.into());
     }
+
     let number: f64 = text.parse().ok()?;
-    let exact = number.fract() == 0.0 && (0.0..EXACT).contains(&number);
-    // Below 2^53 its digits are all of it.
-    exact.then(|| format!("{number:.0}").parse::<u64>().ok()).flatten().map(Value::from)
+    let is_exact = number.fract() == 0.0 && (0.0..MAX_EXACT_FLOAT).contains(&number);
+    // Below 2^53, formatting the float loses no digits.
+    is_exact.then(|| format!("{number:.0}").parse::<u64>().ok()).flatten().map(Value::from)
 }
 
 #[cfg(test)]
@@ -475,21 +545,21 @@ mod tests {
     use crate::config::{Config, FlagValue, parse};
     use crate::units::Size;
 
-    fn problems_of(document: Value) -> Vec<String> {
+    fn parse_errors(document: Value) -> Vec<String> {
         parse(document).unwrap_err().iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_file_with_a_url_is_enough() {
+    fn only_the_repository_url_is_needed() {
         let config = parse(json!({"repository": {"url": "s3://bucket/x"}})).unwrap();
         assert_eq!(config.schedules, [super::super::ScheduleConfig::default()]);
     }
 
     #[test]
-    fn a_section_in_which_nothing_is_said_means_its_defaults() {
+    fn empty_section_uses_its_defaults() {
         let document = json!({"retention": null, "capture": {"back_off": null, "spool": null}});
         assert_eq!(parse(document).unwrap(), Config::default());
-        assert_eq!(problems_of(json!({"cluster": null})).len(), 1, "a value is not a section");
+        assert_eq!(parse_errors(json!({"cluster": null})).len(), 1, "a value is not a section");
     }
 
     #[test]
@@ -500,7 +570,8 @@ mod tests {
             "schedules": [{"crom": "@daily"}],
             "capture": {"spool": {"dir": "/x"}, "zebra": 1},
         });
-        let problems = problems_of(document);
+        let problems = parse_errors(document);
+
         assert!(
             problems.contains(&"repositry: unknown setting; did you mean repository?".to_owned()),
             "{problems:?}"
@@ -525,13 +596,13 @@ mod tests {
 
     #[test]
     fn values_of_a_wrong_type_are_reported_with_their_path() {
-        let problems = problems_of(json!({"capture": {"max_hold": "5 parsecs"}}));
+        let problems = parse_errors(json!({"capture": {"max_hold": "5 parsecs"}}));
         assert!(problems[0].starts_with("capture.max_hold: "), "{problems:?}");
     }
 
     #[test]
-    fn bounds_are_reported_together() {
-        let problems = problems_of(json!({
+    fn all_out_of_range_values_are_reported_together() {
+        let problems = parse_errors(json!({
             "repository": {"compression_level": 99},
             "agent": {"admin": {"listen": "0.0.0.0:1"}, "grace": 0},
             "schedules": [{"name": "a/b"}, {"name": "x"}, {"name": "x"}],
@@ -539,65 +610,75 @@ mod tests {
         assert_eq!(problems.len(), 5, "{problems:?}");
     }
 
-    /// As a file gives it: a value, and what stands there.
-    fn read(document: Value, text: &str) -> Config {
-        let text = (!text.is_empty()).then(|| text.to_owned());
-        parse(understood(document, &|_| text.clone())).unwrap()
+    /// Normalizes and parses `document`, with `source_text` (unless empty) as each value's original
+    /// YAML text.
+    fn normalize_and_parse(document: Value, source_text: &str) -> Config {
+        let source_text = (!source_text.is_empty()).then(|| source_text.to_owned());
+        parse(understood(document, &|_| source_text.clone())).unwrap()
     }
 
     #[test]
-    fn what_templates_write_means_what_it_says() {
+    fn values_from_templates_are_converted_to_the_expected_type() {
         type Check = fn(&Config) -> bool;
         let cases: [(Value, &str, Check); 18] = [
-            (json!({"retention": {"keep_daily": "14"}}), "", |c| {
-                c.retention.keep_daily == Some(14)
+            (json!({"retention": {"keep_daily": "14"}}), "", |config| {
+                config.retention.keep_daily == Some(14)
             }),
-            (json!({"retention": {"keep_daily": "08"}}), "", |c| c.retention.keep_daily == Some(8)),
-            (json!({"retention": {"keep_daily": 8.0}}), "08", |c| {
-                c.retention.keep_daily == Some(8)
+            (json!({"retention": {"keep_daily": "08"}}), "", |config| {
+                config.retention.keep_daily == Some(8)
             }),
-            (json!({"stream": {"enabled": "true"}}), "", |c| c.stream.enabled),
-            (json!({"stream": {"enabled": "Yes"}}), "", |c| c.stream.enabled),
-            (json!({"maintenance": {"quota": 8.589934592e9}}), "8.589934592e+09", |c| {
-                c.maintenance.quota == Some(Size(8 << 30))
+            (json!({"retention": {"keep_daily": 8.0}}), "08", |config| {
+                config.retention.keep_daily == Some(8)
             }),
-            (json!({"maintenance": {"quota": "8.589934592e+09"}}), "", |c| {
-                c.maintenance.quota == Some(Size(8 << 30))
+            (json!({"stream": {"enabled": "true"}}), "", |config| config.stream.enabled),
+            (json!({"stream": {"enabled": "Yes"}}), "", |config| config.stream.enabled),
+            (json!({"maintenance": {"quota": 8.589934592e9}}), "8.589934592e+09", |config| {
+                config.maintenance.quota == Some(Size(8 << 30))
             }),
-            (json!({"maintenance": {"compact": {"keep_revisions": 1e6}}}), "1e+06", |c| {
-                c.maintenance.compact.as_ref().unwrap().keep_revisions == 1_000_000
+            (json!({"maintenance": {"quota": "8.589934592e+09"}}), "", |config| {
+                config.maintenance.quota == Some(Size(8 << 30))
             }),
-            (json!({"maintenance": {"defragment": {"min_fragmentation": "0.5"}}}), "", |c| {
-                c.maintenance.defragment.as_ref().unwrap().min_fragmentation == 0.5
+            (json!({"maintenance": {"compact": {"keep_revisions": 1e6}}}), "1e+06", |config| {
+                config.maintenance.compact.as_ref().unwrap().keep_revisions == 1_000_000
+            }),
+            (json!({"maintenance": {"defragment": {"min_fragmentation": "0.5"}}}), "", |config| {
+                config.maintenance.defragment.as_ref().unwrap().min_fragmentation == 0.5
             }),
             (
                 json!({"node": {"flags": {"quota-backend-bytes": 8.589934592e9}}}),
                 "8.589934592e+09",
-                { |c| c.node.flags["quota-backend-bytes"] == FlagValue::Number(8 << 30) },
+                { |config| config.node.flags["quota-backend-bytes"] == FlagValue::Number(8 << 30) },
             ),
-            (json!({"node": {"flags": {"initial-cluster-token": 1.2e6}}}), "12e5", |c| {
-                c.node.flags["initial-cluster-token"] == FlagValue::Text("12e5".to_owned())
+            (json!({"node": {"flags": {"initial-cluster-token": 1.2e6}}}), "12e5", |config| {
+                config.node.flags["initial-cluster-token"] == FlagValue::Text("12e5".to_owned())
             }),
-            (json!({"drills": {"target_version": 3.5}}), "", |c| {
-                c.drills.target_version == Some(TargetVersion::V3_5)
+            (json!({"drills": {"target_version": 3.5}}), "", |config| {
+                config.drills.target_version == Some(TargetVersion::V3_5)
             }),
-            (json!({"node": {"flags": {"initial-cluster-token": 12}}}), "0012", |c| {
-                c.node.flags["initial-cluster-token"] == FlagValue::Text("0012".to_owned())
+            (json!({"node": {"flags": {"initial-cluster-token": 12}}}), "0012", |config| {
+                config.node.flags["initial-cluster-token"] == FlagValue::Text("0012".to_owned())
             }),
-            (json!({"cluster": 3.1}), "3.10", |c| c.cluster.as_str() == "3.10"),
-            (json!({"cluster": false}), "no", |c| c.cluster.as_str() == "no"),
-            (json!({"schedules": null}), "", |c| c.schedules == Config::default().schedules),
-            (json!({"restore": {"identities": "/key"}}), "", |c| c.restore.identities == ["/key"]),
-            (json!({"drills": {"scenarios": "latest"}}), "", |c| c.drills.scenarios.len() == 1),
+            (json!({"cluster": 3.1}), "3.10", |config| config.cluster.as_str() == "3.10"),
+            (json!({"cluster": false}), "no", |config| config.cluster.as_str() == "no"),
+            (json!({"schedules": null}), "", |config| {
+                config.schedules == Config::default().schedules
+            }),
+            (json!({"restore": {"identities": "/key"}}), "", |config| {
+                config.restore.identities == ["/key"]
+            }),
+            (json!({"drills": {"scenarios": "latest"}}), "", |config| {
+                config.drills.scenarios.len() == 1
+            }),
         ];
-        for (document, text, check) in cases {
-            let config = read(document.clone(), text);
-            assert!(check(&config), "{document} {text}: {config:?}");
+
+        for (document, source_text, check) in cases {
+            let config = normalize_and_parse(document.clone(), source_text);
+            assert!(check(&config), "{document} {source_text}: {config:?}");
         }
     }
 
     #[test]
-    fn what_may_mean_something_else_stays_for_the_errors() {
+    fn ambiguous_values_are_left_unchanged_and_rejected() {
         for document in [
             json!({"retention": {"keep_daily": "many"}}),
             json!({"retention": {"keep_daily": 1.5}}),

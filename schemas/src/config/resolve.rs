@@ -1,125 +1,149 @@
-//! From the layers of the settings to one configuration: what was typed, over the file, over the
-//! defaults. An agent and the commands resolve theirs here, and nowhere else.
+//! Merges command-line flags, the configuration file and the defaults into one configuration.
+//!
+//! Flags take precedence over the file, and the file over the defaults. The agent and all commands
+//! resolve their configuration through this module.
 
 use serde_json::{Map, Value};
 
 use super::check::without_empty_sections;
 use super::{Config, CopyConfig, PRIMARY, Problem, parse};
 
-/// Whose configuration is resolved.
+/// The kind of process that a configuration is resolved for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Runner {
-    /// An agent: its file counts, and nothing that was typed.
+    /// An agent, which uses only the configuration file and ignores overrides.
     Agent,
-    /// A person, or a job, that runs one command.
+    /// A single command, run by an operator or a job.
     Command,
 }
 
-/// A value that a flag or an environment variable gives for a key of the file.
+/// A setting that a flag or an environment variable overrides.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Typed {
-    /// Name of the flag, for messages.
+    /// The name of the flag, for error messages.
     pub flag: &'static str,
-    /// Path of the key, e.g. `etcd.dial_timeout`.
+    /// The path of the setting, such as `etcd.dial_timeout`.
     pub key: &'static str,
-    /// The value; null takes the file's away.
+    /// The new value. `null` removes the value that the file sets.
     pub value: Value,
 }
 
-/// Why there is no configuration.
+/// An error from resolving a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// The file is wrong.
+    /// The configuration file is invalid.
     File(Vec<Problem>),
-    /// The file is good, and what was typed is not.
+    /// The file is valid, but a value from a flag or an environment variable is invalid.
     Typed(Vec<Problem>),
 }
 
-/// Resolves the layers. `file` is null where there is no file.
+/// Applies `overrides` and the defaults to `file`, which is `null` if there is no configuration
+/// file.
 ///
 /// # Errors
-/// What is wrong with the file, also where a typed value would take its place; else what is wrong
-/// with the typed values, by their flags.
-pub fn resolve(file: Value, typed: &[Typed], runner: Runner) -> Result<Config, Refused> {
+/// Returns [`Refused::File`] if the file is invalid, even if an override would replace the invalid
+/// value. Otherwise, returns [`Refused::Typed`] if an override is invalid, with the name of its
+/// flag as the path of the problem.
+pub fn resolve(file: Value, overrides: &[Typed], runner: Runner) -> Result<Config, Refused> {
     let config = parse(file.clone()).map_err(Refused::File)?;
     if runner == Runner::Agent {
         return Ok(config);
     }
+
     let mut document = without_empty_sections(file);
     for (key, value) in command_defaults() {
         set_if_absent(&mut document, key, value);
     }
-    let chosen = choose(&config, typed).map_err(|problem| Refused::Typed(vec![problem]))?;
-    if let Chosen::Configured(chosen) = &chosen {
-        set(&mut document, "repository", serde_json::json!(chosen.repository));
-        set(&mut document, "retention", serde_json::json!(chosen.retention));
+
+    let selection =
+        select_repository(&config, overrides).map_err(|problem| Refused::Typed(vec![problem]))?;
+    if let RepositorySelection::Configured(selected) = &selection {
+        set_value(&mut document, "repository", serde_json::json!(selected.repository));
+        set_value(&mut document, "retention", serde_json::json!(selected.retention));
     }
-    for one in typed {
-        if one.key != URL || matches!(chosen, Chosen::Url(_)) {
-            set(&mut document, one.key, one.value.clone());
+
+    for setting in overrides {
+        if setting.key != REPOSITORY_URL_KEY || matches!(selection, RepositorySelection::Url(_)) {
+            set_value(&mut document, setting.key, setting.value.clone());
         }
     }
-    // Checked above, and beside another `repository` as they are not meant.
-    set(&mut document, "repositories", Value::Null);
+
+    // `repositories` was validated above. Its entries must not be validated again, because the
+    // `repository` section may now describe a different repository.
+    set_value(&mut document, "repositories", Value::Null);
     let mut resolved = parse(document).map_err(|problems| {
-        let by_flag = |problem: Problem| {
-            let flag = typed.iter().find(|one| one.key == problem.path).map(|one| one.flag);
+        let attribute_to_flag = |problem: Problem| {
+            let setting = overrides.iter().find(|setting| setting.key == problem.path);
+            let flag = setting.map(|setting| setting.flag);
             Problem { path: flag.map_or(problem.path, str::to_owned), ..problem }
         };
-        Refused::Typed(problems.into_iter().map(by_flag).collect())
+        Refused::Typed(problems.into_iter().map(attribute_to_flag).collect())
     })?;
-    match chosen {
-        Chosen::Configured(chosen) => {
-            resolved.repository.name = chosen.repository.name;
-            resolved.repositories = chosen.repositories;
+
+    match selection {
+        RepositorySelection::Configured(selected) => {
+            resolved.repository.name = selected.repository.name;
+            resolved.repositories = selected.repositories;
         }
-        Chosen::Url(others) => {
-            // Where the file names none, the one that was typed is the primary.
-            if others.iter().any(|one| one.name == PRIMARY) {
+        RepositorySelection::Url(configured) => {
+            // If the file has a primary repository, the selected one is named after its URL.
+            // Otherwise, the selected repository is the primary.
+            if configured.iter().any(|repository| repository.name == PRIMARY) {
                 resolved.repository.name.clone_from(&resolved.repository.url);
             }
-            resolved.repositories = others;
+            resolved.repositories = configured;
         }
     }
     Ok(resolved)
 }
 
-/// The key of `--repository`.
-const URL: &str = "repository.url";
+/// The path of the setting that `--repository` overrides.
+const REPOSITORY_URL_KEY: &str = "repository.url";
 
-/// Which repository a command works on.
-enum Chosen {
-    /// One of the file, in the place of the section `repository`.
+/// The repository that a command operates on.
+enum RepositorySelection {
+    /// A repository from the file. The configuration has it in its `repository` section.
     Configured(Box<Config>),
-    /// That of a URL that was typed, or none; and all of the file.
+    /// A URL that is not in the file, or no URL. The list has all repositories from the file.
     Url(Vec<CopyConfig>),
 }
 
-/// What was typed for `--repository` is the name or the URL of a configured one, or another URL.
-fn choose(config: &Config, typed: &[Typed]) -> Result<Chosen, Problem> {
-    let own = || Chosen::Configured(Box::new(config.clone()));
-    let Some(said) = typed.iter().find(|one| one.key == URL) else { return Ok(own()) };
-    let text = said.value.as_str().unwrap_or_default();
-    let configured = !config.repository.url.is_empty();
-    if configured && (text == PRIMARY || text == config.repository.url) {
-        return Ok(own());
+/// Selects the repository that `--repository` refers to: a configured repository, by name or URL,
+/// or any other URL. Without the flag, selects the primary repository.
+fn select_repository(config: &Config, overrides: &[Typed]) -> Result<RepositorySelection, Problem> {
+    let select_primary = || RepositorySelection::Configured(Box::new(config.clone()));
+    let Some(setting) = overrides.iter().find(|setting| setting.key == REPOSITORY_URL_KEY) else {
+        return Ok(select_primary());
+    };
+
+    let requested = setting.value.as_str().unwrap_or_default();
+    let has_primary = !config.repository.url.is_empty();
+    if has_primary && (requested == PRIMARY || requested == config.repository.url) {
+        return Ok(select_primary());
     }
-    if let Some(other) = config.with_repository(text) {
-        return Ok(Chosen::Configured(Box::new(other)));
+    if let Some(selected) = config.with_repository(requested) {
+        return Ok(RepositorySelection::Configured(Box::new(selected)));
     }
-    let others = configured.then(|| config.worked_on()).into_iter();
-    let others: Vec<_> = others.chain(config.repositories.iter().cloned()).collect();
-    if !text.contains([':', '/']) && !config.repositories.is_empty() {
-        let names: Vec<_> = others.iter().map(|one| one.name.as_str()).collect();
-        let what =
-            format!("unknown repository {text}; configured repositories: {}", names.join(", "));
-        return Err(Problem::new(said.flag, what));
+
+    let primary = has_primary.then(|| config.worked_on());
+    let configured: Vec<_> =
+        primary.into_iter().chain(config.repositories.iter().cloned()).collect();
+    if !requested.contains([':', '/']) && !config.repositories.is_empty() {
+        let names: Vec<_> = configured.iter().map(|repository| repository.name.as_str()).collect();
+        let message = format!(
+            "unknown repository {requested}; configured repositories: {}",
+            names.join(", ")
+        );
+        return Err(Problem::new(setting.flag, message));
     }
-    Ok(Chosen::Url(others))
+
+    Ok(RepositorySelection::Url(configured))
 }
 
-/// Keys that count for a command only where the file says them. Whoever runs a command watches it
-/// and can end it: it gives nothing up by itself, and does not try again by itself.
+/// Returns the defaults that commands use in place of the agent's defaults.
+///
+/// An operator watches a command and can cancel it. A command therefore does not abort, pause or
+/// retry a snapshot automatically, unless the file configures that.
 fn command_defaults() -> [(&'static str, Value); 3] {
     [
         ("capture.max_hold", "7d".into()),
@@ -128,18 +152,25 @@ fn command_defaults() -> [(&'static str, Value); 3] {
     ]
 }
 
-/// The object that a key is in, and its last name. Objects that are missing are made.
-fn place<'a, 'k>(document: &'a mut Value, key: &'k str) -> Option<(&'a mut Value, &'k str)> {
-    let (folders, name) = key.rsplit_once('.').unwrap_or(("", key));
-    let mut at = document;
-    for folder in folders.split('.').filter(|folder| !folder.is_empty()) {
-        at = at.as_object_mut()?.entry(folder).or_insert_with(|| Value::Object(Map::new()));
+/// Returns the section that contains the dotted path `key`, and the last component of the path.
+/// Missing sections are created.
+fn parent_section<'a, 'k>(
+    document: &'a mut Value,
+    key: &'k str,
+) -> Option<(&'a mut Value, &'k str)> {
+    let (parent_path, name) = key.rsplit_once('.').unwrap_or(("", key));
+
+    let mut section = document;
+    for component in parent_path.split('.').filter(|component| !component.is_empty()) {
+        section =
+            section.as_object_mut()?.entry(component).or_insert_with(|| Value::Object(Map::new()));
     }
-    Some((at, name))
+    Some((section, name))
 }
 
-fn set(document: &mut Value, key: &str, value: Value) {
-    let Some((Value::Object(fields), name)) = place(document, key) else { return };
+/// Sets the value at the dotted path `key`, or removes the setting if `value` is `null`.
+fn set_value(document: &mut Value, key: &str, value: Value) {
+    let Some((Value::Object(fields), name)) = parent_section(document, key) else { return };
     match value {
         Value::Null => _ = fields.remove(name),
         value => _ = fields.insert(name.to_owned(), value),
@@ -147,7 +178,7 @@ fn set(document: &mut Value, key: &str, value: Value) {
 }
 
 fn set_if_absent(document: &mut Value, key: &str, value: Value) {
-    if let Some((Value::Object(fields), name)) = place(document, key) {
+    if let Some((Value::Object(fields), name)) = parent_section(document, key) {
         fields.entry(name).or_insert(value);
     }
 }
@@ -160,51 +191,58 @@ mod tests {
     use super::*;
     use crate::units::Span;
 
-    fn typed(flag: &'static str, key: &'static str, value: impl Into<Value>) -> Typed {
+    fn flag_override(flag: &'static str, key: &'static str, value: impl Into<Value>) -> Typed {
         Typed { flag, key, value: value.into() }
     }
 
-    fn command(file: Value, typed: &[Typed]) -> Config {
-        resolve(file, typed, Runner::Command).unwrap()
+    fn resolve_for_command(file: Value, overrides: &[Typed]) -> Config {
+        resolve(file, overrides, Runner::Command).unwrap()
     }
 
     #[test]
-    fn typed_values_come_before_the_file_and_the_file_before_the_defaults() {
+    fn flags_override_the_file_and_the_file_overrides_defaults() {
         let file = json!({"etcd": {"dial_timeout": "7s", "stall_timeout": "8s"}});
-        let flag = [typed("--dial-timeout", "etcd.dial_timeout", "9s")];
-        let etcd = command(file.clone(), &flag).etcd;
+        let flags = [flag_override("--dial-timeout", "etcd.dial_timeout", "9s")];
+
+        let etcd = resolve_for_command(file.clone(), &flags).etcd;
         assert_eq!(etcd.dial_timeout, Span::seconds(9));
         assert_eq!(etcd.stall_timeout, Span::seconds(8));
         assert_eq!(etcd.command_timeout, Span::seconds(10));
-        let agent = resolve(file, &flag, Runner::Agent).unwrap();
+
+        let agent = resolve(file, &flags, Runner::Agent).unwrap();
         assert_eq!(agent.etcd.dial_timeout, Span::seconds(7), "an agent looks at its file only");
     }
 
     #[test]
-    fn some_limits_count_for_a_command_only_where_the_file_says_them() {
-        let without = command(Value::Null, &[]).capture;
-        assert_eq!((without.max_hold, without.back_off.enabled), (Span::days(7), false));
-        assert_eq!(without.retries, 0);
+    fn commands_apply_capture_limits_only_if_the_file_sets_them() {
+        let defaults = resolve_for_command(Value::Null, &[]).capture;
+        assert_eq!((defaults.max_hold, defaults.back_off.enabled), (Span::days(7), false));
+        assert_eq!(defaults.retries, 0);
+
         let file =
             json!({"capture": {"max_hold": "1m", "back_off": {"every": "2s"}, "retries": 2}});
-        let with = command(file, &[]).capture;
-        assert_eq!((with.max_hold, with.back_off.enabled), (Span::minutes(1), true));
-        assert_eq!((with.back_off.every, with.retries), (Span::seconds(2), 2));
+        let configured = resolve_for_command(file, &[]).capture;
+        assert_eq!((configured.max_hold, configured.back_off.enabled), (Span::minutes(1), true));
+        assert_eq!((configured.back_off.every, configured.retries), (Span::seconds(2), 2));
+
         let agent = resolve(Value::Null, &[], Runner::Agent).unwrap().capture;
         assert_eq!(agent, super::super::CaptureConfig::default());
     }
 
     #[test]
-    fn null_takes_the_value_of_the_file_away() {
+    fn null_override_removes_the_file_value() {
         let file = json!({"etcd": {"user": "a", "password_file": "/a"}});
-        let flags =
-            [typed("--user", "etcd.user", "b"), typed("--user", "etcd.password_file", Value::Null)];
-        let etcd = command(file, &flags).etcd;
+        let flags = [
+            flag_override("--user", "etcd.user", "b"),
+            flag_override("--user", "etcd.password_file", Value::Null),
+        ];
+
+        let etcd = resolve_for_command(file, &flags).etcd;
         assert_eq!((etcd.user.as_deref(), etcd.password_file), (Some("b"), None));
     }
 
     #[test]
-    fn a_configured_repository_is_chosen_by_name_or_url_with_all_that_is_its_own() {
+    fn selecting_a_repository_by_name_or_url_applies_its_settings() {
         let file = json!({
             "repository": {
                 "url": "s3://one", "credentials_file": "/one", "public_key": "/pub",
@@ -216,16 +254,17 @@ mod tests {
             ],
             "retention": {"keep_daily": 9},
         });
-        let chosen = |said: &str| {
-            let flags = [typed("--repository", "repository.url", said)];
-            command(file.clone(), &flags)
+        let select = |name_or_url: &str| {
+            let flags = [flag_override("--repository", "repository.url", name_or_url)];
+            resolve_for_command(file.clone(), &flags)
         };
-        let names = |config: &Config| {
-            let all = config.repositories.iter().map(|one| one.name.clone());
-            all.collect::<Vec<_>>().join(" ")
+        let repository_names = |config: &Config| {
+            let names = config.repositories.iter().map(|repository| repository.name.clone());
+            names.collect::<Vec<_>>().join(" ")
         };
-        for said in ["fra", "s3://two"] {
-            let config = chosen(said);
+
+        for name_or_url in ["fra", "s3://two"] {
+            let config = select(name_or_url);
             let RepositoryConfig { url, credentials_file, cacert, public_key, .. } =
                 config.repository.clone();
             assert_eq!((url.as_str(), credentials_file), ("s3://two", None), "not the first one's");
@@ -234,47 +273,54 @@ mod tests {
             assert_eq!(config.repository.retry_for, Span::seconds(7));
             assert_eq!((config.retention.keep_last, config.retention.keep_daily), (Some(3), None));
             assert!(config.repository.is_copy());
-            assert_eq!(names(&config), "primary usb");
-            let back = config.with_repository("primary").unwrap();
+            assert_eq!(repository_names(&config), "primary usb");
+
+            let switched_back = config.with_repository("primary").unwrap();
             assert_eq!(
-                (back.repository.url.as_str(), names(&back).as_str()),
+                (switched_back.repository.url.as_str(), repository_names(&switched_back).as_str()),
                 ("s3://one", "fra usb")
             );
-            assert_eq!(back.repository.credentials_file.as_deref(), Some("/one"));
-            assert!(!back.repository.is_copy());
+            assert_eq!(switched_back.repository.credentials_file.as_deref(), Some("/one"));
+            assert!(!switched_back.repository.is_copy());
         }
-        for said in ["primary", "s3://one"] {
-            let config = chosen(said);
+
+        for name_or_url in ["primary", "s3://one"] {
+            let config = select(name_or_url);
             assert_eq!(
-                (config.repository.url.as_str(), names(&config).as_str()),
+                (config.repository.url.as_str(), repository_names(&config).as_str()),
                 ("s3://one", "fra usb")
             );
         }
-        let elsewhere = chosen("s3://three");
+
+        let unconfigured = select("s3://three");
         assert_eq!(
-            (elsewhere.repository.url.as_str(), names(&elsewhere).as_str()),
+            (unconfigured.repository.url.as_str(), repository_names(&unconfigured).as_str()),
             ("s3://three", "primary fra usb")
         );
-        let flags = [typed("--repository", "repository.url", "fro")];
-        let refused = resolve(file.clone(), &flags, Runner::Command).unwrap_err();
-        let Refused::Typed(problems) = refused else { panic!("{refused:?}") };
+
+        let flags = [flag_override("--repository", "repository.url", "fro")];
+        let error = resolve(file.clone(), &flags, Runner::Command).unwrap_err();
+        let Refused::Typed(problems) = error else { panic!("{error:?}") };
         assert!(problems[0].what.contains("primary, fra, usb"), "{problems:?}");
-        // What was typed beside the name comes before what the file says of that repository.
+
+        // Other flags override the settings of the selected repository.
         let flags = [
-            typed("--repository", "repository.url", "fra"),
-            typed("--store-cacert", "repository.cacert", "/typed"),
+            flag_override("--repository", "repository.url", "fra"),
+            flag_override("--store-cacert", "repository.cacert", "/typed"),
         ];
-        assert_eq!(command(file, &flags).repository.cacert.as_deref(), Some("/typed"));
+        assert_eq!(resolve_for_command(file, &flags).repository.cacert.as_deref(), Some("/typed"));
     }
 
     #[test]
-    fn a_problem_is_said_of_the_layer_that_has_it() {
-        let rate = |value: &str| typed("--rate-limit", "capture.rate_limit", value);
-        let refused = resolve(json!({}), &[rate("1KiB")], Runner::Command).unwrap_err();
-        let Refused::Typed(problems) = refused else { panic!("{refused:?}") };
+    fn problems_are_attributed_to_the_flag_or_the_file() {
+        let rate_flag = |value: &str| flag_override("--rate-limit", "capture.rate_limit", value);
+
+        let error = resolve(json!({}), &[rate_flag("1KiB")], Runner::Command).unwrap_err();
+        let Refused::Typed(problems) = error else { panic!("{error:?}") };
         assert_eq!(problems[0].path, "--rate-limit");
+
         let file = json!({"capture": {"rate_limit": "1KiB"}});
-        let refused = resolve(file, &[rate("1MiB")], Runner::Command).unwrap_err();
-        assert!(matches!(refused, Refused::File(_)), "{refused:?}");
+        let error = resolve(file, &[rate_flag("1MiB")], Runner::Command).unwrap_err();
+        assert!(matches!(error, Refused::File(_)), "{error:?}");
     }
 }

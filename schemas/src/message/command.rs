@@ -35,13 +35,13 @@ impl SuggestedCommand {
         self
     }
 
-    /// Returns whether this command runs `subcommand`.
+    /// Returns `true` if this command runs `subcommand`.
     #[must_use]
     pub fn is(&self, subcommand: Subcommand) -> bool {
         self.code == subcommand.code()
     }
 
-    /// Returns whether the arguments include `flag`, as `--flag` or as `--flag=value`.
+    /// Returns `true` if the arguments include `flag`, as `--flag` or as `--flag=value`.
     #[must_use]
     pub fn has_flag(&self, flag: &str) -> bool {
         self.args.iter().any(|arg| arg.split('=').next() == Some(flag))
@@ -62,6 +62,7 @@ impl fmt::Display for SuggestedCommand {
     }
 }
 
+/// Defines [`Subcommand`] from a table of variants, stable codes and command-line words.
 macro_rules! subcommands {
     ($($name:ident = $code:literal, [$($word:literal),*];)*) => {
         /// A subcommand that messages can suggest.
@@ -83,6 +84,7 @@ macro_rules! subcommands {
                 }
             }
 
+            /// Returns the words that select the subcommand on the command line.
             const fn words(self) -> &'static [&'static str] {
                 match self {
                     $(Self::$name => &[$($word),*],)*
@@ -131,7 +133,7 @@ subcommands! {
     Timeline = "timeline", ["timeline"];
     Undelete = "undelete", ["undelete"];
     Verify = "verify", ["verify"];
-    // The user's own command line with changes. Its subcommand is among the arguments.
+    // Repeats the user's own command line with changes. The arguments include the subcommand.
     Rerun = "rerun", [];
 }
 

@@ -2,6 +2,7 @@
 
 use super::NoticeLevel;
 
+/// Defines [`NoticeKind`] from a table of descriptions, variants, stable codes and levels.
 macro_rules! notice_kinds {
     ($(#[doc = $description:literal] $name:ident = $code:literal, $level:ident;)*) => {
         /// A kind of warning or note.

@@ -1,4 +1,4 @@
-//! What an audit of a cluster's snapshots found. The same JSON is kept in the repository, signed.
+//! The report of `etcdr audit`. A signed copy of the same JSON is stored in the repository.
 
 use std::collections::BTreeMap;
 
@@ -198,7 +198,7 @@ pub enum AuditOutcome {
     Unchecked,
 }
 
-/// `etcdr audit --all-clusters`.
+/// The report of `etcdr audit --all-clusters`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditSet {
     /// One report per cluster.

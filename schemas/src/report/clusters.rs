@@ -1,4 +1,4 @@
-//! Results of commands that work on all clusters.
+//! The reports of commands that run with `--all-clusters`.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -8,7 +8,8 @@ use super::{AuditVerdict, CopyReport, DrillReport, DrillVerdict};
 use crate::Notice;
 use crate::ids::ClusterName;
 
-/// `etcdr status --all-clusters`, and `/status.json` of an agent without etcd.
+/// The report of `etcdr status --all-clusters`, which an agent in monitor-only mode also serves as
+/// `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClustersReport {
     /// The reference time for all ages.
@@ -120,7 +121,7 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    /// All of them.
+    /// All kinds of problem, most severe first.
     pub const ALL: [Self; 7] = [
         Self::Gone,
         Self::Damaged,
@@ -131,7 +132,7 @@ impl ProblemKind {
         Self::Unproven,
     ];
 
-    /// As in JSON, and as a label of metrics.
+    /// Returns the name used in JSON and in metric labels.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -147,20 +148,20 @@ impl ProblemKind {
 }
 
 impl ClusterStatus {
-    /// Whether it has a problem of this kind.
+    /// Returns `true` if the cluster has a problem of the given kind.
     #[must_use]
     pub fn has(&self, kind: ProblemKind) -> bool {
         self.problems.iter().any(|problem| problem.kind == kind)
     }
 
-    /// Adds a problem, in its order.
+    /// Adds a problem, keeping the list sorted by severity.
     pub fn add(&mut self, kind: ProblemKind, text: impl Into<String>) {
-        let at = self.problems.partition_point(|problem| problem.kind <= kind);
-        self.problems.insert(at, ClusterProblem { kind, text: text.into() });
+        let index = self.problems.partition_point(|problem| problem.kind <= kind);
+        self.problems.insert(index, ClusterProblem { kind, text: text.into() });
     }
 }
 
-/// `etcdr drill --all-clusters`.
+/// The report of `etcdr drill --all-clusters`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct DrillSet {
     /// One report per cluster. A restarted shard also includes the reports from before the restart.
@@ -169,7 +170,7 @@ pub struct DrillSet {
     pub failures: Vec<ClusterFailure>,
 }
 
-/// `etcdr copy --all-clusters`.
+/// The report of `etcdr copy --all-clusters`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CopySet {
     /// One report per cluster.

@@ -1,4 +1,4 @@
-//! `etcdr config check`: the configuration, and everything it leads to.
+//! The report of `etcdr config check`, which tests the configuration and everything it refers to.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::MessagePart;
 use crate::config::Problem;
 
-/// `etcdr config check`.
+/// The report of `etcdr config check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigCheckReport {
     /// The path of the configuration file.

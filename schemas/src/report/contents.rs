@@ -1,4 +1,4 @@
-//! What a database holds, counted.
+//! Statistics about the contents of a database.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -47,10 +47,10 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Adds another one to it.
-    pub fn add(&mut self, more: Self) {
-        self.keys = self.keys.saturating_add(more.keys);
-        self.bytes = self.bytes.saturating_add(more.bytes);
+    /// Adds the keys and bytes of `other` to this tally, saturating on overflow.
+    pub fn add(&mut self, other: Self) {
+        self.keys = self.keys.saturating_add(other.keys);
+        self.bytes = self.bytes.saturating_add(other.bytes);
     }
 }
 

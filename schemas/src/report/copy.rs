@@ -1,4 +1,4 @@
-//! What was copied into another repository.
+//! The report of `etcdr copy`, which replicates backups to another repository.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

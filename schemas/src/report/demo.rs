@@ -1,9 +1,9 @@
-//! What the demo did, stage by stage.
+//! The report of `etcdr demo`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// `etcdr demo`.
+/// The report of `etcdr demo`, with the result of each stage.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct DemoReport {
     /// The etcd version.

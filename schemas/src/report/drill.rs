@@ -1,4 +1,4 @@
-//! What a drill proved. The same JSON is kept in the repository, signed.
+//! The report of `etcdr drill`. A signed copy of the same JSON is stored in the repository.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -133,10 +133,11 @@ pub struct DrillCheck {
 }
 
 impl DrillCheck {
-    /// Returns whether the check was skipped because there was nothing to compare with.
+    /// Returns `true` if the check was skipped because there was nothing to compare with.
     #[must_use]
     pub fn is_skipped(&self) -> bool {
-        // Stored reports without `skipped` have this value. It is part of their format.
+        // Stored reports that lack `skipped` mark a skipped check with this value of `found`. The
+        // text is part of their format.
         const LEGACY_FOUND: &str = "not compared";
 
         self.outcome == DrillOutcome::Unchecked
@@ -202,7 +203,8 @@ pub struct DrillRpo {
     pub revisions_behind: Option<i64>,
 }
 
-/// `etcdr drill --break all`: whether a drill finds the defects that it plants in its own sandbox.
+/// The report of `etcdr drill --break all`, which tests whether a drill detects defects injected
+/// into its sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DrillDefects {
     /// The result for each injected defect, in order.

@@ -1,4 +1,4 @@
-//! What drills proved over time.
+//! Summaries of past drills, and the report of `etcdr drill history`.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -11,7 +11,7 @@ use super::drill::{
 use crate::ids::{ClusterName, DrillId};
 use crate::scenario::DrillScenario;
 
-/// `etcdr drill history`: the drills of a cluster, as their reports in the repository say.
+/// The report of `etcdr drill history`, built from a cluster's drill reports in the repository.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DrillHistory {
     /// The cluster name in the repository.
@@ -82,17 +82,17 @@ pub struct ProvenRestore {
 }
 
 impl DrillVerdict {
-    /// All of them, the best first.
+    /// All verdicts, from best to worst.
     pub const ALL: [Self; 4] =
         [Self::Proven, Self::ProvenWithWarnings, Self::NotCarriedOut, Self::BackupBad];
 
-    /// Whether a restore was proven.
+    /// Returns `true` if the drill restored and verified the backup, with or without warnings.
     #[must_use]
     pub const fn is_proven(self) -> bool {
         matches!(self, Self::Proven | Self::ProvenWithWarnings)
     }
 
-    /// As in JSON, and as a label of metrics.
+    /// Returns the name used in JSON and in metric labels.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -105,7 +105,7 @@ impl DrillVerdict {
 }
 
 impl DrillStage {
-    /// As in JSON, and as a label of metrics.
+    /// Returns the name used in JSON and in metric labels.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -119,7 +119,7 @@ impl DrillStage {
         }
     }
 
-    /// Whether it is a part of the way back: the time of the checks is not.
+    /// Returns `true` if the step counts toward the recovery time. Only the final checks do not.
     #[must_use]
     pub const fn is_way_back(self) -> bool {
         !matches!(self, Self::Checks)
@@ -127,33 +127,39 @@ impl DrillStage {
 }
 
 impl DrillRun {
-    /// The restore that this run proved. One that found the backup bad, or ended before the cluster
-    /// was healthy, proved none.
+    /// Returns the restore that this scenario verified, or `None` if the scenario found the backup
+    /// to be bad or ended before the cluster was healthy.
     #[must_use]
     pub fn proven(&self) -> Option<ProvenRestore> {
         let rto_seconds = self.rto_seconds.filter(|_| self.verdict.is_proven())?;
-        let count = |fits: fn(DrillOutcome) -> bool| {
-            self.checks.iter().filter(|check| fits(check.outcome)).count() as u64
+        let count_checks = |predicate: fn(DrillOutcome) -> bool| {
+            self.checks.iter().filter(|check| predicate(check.outcome)).count() as u64
         };
+
         Some(ProvenRestore {
             snapshot: self.snapshot.clone()?,
             rto_seconds,
-            steps: self.steps.iter().copied().filter(|one| one.step.is_way_back()).collect(),
+            steps: self.steps.iter().copied().filter(|timing| timing.step.is_way_back()).collect(),
             rpo: self.rpo,
             members: self.members,
             etcd_version: self.etcd_version.clone(),
-            checks: count(|one| one != DrillOutcome::Unchecked),
-            differences: count(|one| matches!(one, DrillOutcome::Warning | DrillOutcome::Failed)),
+            checks: count_checks(|outcome| outcome != DrillOutcome::Unchecked),
+            differences: count_checks(|outcome| {
+                matches!(outcome, DrillOutcome::Warning | DrillOutcome::Failed)
+            }),
         })
     }
 }
 
 impl DrillReport {
-    /// The first restore that it proved; none where any scenario found the backup bad.
+    /// Returns the first restore that the drill verified, or `None` if there is none or any
+    /// scenario found the backup to be bad.
     #[must_use]
     pub fn proven(&self) -> Option<ProvenRestore> {
-        let bad = self.verdict == DrillVerdict::BackupBad;
-        self.scenarios.iter().filter(|_| !bad).find_map(DrillRun::proven)
+        if self.verdict == DrillVerdict::BackupBad {
+            return None;
+        }
+        self.scenarios.iter().find_map(DrillRun::proven)
     }
 
     /// Returns the scenario that determines the verdict and the summary of the drill.
@@ -162,7 +168,7 @@ impl DrillReport {
         self.scenarios.iter().find(|run| run.verdict == self.verdict)
     }
 
-    /// The drill in a few words.
+    /// Returns a summary of the drill.
     #[must_use]
     pub fn summarised(&self) -> DrillSummary {
         DrillSummary {

@@ -1,4 +1,4 @@
-//! What a check can find, and one thing that it found.
+//! Findings, which are the issues that checks report.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -38,15 +38,15 @@ pub struct Finding {
     pub commands: Vec<SuggestedCommand>,
 }
 
-/// A kind of finding. Each crate keeps those that it can make in tables, so that a test can ask for
-/// a planted defect of each.
+/// A kind of finding. Each crate lists its kinds in tables, so that a test can require an injected
+/// defect for every kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FindingKind {
-    /// Stable code. Part of the report contract: codes are added, never changed.
+    /// The stable code. It is part of the report contract: codes are added, but never changed.
     pub code: &'static str,
-    /// How bad.
+    /// The severity of findings of this kind.
     pub severity: Severity,
-    /// What to do about it, as a sentence.
+    /// The recommended action, as a sentence.
     pub advice: &'static str,
     /// The `etcdr` commands that `advice` suggests, each with its arguments.
     pub commands: &'static [(Subcommand, &'static [&'static str])],
@@ -59,7 +59,7 @@ impl FindingKind {
         self.commands.iter().map(|(command, args)| command.args(args.iter().copied())).collect()
     }
 
-    /// A finding of this kind.
+    /// Creates a finding of this kind at the location `place`.
     #[must_use]
     pub fn at(&self, place: impl Into<String>, message: impl Into<String>) -> Finding {
         Finding {

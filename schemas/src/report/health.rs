@@ -1,4 +1,4 @@
-//! How an agent and its cluster are, in short: the worst that is the matter decides.
+//! The overall health of an agent and its cluster, which the most severe condition determines.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -39,13 +39,13 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns `text` with typed commands.
+    /// Returns `text` as a message with structured commands.
     #[must_use]
     pub fn message(&self) -> Message {
         Message::from_fields(&self.text, &self.text_parts)
     }
 
-    /// Returns `next` with typed commands.
+    /// Returns `next` as a message with structured commands.
     #[must_use]
     pub fn advice(&self) -> Message {
         Message::from_fields(&self.next, &self.next_parts)

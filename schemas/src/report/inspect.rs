@@ -1,5 +1,4 @@
-//! `etcdr inspect`: what a database, a snapshot or a data directory holds, as far as it can be
-//! read.
+//! The report of `etcdr inspect`: the readable contents of a database, snapshot or data directory.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -9,7 +8,7 @@ use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
 use crate::manifest::{Alarm, Member};
 use crate::revision::Revision;
 
-/// `etcdr inspect`.
+/// The report of `etcdr inspect`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct InspectReport {
     /// The inspected path or snapshot ID.

@@ -1,4 +1,4 @@
-//! Whom the snapshots of a repository can be opened by.
+//! The reports of the `etcdr key` commands, which manage the keys that can decrypt snapshots.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::Notice;
 use crate::ids::{ClusterName, SnapshotId};
 
-/// `etcdr key list`.
+/// The report of `etcdr key list`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeyListReport {
     /// The repository URL, with secrets removed.
@@ -31,7 +31,7 @@ pub struct RecipientUse {
     pub newest: Option<SnapshotId>,
 }
 
-/// `etcdr key test`.
+/// The report of `etcdr key test`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeyTestReport {
     /// The repository URL, with secrets removed.
@@ -55,7 +55,7 @@ pub struct TriedKey {
     pub opens: bool,
 }
 
-/// `etcdr key rotate`.
+/// The report of `etcdr key rotate`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeyRotateReport {
     /// The repository URL, with secrets removed.
@@ -129,7 +129,7 @@ pub struct RotatedChanges {
     pub left: u64,
 }
 
-/// `etcdr key add` and `etcdr key remove`.
+/// The report of `etcdr key add` and `etcdr key remove`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeyChangeReport {
     /// The repository URL, with secrets removed.

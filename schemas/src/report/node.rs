@@ -1,4 +1,4 @@
-//! What `etcdr node` says of itself.
+//! The status of the supervisor (`etcdr node`).
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -34,7 +34,7 @@ pub struct NodeStatus {
     pub etcd_version: String,
 }
 
-/// `etcdr node status`.
+/// The report of `etcdr node status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeStatusReport {
     /// The status of the supervisor; absent if it has never run on this host.

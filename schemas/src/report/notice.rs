@@ -1,4 +1,4 @@
-//! What a webhook is told.
+//! The payload of the webhook for drill notifications.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::drill_history::DrillSummary;
 use crate::ids::ClusterName;
 
-/// What the webhook of `notify` gets when a drill fails, or succeeds again.
+/// The payload sent to the `notify` webhook when a drill fails, or succeeds after a failure.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DrillNotice {
     /// The event that triggered the notification.

@@ -1,4 +1,4 @@
-//! Reports about single objects: what a restore does to them, what comes back, where to look.
+//! Reports about Kubernetes objects and etcd keys: the effects of a restore, `undelete` and `open`.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -45,7 +45,7 @@ pub struct UnreadRevisions {
     pub last: Option<Revision>,
 }
 
-/// `etcdr open`: where a moment answers.
+/// The report of `etcdr open`, with the address of the temporary etcd that serves a recovery point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OpenReport {
     /// The snapshot, recovery point or file that was opened.
@@ -59,7 +59,7 @@ pub struct OpenReport {
     pub kubeconfig: Option<String>,
 }
 
-/// `etcdr undelete`.
+/// The report of `etcdr undelete`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UndeleteReport {
     /// The recovery point that the objects come from.
@@ -123,12 +123,13 @@ pub struct UndeleteReport {
 }
 
 impl UndeleteReport {
-    /// Returns whether anything that was requested needs attention.
+    /// Returns `true` if a requested name was not found, an object has a warning, or the target
+    /// cluster is unrelated to the backup.
     #[must_use]
     pub fn has_warnings(&self) -> bool {
         !self.not_found.is_empty()
             || self.objects.iter().any(ObjectVerdict::has_warnings)
-            || self.target.as_ref().is_some_and(|it| it.relation == ClusterRelation::Other)
+            || self.target.as_ref().is_some_and(|target| target.relation == ClusterRelation::Other)
     }
 }
 

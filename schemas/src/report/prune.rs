@@ -1,4 +1,4 @@
-//! What the retention keeps and deletes, what was swept, what was deleted by name, and holds.
+//! The reports of `etcdr prune`, `etcdr snapshot delete` and `etcdr snapshot hold`.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -12,7 +12,7 @@ use crate::ids::ClusterId;
 use crate::ids::{ClusterName, SnapshotId};
 use crate::units::Span;
 
-/// `etcdr prune`: a decision for each snapshot, and what became of it.
+/// The report of `etcdr prune`, with the retention decision and its outcome for each snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PruneReport {
     /// The cluster name in the repository.
@@ -211,7 +211,7 @@ pub struct PruneTotals {
     pub withheld: u64,
 }
 
-/// `etcdr snapshot delete`.
+/// The report of `etcdr snapshot delete`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeleteReport {
     /// The cluster name in the repository.
@@ -227,7 +227,7 @@ pub struct DeleteReport {
     pub notices: Vec<Notice>,
 }
 
-/// `etcdr snapshot hold`.
+/// The report of `etcdr snapshot hold`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HoldReport {
     /// The cluster name in the repository.

@@ -8,7 +8,7 @@ use super::objects::Comparison;
 use crate::ids::{ClusterId, RaftIndex, Term};
 use crate::revision::Revision;
 
-/// `etcdr recover`.
+/// The report of `etcdr recover`: the diagnosis, the recovery points and the steps that were run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecoverReport {
     /// The name of this host's member.

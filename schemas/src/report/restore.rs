@@ -1,4 +1,4 @@
-//! What a restore is going to do, and what it did.
+//! The plan and the receipt of a restore.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -167,7 +167,8 @@ pub struct PlannedBump {
     pub reason: String,
 }
 
-/// What a restore did: written beside each data directory as `<data-dir>.etcdr-receipt.json`.
+/// The record of a completed restore, written next to each data directory as
+/// `<data-dir>.etcdr-receipt.json`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RestoreReceipt {
     /// The plan that was applied.

@@ -1,4 +1,4 @@
-//! What replaying a member's WAL recovers, and what it cannot recover.
+//! The result of replaying a member's WAL, including the data that could not be recovered.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Snapshots: one, a list, one that was exported, and plain files.
+//! The reports of the `etcdr snapshot` commands.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -11,7 +11,7 @@ use crate::manifest::Manifest;
 use crate::report::inspect::{DigestState, StatusFacts};
 use crate::revision::Revision;
 
-/// `etcdr snapshot save`, `import` and `show`: one snapshot.
+/// The report of `etcdr snapshot save`, `import` and `show`, which describes one snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct SnapshotReport {
     /// The snapshot manifest.
@@ -43,7 +43,7 @@ pub enum SignatureState {
     Verified,
 }
 
-/// `etcdr snapshot list`.
+/// The report of `etcdr snapshot list`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct SnapshotList {
     /// The name of the listed cluster.
@@ -135,7 +135,7 @@ pub struct Unusable {
     pub reason: String,
 }
 
-/// `etcdr snapshot get`.
+/// The report of `etcdr snapshot get`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StoredKeysReport {
     /// The snapshot, recovery point or file that was read.
@@ -162,7 +162,7 @@ pub struct StoredKey {
     pub value: String,
 }
 
-/// `etcdr snapshot export`.
+/// The report of `etcdr snapshot export`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ExportReport {
     /// The snapshot ID. For a point-in-time export, this is the base snapshot.
@@ -182,7 +182,8 @@ pub struct ExportReport {
     pub files: Vec<String>,
 }
 
-/// `etcdr snapshot save FILE`: a file of a live cluster, which no repository knows.
+/// The report of `etcdr snapshot save FILE`, which saves a live cluster to a file instead of a
+/// repository.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct SavedFileReport {
     /// The output path; `-` for stdout.
@@ -208,12 +209,12 @@ pub struct SavedFileReport {
     pub notices: Vec<Notice>,
 }
 
-/// `etcdr snapshot status`: the numbers of `etcdutl snapshot status`.
+/// The report of `etcdr snapshot status`, which has the same values as `etcdutl snapshot status`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct SnapshotStatusReport {
     /// The file path or snapshot ID.
     pub subject: String,
-    /// The numbers.
+    /// The hash, revision, key count and size of the database.
     #[serde(flatten)]
     pub status: StatusFacts,
     /// The storage schema version (etcd 3.6 and later).
@@ -223,9 +224,9 @@ pub struct SnapshotStatusReport {
     pub digest: DigestState,
 }
 
-// Snapshot files that other programs have written.
+// External snapshots (files written by other tools).
 
-/// `etcdr snapshot list` of a repository of files.
+/// The report of `etcdr snapshot list` for a location of external snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FileList {
     /// The URL of the external snapshots, with secrets removed.
@@ -287,7 +288,7 @@ pub enum TimeSource {
 }
 
 impl TimeSource {
-    /// As in JSON.
+    /// Returns the name used in JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

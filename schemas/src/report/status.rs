@@ -1,4 +1,4 @@
-//! What a running agent says of itself: `etcdr status`, and what its page shows.
+//! The status of a running agent, as shown by `etcdr status` and on the status page.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -16,7 +16,7 @@ use crate::repository::AgentRecipients;
 use crate::revision::Revision;
 use crate::{Message, MessagePart};
 
-/// `etcdr status`: a running agent.
+/// The report of `etcdr status`, which describes a running agent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct StatusReport {
     /// The agent name.
@@ -402,13 +402,13 @@ pub struct StatusWarning {
 }
 
 impl StatusWarning {
-    /// Returns `text` with typed commands.
+    /// Returns `text` as a message with structured commands.
     #[must_use]
     pub fn message(&self) -> Message {
         Message::from_fields(&self.text, &self.text_parts)
     }
 
-    /// Returns `next` with typed commands.
+    /// Returns `next` as a message with structured commands.
     #[must_use]
     pub fn advice(&self) -> Message {
         Message::from_fields(&self.next, &self.next_parts)
@@ -416,13 +416,13 @@ impl StatusWarning {
 }
 
 impl StatusReport {
-    /// Returns whether a warning has one of these codes.
+    /// Returns `true` if an active warning has one of the given codes.
     #[must_use]
     pub fn has_warning(&self, codes: &[&str]) -> bool {
         self.warnings.iter().any(|warning| codes.contains(&warning.code.as_str()))
     }
 
-    /// Returns whether a NOSPACE alarm is active.
+    /// Returns `true` if a NOSPACE alarm is active, so that etcd rejects writes.
     #[must_use]
     pub fn refuses_writes(&self) -> bool {
         self.alarms.iter().any(Alarm::is_no_space)
@@ -431,10 +431,12 @@ impl StatusReport {
     /// Returns the warnings except for the one that `health` is based on.
     #[must_use]
     pub fn warnings_besides(&self, health: &Health) -> Vec<&StatusWarning> {
-        // Of several warnings with the same code, the first is the worst.
-        let worst =
+        // If several warnings have the same code, the first is the most severe.
+        let worst_index =
             self.warnings.iter().position(|warning| health.code.as_ref() == Some(&warning.code));
-        let others = self.warnings.iter().enumerate().filter(|(index, _)| Some(*index) != worst);
+
+        let others =
+            self.warnings.iter().enumerate().filter(|(index, _)| Some(*index) != worst_index);
         others.map(|(_, warning)| warning).collect()
     }
 }

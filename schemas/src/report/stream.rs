@@ -1,4 +1,4 @@
-//! What is archived between the snapshots.
+//! Reports about the change archive.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -10,7 +10,7 @@ use crate::level::Level;
 use crate::revision::Revision;
 use crate::stream::HistoryId;
 
-/// `etcdr stream status`.
+/// The report of `etcdr stream status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StreamReport {
     /// The cluster name in the repository.
@@ -53,16 +53,25 @@ pub struct StreamPart {
 }
 
 impl StreamPart {
-    /// The part of a history that has nothing but its snapshot.
+    /// Creates the range of a timeline that has only its base snapshot and no segments.
     #[must_use]
     pub fn none(history: HistoryId, base: SnapshotId) -> Self {
-        let (at, time) = (base.revision(), base.time());
-        let (from, to, until) = (time, time, None);
-        Self { history, first: at, last: at, from, to, until, segments: 0 }
+        let revision = base.revision();
+        let time = base.time();
+
+        Self {
+            history,
+            first: revision,
+            last: revision,
+            from: time,
+            to: time,
+            until: None,
+            segments: 0,
+        }
     }
 }
 
-/// `etcdr verify --stream`.
+/// The report of `etcdr verify --stream`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StreamVerifyReport {
     /// The cluster name in the repository.
@@ -89,7 +98,7 @@ pub struct StreamVerifyReport {
     pub findings: Vec<Finding>,
 }
 
-/// `etcdr stream history`.
+/// The report of `etcdr stream history`, which lists the changes to a key or prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeyHistoryReport {
     /// The cluster name in the repository.

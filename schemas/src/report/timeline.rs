@@ -1,4 +1,4 @@
-//! What can be restored, in order of time.
+//! The report of `etcdr timeline`, which lists recovery points in chronological order.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ClusterName, SnapshotId};
 use crate::revision::Revision;
 
-/// `etcdr timeline`.
+/// The report of `etcdr timeline`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TimelineReport {
     /// The cluster name in the repository.

@@ -1,4 +1,4 @@
-//! What a repository says of itself, and what a machine knows of it.
+//! The report that compares a repository's `etcdr.json` with this host's local state.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::Notice;
 use crate::ids::{ClusterId, ClusterName, SnapshotId};
 
-/// `etcdr repository show`, `sign` and `accept`.
+/// The report of `etcdr repository show`, `sign` and `accept`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RepositoryStateReport {
     /// The repository URL, with secrets removed.

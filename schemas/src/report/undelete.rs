@@ -52,7 +52,7 @@ pub struct ObjectVerdict {
 }
 
 impl ObjectVerdict {
-    /// Returns whether any of its reasons needs attention.
+    /// Returns `true` if any reason for the verdict needs attention.
     #[must_use]
     pub fn has_warnings(&self) -> bool {
         self.reasons.iter().any(|reason| reason.warning)
@@ -81,7 +81,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Returns whether etcd is modified.
+    /// Returns `true` if applying the verdict modifies etcd.
     #[must_use]
     pub const fn is_write(self) -> bool {
         matches!(self, Self::Create | Self::Replace | Self::Delete)

@@ -1,4 +1,4 @@
-//! What was found when a snapshot was verified.
+//! The results of verifying a snapshot.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use super::{AuditOutcome, Contents, Finding};
 use crate::level::Level;
 use crate::revision::Revision;
 
-/// `etcdr verify`.
+/// The report of `etcdr verify`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct VerifyReport {
     /// The snapshot ID or file path.
@@ -29,20 +29,20 @@ pub struct VerifyReport {
     pub contents: Option<Contents>,
 }
 
-/// The outcome of any verification. What could not be looked at is never called damaged.
+/// The outcome of a verification. Data that could not be checked is never reported as corrupt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Every check of the level was made and passed.
+    /// Every check at the requested level ran and passed.
     Good,
-    /// The data is damaged: what was found first.
+    /// The data is corrupt. The string describes the first problem found.
     Damaged(String),
-    /// The check could not be made, for want of a key or of an answer: why. It says nothing of the
-    /// data.
+    /// The check could not run because a key was missing or a request got no response. The string
+    /// gives the reason. The data may or may not be intact.
     Unchecked(String),
 }
 
 impl Verdict {
-    /// The outcome without its reason, as reports of audits record it.
+    /// Returns the outcome without its reason, in the form that audit reports record.
     #[must_use]
     pub const fn outcome(&self) -> AuditOutcome {
         match self {

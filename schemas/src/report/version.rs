@@ -1,11 +1,11 @@
-//! What a program is.
+//! The version and build information of the etcdr binary.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::version::TargetVersion;
 
-/// `etcdr version`.
+/// The report of `etcdr version`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VersionReport {
     /// The etcdr version.
