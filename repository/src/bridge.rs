@@ -1,9 +1,9 @@
-//! The only place where asynchronous and blocking code meet.
+//! The only boundary between async and blocking code.
 //!
-//! zstd, age, SHA-256 and the restore engine block; object stores are asynchronous. Blocking work
-//! runs on threads of the runtime that are made for it and never on the ones that drive requests;
-//! every channel between the two is bounded, and a side that ends takes its neighbours with it by
-//! dropping its end.
+//! zstd, age, SHA-256 and the restore engine block, whereas storage backends are async. Blocking
+//! work runs on the runtime's blocking threads, never on the threads that drive requests. Every
+//! channel between the two sides is bounded. A stage that stops drops its end of the channel,
+//! which also stops the neighboring stages.
 
 use std::future::Future;
 use std::sync::mpsc::sync_channel;
@@ -16,44 +16,46 @@ use tokio::task::JoinHandle;
 
 use crate::error::{Error, Result};
 
-/// Work on a thread that may block.
-pub(crate) struct Blocking<T>(JoinHandle<Result<T>>);
+/// A handle to a task that runs on a blocking thread.
+pub(crate) struct BlockingTask<T>(JoinHandle<Result<T>>);
 
-/// Starts blocking work on a runtime's blocking threads.
+/// Runs `work` on one of the runtime's blocking threads.
 pub(crate) fn blocking<T: Send + 'static>(
     handle: &Handle,
     work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Blocking<T> {
-    Blocking(handle.spawn_blocking(work))
+) -> BlockingTask<T> {
+    BlockingTask(handle.spawn_blocking(work))
 }
 
-impl<T> Blocking<T> {
-    /// Waits for the outcome; a panic is an error like any other.
+impl<T> BlockingTask<T> {
+    /// Waits for the task's result. A panic is returned as [`Error::Worker`].
     pub(crate) async fn join(self) -> Result<T> {
         joined(self.0.await)
     }
 }
 
-/// Flattens what a task came back with.
+/// Flattens the result of joining a task. A panic or cancellation becomes [`Error::Worker`].
 pub(crate) fn joined<T>(outcome: Result<Result<T>, tokio::task::JoinError>) -> Result<T> {
     outcome.unwrap_or_else(|error| Err(Error::Worker(error.to_string())))
 }
 
-/// Waits, from a blocking thread, for asynchronous work. A runtime that shuts down drops the work,
-/// and the wait ends with [`Error::Stopped`]; it never panics.
-pub(crate) fn wait<T: Send + 'static>(
+/// Runs `work` on the runtime and blocks the current thread until it finishes.
+///
+/// If the runtime shuts down and drops `work`, this returns [`Error::Stopped`] instead of
+/// panicking.
+pub(crate) fn block_on<T: Send + 'static>(
     handle: &Handle,
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    let (reply, answer) = sync_channel(1);
+    let (sender, receiver) = sync_channel(1);
     handle.spawn(async move {
-        // The asker may have gone; then nobody needs the answer.
-        let _ = reply.send(work.await);
+        // If the receiver has been dropped, the result is no longer needed.
+        let _ = sender.send(work.await);
     });
-    answer.recv().unwrap_or(Err(Error::Stopped))
+    receiver.recv().unwrap_or(Err(Error::Stopped))
 }
 
-/// Size and SHA-256 of a stream, hashed off the asynchronous threads.
+/// Returns the size and SHA-256 of `stream`. The hashing runs on blocking threads.
 pub(crate) async fn digest(
     stream: impl Stream<Item = Result<Bytes>>,
 ) -> Result<(u64, Sha256Digest)> {
@@ -61,6 +63,7 @@ pub(crate) async fn digest(
     let mut stream = std::pin::pin!(stream);
     let mut hasher = RunningSha256::new();
     let mut size = 0u64;
+
     while let Some(chunk) = stream.next().await {
         let chunk = chunk?;
         size = size.saturating_add(chunk.len() as u64);
@@ -70,5 +73,6 @@ pub(crate) async fn digest(
         };
         hasher = blocking(&handle, update).join().await?;
     }
+
     Ok((size, hasher.finish()))
 }

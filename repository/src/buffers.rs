@@ -1,27 +1,27 @@
-//! Large buffers, used again.
+//! A pool of large, reusable buffers.
 //!
-//! Frames and parts are megabytes each and wander between threads. Given back to the allocator,
-//! they linger in the arena of whichever thread made them, and memory follows the scheduler; kept
-//! here, it is what is in flight and no more.
+//! Frames and upload parts are several megabytes each and move between threads. If they were
+//! freed, they would linger in the allocator arena of the thread that created them, and memory use
+//! would depend on scheduling. With a pool, memory use is limited to the buffers in flight.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-/// Buffers that wait for their next use; all of one kind and of similar size.
+/// A pool of reusable buffers that have the same purpose and a similar size.
 #[derive(Clone)]
-pub(crate) struct Buffers {
+pub(crate) struct BufferPool {
     idle: Arc<Mutex<Vec<Vec<u8>>>>,
-    keep: usize,
+    max_idle: usize,
 }
 
-impl Buffers {
-    /// Keeps at most `keep` idle buffers.
-    pub(crate) fn new(keep: usize) -> Self {
-        Self { idle: Arc::default(), keep }
+impl BufferPool {
+    /// Creates a pool that keeps at most `max_idle` unused buffers.
+    pub(crate) fn new(max_idle: usize) -> Self {
+        Self { idle: Arc::default(), max_idle }
     }
 
-    /// An empty buffer of at least this capacity.
+    /// Returns an empty buffer with at least `capacity` bytes of capacity, reusing one if possible.
     pub(crate) fn take(&self, capacity: usize) -> Vec<u8> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let mut buffer = idle.unwrap_or_default();
@@ -30,34 +30,36 @@ impl Buffers {
         buffer
     }
 
-    /// Takes a buffer back.
-    pub(crate) fn give(&self, buffer: Vec<u8>) {
+    /// Returns `buffer` to the pool, or frees it if the pool is full.
+    pub(crate) fn recycle(&self, buffer: Vec<u8>) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() < self.keep {
+        if idle.len() < self.max_idle {
             idle.push(buffer);
         }
     }
 
-    /// Hands a filled buffer out; it comes back when the last reader lets go of it.
-    pub(crate) fn lend(&self, buffer: Vec<u8>) -> Bytes {
-        Bytes::from_owner(Lent { buffer, home: self.clone() })
+    /// Wraps a filled buffer in `Bytes`. The buffer returns to the pool when its last reference is
+    /// dropped.
+    pub(crate) fn share(&self, buffer: Vec<u8>) -> Bytes {
+        Bytes::from_owner(PooledBuffer { buffer, pool: self.clone() })
     }
 }
 
-struct Lent {
+/// A buffer that returns itself to its pool when dropped.
+struct PooledBuffer {
     buffer: Vec<u8>,
-    home: Buffers,
+    pool: BufferPool,
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.buffer
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        self.home.give(std::mem::take(&mut self.buffer));
+        self.pool.recycle(std::mem::take(&mut self.buffer));
     }
 }
 
@@ -66,20 +68,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lent_buffer_comes_home_empty() {
-        let buffers = Buffers::new(1);
-        let mut buffer = buffers.take(100);
+    fn shared_buffer_is_cleared_and_reused_after_last_drop() {
+        let pool = BufferPool::new(1);
+        let mut buffer = pool.take(100);
         buffer.extend_from_slice(b"hello");
-        let place = buffer.as_ptr();
-        let (lent, other) = (buffers.lend(buffer), buffers.take(100));
-        let slice = lent.slice(1..3);
-        drop(lent);
+        let address = buffer.as_ptr();
+
+        let shared = pool.share(buffer);
+        let other = pool.take(100);
+        let slice = shared.slice(1..3);
+        drop(shared);
         assert_eq!(slice.as_ref(), b"el");
         drop(slice);
-        let again = buffers.take(50);
-        assert!(again.is_empty() && again.as_ptr() == place);
-        buffers.give(again);
-        buffers.give(other);
-        assert_eq!(buffers.idle.lock().unwrap().len(), 1);
+
+        let reused = pool.take(50);
+        assert!(reused.is_empty() && reused.as_ptr() == address);
+
+        pool.recycle(reused);
+        pool.recycle(other);
+        assert_eq!(pool.idle.lock().unwrap().len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! The one error type of this crate: what happened, and whose fault it is.
+//! This crate's error type, and the diagnosis of each error.
 
 use std::borrow::Cow;
 use std::io;
@@ -13,7 +13,7 @@ use etcdr_schemas::{
     Subcommand, message,
 };
 
-use answer::Answer;
+use answer::ErrorResponse;
 
 pub(crate) mod answer;
 mod fault;
@@ -21,388 +21,396 @@ mod fault;
 pub(crate) use fault::RequestTimeout;
 pub use fault::StoreFault;
 
-/// Error of a caller's own stage (a [`crate::Tap`]), carried through unchanged.
+/// An error from a caller's [`crate::Tap`], which is passed through unchanged.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Result of this crate.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The `operation` of an [`Error::Store`] for a failed write. It also appears in the message.
 pub(crate) const WRITE: &str = "write";
 
-/// Everything that can go wrong with a repository.
+/// An error from a repository operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The text is not the URL of a repository.
+    /// A repository URL is invalid.
     #[error("invalid repository URL {text:?}: {reason}")]
     BadLocation {
-        /// What was given, without secrets.
+        /// The URL as given, with secrets removed.
         text: String,
-        /// What is wrong with it.
+        /// The reason why the URL is invalid.
         reason: String,
     },
-    /// The directory that a local repository should be made in is not there.
+    /// The parent directory of a new local repository does not exist.
     #[error("cannot create the repository directory {path}: its parent directory does not exist")]
     ParentMissing {
-        /// Directory of the repository.
+        /// The path of the repository directory.
         path: String,
     },
-    /// There is no repository.
+    /// No repository exists at the location.
     #[error("no repository found at {location}: {detail}")]
     RepositoryMissing {
-        /// Its URL.
+        /// The repository URL.
         location: String,
-        /// What exactly is missing.
+        /// A description of the missing directory or object.
         detail: String,
     },
-    /// `init` on something that is a repository already.
+    /// `init` was run on a location that already contains a repository.
     #[error("a repository already exists at {location} (ID {id})")]
     AlreadyRepository {
-        /// Its URL.
+        /// The repository URL.
         location: String,
-        /// The id of the repository that is there.
+        /// The ID of the existing repository.
         id: String,
     },
-    /// A later format.
+    /// The repository uses a newer format than this version supports.
     #[error(
         "the repository at {location} uses format {found}, but this version of etcdr supports \
          only format 1"
     )]
     UnknownFormat {
-        /// Its URL.
+        /// The repository URL.
         location: String,
-        /// The number in `etcdr.json`.
+        /// The format version in `etcdr.json`.
         found: u64,
     },
-    /// Neither a recipient nor an explicit wish to do without.
+    /// No recipient was specified, and encryption was not explicitly disabled.
     #[error("no encryption recipient was specified")]
     NoRecipients,
-    /// A recipient that cannot be used.
+    /// An encryption recipient is invalid.
     #[error("invalid recipient {text:?}: {reason}")]
     BadRecipient {
-        /// The text; recipients are public.
+        /// The recipient as given. Recipients are public keys, so they are safe to print.
         text: String,
-        /// What is wrong with it.
+        /// The reason why the recipient is invalid.
         reason: String,
     },
-    /// A snapshot name that cannot be read.
+    /// A snapshot name cannot be parsed.
     #[error("invalid snapshot name {text:?}: {reason}")]
     BadName {
-        /// What was given.
+        /// The name as given.
         text: String,
-        /// What is wrong with it.
+        /// The reason why the name is invalid.
         reason: String,
     },
-    /// No snapshot goes by that name.
-    #[error("cluster {cluster} has no snapshot {name}{}", Nearest(nearest))]
+    /// No snapshot matches the name.
+    #[error("cluster {cluster} has no snapshot {name}{}", ClosestMatches(nearest))]
     UnknownSnapshot {
-        /// The cluster.
+        /// The name of the cluster that was searched.
         cluster: ClusterName,
-        /// What was asked for.
+        /// The requested snapshot name.
         name: String,
-        /// At most five ids that come close.
+        /// Up to five snapshot IDs that are the closest matches.
         nearest: Vec<SnapshotId>,
     },
-    /// Several snapshots go by that name.
-    #[error("{name:?} matches {count} snapshots of cluster {cluster}: {}", List(first))]
+    /// Several snapshots match the name.
+    #[error("{name:?} matches {count} snapshots of cluster {cluster}: {}", CommaSeparated(first))]
     AmbiguousSnapshot {
-        /// The cluster.
+        /// The name of the cluster that was searched.
         cluster: ClusterName,
-        /// What was asked for.
+        /// The requested snapshot name.
         name: String,
-        /// How many fit.
+        /// The number of matching snapshots.
         count: usize,
-        /// The newest five.
+        /// The IDs of the newest matching snapshots, at most five.
         first: Vec<SnapshotId>,
     },
-    /// Two etcd clusters save under one name, and a name does not say which is meant.
+    /// A snapshot name is ambiguous, because several etcd clusters use the same cluster name.
     #[error("{} save snapshots under the same cluster name ({cluster}), so {name} is ambiguous: {}",
-        Count(clusters.len()), Newest(clusters))]
+        ClusterCount(clusters.len()), NewestPerCluster(clusters))]
     TwoClusters {
-        /// The name.
+        /// The shared cluster name.
         cluster: ClusterName,
-        /// What was asked for.
+        /// The requested snapshot name.
         name: String,
-        /// The ids of the etcd clusters, and the newest snapshot of each.
+        /// The ID and the newest snapshot of each etcd cluster.
         clusters: Vec<(ClusterId, SnapshotId)>,
     },
-    /// There is nothing of that cluster.
+    /// The repository contains no cluster with the given name.
     #[error(
         "cluster {cluster} was not found in the repository; available clusters: {}",
-        List(known)
+        CommaSeparated(known)
     )]
     UnknownCluster {
-        /// The name.
+        /// The requested cluster name.
         cluster: ClusterName,
-        /// The clusters there are: at most 20.
+        /// The names of up to 20 clusters in the repository.
         known: Vec<ClusterName>,
     },
-    /// More manifests than a listing holds.
+    /// A cluster has more snapshots than a listing can hold.
     #[error(
         "cluster {cluster} has more than {limit} snapshots, which is the most that etcdr supports"
     )]
     TooManySnapshots {
-        /// The cluster.
+        /// The name of the cluster.
         cluster: ClusterName,
-        /// The limit.
+        /// The maximum number of snapshots per cluster.
         limit: usize,
     },
-    /// Someone else was first.
+    /// Another process wrote the object first.
     #[error("{key} already exists: another process wrote it first")]
     AlreadyExists {
-        /// Key of the object.
+        /// The object key.
         key: String,
     },
 
-    /// A retention that cannot be followed.
+    /// A retention policy is invalid.
     #[error("invalid retention policy: {what}")]
     BadPolicy {
-        /// What is wrong with it.
+        /// The reason why the policy is invalid.
         what: String,
     },
 
-    /// An encrypted image and no identity at all.
+    /// The data is encrypted, but no decryption key was given.
     #[error(
         "cannot decrypt {key}: no decryption key was given; the data is encrypted to {}",
-        List(recipients)
+        CommaSeparated(recipients)
     )]
     NoIdentity {
-        /// Key of the image.
+        /// The object key or path of the encrypted data.
         key: String,
-        /// The recipients that the manifest lists.
+        /// The recipients listed in the manifest.
         recipients: Vec<String>,
     },
-    /// None of the identities opens the image.
+    /// None of the given decryption keys can decrypt the data.
     #[error(
         "cannot decrypt {key}: none of the decryption keys match; the data is encrypted to {}",
-        List(recipients)
+        CommaSeparated(recipients)
     )]
     WrongIdentity {
-        /// Key of the image.
+        /// The object key or path of the encrypted data.
         key: String,
-        /// The recipients that the manifest lists.
+        /// The recipients listed in the manifest.
         recipients: Vec<String>,
     },
-    /// An identity or key file that cannot be used.
+    /// A key file or CA bundle is invalid.
     #[error("cannot use {origin}: {reason}")]
     BadKey {
-        /// The file.
+        /// The path or other source of the key.
         origin: String,
-        /// What is wrong with it; never its content.
+        /// The reason why the file is invalid. It never includes the file's contents.
         reason: String,
     },
-    /// A public key is configured and the manifest has no signature.
+    /// A public key is configured, but the manifest has no signature.
     #[error(
         "the manifest of snapshot {id} is not signed, but a signature is required because a \
          public key is configured"
     )]
     Unsigned {
-        /// The snapshot.
+        /// The ID of the unsigned snapshot.
         id: SnapshotId,
     },
-    /// The signature does not fit manifest and public key.
+    /// A manifest's signature does not match the manifest and the public key.
     #[error("the manifest of snapshot {id} has an invalid signature: {reason}")]
     BadSignature {
-        /// The snapshot.
+        /// The ID of the snapshot.
         id: SnapshotId,
-        /// What is wrong.
+        /// The reason why the signature is invalid.
         reason: String,
     },
-    /// An object was written into another repository, and nobody says that it was copied.
+    /// An object belongs to another repository, and no valid record shows that it was copied here.
     #[error(
         "{what} belongs to repository {found}, not to this repository ({expected}), and there is \
          no valid record that it was copied here"
     )]
     OtherRepository {
-        /// Which.
+        /// A description of the object.
         what: String,
-        /// The repository that it was written into.
+        /// The ID of the repository that the object was originally written to.
         found: String,
-        /// This repository.
+        /// The ID of this repository.
         expected: String,
     },
-    /// Nobody knows which recipients are meant.
+    /// The recipients listed in the repository's `etcdr.json` cannot be trusted.
     #[error(
         "cannot trust the encryption recipients listed in the repository's etcdr.json: {reason}"
     )]
     UntrustedRecipients {
-        /// Why.
+        /// The reason why the recipients are not trusted.
         reason: String,
     },
-    /// A report is not the one that was signed.
+    /// A stored report does not match its signature.
     #[error("{key} has an invalid signature: {reason}")]
     BadReportSignature {
-        /// Key of the report.
+        /// The object key of the report.
         key: String,
-        /// What is wrong.
+        /// The reason why the signature is invalid.
         reason: String,
     },
-    /// Encryption itself failed, e.g. a plugin that is not installed.
+    /// Encryption failed, for example because an age plugin is not installed.
     #[error("cannot encrypt the data: {reason}")]
     Encrypt {
-        /// What age says.
+        /// The error message from age.
         reason: String,
     },
 
-    /// It could not be found out whether a manifest was written, nor could it be taken back.
+    /// A manifest may or may not have been written, and the write could not be undone.
     #[error("cannot determine whether the manifest of snapshot {id} was written: {cause}")]
     CommitUnsure {
-        /// The snapshot.
+        /// The ID of the snapshot.
         id: SnapshotId,
-        /// What happened when it was written.
+        /// The error that occurred while writing the manifest.
         cause: Box<Error>,
     },
 
-    /// The object store refused or failed.
+    /// A request to the storage backend failed or was rejected.
     #[error("cannot {operation} {}: {fault}: {}{}",
-        key_or_root(key), StoreMessage(said), Waited(*waited))]
+        key_or_root(key), StoreMessage(said), GaveUpAfter(*waited))]
     Store {
-        /// What was tried, e.g. `read`.
+        /// The operation that failed, such as `read`.
         operation: &'static str,
-        /// Key under the repository's root.
+        /// The object key, relative to the repository's root.
         key: String,
-        /// Whose fault it is.
+        /// The classified cause of the failure.
         fault: StoreFault,
-        /// What the store or its library said. The sentence has what matters of it; so it is no
-        /// source, whose long text would be printed as well.
+        /// The underlying error from the backend or its client. It is not exposed as the `source`,
+        /// because the message already summarizes it and its long text would be printed too.
         said: Box<object_store::Error>,
-        /// For how long it was tried.
+        /// The time spent on the request and its retries before giving up.
         waited: Duration,
     },
-    /// A variable of the environment, or of the credentials file, that no store can use.
+    /// A storage variable in the environment or the credentials file has an invalid value.
     #[error("{name} {reason}")]
     BadVariable {
-        /// The variable; its value may be a secret.
+        /// The name of the variable. The value is omitted, because it may be a secret.
         name: String,
-        /// What is wrong with its value.
+        /// The reason why the value is invalid.
         reason: String,
     },
-    /// The variables of the store do not go together.
+    /// The storage settings are incomplete or inconsistent.
     #[error("invalid storage settings for {location}: {reason}")]
     BadStoreSettings {
-        /// URL of the repository.
+        /// The repository URL.
         location: String,
-        /// What the store's client says.
+        /// The error message from the backend's client.
         reason: String,
     },
-    /// The bucket of the repository does not exist.
+    /// The repository's bucket does not exist.
     #[error("the bucket for {location} does not exist")]
     BucketMissing {
-        /// URL of the repository.
+        /// The repository URL.
         location: String,
     },
-    /// A part of the program gave up in a way that it never should.
+    /// A panic was caught, which indicates a bug.
     #[error("internal error: {what}")]
     Panicked {
-        /// What it said.
+        /// The panic message.
         what: String,
     },
     /// A local file could not be read.
     #[error("cannot read {path}: {source}")]
     File {
-        /// The file.
+        /// The path of the file.
         path: String,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 
-    /// A manifest without its image.
+    /// A manifest refers to snapshot data that does not exist.
     #[error("the snapshot data {key} is missing")]
     ImageMissing {
-        /// Key of the image.
+        /// The object key of the snapshot data.
         key: String,
     },
-    /// The stored object has another size.
+    /// A stored object does not have the expected size.
     #[error("size mismatch for {key}: expected {expected} bytes, found {found}")]
     SizeMismatch {
-        /// Key of the image.
+        /// The object key.
         key: String,
-        /// Size in the manifest, in bytes.
+        /// The size recorded in the manifest, in bytes.
         expected: u64,
-        /// Size in the store, in bytes.
+        /// The size of the stored object, in bytes.
         found: u64,
     },
-    /// A digest does not match.
+    /// A SHA-256 checksum does not match.
     #[error("checksum mismatch in {what} of {key}: expected SHA-256 {expected}, found {found}")]
     DigestMismatch {
-        /// Key of the image.
+        /// The object key.
         key: String,
-        /// `the stored bytes` or `the content`.
+        /// The part that was hashed, such as `the stored bytes` or `the content`.
         what: &'static str,
-        /// The digest that is recorded.
+        /// The recorded checksum.
         expected: Sha256Digest,
-        /// The digest that was computed.
+        /// The computed checksum.
         found: Sha256Digest,
     },
-    /// Bytes that cannot be what they should be.
+    /// An object or file is corrupt.
     #[error("{key} is damaged: {reason}")]
     Damaged {
-        /// Key or path.
+        /// The object key or file path.
         key: String,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: String,
-        /// Whether a compressed file or an archive ends before its last byte.
+        /// Whether the cause is a truncated compressed file or archive.
         truncated: bool,
     },
-    /// A manifest that cannot be used.
+    /// A snapshot manifest is invalid or unsupported.
     #[error("{key}: {source}")]
     Manifest {
-        /// Key of the manifest.
+        /// The object key of the manifest.
         key: String,
-        /// What is wrong with it.
+        /// The reason why the manifest was rejected.
         source: ManifestError,
     },
-    /// An archive in which it is not clear which file is the snapshot.
+    /// A snapshot cannot be extracted from a file, for example because the format is unsupported or
+    /// several entries could be the snapshot.
     #[error("{path}: {reason}")]
     Archive {
-        /// The file.
+        /// The path of the file.
         path: String,
-        /// What is wrong with it.
+        /// The reason why no snapshot could be extracted.
         reason: String,
         /// Whether the end of the archive is missing or corrupt.
         truncated: bool,
     },
 
-    /// The caller's own stage refused the bytes.
+    /// The caller's [`crate::Tap`] rejected the data.
     #[error("{0}")]
     Tap(#[source] BoxError),
     /// Compression failed.
     #[error("cannot compress the data: {0}")]
     Compress(#[source] io::Error),
-    /// A stage ended because its neighbour did; the neighbour's error is the one to report.
+    /// A pipeline stage stopped because a neighboring stage did. Report that stage's error instead.
     #[error("the upload was stopped")]
     Stopped,
-    /// A worker thread died.
+    /// A worker thread failed or panicked.
     #[error("a worker thread failed: {0}")]
     Worker(String),
 }
 
-// Errors of what went wrong, what was learnt of it later, and what is asked of them.
+// Constructors, modifiers and accessors.
 
 impl Error {
+    /// Wraps and classifies an error from the storage backend.
     pub(crate) fn store(
         operation: &'static str,
         key: impl std::fmt::Display,
         source: object_store::Error,
     ) -> Self {
         let fault = StoreFault::of(&source);
-        let (key, waited) = (key.to_string(), Duration::ZERO);
-        Self::Store { operation, key, fault, said: Box::new(source), waited }
+        Self::Store {
+            operation,
+            key: key.to_string(),
+            fault,
+            said: Box::new(source),
+            waited: Duration::ZERO,
+        }
     }
 
-    /// This error, after it was tried for that long.
-    pub(crate) fn after(mut self, time: Duration) -> Self {
+    /// Sets the time spent retrying, if this is an [`Error::Store`].
+    pub(crate) fn with_time_waited(mut self, elapsed: Duration) -> Self {
         if let Self::Store { waited, .. } = &mut self {
-            *waited = time;
+            *waited = elapsed;
         }
         self
     }
 
-    /// This error of a store, with a fault that its words do not tell.
-    pub(crate) fn with_fault(mut self, of: StoreFault) -> Self {
+    /// Overrides the fault of an [`Error::Store`], for faults that cannot be derived from its
+    /// message.
+    pub(crate) fn with_fault(mut self, new_fault: StoreFault) -> Self {
         if let Self::Store { fault, .. } = &mut self {
-            *fault = of;
+            *fault = new_fault;
         }
         self
     }
@@ -411,7 +419,7 @@ impl Error {
         Self::Damaged { key: key.to_string(), reason: reason.into(), truncated: false }
     }
 
-    /// The store's fault, where it is one.
+    /// Returns the storage fault behind this error, or `None` if the backend did not cause it.
     #[must_use]
     pub const fn store_fault(&self) -> Option<StoreFault> {
         match self {
@@ -421,37 +429,38 @@ impl Error {
         }
     }
 
-    /// Whether the store refused a write and would refuse it again. That it can be read shows
-    /// nothing of that.
+    /// Returns `true` if the backend permanently rejected a write. A successful read does not show
+    /// that writes work again.
     #[must_use]
     pub fn is_refused_write(&self) -> bool {
         matches!(self, Self::Store { operation: WRITE, fault, .. } if !fault.passes())
     }
 
-    /// Takes this crate's error back out of an `io::Error`; any other one means damaged data.
+    /// Extracts this crate's error from an `io::Error`. Any other I/O error is reported as
+    /// corruption of `key`.
     pub(crate) fn from_io(key: &str, error: io::Error) -> Self {
         uncarry(error).unwrap_or_else(|other| Self::damaged(key, other.to_string()))
     }
 
-    /// Wraps this error for readers; [`uncarry`] gets it back.
+    /// Wraps this error in an `io::Error` for `Read` and `Write` implementations. [`uncarry`]
+    /// extracts it again.
     pub(crate) fn into_io(self) -> io::Error {
         carry(self)
     }
 }
 
-// What each error means for the person who reads it: what is safe, what to do next, how it ends.
+// The diagnosis of each error: the data that is safe, the advice and the exit code.
 
-/// What is safe, in the words that most errors share.
-const SNAPSHOTS_KEPT: &str = "No snapshots were modified.";
-const PERHAPS_RECORDED: &str = "No earlier snapshots were modified. If the new snapshot appears \
+/// The default statement about which data is safe.
+const SNAPSHOTS_UNMODIFIED: &str = "No snapshots were modified.";
+const SNAPSHOT_MAY_EXIST: &str = "No earlier snapshots were modified. If the new snapshot appears \
      in the snapshot list, it is complete.";
-const NOTHING_RELEASED: &str =
-    "No data from the affected object was used, and nothing was changed.";
+const NO_DATA_USED: &str = "No data from the affected object was used, and nothing was changed.";
 
-const LOCATIONS: &str = "Use a URL of the form file:///path, s3://bucket/prefix, \
+const LOCATION_ADVICE: &str = "Use a URL of the form file:///path, s3://bucket/prefix, \
      gs://bucket/prefix or az://container/prefix.";
 
-fn give_recipient() -> Message {
+fn invalid_recipient_advice() -> Message {
     message![
         "Specify an age public key (age1…) or an SSH public key (ssh-ed25519 or ssh-rsa). You can \
          also specify a file with one recipient per line, such as the recipient.txt that ",
@@ -460,11 +469,11 @@ fn give_recipient() -> Message {
     ]
 }
 
-const NAMES: &str = "Use now, latest, latest~2, a full or partial snapshot ID, a time \
-     (@2026-11-22T07:00:00Z) or a revision (@r12345). If several etcd clusters share the same \
-     cluster name, use now@<cluster ID>.";
+const SNAPSHOT_NAME_ADVICE: &str = "Use now, latest, latest~2, a full or partial snapshot ID, a \
+     time (@2026-11-22T07:00:00Z) or a revision (@r12345). If several etcd clusters share the \
+     same cluster name, use now@<cluster ID>.";
 
-fn name_one() -> Message {
+fn ambiguous_cluster_advice() -> Message {
     message![
         "Select a cluster with now@<cluster ID>, or select its newest snapshot with \
          latest@<cluster ID>. You can also use a snapshot ID from ",
@@ -477,11 +486,11 @@ fn name_one() -> Message {
     ]
 }
 
-const UNCHANGED: &str = "Nothing was changed.";
-const CHOOSE: &str = "Use the existing repository, or choose another URL.";
-const MAKE_PARENT: &str = "Check the path, or create the parent directory first.";
+const NOTHING_CHANGED: &str = "Nothing was changed.";
+const EXISTING_REPOSITORY_ADVICE: &str = "Use the existing repository, or choose another URL.";
+const MISSING_PARENT_ADVICE: &str = "Check the path, or create the parent directory first.";
 
-fn make_one() -> Message {
+fn missing_repository_advice() -> Message {
     message![
         "Check that --repository is correct and that the repository's disk is mounted. If the \
          repository has never existed, create it with ",
@@ -490,16 +499,17 @@ fn make_one() -> Message {
     ]
 }
 
-const NAME_CLUSTER: &str = "Select one of the available clusters with --cluster.";
-const NEWER: &str = "Upgrade etcdr.";
+const UNKNOWN_CLUSTER_ADVICE: &str = "Select one of the available clusters with --cluster.";
+const UPGRADE_ADVICE: &str = "Upgrade etcdr.";
 
-fn more_of_the_id() -> Message {
+fn snapshot_id_advice() -> Message {
     message!["Run ", Subcommand::SnapshotList, " to see the snapshot IDs, and specify one in full."]
 }
 
-const GIVE_IDENTITY: &str = "Pass a matching decryption key (age identity) with --identity FILE.";
+const DECRYPTION_KEY_ADVICE: &str =
+    "Pass a matching decryption key (age identity) with --identity FILE.";
 
-fn say_recipients() -> Message {
+fn untrusted_recipients_advice() -> Message {
     message![
         "Set repository.recipients (or pass --recipient) to override the recipients in \
          etcdr.json, and find out who changed that file. If the recipients in the file are \
@@ -509,10 +519,10 @@ fn say_recipients() -> Message {
     ]
 }
 
-const WHO_WROTE: &str = "Choose a signed snapshot, or find out who wrote this snapshot before you \
-    use it.";
+const SIGNATURE_ADVICE: &str = "Choose a signed snapshot, or find out who wrote this snapshot \
+     before you use it.";
 
-fn another_snapshot() -> Message {
+fn damaged_snapshot_advice() -> Message {
     message![
         "If you are restoring, add --fallback to use the previous snapshot, or run ",
         Subcommand::SnapshotList,
@@ -521,17 +531,18 @@ fn another_snapshot() -> Message {
     ]
 }
 
-const CHECK_FILE: &str = "Check that the file contains a single snapshot in a supported format: \
-     .db, .gz, .zst, .zip, .tar or .tar.gz.";
-const CHECK_PATH: &str =
+const FILE_FORMAT_ADVICE: &str = "Check that the file contains a single snapshot in a \
+     supported format: .db, .gz, .zst, .zip, .tar or .tar.gz.";
+const UNREADABLE_FILE_ADVICE: &str =
     "Check that the path is correct and that the current user can read the file.";
-const VARIABLES: &str = "Correct the variable in the environment or in \
+const INVALID_VARIABLE_ADVICE: &str = "Correct the variable in the environment or in \
      repository.credentials_file. An empty value is treated as unset.";
-const STORE_SETTINGS: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables.";
-const REPORT: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables and the storage endpoint. \
-     Please report this error as a bug, even if one of these settings turns out to be wrong.";
+const STORE_SETTINGS_ADVICE: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables.";
+const REPORT_BUG_ADVICE: &str = "Check the AWS_*, GOOGLE_* and AZURE_* variables and the storage \
+     endpoint. Please report this error as a bug, even if one of these settings turns out to be \
+     wrong.";
 
-fn is_it_listed() -> Message {
+fn uncertain_commit_advice() -> Message {
     message![
         "Run ",
         Subcommand::SnapshotList,
@@ -539,7 +550,7 @@ fn is_it_listed() -> Message {
     ]
 }
 
-fn recipients() -> Message {
+fn encryption_failure_advice() -> Message {
     message![
         "Check that all recipients are of the same type and that any age plugins are in PATH. To \
          switch a repository to another type of recipient, replace all recipients at once with ",
@@ -548,7 +559,7 @@ fn recipients() -> Message {
     ]
 }
 
-const AGAIN: &str = "Run the command again.";
+const RETRY_ADVICE: &str = "Run the command again.";
 
 fn missing_recipient_advice() -> Message {
     message![
@@ -579,24 +590,26 @@ impl Diagnose for Error {
         use ExitCode::{Claimed, Damaged, Failed, Key, NotCovered, RepositoryMissing, Usage};
 
         match self {
-            Self::BadLocation { .. } => permanent(Usage, LOCATIONS),
-            Self::ParentMissing { .. } => permanent(Failed, MAKE_PARENT),
+            Self::BadLocation { .. } => permanent(Usage, LOCATION_ADVICE),
+            Self::ParentMissing { .. } => permanent(Failed, MISSING_PARENT_ADVICE),
             Self::RepositoryMissing { .. } => {
-                permanent(RepositoryMissing, make_one()).with_safe(UNCHANGED)
+                permanent(RepositoryMissing, missing_repository_advice()).with_safe(NOTHING_CHANGED)
             }
-            Self::AlreadyRepository { .. } => permanent(Failed, CHOOSE).with_safe(UNCHANGED),
+            Self::AlreadyRepository { .. } => {
+                permanent(Failed, EXISTING_REPOSITORY_ADVICE).with_safe(NOTHING_CHANGED)
+            }
             Self::UnknownFormat { .. }
             | Self::Manifest { source: ManifestError::UnknownFormat(_), .. } => {
-                permanent(Failed, NEWER)
+                permanent(Failed, UPGRADE_ADVICE)
             }
             Self::NoRecipients => permanent(Usage, missing_recipient_advice()),
-            Self::BadRecipient { .. } => permanent(Usage, give_recipient()),
-            Self::BadName { .. } => permanent(Usage, NAMES),
+            Self::BadRecipient { .. } => permanent(Usage, invalid_recipient_advice()),
+            Self::BadName { .. } => permanent(Usage, SNAPSHOT_NAME_ADVICE),
             Self::UnknownSnapshot { .. } | Self::AmbiguousSnapshot { .. } => {
-                permanent(NotCovered, more_of_the_id())
+                permanent(NotCovered, snapshot_id_advice())
             }
-            Self::TwoClusters { .. } => permanent(NotCovered, name_one()),
-            Self::UnknownCluster { .. } => permanent(NotCovered, NAME_CLUSTER),
+            Self::TwoClusters { .. } => permanent(NotCovered, ambiguous_cluster_advice()),
+            Self::UnknownCluster { .. } => permanent(NotCovered, UNKNOWN_CLUSTER_ADVICE),
             Self::BadPolicy { .. } => {
                 permanent(Usage, "Correct the retention rules; see docs/cli.md.")
             }
@@ -607,117 +620,128 @@ impl Diagnose for Error {
             Self::AlreadyExists { .. } => {
                 permanent(Claimed, "Before you retry, check what the other process wrote.")
             }
-            Self::NoIdentity { .. } | Self::WrongIdentity { .. } => permanent(Key, GIVE_IDENTITY),
+            Self::NoIdentity { .. } | Self::WrongIdentity { .. } => {
+                permanent(Key, DECRYPTION_KEY_ADVICE)
+            }
             Self::BadKey { .. } => permanent(Key, key_file_advice()),
-            Self::UntrustedRecipients { .. } => permanent(Key, say_recipients()),
-            Self::Unsigned { .. } | Self::BadSignature { .. } => permanent(Key, WHO_WROTE),
-            Self::Encrypt { .. } => permanent(Key, recipients()),
+            Self::UntrustedRecipients { .. } => permanent(Key, untrusted_recipients_advice()),
+            Self::Unsigned { .. } | Self::BadSignature { .. } => permanent(Key, SIGNATURE_ADVICE),
+            Self::Encrypt { .. } => permanent(Key, encryption_failure_advice()),
             Self::BadReportSignature { .. } => permanent(Damaged, changed_report_advice()),
             Self::ImageMissing { .. } | Self::Manifest { .. } => {
-                permanent(Damaged, another_snapshot())
+                permanent(Damaged, damaged_snapshot_advice())
             }
             Self::OtherRepository { .. }
             | Self::SizeMismatch { .. }
             | Self::DigestMismatch { .. }
             | Self::Damaged { .. } => {
-                permanent(Damaged, another_snapshot()).with_safe(NOTHING_RELEASED)
+                permanent(Damaged, damaged_snapshot_advice()).with_safe(NO_DATA_USED)
             }
-            Self::CommitUnsure { .. } => transient(is_it_listed()).with_safe(PERHAPS_RECORDED),
-            Self::Store { fault, .. } => of_store(*fault),
-            Self::BadVariable { .. } => permanent(Usage, VARIABLES),
-            Self::BadStoreSettings { .. } => permanent(Usage, STORE_SETTINGS),
+            Self::CommitUnsure { .. } => {
+                transient(uncertain_commit_advice()).with_safe(SNAPSHOT_MAY_EXIST)
+            }
+            Self::Store { fault, .. } => diagnose_store_fault(*fault),
+            Self::BadVariable { .. } => permanent(Usage, INVALID_VARIABLE_ADVICE),
+            Self::BadStoreSettings { .. } => permanent(Usage, STORE_SETTINGS_ADVICE),
             Self::BucketMissing { .. } => {
-                permanent(RepositoryMissing, StoreFault::NoBucket.meaning().advice())
-                    .with_safe(UNCHANGED)
+                permanent(RepositoryMissing, StoreFault::NoBucket.info().advice())
+                    .with_safe(NOTHING_CHANGED)
             }
-            Self::Panicked { .. } => permanent(Failed, REPORT),
-            Self::File { .. } => permanent(Failed, CHECK_PATH),
-            Self::Archive { .. } => permanent(Failed, CHECK_FILE),
-            Self::Tap(_) | Self::Compress(_) => permanent(Failed, AGAIN),
-            Self::Stopped | Self::Worker(_) => transient(AGAIN),
+            Self::Panicked { .. } => permanent(Failed, REPORT_BUG_ADVICE),
+            Self::File { .. } => permanent(Failed, UNREADABLE_FILE_ADVICE),
+            Self::Archive { .. } => permanent(Failed, FILE_FORMAT_ADVICE),
+            Self::Tap(_) | Self::Compress(_) => permanent(Failed, RETRY_ADVICE),
+            Self::Stopped | Self::Worker(_) => transient(RETRY_ADVICE),
         }
     }
 }
 
-fn permanent(code: ExitCode, next: impl Into<Message>) -> Diagnosis {
-    Diagnosis::permanent(code, SNAPSHOTS_KEPT, next)
+fn permanent(code: ExitCode, advice: impl Into<Message>) -> Diagnosis {
+    Diagnosis::permanent(code, SNAPSHOTS_UNMODIFIED, advice)
 }
 
-fn transient(next: impl Into<Message>) -> Diagnosis {
-    Diagnosis::transient(ExitCode::Failed, SNAPSHOTS_KEPT, next)
+fn transient(advice: impl Into<Message>) -> Diagnosis {
+    Diagnosis::transient(ExitCode::Failed, SNAPSHOTS_UNMODIFIED, advice)
 }
 
-fn of_store(fault: StoreFault) -> Diagnosis {
-    let meaning = fault.meaning();
+fn diagnose_store_fault(fault: StoreFault) -> Diagnosis {
+    let info = fault.info();
     let code = match fault {
         StoreFault::NotAsWritten => ExitCode::Damaged,
         _ => ExitCode::Failed,
     };
     let safe = match fault {
-        // Nobody knows what became of the snapshots.
-        StoreFault::NoBucket | StoreFault::Missing => UNCHANGED,
-        _ => SNAPSHOTS_KEPT,
+        // The snapshots may be gone, so do not claim that they are intact.
+        StoreFault::NoBucket | StoreFault::Missing => NOTHING_CHANGED,
+        _ => SNAPSHOTS_UNMODIFIED,
     };
-    if meaning.passes {
-        Diagnosis::transient(code, safe, meaning.advice())
+
+    if info.is_transient {
+        Diagnosis::transient(code, safe, info.advice())
     } else {
-        Diagnosis::permanent(code, safe, meaning.advice())
+        Diagnosis::permanent(code, safe, info.advice())
     }
 }
 
-// Parts of an error's sentence: lists, and what a store or its library said.
+// Helpers that format parts of error messages.
 
 /// Returns the key for a message. The key of the repository's root is empty.
 fn key_or_root(key: &str) -> &str {
     if key.is_empty() { "the repository" } else { key }
 }
 
-/// Most characters of what a library says about a failed request.
-const MAX_SAID: usize = 400;
+/// The maximum length of an object_store error in a message.
+const MAX_STORE_MESSAGE_CHARS: usize = 400;
 
-/// The store's own words where it answered; else the library's, with the causes, each once: stores
-/// repeat the cause in their own text or leave it out.
+/// Displays the backend's error response if there is one, and otherwise the library's error with
+/// its causes. Duplicates are skipped, because some errors repeat their cause in their own text.
 struct StoreMessage<'a>(&'a object_store::Error);
 
 impl std::fmt::Display for StoreMessage<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let texts: Vec<String> = fault::chain(self.0).iter().map(ToString::to_string).collect();
-        if let Some(answer) = texts.iter().rev().find_map(|text| Answer::in_text(text)) {
-            return write!(f, "{answer}");
+        let texts: Vec<String> =
+            fault::error_chain(self.0).iter().map(ToString::to_string).collect();
+        if let Some(response) =
+            texts.iter().rev().find_map(|text| ErrorResponse::find_in_text(text))
+        {
+            return write!(f, "{response}");
         }
-        let mut all = String::new();
-        for text in texts.iter().map(|text| plain(text)) {
-            if all.is_empty() {
-                all = text.into_owned();
-            } else if !all.contains(&*text) {
-                all = format!("{all}: {text}");
+
+        let mut combined = String::new();
+        for text in texts.iter().map(|text| simplify_message(text)) {
+            if combined.is_empty() {
+                combined = text.into_owned();
+            } else if !combined.contains(&*text) {
+                combined = format!("{combined}: {text}");
             }
         }
-        f.write_str(&answer::shortened_to(&hide_in_answer(&all), MAX_SAID))
+        f.write_str(&answer::truncate_chars(&hide_in_answer(&combined), MAX_STORE_MESSAGE_CHARS))
     }
 }
 
-/// The library's sentence about a request that was not answered, without what says nothing:
+/// Removes boilerplate from an object_store error message, leaving text such as
 /// `GET http://…: Connection refused`.
-fn plain(text: &str) -> Cow<'_, str> {
-    let parts = || {
+fn simplify_message(text: &str) -> Cow<'_, str> {
+    let summarize_request = || {
         let (_, request) = text.split_once("Error performing ")?;
         let (request, rest) = request.split_once(" in ")?;
-        let (_, why) = rest.split_once(" - ")?;
-        Some(format!("{request}: {}", why.trim().trim_start_matches("HTTP error: ")))
+        let (_, cause) = rest.split_once(" - ")?;
+        Some(format!("{request}: {}", cause.trim().trim_start_matches("HTTP error: ")))
     };
-    let generic = || text.strip_prefix("Generic ")?.split_once(" error: ").map(|(_, rest)| rest);
-    let rest = text.strip_prefix("HTTP error: ").or_else(generic).unwrap_or(text);
-    let rest = rest.trim_end_matches([':', ' ', '\n']);
-    parts().map_or(Cow::Borrowed(rest), |text| {
-        Cow::Owned(text.trim_end_matches([':', ' ', '\n']).to_owned())
-    })
+    if let Some(summary) = summarize_request() {
+        return Cow::Owned(summary.trim_end_matches([':', ' ', '\n']).to_owned());
+    }
+
+    let strip_generic =
+        || text.strip_prefix("Generic ")?.split_once(" error: ").map(|(_, rest)| rest);
+    let rest = text.strip_prefix("HTTP error: ").or_else(strip_generic).unwrap_or(text);
+    Cow::Borrowed(rest.trim_end_matches([':', ' ', '\n']))
 }
 
-/// ` (gave up after 61 s)`, or nothing for what was tried once.
-struct Waited(Duration);
+/// Displays a suffix such as ` (gave up after 61 s)`, or nothing for less than a second.
+struct GaveUpAfter(Duration);
 
-impl std::fmt::Display for Waited {
+impl std::fmt::Display for GaveUpAfter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0.as_secs() {
             0 => Ok(()),
@@ -726,25 +750,25 @@ impl std::fmt::Display for Waited {
     }
 }
 
-/// `a, b, c`, of strings or ids.
-struct List<'a, T>(&'a [T]);
+/// Displays strings or IDs as `a, b, c`, and an empty list as `an unlisted recipient`.
+struct CommaSeparated<'a, T>(&'a [T]);
 
-impl<T: std::fmt::Display> std::fmt::Display for List<'_, T> {
+impl<T: std::fmt::Display> std::fmt::Display for CommaSeparated<'_, T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.0.is_empty() {
             return f.write_str("an unlisted recipient");
         }
         self.0.iter().enumerate().try_for_each(|(index, item)| {
-            let comma = if index == 0 { "" } else { ", " };
-            write!(f, "{comma}{}", shortened(&item.to_string()))
+            let separator = if index == 0 { "" } else { ", " };
+            write!(f, "{separator}{}", shortened(&item.to_string()))
         })
     }
 }
 
-/// `two etcd clusters`, `3 etcd clusters`.
-struct Count(usize);
+/// Displays a number of clusters as `two etcd clusters` or `3 etcd clusters`.
+struct ClusterCount(usize);
 
-impl std::fmt::Display for Count {
+impl std::fmt::Display for ClusterCount {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             2 => f.write_str("two etcd clusters"),
@@ -753,24 +777,29 @@ impl std::fmt::Display for Count {
     }
 }
 
-/// `cdf8… (newest 2026…) and 1f… (newest 2026…)`.
-struct Newest<'a>(&'a [(ClusterId, SnapshotId)]);
+/// Displays each cluster ID with its newest snapshot: `cdf8… (newest 2026…) and 1f… (newest
+/// 2026…)`.
+struct NewestPerCluster<'a>(&'a [(ClusterId, SnapshotId)]);
 
-impl std::fmt::Display for Newest<'_> {
+impl std::fmt::Display for NewestPerCluster<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.iter().enumerate().try_for_each(|(index, (cluster, newest))| {
-            let and = if index == 0 { "" } else { " and " };
-            write!(f, "{and}{cluster} (newest {newest})")
+            let separator = if index == 0 { "" } else { " and " };
+            write!(f, "{separator}{cluster} (newest {newest})")
         })
     }
 }
 
-/// `; closest matches: …`, or nothing.
-struct Nearest<'a>(&'a [SnapshotId]);
+/// Displays the suffix `; closest matches: …`, or nothing if there are no matches.
+struct ClosestMatches<'a>(&'a [SnapshotId]);
 
-impl std::fmt::Display for Nearest<'_> {
+impl std::fmt::Display for ClosestMatches<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.0.is_empty() { Ok(()) } else { write!(f, "; closest matches: {}", List(self.0)) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "; closest matches: {}", CommaSeparated(self.0))
+        }
     }
 }
 
@@ -779,8 +808,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_told_that_snapshots_are_whole_whose_place_is_gone() {
-        let store = |fault| Error::Store {
+    fn missing_repository_does_not_claim_snapshots_are_intact() {
+        let store_error = |fault| Error::Store {
             operation: "read",
             key: "etcdr.json".to_owned(),
             fault,
@@ -796,21 +825,21 @@ mod tests {
                 Error::RepositoryMissing { location: "s3://b".to_owned(), detail: String::new() },
                 false,
             ),
-            (store(StoreFault::NoBucket), false),
-            (store(StoreFault::Missing), false),
-            (store(StoreFault::Denied), true),
-            (store(StoreFault::Unanswered), true),
+            (store_error(StoreFault::NoBucket), false),
+            (store_error(StoreFault::Missing), false),
+            (store_error(StoreFault::Denied), true),
+            (store_error(StoreFault::Unanswered), true),
         ];
-        for (error, whole) in cases {
-            assert_eq!(error.diagnosis().safe == SNAPSHOTS_KEPT, whole, "{error}");
+        for (error, claims_intact) in cases {
+            assert_eq!(error.diagnosis().safe == SNAPSHOTS_UNMODIFIED, claims_intact, "{error}");
         }
     }
 
     #[test]
-    fn a_request_without_an_answer_is_said_in_few_words() {
+    fn transport_error_message_is_simplified() {
         let text = "Generic S3 error: Error performing GET http://h:1/b/k in 310.101µs - HTTP \
                     error: error sending request";
-        assert_eq!(plain(text), "GET http://h:1/b/k: error sending request");
-        assert_eq!(plain("Unable to walk dir: x"), "Unable to walk dir: x");
+        assert_eq!(simplify_message(text), "GET http://h:1/b/k: error sending request");
+        assert_eq!(simplify_message("Unable to walk dir: x"), "Unable to walk dir: x");
     }
 }

@@ -1,7 +1,7 @@
-//! The life of an image before it counts: in flight, staged, stored, proven.
+//! Snapshot data (an *image*) in each of its states: uploading, staged, stored and verified.
 //!
-//! Each state is a type. A [`manifest::Image`], without which no manifest can be made, comes out of
-//! a [`ProvenImage`] only, and that comes out of a read-back that matched.
+//! Each state is a separate type. Every manifest needs an [`Image`], which only a [`ProvenImage`]
+//! can produce, and a `ProvenImage` exists only after the stored data has been read back intact.
 
 use std::io;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use object_store::path::Path;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::bridge::{self, Blocking, joined};
-use crate::buffers::Buffers;
+use crate::bridge::{self, BlockingTask, joined};
+use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
 use crate::keys::{Identities, Recipients};
 use crate::store::Store;
@@ -22,7 +22,7 @@ use crate::store::retry::Patience;
 use crate::store::upload::{self, PartSize};
 use opened::{OpenedImage, StoredBytes};
 use random::RandomImage;
-use seal::{FrameBuffers, Input, Pipeline, PipelineSetup, Sealed, Tap};
+use seal::{FrameBuffers, Pipeline, PipelineInput, PipelineSetup, Sealed, Tap};
 use seek_table::FRAME_SIZE;
 use spool::{Spool, UploadRoute};
 
@@ -37,24 +37,26 @@ pub(crate) mod seek_table;
 pub(crate) mod sequential;
 pub(crate) mod spool;
 
-/// Compression level when none is asked for: on two cores it keeps up with etcd's stream.
+/// The default zstd level, which keeps up with etcd's snapshot stream on two cores.
 pub const DEFAULT_LEVEL: i32 = 3;
 
-/// How an image is packed.
+/// Options for compressing and encrypting snapshot data.
 #[derive(Debug, Clone)]
 pub struct SealOptions {
-    /// zstd level, 1 to 19.
+    /// The zstd compression level, from 1 to 19.
     pub level: i32,
-    /// Who can open the image; `None` stores it unencrypted.
+    /// The recipients to encrypt to, or `None` to store the data unencrypted.
     pub recipients: Option<Recipients>,
-    /// Compression threads, 1 to 16.
+    /// The number of compression threads, from 1 to 16.
     pub workers: usize,
-    /// Where sealed bytes may wait for a store that is slower than the source.
+    /// A local disk buffer for when the backend is slower than the source, or `None` to upload
+    /// directly.
     pub spool: Option<Spool>,
 }
 
 impl SealOptions {
-    /// Level 3, and two to four threads as the machine has cores.
+    /// Returns the default options: level 3, and two to four threads depending on the number of
+    /// cores.
     #[must_use]
     pub fn new(recipients: Option<Recipients>) -> Self {
         let cores = std::thread::available_parallelism().map_or(2, usize::from);
@@ -62,37 +64,42 @@ impl SealOptions {
     }
 
     fn codec(&self) -> Codec {
-        let recipients = |list: &Recipients| list.texts().to_vec();
+        let encryption = self
+            .recipients
+            .as_ref()
+            .map(|recipients| Encryption::Age { recipients: recipients.texts().to_vec() });
         Codec {
             compression: Some(Compression::Zstd { level: self.level, frame_size: FRAME_SIZE }),
-            encryption: self
-                .recipients
-                .as_ref()
-                .map(|list| Encryption::Age { recipients: recipients(list) }),
+            encryption,
         }
     }
 }
 
-/// An image on its way into the store. Dropping it aborts the upload in the background;
-/// [`ImageUpload::abort`] waits for that.
+/// An upload of snapshot data that is in progress.
+///
+/// Dropping the upload aborts it in the background. Use [`ImageUpload::abort`] to wait for the
+/// abort.
 pub struct ImageUpload<T> {
-    stages: Option<Stages<T>>,
-    /// What was taken and not yet given to the pipeline.
+    /// The running stages, or `None` after they have stopped.
+    stages: Option<UploadStages<T>>,
+    /// The frame being filled, which has not been sent to the pipeline yet.
     frame: Vec<u8>,
-    buffers: Buffers,
+    buffers: BufferPool,
     cluster: ClusterName,
     key: Path,
     codec: Codec,
 }
 
-struct Stages<T> {
+/// The background tasks of an [`ImageUpload`].
+struct UploadStages<T> {
     pipeline: Pipeline<T>,
-    /// From the spool to the upload, where there is one.
-    spooling: Option<Blocking<()>>,
+    /// The task that copies data from the spool to the upload, if a spool is used.
+    spool_task: Option<BlockingTask<()>>,
     upload: JoinHandle<Result<()>>,
 }
 
 impl<T: Tap> ImageUpload<T> {
+    /// Starts the pipeline and the upload to the staging key `key`.
     pub(crate) async fn begin(
         store: Store,
         cluster: ClusterName,
@@ -100,12 +107,13 @@ impl<T: Tap> ImageUpload<T> {
         options: SealOptions,
         tap: T,
         part_size: PartSize,
-        patience: Patience,
+        retry_policy: Patience,
     ) -> Result<Self> {
         let handle = Handle::current();
         let codec = options.codec();
         let recipients = options.recipients;
-        // Before a byte is asked of etcd: a plugin that is missing must not cost a whole stream.
+
+        // Create the encryptor before reading from etcd, so that a missing plugin fails early.
         let encryptor = bridge::blocking(&handle, move || {
             recipients.as_ref().map(Recipients::encryptor).transpose()
         });
@@ -113,130 +121,152 @@ impl<T: Tap> ImageUpload<T> {
         let buffers = FrameBuffers::new(workers);
         let setup = PipelineSetup {
             workers,
-            compress: seal::zstd(options.level.clamp(1, 19), buffers.clone()),
+            compress: seal::zstd_worker_factory(options.level.clamp(1, 19), buffers.clone()),
             buffers: buffers.clone(),
             encryptor: encryptor.join().await?,
         };
+
         let (writer, parts) = upload::parts(part_size);
         let spool = options.spool;
         let spool = bridge::blocking(&handle, move || Ok(spool.and_then(|spool| spool.open())));
-        let (route, spooling) = match spool.join().await? {
-            None => (UploadRoute::Straight(writer), None),
-            Some((spool, rest)) => {
-                let drain = bridge::blocking(&handle, move || rest.drain(writer));
-                (UploadRoute::Spooled(spool), Some(drain))
+        let (route, spool_task) = match spool.join().await? {
+            None => (UploadRoute::Direct(writer), None),
+            Some((spool_writer, spool_reader)) => {
+                let drain_task = bridge::blocking(&handle, move || spool_reader.drain(writer));
+                (UploadRoute::Spooled(spool_writer), Some(drain_task))
             }
         };
+
         let pipeline = seal::start(&handle, setup, tap, route);
-        let upload = handle.spawn(upload::run(store, key.clone(), parts, patience));
-        let stages = Stages { pipeline, spooling, upload };
-        let (frame, buffers) = (Vec::new(), buffers.plain);
-        Ok(Self { stages: Some(stages), frame, buffers, cluster, key, codec })
+        let upload = handle.spawn(upload::run(store, key.clone(), parts, retry_policy));
+        let stages = UploadStages { pipeline, spool_task, upload };
+        Ok(Self {
+            stages: Some(stages),
+            frame: Vec::new(),
+            buffers: buffers.plain,
+            cluster,
+            key,
+            codec,
+        })
     }
 
-    /// Takes the next bytes; waits while the pipeline is full.
+    /// Appends `chunk` to the snapshot data. Waits while the pipeline is full.
     ///
     /// # Errors
-    /// What made the pipeline fail, whichever stage it was: the store, a stage, or the tap.
+    /// Returns the error that stopped the pipeline, which may come from the backend, a stage or the
+    /// tap.
     pub async fn write(&mut self, mut chunk: Bytes) -> Result<()> {
-        // Copied at once: a connection whose chunk is dropped reads the next into the same memory.
-        let full = FRAME_SIZE as usize;
+        // Copy the chunk right away, so that the connection can reuse its memory for the next one.
+        let frame_size = FRAME_SIZE as usize;
         while !chunk.is_empty() {
             if self.frame.is_empty() {
-                self.frame = self.buffers.take(full);
+                self.frame = self.buffers.take(frame_size);
             }
-            let piece = chunk.split_to(chunk.len().min(full - self.frame.len()));
-            self.frame.extend_from_slice(&piece);
-            if self.frame.len() == full {
-                self.hand_over().await?;
+
+            let bytes = chunk.split_to(chunk.len().min(frame_size - self.frame.len()));
+            self.frame.extend_from_slice(&bytes);
+            if self.frame.len() == frame_size {
+                self.submit_frame().await?;
             }
         }
         Ok(())
     }
 
-    async fn hand_over(&mut self) -> Result<()> {
+    /// Sends the current frame to the pipeline. If the pipeline has stopped, returns the cause.
+    async fn submit_frame(&mut self) -> Result<()> {
         let frame = std::mem::take(&mut self.frame);
         let Some(stages) = &self.stages else { return Err(Error::Stopped) };
-        if frame.is_empty() || stages.pipeline.input.send(Input::Frame(frame)).await.is_ok() {
+        if frame.is_empty() || stages.pipeline.input.send(PipelineInput::Frame(frame)).await.is_ok()
+        {
             return Ok(());
         }
+
         let stages = self.stages.take();
-        Err(stop(stages).await.err().unwrap_or(Error::Stopped))
+        Err(stop_stages(stages).await.err().unwrap_or(Error::Stopped))
     }
 
-    /// The stream is complete: asks the tap, ends the age file, completes the upload.
+    /// Finishes the tap, finalizes the encryption and completes the upload. Returns the staged data
+    /// and the tap.
     ///
     /// # Errors
-    /// As [`ImageUpload::write`]; then the upload was aborted.
+    /// Returns the same errors as [`ImageUpload::write`]. The upload is aborted in that case.
     pub async fn finish(mut self) -> Result<(StagedImage, T)> {
-        self.hand_over().await?;
+        self.submit_frame().await?;
         let Some(stages) = self.stages.take() else { return Err(Error::Stopped) };
-        // A pipeline that is gone says why below.
-        let _ = stages.pipeline.input.send(Input::End).await;
-        let (tap, plain_size, sealed) = join(stages).await?;
-        let object = Described {
+        // If the pipeline has already stopped, joining the stages returns the cause.
+        let _ = stages.pipeline.input.send(PipelineInput::End).await;
+        let (tap, plain_size, sealed) = join_stages(stages).await?;
+
+        let description = Described {
             cluster: self.cluster.clone(),
             key: self.key.clone(),
             codec: self.codec.clone(),
             plain_size,
             sealed,
         };
-        Ok((StagedImage(object), tap))
+        Ok((StagedImage(description), tap))
     }
 
-    /// Gives the upload up, and waits until nothing of it is left.
+    /// Aborts the upload and waits for its cleanup.
     pub async fn abort(mut self) {
-        // The outcome is known: it was stopped.
-        let _ = stop(self.stages.take()).await;
+        // The result is always an error, because the stages are stopped on purpose.
+        let _ = stop_stages(self.stages.take()).await;
     }
 }
 
-/// Closes the input without the end mark, which stops every stage.
-async fn stop<T>(stages: Option<Stages<T>>) -> Result<()> {
+/// Stops every stage by closing the input without sending [`PipelineInput::End`].
+async fn stop_stages<T>(stages: Option<UploadStages<T>>) -> Result<()> {
     match stages {
-        Some(stages) => join(stages).await.map(drop),
+        Some(stages) => join_stages(stages).await.map(drop),
         None => Ok(()),
     }
 }
 
-/// Waits for all stages. One failure ends the others with [`Error::Stopped`]; the cause is
-/// reported.
-async fn join<T>(stages: Stages<T>) -> Result<(T, u64, Sealed)> {
-    let Stages { pipeline: Pipeline { input, tapping, sealing }, spooling, upload } = stages;
+/// Waits for all stages, and returns the tap, the uncompressed size and the stored checksums.
+///
+/// When one stage fails, the others end with [`Error::Stopped`]. The original error is returned.
+async fn join_stages<T>(stages: UploadStages<T>) -> Result<(T, u64, Sealed)> {
+    let UploadStages { pipeline: Pipeline { input, tap_task, seal_task }, spool_task, upload } =
+        stages;
     drop(input);
-    let tapped = tapping.join().await;
-    let sealed = sealing.join().await;
-    let spooled = match spooling {
-        Some(spooling) => spooling.join().await,
+
+    let tap_result = tap_task.join().await;
+    let seal_result = seal_task.join().await;
+    let spool_result = match spool_task {
+        Some(spool_task) => spool_task.join().await,
         None => Ok(()),
     };
-    let uploaded = joined(upload.await);
-    match (uploaded, spooled, sealed, tapped) {
+    let upload_result = joined(upload.await);
+
+    match (upload_result, spool_result, seal_result, tap_result) {
         (Ok(()), Ok(()), Ok(sealed), Ok((tap, size))) => Ok((tap, size, sealed)),
-        (uploaded, spooled, sealed, tapped) => {
-            let errors = [uploaded.err(), spooled.err(), sealed.err(), tapped.err()];
+        (upload_result, spool_result, seal_result, tap_result) => {
+            let errors =
+                [upload_result.err(), spool_result.err(), seal_result.err(), tap_result.err()];
             let cause = errors.into_iter().flatten().find(|error| !matches!(error, Error::Stopped));
             Err(cause.unwrap_or(Error::Stopped))
         }
     }
 }
 
-/// What is known of an object that was written.
+/// The location, encoding, sizes and checksums of uploaded snapshot data.
 #[derive(Debug, Clone)]
 pub(crate) struct Described {
     pub(crate) cluster: ClusterName,
     pub(crate) key: Path,
     pub(crate) codec: Codec,
+    /// The uncompressed size in bytes.
     pub(crate) plain_size: u64,
+    /// The size and checksums of the stored object.
     pub(crate) sealed: Sealed,
 }
 
-/// An image that is complete under its staging key.
+/// Snapshot data that has been fully uploaded to its staging key.
 #[derive(Debug)]
 #[must_use = "publish it or discard it"]
 pub struct StagedImage(pub(crate) Described);
 
-/// An image under its final key, not yet read back.
+/// Snapshot data that is stored under its final key but has not been read back yet.
 #[derive(Debug)]
 #[must_use = "read it back or discard it"]
 pub struct StoredImage {
@@ -244,7 +274,7 @@ pub struct StoredImage {
     pub(crate) id: SnapshotId,
 }
 
-/// An image whose stored bytes were read back and matched, and the stored digests of its pieces.
+/// Snapshot data that has been read back intact, and whose chunk checksums have been stored.
 #[derive(Debug)]
 pub struct ProvenImage {
     pub(crate) image: Described,
@@ -252,13 +282,13 @@ pub struct ProvenImage {
 }
 
 impl StagedImage {
-    /// Bytes that went in.
+    /// Returns the uncompressed size in bytes.
     #[must_use]
     pub const fn plain_size(&self) -> u64 {
         self.0.plain_size
     }
 
-    /// Bytes that are stored.
+    /// Returns the size of the stored object in bytes.
     #[must_use]
     pub const fn stored_size(&self) -> u64 {
         self.0.sealed.stored_size
@@ -266,13 +296,13 @@ impl StagedImage {
 }
 
 impl StoredImage {
-    /// Key under the repository's root.
+    /// Returns the object key, relative to the repository's root.
     #[must_use]
     pub fn key(&self) -> &str {
         self.image.key.as_ref()
     }
 
-    /// Bytes that are stored.
+    /// Returns the size of the stored object in bytes.
     #[must_use]
     pub const fn stored_size(&self) -> u64 {
         self.image.sealed.stored_size
@@ -280,8 +310,10 @@ impl StoredImage {
 }
 
 impl ProvenImage {
-    /// The image as a manifest describes it. `plain_sha256` is the digest of all bytes that went
-    /// in, as the caller's tap computed it: hashing twice would cost a save a third of its speed.
+    /// Returns the description of this snapshot data for a manifest.
+    ///
+    /// `plain_sha256` is the SHA-256 of the uncompressed data, as computed by the caller's tap.
+    /// Hashing the data a second time here would slow a save down by a third.
     #[must_use]
     pub fn describe(&self, plain_sha256: Sha256Digest) -> Image {
         let Described { key, codec, plain_size, sealed, .. } = &self.image;
@@ -297,17 +329,19 @@ impl ProvenImage {
     }
 }
 
-// An image that can be read: from the first byte to the last, or at any offset.
+// Reading snapshot data, either sequentially or with random access.
 
-/// An image whose header could be opened and whose seek table fits its manifest. Its content is not
-/// verified yet: the readers do that.
+/// Stored snapshot data that is open for reading.
+///
+/// Its header has been decrypted, and its seek table matches the manifest. The contents are
+/// verified only as they are read.
 #[derive(Clone)]
 pub struct SealedImage {
     opened: Arc<OpenedImage>,
 }
 
 impl SealedImage {
-    /// Reads both ends of the object.
+    /// Opens the snapshot data by reading its header and its seek table.
     pub(crate) async fn open(
         stored: StoredBytes,
         image: Image,
@@ -317,52 +351,60 @@ impl SealedImage {
         Ok(Self { opened: Arc::new(opened) })
     }
 
-    /// Bytes of the snapshot file.
+    /// Returns the size of the uncompressed snapshot file in bytes.
     #[must_use]
     pub fn plain_size(&self) -> u64 {
         self.opened.image.plain_size
     }
 
-    /// The snapshot file from the first byte to the last, verified on the way. The iterator blocks:
-    /// use it on a thread that may. Errors carry [`crate::Error`] as their inner error.
+    /// Returns an iterator over the uncompressed snapshot file, which verifies the data as it
+    /// reads.
+    ///
+    /// The iterator blocks, so do not use it in async code. Its I/O errors wrap a [`crate::Error`].
     #[must_use]
     pub fn chunks(&self) -> PlainChunks {
-        sequential::read(&self.opened)
+        sequential::start_reading(&self.opened)
     }
 
-    /// Whether [`SealedImage::chunks`] was read to its end, and the last 32 bytes were the SHA-256
-    /// of all before them, as etcd writes it.
+    /// Returns `true` if [`SealedImage::chunks`] was read to the end and the file ends with etcd's
+    /// checksum, which is the 32-byte SHA-256 of all preceding bytes.
     #[must_use]
     pub fn ends_with_digest(&self) -> bool {
         self.opened.ends_with_digest.get() == Some(&true)
     }
 
-    /// Gives the entries that [`Tap::index`] made to `visit`, in order. `None` where the image has
-    /// no index, it cannot be read, or `visit` says so. Blocks.
+    /// Passes the entries created by [`Tap::index`] to `visit`, in order. Blocks the current
+    /// thread.
+    ///
+    /// Returns `None` if there is no index, the index cannot be read, or `visit` returns `None`.
     pub fn read_index(&self, visit: &mut dyn FnMut(&[u8]) -> Option<()>) -> Option<()> {
-        index::read(&self.opened, visit)
+        index::read_index(&self.opened, visit)
     }
 
-    /// Runs `work`, which reads a few places only. Meanwhile no reader of this image fetches ahead:
-    /// a large value lies in several pieces, and would be taken for the start of a scan.
+    /// Runs `work` with prefetching disabled for all readers of this snapshot data.
+    ///
+    /// Use this for a few scattered reads. A large value spans several chunks, so reading it would
+    /// otherwise be mistaken for the start of a scan.
     pub fn without_prefetch<T>(&self, work: impl FnOnce() -> T) -> T {
         self.opened.stored.set_prefetch(false);
-        let done = work();
+        let output = work();
         self.opened.stored.set_prefetch(true);
-        done
+        output
     }
 
-    /// The snapshot file at any offset. The stored pieces are checked against their digests, where
-    /// the manifest names them; the digest of the whole is not checked.
+    /// Returns a random-access reader for the uncompressed snapshot file.
+    ///
+    /// Each chunk is verified if the manifest has chunk checksums. The checksum of the whole file
+    /// is not verified.
     #[must_use]
     pub fn random(&self) -> RandomImage {
         RandomImage::new(Arc::clone(&self.opened))
     }
 }
 
-// The bytes of a snapshot file, whatever they come from.
+// The contents of a snapshot file, from a repository or a local file.
 
-/// The bytes of a snapshot file, in order, in chunks. After the first error it is at its end.
+/// An iterator over the uncompressed bytes of a snapshot file. It ends after the first error.
 pub struct PlainChunks {
     size: Option<u64>,
     inner: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
@@ -376,7 +418,7 @@ impl PlainChunks {
         Self { size, inner: Box::new(inner) }
     }
 
-    /// Number of bytes to come in all, where it is known beforehand.
+    /// Returns the total number of bytes, or `None` if the size is not known in advance.
     #[must_use]
     pub const fn total(&self) -> Option<u64> {
         self.size

@@ -1,4 +1,4 @@
-//! From a location to an object store, with every timeout, retry and limit explicit.
+//! Opens the storage backend at a location, with explicit timeouts, retries and limits.
 
 mod azure;
 pub(crate) mod fetch;
@@ -25,202 +25,231 @@ use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 
 use crate::error::{Error, Result};
-use http::{Checksums, Hidden};
-use location::{Bucket, Location, StoreKind, StoreOptions};
-use private::{Modes, Private};
+use http::{ChecksumFallbackStore, NotFoundResolver};
+use location::{BucketPath, Location, StoreKind, StoreOptions};
+use private::{FileModes, LocalStore};
 use retry::Patience;
 use unfinished::Uploads;
 use url::Url;
 
-/// A store whose keys are relative to the repository's root.
+/// A storage backend whose object keys are relative to the repository's root.
 pub(crate) type Store = Arc<dyn ObjectStore>;
 
-/// A store, and how it is asked for uploads that never ended.
+/// An open storage backend, together with access to its incomplete uploads.
 pub(crate) struct Opened {
     pub(crate) store: Store,
     pub(crate) uploads: Uploads,
 }
 
-/// Upper bound of a file of CA certificates, in bytes.
-const MAX_CA_BUNDLE: u64 = 4 << 20;
+/// The maximum size of a CA certificate bundle.
+const MAX_CA_BUNDLE_BYTES: u64 = 4 << 20;
 
-/// Opens the store, and makes a local directory first where that is asked for.
+/// Opens the storage backend at `location`. If `create_directory` is set, a missing local
+/// directory is created first.
 ///
-/// A directory is looked at in a thread of its own and within the deadline of a request: a file
-/// server that hangs is waited for like any other store.
+/// A local directory is opened on a blocking thread with the request timeout, so that an
+/// unresponsive file server is handled like any other backend.
 ///
 /// # Errors
-/// As [`connect`] and [`create`].
+/// Returns the errors of [`connect`] and [`create_local_directory`].
 pub(crate) async fn reach(
     location: &Location,
     options: &StoreOptions,
-    make: bool,
+    create_directory: bool,
 ) -> Result<Opened> {
     let open = move |location: &Location, options: &StoreOptions| {
-        if make {
-            create(location, options.group_readable)?;
+        if create_directory {
+            create_local_directory(location, options.group_readable)?;
         }
         connect(location, options)
     };
     if !matches!(location.kind(), StoreKind::File(_)) {
         return open(location, options);
     }
-    let patience = patience(options);
-    retry::retried(&patience, || async {
-        let (at, with) = (location.clone(), options.clone());
-        let opened = tokio::task::spawn_blocking(move || open(&at, &with));
-        let opened = retry::in_time(&patience, "open", location, async { Ok(opened.await) });
-        opened.await?.map_err(|stopped| Error::Worker(stopped.to_string()))?
+
+    let policy = patience(options);
+    retry::retried(&policy, || async {
+        let owned_location = location.clone();
+        let owned_options = options.clone();
+        let task = tokio::task::spawn_blocking(move || open(&owned_location, &owned_options));
+        let joined = retry::in_time(&policy, "open", location, async { Ok(task.await) });
+        joined.await?.map_err(|error| Error::Worker(error.to_string()))?
     })
     .await
 }
 
-/// Opens the store. A local directory must exist.
+/// Validates the storage variables and opens the backend. A local directory must already exist.
 ///
 /// # Errors
-/// [`Error::BadVariable`] and [`Error::BadStoreSettings`] for what no store can use.
+/// Returns [`Error::BadVariable`] or [`Error::BadStoreSettings`] if the settings are invalid.
 fn connect(location: &Location, options: &StoreOptions) -> Result<Opened> {
-    let variables = location::checked_variables(&options.variables)?;
+    let variables = location::validate_variables(&options.variables)?;
     let options = StoreOptions { variables, ..options.clone() };
-    // Whatever a library thinks of a value that passed: its panic ends here.
-    let opened = std::panic::catch_unwind(AssertUnwindSafe(|| open(location, &options)));
-    opened.unwrap_or_else(|panic| Err(retry::panicked(panic.as_ref())))
+
+    // A library may still panic on a value that passed validation, so convert panics to errors.
+    let opened = std::panic::catch_unwind(AssertUnwindSafe(|| open_backend(location, &options)));
+    opened.unwrap_or_else(|panic| Err(retry::panic_to_error(panic.as_ref())))
 }
 
-fn open(location: &Location, options: &StoreOptions) -> Result<Opened> {
+fn open_backend(location: &Location, options: &StoreOptions) -> Result<Opened> {
     let store = match location.kind() {
         StoreKind::File(path) => {
-            let store = local(location, path, options.group_readable)?;
+            let store = open_local(location, path, options.group_readable)?;
             return Ok(Opened { store, uploads: Uploads::Local(path.clone()) });
         }
-        StoreKind::S3(at) => return s3(location, at, options),
+        StoreKind::S3(bucket) => return open_s3(location, bucket, options),
         StoreKind::Memory => Arc::new(InMemory::new()),
-        StoreKind::Gcs(at) => gcs::open_gcs(location, at, options)?,
-        StoreKind::Azure(at) => azure::open_azure(location, at, options)?,
+        StoreKind::Gcs(bucket) => gcs::open_gcs(location, bucket, options)?,
+        StoreKind::Azure(bucket) => azure::open_azure(location, bucket, options)?,
     };
     Ok(Opened { store, uploads: Uploads::Unlisted })
 }
 
-/// How long failures of this store are waited out.
+/// Returns the retry policy that `options` configures.
 pub(crate) fn patience(options: &StoreOptions) -> Patience {
-    let time = if options.retries == 0 { Duration::ZERO } else { options.retry_for };
-    Patience::new(options.retry_pause, time).with(options.request_timeout, options.watch.clone())
+    let duration = if options.retries == 0 { Duration::ZERO } else { options.retry_for };
+    Patience::new(options.retry_pause, duration)
+        .with_timeout_and_watch(options.request_timeout, options.watch.clone())
 }
 
-/// Makes the directory of a local repository, for its owner only, or also for its group to read;
-/// other stores have nothing to make. The parent must exist: a mistyped or unmounted path is not
-/// silently created.
-fn create(location: &Location, group_readable: bool) -> Result<()> {
+/// Creates the directory of a local repository. Does nothing for other backends.
+///
+/// Only the owner has access, unless `group_readable` also lets the group read. The parent must
+/// exist, so that a mistyped or unmounted path is not silently created.
+fn create_local_directory(location: &Location, group_readable: bool) -> Result<()> {
     let StoreKind::File(path) = location.kind() else { return Ok(()) };
     if is_directory(path)? {
         return Ok(());
     }
-    let shown = || path.display().to_string();
+
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     if let Some(parent) = parent
         && !is_directory(parent)?
     {
-        return Err(Error::ParentMissing { path: shown() });
+        return Err(Error::ParentMissing { path: path.display().to_string() });
     }
+
     let mut builder = std::fs::DirBuilder::new();
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(Modes::new(group_readable).directory);
-    // Exactly so, whatever the umask takes away.
-    let made = builder.create(path).and_then(|()| std::fs::set_permissions(path, mode));
-    made.map_err(|source| on_disk("create", path, source))
+    let mode =
+        std::os::unix::fs::PermissionsExt::from_mode(FileModes::new(group_readable).directory);
+    // Set the mode explicitly, because the umask may have removed some bits.
+    let created = builder.create(path).and_then(|()| std::fs::set_permissions(path, mode));
+    created.map_err(|source| file_system_error("create", path, source))
 }
 
-/// Whether there is a directory; `false` when there is nothing.
+/// Returns `true` if `path` is a directory, and `false` if it does not exist.
 ///
 /// # Errors
-/// When nobody can say, or when a file is there: neither is a repository that is missing.
+/// Fails if `path` is a file or cannot be examined. Neither case means that the repository is
+/// missing.
 fn is_directory(path: &std::path::Path) -> Result<bool> {
     match std::fs::metadata(path) {
-        Ok(found) if found.is_dir() => Ok(true),
-        Ok(_) => Err(on_disk("open", path, std::io::ErrorKind::NotADirectory.into())),
+        Ok(metadata) if metadata.is_dir() => Ok(true),
+        Ok(_) => Err(file_system_error("open", path, std::io::ErrorKind::NotADirectory.into())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(on_disk("open", path, error)),
+        Err(error) => Err(file_system_error("open", path, error)),
     }
 }
 
-fn on_disk(operation: &'static str, path: &std::path::Path, source: std::io::Error) -> Error {
+/// Wraps an I/O error in an [`Error::Store`].
+fn file_system_error(
+    operation: &'static str,
+    path: &std::path::Path,
+    source: std::io::Error,
+) -> Error {
     let source = object_store::Error::Generic { store: "file", source: source.into() };
     Error::store(operation, path.display(), source)
 }
 
-fn local(location: &Location, path: &std::path::Path, group_readable: bool) -> Result<Store> {
+fn open_local(location: &Location, path: &std::path::Path, group_readable: bool) -> Result<Store> {
     if !is_directory(path)? {
         return Err(Error::RepositoryMissing {
             location: location.to_string(),
             detail: "the directory does not exist".to_owned(),
         });
     }
+
     let store = LocalFileSystem::new_with_prefix(path)
         .map_err(|source| Error::store("open", path.display(), source))?;
-    // fsync, because a manifest that survives a power failure without its image would be a snapshot
-    // that cannot be restored. Empty folders are removed: claims have one folder for each tick.
+    // Use fsync, because a manifest that survives a power failure without its snapshot data cannot
+    // be restored. Remove empty directories, because each scheduled run has one for its locks.
     let store = store.with_fsync(true).with_automatic_cleanup(true);
-    Ok(Arc::new(Private::new(store, path, group_readable)))
+    Ok(Arc::new(LocalStore::new(store, path, group_readable)))
 }
 
-fn prefixed<S: ObjectStore>(store: S, at: &Bucket) -> Store {
-    if at.prefix.is_empty() {
+/// Makes the object keys of `store` relative to the prefix in `bucket`.
+fn with_prefix<S: ObjectStore>(store: S, bucket: &BucketPath) -> Store {
+    if bucket.prefix.is_empty() {
         Arc::new(store)
     } else {
-        Arc::new(PrefixStore::new(store, Path::from(at.prefix.as_str())))
+        Arc::new(PrefixStore::new(store, Path::from(bucket.prefix.as_str())))
     }
 }
 
-/// Path style is the default: it works with every S3-compatible endpoint and needs no wildcard
-/// certificate. `AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true` changes it.
-fn s3(location: &Location, at: &Bucket, options: &StoreOptions) -> Result<Opened> {
-    // Deleting many objects in one request needs a checksum, which some stores refuse, and others
-    // do not know it at all.
+/// Opens a bucket on Amazon S3 or an S3-compatible service.
+///
+/// Requests are path-style by default, which works with every S3-compatible endpoint and needs no
+/// wildcard certificate. `AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true` selects virtual-hosted style.
+fn open_s3(location: &Location, bucket: &BucketPath, options: &StoreOptions) -> Result<Opened> {
+    // Bulk deletes need a checksum that some backends reject, and other backends do not implement
+    // bulk deletes at all.
     let mut builder = AmazonS3Builder::new()
         .with_region("us-east-1")
         .with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
-    let mut settings: Vec<(AmazonS3ConfigKey, String)> = recognised(options).collect();
+
+    let mut settings: Vec<(AmazonS3ConfigKey, String)> = recognized_variables(options).collect();
     let virtual_hosted = settings.iter().any(|(key, value)| {
         *key == AmazonS3ConfigKey::VirtualHostedStyleRequest && location::is_true(value)
     });
-    let own_checksum = settings.iter().any(|(key, _)| *key == AmazonS3ConfigKey::Checksum);
+    let has_checksum_setting = settings.iter().any(|(key, _)| *key == AmazonS3ConfigKey::Checksum);
+
     let mut plain_http = false;
     for (key, value) in &mut settings {
         if matches!(key, AmazonS3ConfigKey::Endpoint | AmazonS3ConfigKey::S3Endpoint) {
-            plain_http |= is_plain(value);
+            plain_http |= is_plain_http(value);
             if virtual_hosted {
-                *value = with_bucket(value, &at.name);
+                *value = virtual_hosted_endpoint(value, &bucket.name);
             }
         }
     }
     for (key, value) in settings {
         builder = builder.with_config(key, value);
     }
-    let client = client(options, plain_http)?;
-    let unasked = location::metadata_unasked(&options.variables, "AWS_");
-    let connector = connector(options, unasked);
-    let fail = |source: object_store::Error| unusable(location, &source);
-    let http = connector.connect(&client).map_err(fail)?;
+
+    let client_options = build_client_options(options, plain_http)?;
+    let skip_reason = location::metadata_skip_reason(&options.variables, "AWS_");
+    let connector = build_connector(options, skip_reason);
+    let to_error = |source: object_store::Error| settings_error(location, &source);
+    let http = connector.connect(&client_options).map_err(to_error)?;
     let builder = builder
-        .with_bucket_name(&at.name)
-        .with_client_options(client)
+        .with_bucket_name(&bucket.name)
+        .with_client_options(client_options)
         .with_http_connector(connector)
         .with_retry(no_retries());
-    let store = builder.clone().build().map_err(fail)?;
-    let prefix = Path::from(at.prefix.as_str());
-    let bucket = unfinished::Bucket { store: store.clone(), http, prefix };
-    let uploads = Uploads::S3(Arc::new(bucket));
-    if own_checksum {
-        return Ok(Opened { store: prefixed(Hidden::new(store, &at.name), at), uploads });
+    let store = builder.clone().build().map_err(to_error)?;
+
+    let prefix = Path::from(bucket.prefix.as_str());
+    let uploads = unfinished::S3Uploads { store: store.clone(), http, prefix };
+    let uploads = Uploads::S3(Arc::new(uploads));
+
+    if has_checksum_setting {
+        return Ok(Opened {
+            store: with_prefix(NotFoundResolver::new(store, &bucket.name), bucket),
+            uploads,
+        });
     }
-    let with = builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(fail)?;
-    let store = Hidden::new(Checksums::new(with, store), &at.name);
-    Ok(Opened { store: prefixed(store, at), uploads })
+
+    let with_checksums =
+        builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(to_error)?;
+    let store =
+        NotFoundResolver::new(ChecksumFallbackStore::new(with_checksums, store), &bucket.name);
+    Ok(Opened { store: with_prefix(store, bucket), uploads })
 }
 
-/// The endpoint of a bucket that is addressed by its host name: the bucket comes first, as the
-/// store's own tools put it, unless somebody has done so.
-fn with_bucket(endpoint: &str, bucket: &str) -> String {
+/// Prepends the bucket name to the host of `endpoint`, as the provider's own tools do for
+/// virtual-hosted requests. A host that already starts with the bucket name is not changed.
+fn virtual_hosted_endpoint(endpoint: &str, bucket: &str) -> String {
     let Ok(mut url) = Url::parse(endpoint) else { return endpoint.to_owned() };
     let Some(host) = url.domain().map(str::to_owned) else { return endpoint.to_owned() };
     if !host.starts_with(&format!("{bucket}."))
@@ -231,36 +260,38 @@ fn with_bucket(endpoint: &str, bucket: &str) -> String {
     url.as_str().trim_end_matches('/').to_owned()
 }
 
-/// Only where the configured endpoint itself says http:// is anything sent without TLS.
-fn is_plain(endpoint: &str) -> bool {
+/// Returns `true` if `endpoint` starts with `http://`. Only such an endpoint is used without TLS.
+fn is_plain_http(endpoint: &str) -> bool {
     endpoint.to_ascii_lowercase().starts_with("http://")
 }
 
-fn unusable(location: &Location, source: &object_store::Error) -> Error {
+fn settings_error(location: &Location, source: &object_store::Error) -> Error {
     let reason = hide_in_answer(&source.to_string()).into_owned();
     Error::BadStoreSettings { location: location.to_string(), reason }
 }
 
-/// A kind of store that was left out when this program was built.
+/// Returns the error for a backend whose Cargo feature was disabled in this build.
 #[cfg(not(all(feature = "gcp", feature = "azure")))]
-fn not_built_in(location: &Location, what: &str) -> Error {
-    let reason = format!("this etcdr binary was built without support for {what}");
+fn missing_feature_error(location: &Location, backend_name: &str) -> Error {
+    let reason = format!("this etcdr binary was built without support for {backend_name}");
     Error::BadStoreSettings { location: location.to_string(), reason }
 }
 
-/// The variables for a store, and how it is talked to: without TLS only where `endpoint` says so.
+/// Returns the variables that a backend recognizes, and the options for its HTTP client. Plain
+/// HTTP is allowed only if the variable `endpoint_key` is set to an `http://` URL.
 #[cfg(any(feature = "gcp", feature = "azure"))]
-fn settings<K: std::str::FromStr + PartialEq>(
+fn backend_settings<K: std::str::FromStr + PartialEq>(
     options: &StoreOptions,
-    endpoint: &K,
+    endpoint_key: &K,
 ) -> Result<(Vec<(K, String)>, ClientOptions)> {
-    let settings: Vec<(K, String)> = recognised(options).collect();
-    let plain_http = settings.iter().any(|(key, value)| key == endpoint && is_plain(value));
-    Ok((settings, client(options, plain_http)?))
+    let settings: Vec<(K, String)> = recognized_variables(options).collect();
+    let plain_http =
+        settings.iter().any(|(key, value)| key == endpoint_key && is_plain_http(value));
+    Ok((settings, build_client_options(options, plain_http)?))
 }
 
-/// The variables that this kind of store knows. Unknown ones are somebody else's.
-fn recognised<K: std::str::FromStr>(
+/// Returns the variables whose names parse as configuration keys of type `K`, and ignores the rest.
+fn recognized_variables<K: std::str::FromStr>(
     options: &StoreOptions,
 ) -> impl Iterator<Item = (K, String)> + '_ {
     options.variables.iter().filter_map(|(name, value)| {
@@ -269,33 +300,39 @@ fn recognised<K: std::str::FromStr>(
     })
 }
 
-fn client(options: &StoreOptions, plain_http: bool) -> Result<ClientOptions> {
+fn build_client_options(options: &StoreOptions, plain_http: bool) -> Result<ClientOptions> {
     let client = ClientOptions::new()
         .with_connect_timeout(options.connect_timeout)
         .with_timeout(options.request_timeout)
         .with_allow_http(plain_http);
     let Some(path) = &options.ca_bundle else { return Ok(client) };
-    let bad = |reason: String| Error::BadKey { origin: path.display().to_string(), reason };
-    let pem = crate::files::read_bounded(path, MAX_CA_BUNDLE)?;
+
+    let invalid_bundle =
+        |reason: String| Error::BadKey { origin: path.display().to_string(), reason };
+    let pem = crate::files::read_bounded(path, MAX_CA_BUNDLE_BYTES)?;
     let certificates =
-        Certificate::from_pem_bundle(&pem).map_err(|error| bad(error.to_string()))?;
+        Certificate::from_pem_bundle(&pem).map_err(|error| invalid_bundle(error.to_string()))?;
     if certificates.is_empty() {
-        return Err(bad("the file contains no PEM certificate".to_owned()));
+        return Err(invalid_bundle("the file contains no PEM certificate".to_owned()));
     }
     Ok(certificates.into_iter().fold(client, ClientOptions::with_root_certificate))
 }
 
-fn connector(options: &StoreOptions, unasked: http::Unasked) -> http::Connector {
-    let (transfer, patience) = (options.request_timeout, patience(options));
-    let answer = options.answer_timeout.min(transfer);
+fn build_connector(
+    options: &StoreOptions,
+    metadata_skip_reason: http::MetadataSkipReason,
+) -> http::Connector {
+    let transfer = options.request_timeout;
+    let retry_policy = patience(options);
+    let response = options.answer_timeout.min(transfer);
     http::Connector::new(
-        http::Deadlines { answer, transfer, patience },
-        unasked,
+        http::Timeouts { response, transfer, retry_policy },
+        metadata_skip_reason,
         options.skipped_keys.clone(),
     )
 }
 
-/// None: [`retry`] is the one layer that tries again.
+/// Disables object_store's own retries, because only the [`retry`] module retries requests.
 fn no_retries() -> RetryConfig {
     RetryConfig { max_retries: 0, ..RetryConfig::default() }
 }
@@ -305,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_in_the_host_name_is_put_there_once() {
+    fn virtual_hosted_endpoint_prepends_bucket_once() {
         let cases = [
             ("https://s3.example.com", "https://b.s3.example.com"),
             ("https://s3.example.com/", "https://b.s3.example.com"),
@@ -313,8 +350,8 @@ mod tests {
             ("http://minio:9000", "http://b.minio:9000"),
             ("http://10.0.0.1:9000", "http://10.0.0.1:9000"),
         ];
-        for (endpoint, want) in cases {
-            assert_eq!(with_bucket(endpoint, "b"), want);
+        for (endpoint, expected) in cases {
+            assert_eq!(virtual_hosted_endpoint(endpoint, "b"), expected);
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Snapshots in local files: plain, compressed, or inside an archive.
+//! Reads snapshots from local files that are plain, compressed, encrypted or inside an archive.
 //!
-//! The first bytes of a file decide what it is, never its name. Layers are unwrapped one by one (a
-//! few at most) until the content is no known layer. That content is handed out as it is; the
-//! restore engine decides whether it is a snapshot. In an archive, first bytes and names choose an
-//! entry; names are never used as paths. Nothing is unpacked to disk.
+//! A file's format is detected from its first bytes, never from its name. A limited number of
+//! layers are unwrapped until the content has no known format. That content is returned as is, and
+//! the restore engine determines whether it is a snapshot. An archive entry is selected by its name
+//! and first bytes. Names are never used as paths, and nothing is extracted to disk.
 //!
-//! What a file can cost is a function of its size: all its layers together give 512 MiB and 1,000
-//! bytes for each of its own, in each of at most two passes. Memory is that of the largest window
-//! of a decoder (128 MiB), of the names of 10,000 entries, and of sparse maps (16 MiB).
+//! The work for a file is bounded by its size. In each of at most two passes, all layers together
+//! may produce 512 MiB plus 1,000 bytes for each byte of the file. Memory use is bounded by the
+//! largest decoder window (128 MiB), the names of 10,000 entries, and the sparse maps (16 MiB).
 
 use std::fs::File;
 use std::io::{self, BufReader, Chain, Cursor, Read, Seek};
@@ -22,9 +22,9 @@ use crate::error::{Error, Result};
 use crate::image::PlainChunks;
 use crate::image::age_file::AgeFile;
 use crate::keys::Identities;
-use entry::{ArchiveEntry, choose_entry, zip_entries};
-use layer::{Budget, Layer, TooMuch};
-use tar_listing::tar_files;
+use entry::{ArchiveEntry, choose_entry, list_zip_entries};
+use layer::{BudgetExceeded, Layer, OutputBudget};
+use tar_listing::list_tar_entries;
 
 mod entry;
 mod folder;
@@ -36,47 +36,49 @@ mod tar_listing;
 pub use folder::{Folder, FolderListing, ListedFile};
 pub use peek::{Content, Head};
 
-/// Layers that are unwrapped: `snapshot.db.zst.age` inside a tar.gz has four.
+/// The maximum number of layers that are unwrapped. `snapshot.db.zst.age` inside a tar.gz has four.
 const MAX_LAYERS: usize = 5;
 
-/// First bytes that are enough to recognise a layer: the magic of a tar lies at byte 257.
-const SNIFF: usize = 512;
+/// The number of leading bytes that identify a format. The magic number of a tar is at offset 257.
+const DETECTION_BYTES: usize = 512;
 
-/// Bytes of one chunk.
-const CHUNK: usize = 1 << 20;
+/// The size of the chunks in which the content is returned.
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// Largest zstd window, as a power of two: what the `zstd` program accepts by default (128 MiB). A
-/// decoder allocates as much as the file asks for, so there must be a limit.
-const ZSTD_WINDOW: u32 = 27;
+/// The base-2 logarithm of the largest accepted zstd window, which is the `zstd` tool's default of
+/// 128 MiB. Without a limit, the decoder would allocate as much memory as the file requests.
+const MAX_ZSTD_WINDOW_LOG: u32 = 27;
 
-type Stream = Box<dyn Read + Send>;
+type BoxReader = Box<dyn Read + Send>;
 
-/// Opens a file for reading: a snapshot or raw database, or one inside `.gz`, `.zst`, `.zlib`,
-/// `.zip`, `.tar` or `.tar.gz`.
+/// Opens a snapshot or raw database file, which may be inside a `.gz`, `.zst`, `.zlib`, `.zip`,
+/// `.tar` or `.tar.gz` file.
 ///
 /// # Errors
-/// [`Error::File`] when it cannot be read, [`Error::Archive`] when it is packed in a form that is
-/// not read here or it is not clear which entry is the snapshot, [`Error::NoIdentity`] when it is
-/// an age file.
+/// Returns [`Error::File`] if the file cannot be read, [`Error::Archive`] if its format is
+/// unsupported or the snapshot entry is ambiguous, and [`Error::NoIdentity`] if it is encrypted.
 pub fn open(path: &Path) -> Result<PlainChunks> {
     open_with(path, &Identities::none())
 }
 
-/// Whether a file is not packed at all, and so can be read at random where it is.
+/// Returns `true` if the file is not compressed, encrypted or archived, so that it can be read in
+/// place with random access.
 ///
 /// # Errors
-/// [`Error::File`] when it cannot be read.
+/// Returns [`Error::File`] if the file cannot be read.
 pub fn is_plain(path: &Path) -> Result<bool> {
-    let source = Input { path, identities: &Identities::none() };
-    let head = sniff(&mut source.file()?).map_err(|error| source.failed(error))?;
+    let input = InputFile { path, identities: &Identities::none() };
+    let head = read_head(&mut input.open_file()?).map_err(|error| input.read_error(error))?;
     Ok(matches!(layer::detect(&head), Layer::None))
 }
 
-/// The identities that a file needs: those that `read` gives where it is encrypted, else none. So
-/// nobody is asked for a key who needs none. A data directory needs none.
+/// Returns the decryption keys needed for the file at `path`.
+///
+/// Calls `read` only if the file is encrypted, so that the user is not asked for a key
+/// unnecessarily. A data directory needs no keys.
 ///
 /// # Errors
-/// Those of [`open`], but for the missing identity, and those of `read`.
+/// Returns the errors of `read`, and those of [`open`] except [`Error::NoIdentity`].
 pub fn identities_for<E: From<Error>>(
     path: &Path,
     read: impl FnOnce() -> Result<Identities, E>,
@@ -90,35 +92,36 @@ pub fn identities_for<E: From<Error>>(
     }
 }
 
-/// Opens a file as [`open`] does, with identities for files that are encrypted with age, such as a
-/// repository's images.
+/// Opens a file like [`open`], and uses `identities` to decrypt age files, such as a repository's
+/// snapshot data.
 ///
 /// # Errors
-/// As [`open`], and [`Error::WrongIdentity`].
+/// Returns the errors of [`open`], and [`Error::WrongIdentity`] if none of the keys match.
 pub fn open_with(path: &Path, identities: &Identities) -> Result<PlainChunks> {
-    let source = Input { path, identities };
-    let mut file = source.file()?;
-    let head = sniff(&mut file).map_err(|error| source.failed(error))?;
-    let stream: Stream = match layer::detect(&head) {
-        Layer::Zip => return zip(&source, file),
+    let input = InputFile { path, identities };
+    let mut file = input.open_file()?;
+    let head = read_head(&mut file).map_err(|error| input.read_error(error))?;
+
+    let stream: BoxReader = match layer::detect(&head) {
+        Layer::Zip => return open_zip_file(&input, file),
         Layer::None => {
-            let size = file.metadata().map(|data| data.len()).ok();
-            file.rewind().map_err(|error| source.failed(error))?;
-            return Ok(PlainChunks::new(size, Chunked::new(Box::new(file), path)));
+            let size = file.metadata().map(|metadata| metadata.len()).ok();
+            file.rewind().map_err(|error| input.read_error(error))?;
+            return Ok(PlainChunks::new(size, ChunkReader::new(Box::new(file), path)));
         }
-        _ => source.unwrap_all()?,
+        _ => input.unwrap_all()?,
     };
-    Ok(PlainChunks::new(None, Chunked::new(stream, path)))
+    Ok(PlainChunks::new(None, ChunkReader::new(stream, path)))
 }
 
-/// What is wrong with a file that cannot be read to its end. An error that is not the system's is a
-/// decoder's: the file is cut or was changed.
-fn failed(path: &Path, error: io::Error) -> Error {
+/// Converts an I/O error from reading `path` into an [`Error`]. An error without an OS error code
+/// comes from a decoder, which means that the file is truncated or corrupt.
+fn read_error(path: &Path, error: io::Error) -> Error {
     let path = path.display().to_string();
     match uncarry(error) {
-        Ok(ours) => ours,
+        Ok(error) => error,
         Err(source) if source.raw_os_error().is_some() => Error::File { path, source },
-        Err(source) if is_too_much(&source) => {
+        Err(source) if is_budget_exceeded(&source) => {
             Error::Archive { path, reason: source.to_string(), truncated: false }
         }
         Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => {
@@ -130,32 +133,32 @@ fn failed(path: &Path, error: io::Error) -> Error {
     }
 }
 
-/// Whether an error says that the end of a packed file is missing.
+/// Returns `true` if `error` reports a truncated compressed file or archive.
 #[must_use]
 pub fn ends_early(error: &Error) -> bool {
     matches!(error, Error::Damaged { truncated: true, .. } | Error::Archive { truncated: true, .. })
 }
 
-fn is_too_much(error: &io::Error) -> bool {
-    error.get_ref().and_then(|inner| inner.downcast_ref::<TooMuch>()).is_some()
+fn is_budget_exceeded(error: &io::Error) -> bool {
+    error.get_ref().and_then(|inner| inner.downcast_ref::<BudgetExceeded>()).is_some()
 }
 
-/// The file, which is opened again for every pass over it.
-struct Input<'a> {
+/// The path and decryption keys of a file to unpack. The file is reopened for each pass.
+struct InputFile<'a> {
     path: &'a Path,
     identities: &'a Identities,
 }
 
-impl Input<'_> {
-    fn file(&self) -> Result<File> {
-        File::open(self.path).map_err(|error| self.failed(error))
+impl InputFile<'_> {
+    fn open_file(&self) -> Result<File> {
+        File::open(self.path).map_err(|error| self.read_error(error))
     }
 
-    fn failed(&self, error: io::Error) -> Error {
-        failed(self.path, error)
+    fn read_error(&self, error: io::Error) -> Error {
+        read_error(self.path, error)
     }
 
-    fn refused(&self, reason: impl Into<String>) -> Error {
+    fn archive_error(&self, reason: impl Into<String>) -> Error {
         Error::Archive {
             path: self.path.display().to_string(),
             reason: reason.into(),
@@ -163,148 +166,161 @@ impl Input<'_> {
         }
     }
 
-    /// Unwraps layers until none is left.
-    fn unwrap_all(&self) -> Result<Stream> {
+    /// Returns a reader for the innermost content of the file.
+    fn unwrap_all(&self) -> Result<BoxReader> {
         let mut entry: Option<ArchiveEntry> = None;
-        // A tar takes a second pass: the first finds the entry, and then the stream is past it.
+        // A tar needs two passes, because choosing the entry consumes the stream.
         for _ in 0..2 {
-            let file = self.file()?;
+            let file = self.open_file()?;
             let budget = self.budget(&file)?;
-            match self.unwrap_until(Box::new(file), entry.take(), &budget)? {
-                Unwrapped::Plain(stream) => return Ok(stream),
-                Unwrapped::Tar(choice) => entry = Some(choice),
+            match self.unwrap_layers(Box::new(file), entry.take(), &budget)? {
+                UnwrapOutcome::Plain(stream) => return Ok(stream),
+                UnwrapOutcome::Tar(chosen) => entry = Some(chosen),
             }
         }
-        Err(self.refused("nested archives are not supported"))
+        Err(self.archive_error("nested archives are not supported"))
     }
 
-    fn budget(&self, file: &File) -> Result<Budget> {
-        let size = file.metadata().map_err(|error| self.failed(error))?.len();
-        Ok(Budget::of(size))
+    fn budget(&self, file: &File) -> Result<OutputBudget> {
+        let size = file.metadata().map_err(|error| self.read_error(error))?.len();
+        Ok(OutputBudget::for_file_size(size))
     }
 
-    fn unwrap_until(
+    /// Unwraps layers until it reaches the content, or a tar for which no `entry` has been chosen.
+    fn unwrap_layers(
         &self,
-        mut stream: Stream,
+        mut stream: BoxReader,
         mut entry: Option<ArchiveEntry>,
-        budget: &Budget,
-    ) -> Result<Unwrapped> {
+        budget: &OutputBudget,
+    ) -> Result<UnwrapOutcome> {
         for _ in 0..MAX_LAYERS {
-            let (layer, whole) = sniffed(stream).map_err(|error| self.failed(error))?;
+            let (layer, reader) = detect_layer(stream).map_err(|error| self.read_error(error))?;
             stream = match layer {
-                Layer::None => return Ok(Unwrapped::Plain(whole)),
+                Layer::None => return Ok(UnwrapOutcome::Plain(reader)),
                 Layer::Tar => match entry.take() {
-                    Some(choice) => {
-                        choice.cut(whole, budget).map_err(|error| self.failed(error))?
+                    Some(chosen) => {
+                        chosen.open_tar(reader, budget).map_err(|error| self.read_error(error))?
                     }
-                    None => return self.choose(whole).map(Unwrapped::Tar),
+                    None => return self.choose_tar_entry(reader).map(UnwrapOutcome::Tar),
                 },
                 Layer::Zip => {
-                    return Err(self.refused(
+                    return Err(self.archive_error(
                         "etcdr cannot read a zip file that is itself compressed, encrypted or \
                          inside another archive",
                     ));
                 }
-                Layer::Foreign(foreign) => return Err(self.refused(foreign.reason())),
-                other => Box::new(budget.meter(self.unwrap_layer(other, whole)?)),
+                Layer::Unsupported(format) => return Err(self.archive_error(format.reason())),
+                other => Box::new(budget.limit(self.unwrap_layer(other, reader)?)),
             };
         }
-        Err(self.refused(format!(
+        Err(self.archive_error(format!(
             "the file has more than {MAX_LAYERS} layers of compression, encryption or archiving"
         )))
     }
 
-    fn unwrap_layer(&self, layer: Layer, stream: Stream) -> Result<Stream> {
+    fn unwrap_layer(&self, layer: Layer, stream: BoxReader) -> Result<BoxReader> {
         match layer {
             Layer::Gzip => Ok(Box::new(MultiGzDecoder::new(BufReader::new(stream)))),
             Layer::Zlib => Ok(Box::new(ZlibDecoder::new(stream))),
             Layer::Zstd => {
                 let decoder = zstd::Decoder::new(stream).and_then(|mut decoder| {
-                    decoder.window_log_max(ZSTD_WINDOW)?;
+                    decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
                     Ok(decoder)
                 });
-                Ok(Box::new(decoder.map_err(|error| self.failed(error))?))
+                Ok(Box::new(decoder.map_err(|error| self.read_error(error))?))
             }
             Layer::Age => {
                 let name = self.path.display().to_string();
-                let file = AgeFile::open(stream).map_err(|error| self.failed(error))?;
+                let file = AgeFile::open(stream).map_err(|error| self.read_error(error))?;
                 Ok(Box::new(self.identities.decrypt(file, &name, &[])?))
             }
-            Layer::Tar | Layer::Zip | Layer::Foreign(_) | Layer::None => Ok(stream),
+            Layer::Tar | Layer::Zip | Layer::Unsupported(_) | Layer::None => Ok(stream),
         }
     }
 
-    fn choose(&self, stream: Stream) -> Result<ArchiveEntry> {
-        let candidates = tar_files(stream).map_err(|error| self.failed(error))?;
-        choose_entry(candidates).map_err(|error| self.refused(error.to_string()))
+    fn choose_tar_entry(&self, stream: BoxReader) -> Result<ArchiveEntry> {
+        let candidates = list_tar_entries(stream).map_err(|error| self.read_error(error))?;
+        choose_entry(candidates).map_err(|error| self.archive_error(error.to_string()))
     }
 }
 
-enum Unwrapped {
-    Plain(Stream),
+/// The result of one pass over a file.
+enum UnwrapOutcome {
+    /// A reader for the innermost content.
+    Plain(BoxReader),
+    /// The tar entry to extract in the next pass.
     Tar(ArchiveEntry),
 }
 
-/// The directory of a zip is at the end of its file, so a zip cannot be read from a stream. The
-/// chosen entry is then read by itself, because a reader that borrows the archive could not be
-/// handed out.
-fn zip(source: &Input<'_>, file: File) -> Result<PlainChunks> {
-    let candidates = zip_entries(&file).map_err(|error| match error {
+/// Opens the snapshot in a zip file.
+///
+/// A zip cannot be read from a stream, because its central directory is at the end. The chosen
+/// entry is read directly from the file, because a reader that borrows the archive could not be
+/// returned.
+fn open_zip_file(input: &InputFile<'_>, file: File) -> Result<PlainChunks> {
+    let candidates = list_zip_entries(&file).map_err(|error| match error {
         ZipError::InvalidArchive(_) => Error::Archive {
-            path: source.path.display().to_string(),
+            path: input.path.display().to_string(),
             reason: format!(
                 "the zip file is truncated or its central directory is corrupt ({error})"
             ),
             truncated: true,
         },
-        _ => source.refused(error.to_string()),
+        _ => input.archive_error(error.to_string()),
     })?;
-    let choice = choose_entry(candidates).map_err(|error| source.refused(error.to_string()))?;
-    let budget = source.budget(&file)?;
-    let stream = choice.open_zip(file).map_err(|error| source.failed(error))?;
-    match source.unwrap_until(Box::new(budget.meter(stream)), None, &budget)? {
-        Unwrapped::Plain(stream) => Ok(PlainChunks::new(None, Chunked::new(stream, source.path))),
-        Unwrapped::Tar(_) => Err(source.refused("nested archives are not supported")),
+    let chosen =
+        choose_entry(candidates).map_err(|error| input.archive_error(error.to_string()))?;
+
+    let budget = input.budget(&file)?;
+    let stream = chosen.open_zip(file).map_err(|error| input.read_error(error))?;
+    match input.unwrap_layers(Box::new(budget.limit(stream)), None, &budget)? {
+        UnwrapOutcome::Plain(stream) => {
+            Ok(PlainChunks::new(None, ChunkReader::new(stream, input.path)))
+        }
+        UnwrapOutcome::Tar(_) => Err(input.archive_error("nested archives are not supported")),
     }
 }
 
-fn sniff(stream: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut head = Vec::with_capacity(SNIFF);
-    stream.take(SNIFF as u64).read_to_end(&mut head)?;
+/// Reads the bytes needed to detect a format, or fewer if `stream` is shorter.
+fn read_head(stream: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::with_capacity(DETECTION_BYTES);
+    stream.take(DETECTION_BYTES as u64).read_to_end(&mut head)?;
     Ok(head)
 }
 
-fn sniffed(mut stream: Stream) -> io::Result<(Layer, Stream)> {
-    let head = sniff(&mut stream)?;
+/// Detects the format of `stream`, and returns it with a reader that starts at the first byte
+/// again.
+fn detect_layer(mut stream: BoxReader) -> io::Result<(Layer, BoxReader)> {
+    let head = read_head(&mut stream)?;
     let layer = layer::detect(&head);
-    let whole: Chain<Cursor<Vec<u8>>, Stream> = Cursor::new(head).chain(stream);
-    Ok((layer, Box::new(whole)))
+    let reader: Chain<Cursor<Vec<u8>>, BoxReader> = Cursor::new(head).chain(stream);
+    Ok((layer, Box::new(reader)))
 }
 
-/// A reader as chunks; after an error it is at its end.
-struct Chunked {
-    stream: Option<Stream>,
+/// An iterator over the chunks of a reader. It ends after the first error.
+struct ChunkReader {
+    stream: Option<BoxReader>,
     path: PathBuf,
 }
 
-impl Chunked {
-    fn new(stream: Stream, path: &Path) -> Self {
+impl ChunkReader {
+    fn new(stream: BoxReader, path: &Path) -> Self {
         Self { stream: Some(stream), path: path.to_owned() }
     }
 }
 
-impl Iterator for Chunked {
+impl Iterator for ChunkReader {
     type Item = io::Result<Bytes>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let stream = self.stream.as_mut()?;
-        let mut chunk = Vec::with_capacity(CHUNK);
-        let outcome = stream.take(CHUNK as u64).read_to_end(&mut chunk);
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let outcome = stream.take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
         if outcome.is_err() || chunk.is_empty() {
             self.stream = None;
         }
         match outcome {
-            Err(error) => Some(Err(failed(&self.path, error).into_io())),
+            Err(error) => Some(Err(read_error(&self.path, error).into_io())),
             Ok(0) => None,
             Ok(_) => Some(Ok(chunk.into())),
         }

@@ -1,69 +1,73 @@
-//! What a store says about a request that it refused: read from its answer, shortened, and without
-//! anything that could be a credential.
+//! Parses a storage backend's error response into a short summary that contains no credentials.
 
 use etcdr_schemas::secrets::hide_in_answer;
 use http::HeaderMap;
 use serde_json::Value;
 
-/// Most of a store's own words that are shown, in characters.
-const MAX_MESSAGE: usize = 200;
-/// Most characters of a code, a region or an address.
-const MAX_WORD: usize = 64;
+/// The maximum length of a backend's error message that is displayed.
+const MAX_MESSAGE_CHARS: usize = 200;
+/// The maximum length of an error code or a region name.
+const MAX_IDENTIFIER_CHARS: usize = 64;
 
-/// A refusal in the store's own words.
+/// The error code, message and region from a storage backend's error response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Answer {
-    /// The store's name of the error, e.g. `ExpiredToken`; empty where it gave none.
+pub(crate) struct ErrorResponse {
+    /// The backend's error code, such as `ExpiredToken`. Empty if the response has none.
     pub(crate) code: String,
-    /// Its explanation.
+    /// The first line of the backend's error message, with credentials redacted.
     pub(crate) message: String,
-    /// The region in which the bucket is, where the store says it.
+    /// The bucket's region, if the response specifies it.
     pub(crate) region: Option<String>,
 }
 
-impl Answer {
-    /// Reads the answer to a refused request. Answers to `HEAD` have no body; their headers may
-    /// say more.
-    pub(crate) fn read(status: u16, headers: &HeaderMap, body: &str) -> Self {
+impl ErrorResponse {
+    /// Parses the response to a failed request. Falls back to the headers for missing fields,
+    /// because a response to `HEAD` has no body.
+    pub(crate) fn parse(status: u16, headers: &HeaderMap, body: &str) -> Self {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let mut answer = Self::in_text(body).or_else(|| json(body)).unwrap_or_default();
-        if answer.code.is_empty() {
-            answer.code = word(header("x-ms-error-code").unwrap_or_default());
+        let mut response =
+            Self::find_in_text(body).or_else(|| parse_json(body)).unwrap_or_default();
+
+        if response.code.is_empty() {
+            response.code = sanitize_identifier(header("x-ms-error-code").unwrap_or_default());
         }
-        if answer.region.is_none() {
-            answer.region = header("x-amz-bucket-region").map(word);
+        if response.region.is_none() {
+            response.region = header("x-amz-bucket-region").map(sanitize_identifier);
         }
-        // Only redirects lead elsewhere; a region beside another error is the one that was asked.
-        if answer.code.is_empty() && (300..400).contains(&status) {
-            answer.code = "PermanentRedirect".to_owned();
+        // Only a redirect implies a wrong region. With other errors, the region is the requested
+        // one.
+        if response.code.is_empty() && (300..400).contains(&status) {
+            response.code = "PermanentRedirect".to_owned();
         }
-        answer
+        response
     }
 
-    /// The first `<Code>` of a text with its companions: the form of S3, of Google's XML interface
-    /// and of Azure, and the one in which [`Answer::to_body`] writes.
-    pub(crate) fn in_text(text: &str) -> Option<Self> {
-        let code = word(&element(text, "Code")?);
-        let message = sentence(&element(text, "Message").unwrap_or_default());
-        let region = element(text, "Region").map(|region| word(&region));
-        // An error inside a long text: what comes before it is the library's own.
+    /// Parses the first `<Code>`, `<Message>` and `<Region>` elements in `text`.
+    ///
+    /// S3, Google's XML API, Azure and [`ErrorResponse::to_body`] all use this format. Returns
+    /// `None` if there is no error code.
+    pub(crate) fn find_in_text(text: &str) -> Option<Self> {
+        let code = sanitize_identifier(&xml_element(text, "Code")?);
+        let message = sanitize_message(&xml_element(text, "Message").unwrap_or_default());
+        let region = xml_element(text, "Region").map(|region| sanitize_identifier(&region));
+        // Any text around the elements comes from object_store and is ignored.
         (!code.is_empty()).then_some(Self { code, message, region })
     }
 
-    /// The answer in few words, as an error of S3: what a client reads instead of the store's text.
+    /// Returns an S3-style XML error, which replaces the backend's original response body.
     pub(crate) fn to_body(&self) -> String {
-        let escaped = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;");
+        let escape = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;");
         let region = self.region.as_ref().map(|region| format!("<Region>{region}</Region>"));
         format!(
             "<Error><Code>{}</Code><Message>{}</Message>{}</Error>",
             self.code,
-            escaped(&self.message),
+            escape(&self.message),
             region.unwrap_or_default()
         )
     }
 }
 
-impl std::fmt::Display for Answer {
+impl std::fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.message.is_empty() {
             f.write_str(&self.code)?;
@@ -77,47 +81,49 @@ impl std::fmt::Display for Answer {
     }
 }
 
-/// The text between `<name>` and `</name>`.
-fn element(text: &str, name: &str) -> Option<String> {
+/// Returns the unescaped text between `<name>` and `</name>`.
+fn xml_element(text: &str, name: &str) -> Option<String> {
     let (_, rest) = text.split_once(&format!("<{name}>"))?;
     let (inside, _) = rest.split_once(&format!("</{name}>"))?;
-    let plain = inside.replace("&lt;", "<").replace("&gt;", ">").replace("&quot;", "\"");
-    Some(plain.replace("&apos;", "'").replace("&#39;", "'").replace("&amp;", "&"))
+    let unescaped = inside.replace("&lt;", "<").replace("&gt;", ">").replace("&quot;", "\"");
+    Some(unescaped.replace("&apos;", "'").replace("&#39;", "'").replace("&amp;", "&"))
 }
 
-/// Google's and the token services' JSON, and that of the services that give credentials.
-fn json(body: &str) -> Option<Answer> {
+/// Parses the JSON error formats of Google Cloud Storage, token services and credential services.
+fn parse_json(body: &str) -> Option<ErrorResponse> {
     let root: Value = serde_json::from_str(body).ok()?;
-    let text = |value: Option<&Value>| Some(value?.as_str()?.to_owned());
-    let inside = root.get("error").filter(|error| error.is_object()).unwrap_or(&root);
-    let reason = inside.pointer("/errors/0/reason");
-    let code = text(reason)
-        .or_else(|| text(inside.get("status")))
-        .or_else(|| text(root.get("error")))
-        .or_else(|| text(inside.get("code")).or_else(|| text(inside.get("Code"))))?;
-    let message = text(inside.get("message"))
-        .or_else(|| text(root.get("error_description")))
-        .or_else(|| text(inside.get("Message")));
-    let message = sentence(&message.unwrap_or_default());
-    Some(Answer { code: word(&code), message, region: None })
+    let as_string = |value: Option<&Value>| Some(value?.as_str()?.to_owned());
+    let details = root.get("error").filter(|error| error.is_object()).unwrap_or(&root);
+
+    let reason = details.pointer("/errors/0/reason");
+    let code = as_string(reason)
+        .or_else(|| as_string(details.get("status")))
+        .or_else(|| as_string(root.get("error")))
+        .or_else(|| as_string(details.get("code")).or_else(|| as_string(details.get("Code"))))?;
+    let message = as_string(details.get("message"))
+        .or_else(|| as_string(root.get("error_description")))
+        .or_else(|| as_string(details.get("Message")));
+
+    let message = sanitize_message(&message.unwrap_or_default());
+    Some(ErrorResponse { code: sanitize_identifier(&code), message, region: None })
 }
 
-/// One word of a store: nothing in it may break a line or a log.
-fn word(text: &str) -> String {
-    let harmless = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':');
-    text.trim().chars().filter(harmless).take(MAX_WORD).collect()
+/// Shortens an error code or region, and removes characters that could break a line or a log.
+fn sanitize_identifier(text: &str) -> String {
+    let is_allowed = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':');
+    text.trim().chars().filter(is_allowed).take(MAX_IDENTIFIER_CHARS).collect()
 }
 
-/// The first line of a message, without credentials.
-fn sentence(text: &str) -> String {
+/// Returns the first line of `text`, shortened and with credentials redacted.
+fn sanitize_message(text: &str) -> String {
     let line = text.trim().lines().next().unwrap_or_default();
     let line: String = line.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    shortened_to(&hide_in_answer(&line), MAX_MESSAGE)
+    truncate_chars(&hide_in_answer(&line), MAX_MESSAGE_CHARS)
 }
 
-/// At most `most` characters.
-pub(crate) fn shortened_to(text: &str, most: usize) -> String {
-    match text.char_indices().nth(most) {
+/// Truncates `text` to `max_chars` characters, and appends an ellipsis if anything was removed.
+pub(crate) fn truncate_chars(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
         Some((end, _)) => format!("{}…", text.get(..end).unwrap_or_default()),
         None => text.to_owned(),
     }
@@ -128,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_each_kind_of_store_answers_is_read() {
+    fn error_formats_of_all_backends_are_parsed() {
         let s3 = "<?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code><Message>The provided \
                   token has expired.</Message><Token-0>secret-session-token</Token-0></Error>";
         let sts = "<ErrorResponse><Error><Type>Sender</Type><Code>AccessDenied</Code><Message>Not \
@@ -141,6 +147,7 @@ mod tests {
                      "forbidden"}],"status":"PERMISSION_DENIED"}}"#;
         let grant = r#"{"error":"invalid_grant","error_description":"Token has been revoked."}"#;
         let eks = r#"{"code":"AccessDeniedException","message":"no"}"#;
+
         let cases = [
             (s3, "ExpiredToken: The provided token has expired."),
             (sts, "AccessDenied: Not authorized & refused"),
@@ -156,30 +163,35 @@ mod tests {
             ("<html>Bad gateway</html>", ""),
             ("", ""),
         ];
-        for (body, want) in cases {
-            let answer = Answer::read(400, &HeaderMap::new(), body);
-            assert_eq!(answer.to_string(), want);
-            let again = Answer::in_text(&answer.to_body());
-            assert_eq!(again.unwrap_or_default(), answer, "{want}");
+
+        for (body, expected) in cases {
+            let response = ErrorResponse::parse(400, &HeaderMap::new(), body);
+            assert_eq!(response.to_string(), expected);
+            let reparsed = ErrorResponse::find_in_text(&response.to_body());
+            assert_eq!(reparsed.unwrap_or_default(), response, "{expected}");
         }
     }
 
     #[test]
-    fn headers_say_what_an_answer_without_a_body_cannot() {
+    fn headers_are_used_when_body_is_empty() {
         let headers = [("x-amz-bucket-region", "eu-west-1"), ("x-ms-error-code", "BlobNotFound")];
         let headers: HeaderMap = headers
             .into_iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
-        let answer = Answer::read(404, &headers, "");
-        assert_eq!(answer.code, "BlobNotFound");
-        assert_eq!(answer.region.as_deref(), Some("eu-west-1"));
-        assert_eq!(Answer::read(301, &HeaderMap::new(), "").code, "PermanentRedirect");
+
+        let response = ErrorResponse::parse(404, &headers, "");
+        assert_eq!(response.code, "BlobNotFound");
+        assert_eq!(response.region.as_deref(), Some("eu-west-1"));
+        assert_eq!(ErrorResponse::parse(301, &HeaderMap::new(), "").code, "PermanentRedirect");
     }
 
     #[test]
-    fn a_long_message_is_cut() {
+    fn long_message_is_truncated() {
         let long = format!("<Code>A</Code><Message>{}</Message>", "word ".repeat(200));
-        assert!(Answer::in_text(&long).unwrap().message.chars().count() <= MAX_MESSAGE + 1);
+        assert!(
+            ErrorResponse::find_in_text(&long).unwrap().message.chars().count()
+                <= MAX_MESSAGE_CHARS + 1
+        );
     }
 }

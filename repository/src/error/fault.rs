@@ -1,4 +1,4 @@
-//! Whose fault a store's error is, what it means, and what to do about it.
+//! Classifies storage backend errors, and provides a description and advice for each class.
 
 use std::error::Error as StdError;
 use std::io;
@@ -8,74 +8,75 @@ use StoreFault::*;
 
 use etcdr_schemas::{Message, Subcommand, message};
 
-use super::answer::Answer;
+use super::answer::ErrorResponse;
 
-/// Whose fault a store's error is.
+/// The cause of a storage backend error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreFault {
-    /// The object is not there.
+    /// The object does not exist.
     Missing,
-    /// The bucket or container is not there.
+    /// The bucket or container does not exist.
     NoBucket,
-    /// The credentials are good and do not allow it.
+    /// The credentials are valid but lack permission for the operation.
     Denied,
-    /// The file system does not let this user do it, or nobody.
+    /// The file system denies the operation to this user, or to all users.
     NotPermitted,
-    /// The credentials are wrong.
+    /// The credentials are invalid.
     Credentials,
-    /// The credentials were good once.
+    /// The credentials have expired.
     Expired,
-    /// There are no credentials.
+    /// No credentials were found.
     NoCredentials,
-    /// This machine's clock is too far from the store's.
+    /// The clock skew between this host and the backend is too large.
     Clock,
-    /// The bucket is in another region, or the endpoint is another one's.
+    /// The bucket is in another region, or the endpoint belongs to another region.
     Region,
-    /// The object was moved to an archive class and must be restored from there first.
+    /// The object is in an archive storage class and must be restored before it can be read.
     Archived,
-    /// A retention or hold of the store keeps the object.
+    /// The object is protected by the backend's retention period or legal hold.
     Locked,
-    /// It exists already.
+    /// The object already exists.
     Exists,
-    /// It acknowledged what it did not do: what was written does not come back, or what was deleted
-    /// is still there.
+    /// The backend acknowledged an operation but did not apply it: written data does not read back,
+    /// or a deleted object still exists.
     NotAsWritten,
-    /// Its listing repeats itself, or does not end.
+    /// An object listing repeats itself or never ends.
     Endless,
-    /// Another request on the same key is under way.
+    /// Another request for the same object is in progress.
     Conflict,
-    /// The store asks for fewer requests.
+    /// The backend is throttling requests.
     Slow,
-    /// The disk or quota is full.
+    /// The disk is full, or a quota is exceeded.
     Full,
     /// The file system is mounted read-only.
     ReadOnly,
-    /// The file system has no hard links.
+    /// The file system does not support hard links.
     NoLinks,
-    /// The path is none of a directory, or too long.
+    /// The path is too long, or has a file in place of a directory or the reverse.
     BadPath,
-    /// The server of a network file system has forgotten the file.
+    /// A file handle on a network file system is stale.
     Stale,
-    /// The disk fails to read or write.
+    /// The disk reported an I/O error.
     Disk,
-    /// The store cannot do this.
+    /// The backend does not support the operation.
     Unsupported,
-    /// The store wants a checksum, or does not take one.
+    /// The backend requires a checksum, or rejects the checksum that was sent.
     Checksum,
-    /// The store's own key for encryption cannot be used.
+    /// The backend's server-side encryption key is unusable.
     Encryption,
-    /// TLS: a certificate is not trusted.
+    /// The backend's TLS certificate is not trusted.
     Certificate,
-    /// TLS: the store shows a certificate that is an authority.
+    /// The backend presented a CA certificate as its TLS server certificate.
     AuthorityAsServer,
-    /// The store refuses the request as it is.
+    /// The backend rejected the request as invalid.
     Refused,
-    /// Nobody listens at the address, or its name is not known.
+    /// The connection failed, or the host name could not be resolved.
     Unreachable,
-    /// No answer within the deadline.
+    /// The request timed out.
     Unanswered,
-    /// Overloaded, broken off, an error of its own: worth another try.
+    /// The backend is overloaded, dropped the connection or had an internal error. A retry may
+    /// succeed.
     Unavailable,
 }
 
@@ -84,127 +85,143 @@ pub enum StoreFault {
 #[error("no response within {} s", .0.as_secs())]
 pub(crate) struct RequestTimeout(pub(crate) Duration);
 
-/// Where AWS' library asks a machine for credentials when none are given.
-const TOKEN_PATH: &str = "/latest/api/token";
+/// The path at which the S3 client requests an instance metadata token if no credentials are set.
+const METADATA_TOKEN_PATH: &str = "/latest/api/token";
 
 impl StoreFault {
-    /// Whether another try may find it gone.
+    /// Returns `true` if the fault is transient, so that a retry may succeed.
     #[must_use]
     pub const fn passes(self) -> bool {
-        self.meaning().passes
+        self.info().is_transient
     }
 
-    /// Whether the store works and keeps the object from being deleted or changed.
+    /// Returns `true` if the backend is working but prevents the object from being deleted or
+    /// changed.
     #[must_use]
     pub const fn is_withheld(self) -> bool {
         matches!(self, Self::Exists | Self::Locked) || self.is_denied()
     }
 
-    /// Whether the store works and does not let this user do it.
+    /// Returns `true` if the backend is working but this user lacks permission.
     #[must_use]
     pub const fn is_denied(self) -> bool {
         matches!(self, Self::Denied | Self::NotPermitted)
     }
 
-    /// Whether the store cannot write only where there is nothing: it knows no such condition, or
-    /// the file system has no hard links.
+    /// Returns `true` if the fault indicates that conditional writes are unavailable, because the
+    /// backend does not support them or the file system has no hard links.
     #[must_use]
     pub const fn lacks_condition(self) -> bool {
         matches!(self, Self::Unsupported | Self::NoLinks)
     }
 
-    /// What a store's answer means, where its code is known.
-    pub(crate) fn of_answer(answer: &Answer) -> Option<Self> {
-        fault_of(answer)
+    /// Classifies an error response. Returns `None` if its error code is unknown.
+    pub(crate) fn from_response(response: &ErrorResponse) -> Option<Self> {
+        classify_response(response)
     }
 
-    /// Sorts a store's error: by the store's own code, by the system's, and only then by the kind
-    /// that the library gave it.
+    /// Classifies an `object_store` error. The backend's error code takes precedence, followed by
+    /// the operating system's error, the library's error kind, the HTTP status and the message.
     #[must_use]
     pub fn of(error: &object_store::Error) -> Self {
-        let links = chain(error);
-        let texts: Vec<String> = links.iter().map(ToString::to_string).collect();
+        let causes = error_chain(error);
+        let texts: Vec<String> = causes.iter().map(ToString::to_string).collect();
+
         texts
             .iter()
             .rev()
-            .find_map(|text| fault_of(&Answer::in_text(text)?))
-            .or_else(|| no_token(&texts))
-            .or_else(|| links.iter().find_map(|link| of_system(*link, links_a_file(&texts))))
-            .or_else(|| of_kind(error))
-            .or_else(|| texts.iter().find_map(|text| of_status(status(text)?)))
-            .or_else(|| links.iter().any(|link| link.is::<RequestTimeout>()).then_some(Unanswered))
-            .or_else(|| texts.iter().find_map(|text| of_text(text)))
+            .find_map(|text| classify_response(&ErrorResponse::find_in_text(text)?))
+            .or_else(|| classify_metadata_failure(&texts))
+            .or_else(|| {
+                causes
+                    .iter()
+                    .find_map(|cause| classify_io_error(*cause, is_hard_link_failure(&texts)))
+            })
+            .or_else(|| classify_error_kind(error))
+            .or_else(|| texts.iter().find_map(|text| classify_status(parse_status(text)?)))
+            .or_else(|| {
+                causes.iter().any(|cause| cause.is::<RequestTimeout>()).then_some(Unanswered)
+            })
+            .or_else(|| texts.iter().find_map(|text| classify_message(text)))
             .unwrap_or(Self::Unavailable)
     }
 }
 
 impl std::fmt::Display for StoreFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.meaning().text)
+        f.write_str(self.info().description)
     }
 }
 
-/// Most causes that are looked at.
+/// The maximum number of errors that are examined in a chain of causes.
 const MAX_CAUSES: usize = 12;
 
-/// An error and its causes.
-pub(super) fn chain<'a>(error: &'a (dyn StdError + 'static)) -> Vec<&'a (dyn StdError + 'static)> {
-    let (mut all, mut next) = (Vec::new(), Some(error));
-    while let Some(error) = next.filter(|_| all.len() < MAX_CAUSES) {
-        all.push(error);
+/// Returns `error` followed by its causes, up to [`MAX_CAUSES`] errors in total.
+pub(super) fn error_chain<'a>(
+    error: &'a (dyn StdError + 'static),
+) -> Vec<&'a (dyn StdError + 'static)> {
+    let mut chain = Vec::new();
+    let mut next = Some(error);
+    while let Some(error) = next.filter(|_| chain.len() < MAX_CAUSES) {
+        chain.push(error);
         next = error.source();
     }
-    all
+    chain
 }
 
-/// Whether a local disk was asked for a hard link: object_store writes a new file under a name of
-/// its own and links it, and a copy is a link, too. These are its words for both.
-fn links_a_file(texts: &[String]) -> bool {
-    let words = ["Unable to rename file", "Unable to copy file"];
-    texts.iter().any(|text| words.iter().any(|word| text.contains(word)))
+/// Returns `true` if the messages come from a failure to create a hard link.
+///
+/// object_store uses hard links both to publish a new local file and to copy one. The phrases below
+/// are its error messages for those two cases.
+fn is_hard_link_failure(texts: &[String]) -> bool {
+    let phrases = ["Unable to rename file", "Unable to copy file"];
+    texts.iter().any(|text| phrases.iter().any(|phrase| text.contains(phrase)))
 }
 
-/// Local disks report through an `io::Error` somewhere down the chain.
-fn of_system(link: &(dyn StdError + 'static), links: bool) -> Option<StoreFault> {
-    /// EPERM: what link(2) answers on a file system without hard links
-    /// (<https://man7.org/linux/man-pages/man2/link.2.html>), and what everything else answers in a
-    /// directory that is immutable.
+/// Classifies `cause` if it is an `io::Error`, which is how local disks report failures.
+fn classify_io_error(cause: &(dyn StdError + 'static), is_linking: bool) -> Option<StoreFault> {
+    /// `EPERM`, which link(2) returns on a file system without hard links
+    /// (<https://man7.org/linux/man-pages/man2/link.2.html>). Other calls return it in an immutable
+    /// directory.
     const NOT_PERMITTED: i32 = 1;
-    use io::ErrorKind as K;
-    let error = link.downcast_ref::<io::Error>()?;
+    use io::ErrorKind as Kind;
+
+    let error = cause.downcast_ref::<io::Error>()?;
     Some(match error.kind() {
-        K::StorageFull | K::QuotaExceeded | K::FileTooLarge => Full,
-        K::ReadOnlyFilesystem => ReadOnly,
-        K::PermissionDenied if links && error.raw_os_error() == Some(NOT_PERMITTED) => NoLinks,
-        K::Unsupported | K::TooManyLinks | K::CrossesDevices => NoLinks,
-        K::PermissionDenied => NotPermitted,
-        K::StaleNetworkFileHandle => Stale,
-        K::AlreadyExists => Exists,
-        K::NotFound => Missing,
-        K::NotADirectory | K::IsADirectory | K::InvalidFilename => BadPath,
-        K::ConnectionRefused | K::NetworkUnreachable | K::HostUnreachable => Unreachable,
-        K::TimedOut => Unanswered,
+        Kind::StorageFull | Kind::QuotaExceeded | Kind::FileTooLarge => Full,
+        Kind::ReadOnlyFilesystem => ReadOnly,
+        Kind::PermissionDenied if is_linking && error.raw_os_error() == Some(NOT_PERMITTED) => {
+            NoLinks
+        }
+        Kind::Unsupported | Kind::TooManyLinks | Kind::CrossesDevices => NoLinks,
+        Kind::PermissionDenied => NotPermitted,
+        Kind::StaleNetworkFileHandle => Stale,
+        Kind::AlreadyExists => Exists,
+        Kind::NotFound => Missing,
+        Kind::NotADirectory | Kind::IsADirectory | Kind::InvalidFilename => BadPath,
+        Kind::ConnectionRefused | Kind::NetworkUnreachable | Kind::HostUnreachable => Unreachable,
+        Kind::TimedOut => Unanswered,
         _ if error.raw_os_error() == Some(5) => Disk,
         _ => return None,
     })
 }
 
-/// The kinds that object_store knows.
-fn of_kind(error: &object_store::Error) -> Option<StoreFault> {
-    use object_store::Error as E;
+/// Classifies an error by its `object_store::Error` variant.
+fn classify_error_kind(error: &object_store::Error) -> Option<StoreFault> {
+    use object_store::Error as StoreError;
     Some(match error {
-        E::NotFound { .. } => Missing,
-        E::AlreadyExists { .. } | E::Precondition { .. } => Exists,
-        E::PermissionDenied { .. } => Denied,
-        E::Unauthenticated { .. } => Credentials,
-        E::NotSupported { .. } | E::NotImplemented { .. } => Unsupported,
-        E::InvalidPath { .. } => Refused,
+        StoreError::NotFound { .. } => Missing,
+        StoreError::AlreadyExists { .. } | StoreError::Precondition { .. } => Exists,
+        StoreError::PermissionDenied { .. } => Denied,
+        StoreError::Unauthenticated { .. } => Credentials,
+        StoreError::NotSupported { .. } | StoreError::NotImplemented { .. } => Unsupported,
+        StoreError::InvalidPath { .. } => Refused,
         _ => return None,
     })
 }
 
-/// An answer without a code that the table has.
-const fn of_status(status: u16) -> Option<StoreFault> {
+/// Classifies an HTTP status, for a response whose error code is not in [`CODES_BY_FAULT`].
+const fn classify_status(status: u16) -> Option<StoreFault> {
     Some(match status {
         300..=399 => Region,
         401 => Credentials,
@@ -221,10 +238,10 @@ const fn of_status(status: u16) -> Option<StoreFault> {
     })
 }
 
-/// What a transport or a part of an answer says in words only.
-fn of_text(text: &str) -> Option<StoreFault> {
-    let words = [
-        // An S3 server that deletes many objects in one request says of each what kept it.
+/// Classifies an error that can only be recognized by its message, such as a transport error.
+fn classify_message(text: &str) -> Option<StoreFault> {
+    let phrases = [
+        // The response to an S3 bulk delete has a separate error code for each object.
         ("(code: AccessDenied)", Denied),
         ("(code: ObjectLocked)", Locked),
         ("WORM protected", Locked),
@@ -236,7 +253,7 @@ fn of_text(text: &str) -> Option<StoreFault> {
         ("received corrupt message", Refused),
         ("URL scheme is not allowed", Refused),
         ("Upload aborted", Refused),
-        // What object_store says of answers that lack what S3 always gives.
+        // object_store's messages for responses that lack something that S3 always provides.
         ("non-partial response", Unsupported),
         ("ETag Header missing", Unsupported),
         ("dns error", Unreachable),
@@ -244,29 +261,30 @@ fn of_text(text: &str) -> Option<StoreFault> {
         ("tcp connect error", Unreachable),
         ("operation timed out", Unanswered),
     ];
-    words.iter().find(|(word, _)| text.contains(word)).map(|(_, fault)| *fault)
+    phrases.iter().find(|(phrase, _)| text.contains(phrase)).map(|(_, fault)| *fault)
 }
 
-/// The status in object_store's text of a refused request.
-fn status(text: &str) -> Option<u16> {
+/// Extracts the HTTP status from object_store's message for a failed request.
+fn parse_status(text: &str) -> Option<u16> {
     let (_, rest) = text.split_once("non-2xx status code: ")?;
     rest.get(..3)?.parse().ok()
 }
 
-/// A machine that has a metadata service and may not use it has no credentials either.
-fn no_token(texts: &[String]) -> Option<StoreFault> {
-    texts.iter().any(|text| text.contains(TOKEN_PATH)).then_some(NoCredentials)
+/// Classifies a failed request for an instance metadata token as missing credentials.
+fn classify_metadata_failure(texts: &[String]) -> Option<StoreFault> {
+    texts.iter().any(|text| text.contains(METADATA_TOKEN_PATH)).then_some(NoCredentials)
 }
 
-// From a store's own error code to what it means: one table for all kinds of store.
+// The mapping from error codes to faults. One table covers all backends.
 //
-// Facts: <https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html>,
+// Sources: <https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html>,
 // <https://cloud.google.com/storage/docs/xml-api/reference-status> and
-// <https://learn.microsoft.com/rest/api/storageservices/blob-service-error-codes>; what MinIO adds
-// begins with `XMinio`.
+// <https://learn.microsoft.com/rest/api/storageservices/blob-service-error-codes>. MinIO's own
+// codes start with `XMinio`.
 
-/// Codes of each fault. Where one code means several things, [`of`] reads the message as well.
-const CODES: &[(StoreFault, &[&str])] = &[
+/// The error codes for each fault. For ambiguous codes, [`classify_response`] also reads the
+/// message.
+const CODES_BY_FAULT: &[(StoreFault, &[&str])] = &[
     (Clock, &["RequestTimeTooSkewed", "RequestExpired", "RequestInTheFuture"]),
     (
         Region,
@@ -475,139 +493,144 @@ const CODES: &[(StoreFault, &[&str])] = &[
     ),
 ];
 
-/// What a store's answer means; `None` for a code that the table does not have.
-fn fault_of(answer: &Answer) -> Option<StoreFault> {
-    let code = answer.code.as_str();
-    let listed = CODES.iter().find(|(_, codes)| codes.contains(&code)).map(|(fault, _)| *fault);
-    let message = answer.message.to_ascii_lowercase();
-    let says = |words: &[&str]| words.iter().any(|word| message.contains(word));
-    let checksum = says(&["checksum", "content-md5", "x-amz-sdk"]);
-    match listed {
-        // The header is malformed in other ways too: by an access key with a space in it.
-        Some(Region) if code == "AuthorizationHeaderMalformed" && !says(&["region"]) => {
+/// Classifies an error response by its code and message. Returns `None` if the code is unknown.
+fn classify_response(response: &ErrorResponse) -> Option<StoreFault> {
+    let code = response.code.as_str();
+    let fault_by_code =
+        CODES_BY_FAULT.iter().find(|(_, codes)| codes.contains(&code)).map(|(fault, _)| *fault);
+    let message = response.message.to_ascii_lowercase();
+    let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
+    let mentions_checksum = mentions(&["checksum", "content-md5", "x-amz-sdk"]);
+
+    match fault_by_code {
+        // The header can be malformed for other reasons, such as a space in the access key.
+        Some(Region) if code == "AuthorizationHeaderMalformed" && !mentions(&["region"]) => {
             Some(Credentials)
         }
-        Some(Denied) if says(&["object lock", "worm", "retention", "legal hold"]) => Some(Locked),
-        Some(Denied) if says(&["request has expired", "request date"]) => Some(Clock),
-        Some(Credentials) if says(&["too old", "clock", "not a valid time"]) => Some(Clock),
-        Some(Credentials) if says(&["expired"]) => Some(Expired),
-        Some(Unsupported) if checksum => Some(Checksum),
+        Some(Denied) if mentions(&["object lock", "worm", "retention", "legal hold"]) => {
+            Some(Locked)
+        }
+        Some(Denied) if mentions(&["request has expired", "request date"]) => Some(Clock),
+        Some(Credentials) if mentions(&["too old", "clock", "not a valid time"]) => Some(Clock),
+        Some(Credentials) if mentions(&["expired"]) => Some(Expired),
+        Some(Unsupported) if mentions_checksum => Some(Checksum),
         Some(fault) => Some(fault),
         None if code.starts_with("KMS.") || code.starts_with("KeyVault") => Some(Encryption),
-        None if code == "InvalidRequest" && checksum => Some(Checksum),
-        None if code == "InvalidArgument" && says(&["checksum"]) => Some(Checksum),
-        None if code == "notFound" && says(&["bucket"]) => Some(NoBucket),
+        None if code == "InvalidRequest" && mentions_checksum => Some(Checksum),
+        None if code == "InvalidArgument" && mentions(&["checksum"]) => Some(Checksum),
+        None if code == "notFound" && mentions(&["bucket"]) => Some(NoBucket),
         None => None,
     }
 }
 
-// The table of what each fault means: what happened, whether it passes, and what to do next.
+// The description, retry behavior and advice for each fault.
 
-/// One row: what happened, whether another try may help, and what to do.
-pub(in crate::error) struct Meaning {
-    pub(in crate::error) text: &'static str,
-    pub(in crate::error) passes: bool,
-    next: Next,
+/// The user-facing description of a fault, whether it is transient, and the advice for it.
+pub(in crate::error) struct FaultInfo {
+    pub(in crate::error) description: &'static str,
+    pub(in crate::error) is_transient: bool,
+    advice: Advice,
 }
 
-enum Next {
+/// The advice for a fault: plain text, or a function that builds a message with an etcdr command.
+enum Advice {
     Text(&'static str),
     WithCommand(fn() -> Message),
 }
 
-impl Meaning {
+impl FaultInfo {
     pub(in crate::error) fn advice(&self) -> Message {
-        match self.next {
-            Next::Text(text) => text.into(),
-            Next::WithCommand(build) => build(),
+        match self.advice {
+            Advice::Text(text) => text.into(),
+            Advice::WithCommand(build) => build(),
         }
     }
 }
 
-const fn stays(text: &'static str, next: &'static str) -> Meaning {
-    Meaning { text, passes: false, next: Next::Text(next) }
+const fn permanent(description: &'static str, advice: &'static str) -> FaultInfo {
+    FaultInfo { description, is_transient: false, advice: Advice::Text(advice) }
 }
 
-const fn passes(text: &'static str, next: &'static str) -> Meaning {
-    Meaning { text, passes: true, next: Next::Text(next) }
+const fn transient(description: &'static str, advice: &'static str) -> FaultInfo {
+    FaultInfo { description, is_transient: true, advice: Advice::Text(advice) }
 }
 
-// The table: what each fault means.
-const MISSING: Meaning = stays("not found", "Check the bucket, the prefix and the region.");
-const NO_BUCKET: Meaning = stays(
+const MISSING_INFO: FaultInfo =
+    permanent("not found", "Check the bucket, the prefix and the region.");
+const NO_BUCKET_INFO: FaultInfo = permanent(
     "the bucket does not exist",
     "Check the bucket name, region and endpoint. etcdr does not create buckets; create one with \
      your storage provider's tools.",
 );
-const DENIED: Meaning = stays(
+const DENIED_INFO: FaultInfo = permanent(
     "permission denied",
     "Check the permissions of the credentials: they must allow access to this bucket and prefix. \
      The required permissions are listed in docs/how-to/save-to-s3.md.",
 );
-const NOT_PERMITTED: Meaning = stays(
+const NOT_PERMITTED_INFO: FaultInfo = permanent(
     "access denied by the file system",
     "Check the directory's owner and mode (`ls -ld`), the user that etcdr runs as, and whether \
      the directory is immutable (`lsattr -d`).",
 );
-const CREDENTIALS: Meaning = stays(
+const CREDENTIALS_INFO: FaultInfo = permanent(
     "invalid credentials",
     "Check that the secret key matches the access key (or that the account key matches the \
      account name), and that the credentials are for this storage endpoint.",
 );
-const EXPIRED: Meaning = stays(
+const EXPIRED_INFO: FaultInfo = permanent(
     "the credentials have expired",
     "Renew the credentials. Session tokens expire within hours, so for the agent, either use \
      credentials that refresh automatically, or keep repository.credentials_file up to date.",
 );
-const NO_CREDENTIALS: Meaning = stays(
+const NO_CREDENTIALS_INFO: FaultInfo = permanent(
     "no storage credentials found",
     "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (or the GOOGLE_* or AZURE_* equivalents), or \
      set repository.credentials_file. etcdr does not read AWS_PROFILE or ~/.aws; to use \
      credentials from there, export them with `aws configure export-credentials --format env`.",
 );
-const CLOCK: Meaning = stays(
+const CLOCK_INFO: FaultInfo = permanent(
     "the clock skew between this host and the storage backend is too large",
     "Synchronize this host's clock with NTP. Storage backends reject requests whose time is off \
      by more than 15 minutes.",
 );
-const REGION: Meaning = stays(
+const REGION_INFO: FaultInfo = permanent(
     "the bucket is in another region",
     "Set AWS_REGION to the bucket's region. If AWS_ENDPOINT_URL is set, change it to that \
      region's endpoint.",
 );
-const ARCHIVED: Meaning = stays(
+const ARCHIVED_INFO: FaultInfo = permanent(
     "the object is in an archive storage class",
     "Restore the object with your storage provider's tools, then retry. To prevent this error, \
      exclude the repository's prefix from lifecycle rules that archive objects.",
 );
-const LOCKED: Meaning = stays(
+const LOCKED_INFO: FaultInfo = permanent(
     "the object is protected by object lock",
     "Wait until the object's retention period or legal hold ends.",
 );
-const EXISTS: Meaning = stays(
+const EXISTS_INFO: FaultInfo = permanent(
     "the object already exists",
     "Before you retry, inspect the object that is already in the repository.",
 );
-const NOT_AS_WRITTEN: Meaning = passes(
+const NOT_AS_WRITTEN_INFO: FaultInfo = transient(
     "the storage backend reported success but did not apply the change",
     "Retry the command. If the error recurs, do not rely on this storage backend, because it \
      loses or alters data. Check the backend and any proxies or caches in front of it.",
 );
-const ENDLESS: Meaning = stays(
+const ENDLESS_INFO: FaultInfo = permanent(
     "the storage backend returned an object listing that does not end",
     "Check the storage backend and any gateways in front of it. etcdr cannot determine what the \
      repository contains until the backend lists objects correctly.",
 );
-const CONFLICT: Meaning =
-    passes("another request for this object is in progress", "Run the command again.");
-const SLOW: Meaning = passes(
+const CONFLICT_INFO: FaultInfo =
+    transient("another request for this object is in progress", "Run the command again.");
+const SLOW_INFO: FaultInfo = transient(
     "the storage backend is throttling requests",
     "Run the command again later, or reduce the number of concurrent clients.",
 );
-const FULL: Meaning = Meaning {
-    text: "no space left",
-    passes: false,
-    next: Next::WithCommand(|| {
+const FULL_INFO: FaultInfo = FaultInfo {
+    description: "no space left",
+    is_transient: false,
+    advice: Advice::WithCommand(|| {
         message![
             "Free up storage space and run the command again. You can use ",
             Subcommand::Prune,
@@ -615,102 +638,104 @@ const FULL: Meaning = Meaning {
         ]
     }),
 };
-const READ_ONLY: Meaning = stays(
+const READ_ONLY_INFO: FaultInfo = permanent(
     "the file system is mounted read-only",
     "Check `dmesg` for disk errors, which cause the kernel to remount a file system read-only. \
      Then remount the file system read-write.",
 );
-const NO_LINKS: Meaning = stays(
+const NO_LINKS_INFO: FaultInfo = permanent(
     "the file system does not support hard links",
     "Use a file system that supports hard links (ext4, XFS, NFS), or use object storage.",
 );
-const BAD_PATH: Meaning = stays(
+const BAD_PATH_INFO: FaultInfo = permanent(
     "invalid path",
     "Check that the repository path is a directory and that none of its components is a regular \
      file.",
 );
-const STALE: Meaning = passes("stale network file handle", "Remount the network file system.");
-const DISK: Meaning = passes("disk I/O error", "Check the disk with `dmesg` and `smartctl`.");
-const UNSUPPORTED: Meaning = stays(
+const STALE_INFO: FaultInfo =
+    transient("stale network file handle", "Remount the network file system.");
+const DISK_INFO: FaultInfo =
+    transient("disk I/O error", "Check the disk with `dmesg` and `smartctl`.");
+const UNSUPPORTED_INFO: FaultInfo = permanent(
     "the operation is not supported by the storage backend",
     "Use a storage backend that supports this operation. The requirements are listed in \
      docs/how-to/save-to-s3.md.",
 );
-const CHECKSUM: Meaning = stays(
+const CHECKSUM_INFO: FaultInfo = permanent(
     "the storage backend rejected the request's checksum settings",
     "Unset AWS_CHECKSUM_ALGORITHM, or set it to SHA256 or CRC64NVME, whichever the storage \
      backend supports.",
 );
-const ENCRYPTION: Meaning = stays(
+const ENCRYPTION_INFO: FaultInfo = permanent(
     "the server-side encryption key is unusable",
     "Check that the bucket's encryption key (KMS or Key Vault) exists and is enabled, and that \
      these credentials have permission to use it.",
 );
-const CERTIFICATE: Meaning = stays(
+const CERTIFICATE_INFO: FaultInfo = permanent(
     "the storage backend's TLS certificate is not trusted",
     "Specify the CA certificate with --store-cacert FILE or repository.cacert, and use a hostname \
      that the certificate is valid for.",
 );
-const AUTHORITY_AS_SERVER: Meaning = stays(
+const AUTHORITY_AS_SERVER_INFO: FaultInfo = permanent(
     "the storage backend presented a CA certificate (CA:TRUE) as its server certificate",
     "Issue a server certificate for the storage backend. You can either sign it with the CA or \
      create a self-signed one with `openssl req -x509` and `-addext \
      basicConstraints=critical,CA:FALSE`. Then pass the CA certificate or the self-signed \
      certificate with --store-cacert FILE.",
 );
-const REFUSED: Meaning = stays(
+const REFUSED_INFO: FaultInfo = permanent(
     "the storage backend rejected the request",
     "Check the endpoint and the bucket name, and see the storage backend's response in the error \
      message.",
 );
-const UNREACHABLE: Meaning = passes(
+const UNREACHABLE_INFO: FaultInfo = transient(
     "the storage backend is unreachable",
     "Check the endpoint's host and port, the network and any proxy settings, then retry.",
 );
-const UNANSWERED: Meaning = passes(
+const UNANSWERED_INFO: FaultInfo = transient(
     "the request timed out",
     "Find out why the storage backend or file server is not responding, then retry.",
 );
-const UNAVAILABLE: Meaning = passes(
+const UNAVAILABLE_INFO: FaultInfo = transient(
     "the storage backend is unavailable",
     "Check the health of the storage backend, then retry.",
 );
 
 impl StoreFault {
-    /// What it means.
-    pub(in crate::error) const fn meaning(self) -> Meaning {
+    /// Returns the description, retry behavior and advice for this fault.
+    pub(in crate::error) const fn info(self) -> FaultInfo {
         match self {
-            Self::Missing => MISSING,
-            Self::NoBucket => NO_BUCKET,
-            Self::Denied => DENIED,
-            Self::NotPermitted => NOT_PERMITTED,
-            Self::Credentials => CREDENTIALS,
-            Self::Expired => EXPIRED,
-            Self::NoCredentials => NO_CREDENTIALS,
-            Self::Clock => CLOCK,
-            Self::Region => REGION,
-            Self::Archived => ARCHIVED,
-            Self::Locked => LOCKED,
-            Self::Exists => EXISTS,
-            Self::NotAsWritten => NOT_AS_WRITTEN,
-            Self::Endless => ENDLESS,
-            Self::Conflict => CONFLICT,
-            Self::Slow => SLOW,
-            Self::Full => FULL,
-            Self::ReadOnly => READ_ONLY,
-            Self::NoLinks => NO_LINKS,
-            Self::BadPath => BAD_PATH,
-            Self::Stale => STALE,
-            Self::Disk => DISK,
-            Self::Unsupported => UNSUPPORTED,
-            Self::Checksum => CHECKSUM,
-            Self::Encryption => ENCRYPTION,
-            Self::Certificate => CERTIFICATE,
-            Self::AuthorityAsServer => AUTHORITY_AS_SERVER,
-            Self::Refused => REFUSED,
-            Self::Unreachable => UNREACHABLE,
-            Self::Unanswered => UNANSWERED,
-            Self::Unavailable => UNAVAILABLE,
+            Self::Missing => MISSING_INFO,
+            Self::NoBucket => NO_BUCKET_INFO,
+            Self::Denied => DENIED_INFO,
+            Self::NotPermitted => NOT_PERMITTED_INFO,
+            Self::Credentials => CREDENTIALS_INFO,
+            Self::Expired => EXPIRED_INFO,
+            Self::NoCredentials => NO_CREDENTIALS_INFO,
+            Self::Clock => CLOCK_INFO,
+            Self::Region => REGION_INFO,
+            Self::Archived => ARCHIVED_INFO,
+            Self::Locked => LOCKED_INFO,
+            Self::Exists => EXISTS_INFO,
+            Self::NotAsWritten => NOT_AS_WRITTEN_INFO,
+            Self::Endless => ENDLESS_INFO,
+            Self::Conflict => CONFLICT_INFO,
+            Self::Slow => SLOW_INFO,
+            Self::Full => FULL_INFO,
+            Self::ReadOnly => READ_ONLY_INFO,
+            Self::NoLinks => NO_LINKS_INFO,
+            Self::BadPath => BAD_PATH_INFO,
+            Self::Stale => STALE_INFO,
+            Self::Disk => DISK_INFO,
+            Self::Unsupported => UNSUPPORTED_INFO,
+            Self::Checksum => CHECKSUM_INFO,
+            Self::Encryption => ENCRYPTION_INFO,
+            Self::Certificate => CERTIFICATE_INFO,
+            Self::AuthorityAsServer => AUTHORITY_AS_SERVER_INFO,
+            Self::Refused => REFUSED_INFO,
+            Self::Unreachable => UNREACHABLE_INFO,
+            Self::Unanswered => UNANSWERED_INFO,
+            Self::Unavailable => UNAVAILABLE_INFO,
         }
     }
 }
@@ -722,25 +747,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metadata_service_that_refuses_is_no_credentials() {
+    fn metadata_service_rejection_means_no_credentials() {
         let text = "Error performing PUT http://169.254.169.254/latest/api/token in 1.2ms - Server \
                     returned non-2xx status code: 403 Forbidden: ";
-        assert_eq!(said(text), NoCredentials);
+        assert_eq!(fault_for_message(text), NoCredentials);
     }
 
-    fn said(text: &str) -> StoreFault {
+    fn fault_for_message(text: &str) -> StoreFault {
         StoreFault::of(&object_store::Error::Generic { store: "S3", source: text.into() })
     }
 
-    fn refused(status: u16, code: &str, message: &str) -> StoreFault {
+    fn fault_for_response(status: u16, code: &str, message: &str) -> StoreFault {
         let body = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
-        said(&format!("Server returned non-2xx status code: {status} X: {body}"))
+        fault_for_message(&format!("Server returned non-2xx status code: {status} X: {body}"))
     }
 
-    /// Code by code: what the store says, what that means, whether another try may help, and a word
-    /// of the advice.
+    /// Each case has the status, code and message of a response, followed by the expected fault,
+    /// whether it is transient, and a phrase from its advice.
     #[test]
-    fn every_answer_has_its_meaning_and_its_advice() {
+    fn error_codes_map_to_fault_and_advice() {
         let cases = [
             (403, "RequestTimeTooSkewed", "", Clock, false, "clock"),
             (301, "PermanentRedirect", "", Region, false, "AWS_REGION"),
@@ -789,24 +814,24 @@ mod tests {
             (501, "NotImplemented", "x-amz-checksum-sha256", Checksum, false, "AWS_CHECKSUM"),
             (400, "KMS.DisabledException", "", Encryption, false, "key"),
             (403, "KeyVaultVaultNotFound", "", Encryption, false, "key"),
-            // Codes that no table has: the status decides.
+            // Unknown codes are classified by their HTTP status.
             (403, "SomethingNew", "", Denied, false, "permissions"),
             (409, "SomethingNew", "", Conflict, true, "again"),
             (400, "SomethingNew", "", Refused, false, "response"),
             (503, "SomethingNew", "", Unavailable, true, "retry"),
             (418, "SomethingNew", "", Refused, false, "response"),
         ];
-        for (status, code, message, fault, passes, advice) in cases {
-            let found = refused(status, code, message);
-            assert_eq!(found, fault, "{status} {code} {message}");
-            assert_eq!(found.passes(), passes, "{code}");
-            let next = found.meaning().advice().to_string();
-            assert!(next.contains(advice), "{code}: {next}");
+        for (status, code, message, fault, is_transient, advice) in cases {
+            let actual = fault_for_response(status, code, message);
+            assert_eq!(actual, fault, "{status} {code} {message}");
+            assert_eq!(actual.passes(), is_transient, "{code}");
+            let actual_advice = actual.info().advice().to_string();
+            assert!(actual_advice.contains(advice), "{code}: {actual_advice}");
         }
     }
 
     #[test]
-    fn what_the_system_says_about_a_file_has_its_meaning() {
+    fn os_errors_map_to_faults() {
         let cases = [
             (30, ReadOnly, false),
             (1, NotPermitted, false),
@@ -823,43 +848,44 @@ mod tests {
             (110, Unanswered, true),
             (111, Unreachable, true),
         ];
-        for (number, fault, passes) in cases {
-            let source = io::Error::from_raw_os_error(number).into();
+        for (errno, fault, is_transient) in cases {
+            let source = io::Error::from_raw_os_error(errno).into();
             let error = object_store::Error::Generic { store: "file", source };
-            assert_eq!(StoreFault::of(&error), fault, "{number}");
-            assert_eq!(fault.passes(), passes, "{number}");
+            assert_eq!(StoreFault::of(&error), fault, "{errno}");
+            assert_eq!(fault.passes(), is_transient, "{errno}");
         }
     }
 
-    /// The words are those of object_store: a new version of it may have others.
+    /// The messages come from object_store, and may change in a new version.
     #[test]
-    fn only_a_link_that_is_refused_says_that_there_are_no_links() {
+    fn eperm_means_no_hard_links_only_when_linking() {
         #[derive(Debug, thiserror::Error)]
         #[error("{0}")]
-        struct Local(&'static str, #[source] io::Error);
-        for (words, number, fault) in [
+        struct LocalError(&'static str, #[source] io::Error);
+        for (message, errno, fault) in [
             ("Unable to rename file", 1, NoLinks),
             ("Unable to copy file from a to b", 1, NoLinks),
             ("Unable to rename file", 13, NotPermitted),
             ("Unable to open file a", 1, NotPermitted),
             ("Unable to delete file a", 1, NotPermitted),
         ] {
-            let source = Box::new(Local(words, io::Error::from_raw_os_error(number)));
+            let source = Box::new(LocalError(message, io::Error::from_raw_os_error(errno)));
             let error = object_store::Error::Generic { store: "LocalFileSystem", source };
-            assert_eq!(StoreFault::of(&error), fault, "{words} {number}");
+            assert_eq!(StoreFault::of(&error), fault, "{message} {errno}");
         }
     }
 
     #[test]
-    fn an_object_that_is_kept_is_not_a_store_that_fails() {
-        let kept = "DeleteObjects request failed for key a: Access Denied. (code: AccessDenied)";
-        assert_eq!(said(kept), Denied);
-        assert_eq!(said("Object is WORM protected and cannot be overwritten"), Locked);
-        assert_eq!(said("DeleteObjects failed: (code: InternalError)"), Unavailable);
+    fn protected_object_is_distinguished_from_outage() {
+        let denied_message =
+            "DeleteObjects request failed for key a: Access Denied. (code: AccessDenied)";
+        assert_eq!(fault_for_message(denied_message), Denied);
+        assert_eq!(fault_for_message("Object is WORM protected and cannot be overwritten"), Locked);
+        assert_eq!(fault_for_message("DeleteObjects failed: (code: InternalError)"), Unavailable);
     }
 
     #[test]
-    fn what_a_transport_says_has_its_meaning() {
+    fn transport_errors_map_to_faults() {
         let cases = [
             ("invalid peer certificate: UnknownIssuer", Certificate),
             ("invalid peer certificate: Other(OtherError(CaUsedAsEndEntity))", AuthorityAsServer),
@@ -872,7 +898,7 @@ mod tests {
             ("connection closed before message completed", Unavailable),
         ];
         for (text, fault) in cases {
-            assert_eq!(said(text), fault, "{text}");
+            assert_eq!(fault_for_message(text), fault, "{text}");
         }
     }
 
@@ -890,9 +916,9 @@ mod tests {
     }
 
     #[test]
-    fn no_code_means_two_things() {
+    fn error_codes_are_unique() {
         let mut seen = BTreeSet::new();
-        for code in CODES.iter().flat_map(|(_, codes)| *codes) {
+        for code in CODES_BY_FAULT.iter().flat_map(|(_, codes)| *codes) {
             assert!(seen.insert(code), "{code} is in the table twice");
         }
     }

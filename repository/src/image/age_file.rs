@@ -1,4 +1,4 @@
-//! An age file whose header is found without age: what age parses is bounded before it begins.
+//! Finds the end of an age header without the age library, to limit how much the library parses.
 
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read, Seek, SeekFrom};
 
@@ -6,52 +6,53 @@ use bytes::Bytes;
 
 use crate::keys::MAX_RECIPIENTS;
 
-/// Most bytes of an age header that belong to one recipient. An X25519 key takes 100, an RSA key of
-/// 4096 bits 760, and one that withstands quantum computers 1700.
-const PER_RECIPIENT: usize = 2 << 10;
+/// The maximum header size per recipient. An X25519 key needs 100 bytes, a 4096-bit RSA key 760,
+/// and a post-quantum key 1700.
+const MAX_BYTES_PER_RECIPIENT: usize = 2 << 10;
 
-/// Largest age header that is written or read: of the most recipients that an image may have, and
-/// the lines around them.
-pub(crate) const MAX_HEADER: usize = (MAX_RECIPIENTS + 1) * PER_RECIPIENT;
+/// The maximum size of an age header that is written or read, in bytes. It fits the maximum number
+/// of recipients and the surrounding lines.
+pub(crate) const MAX_HEADER: usize = (MAX_RECIPIENTS + 1) * MAX_BYTES_PER_RECIPIENT;
 
-/// The age header of an image has no end, or is larger than any that is read.
+/// The error for an age header that is incomplete or too large.
 #[derive(Debug, thiserror::Error)]
 #[error("the age header is incomplete or longer than {MAX_HEADER} bytes")]
 pub(crate) struct BadHeader;
 
-/// Bytes of the header at the beginning of an age file: up to the end of its last line, which
-/// begins with `---`. `None` while that line is not there.
+/// Returns the length of the age header at the start of `file`, or `None` if it is incomplete.
+/// The header ends with a line that starts with `---`.
 pub(crate) fn header_end(file: &[u8]) -> Option<usize> {
-    let before = file.windows(5).position(|window| window == b"\n--- ")?;
-    let last = file.get(before + 1..)?;
-    let length = last.iter().position(|byte| *byte == b'\n')?;
-    Some(before + 1 + length + 1)
+    let newline_offset = file.windows(5).position(|window| window == b"\n--- ")?;
+    let last_line = file.get(newline_offset + 1..)?;
+    let line_length = last_line.iter().position(|byte| *byte == b'\n')?;
+    Some(newline_offset + 1 + line_length + 1)
 }
 
-/// An age file whose header is in memory.
+/// A reader for an age file whose header is held in memory.
 pub(crate) struct AgeFile<R> {
-    /// What is not read yet of it.
+    /// The part of the header that has not been consumed yet.
     header: Bytes,
     payload: R,
 }
 
 impl<R> AgeFile<R> {
-    /// A file whose header was read already.
+    /// Creates a reader from a header that has already been read and the payload that follows it.
     pub(crate) const fn new(header: Bytes, payload: R) -> Self {
         Self { header, payload }
     }
 }
 
-/// What follows a header that was read with some bytes too many.
-type Payload<R> = BufReader<Chain<Cursor<Vec<u8>>, R>>;
+/// A reader for the bytes that were read beyond the header, followed by the rest of the file.
+type PayloadReader<R> = BufReader<Chain<Cursor<Vec<u8>>, R>>;
 
-impl<R: Read> AgeFile<Payload<R>> {
-    /// Reads the header of a file; one without an end is refused.
+impl<R: Read> AgeFile<PayloadReader<R>> {
+    /// Reads the header of `file`. Fails if the header is incomplete or too large.
     pub(crate) fn open(mut file: R) -> io::Result<Self> {
         let mut header = Vec::new();
         file.by_ref().take(MAX_HEADER as u64).read_to_end(&mut header)?;
-        let endless = || io::Error::new(io::ErrorKind::InvalidData, BadHeader);
-        let payload = header.split_off(header_end(&header).ok_or_else(endless)?);
+
+        let bad_header = || io::Error::new(io::ErrorKind::InvalidData, BadHeader);
+        let payload = header.split_off(header_end(&header).ok_or_else(bad_header)?);
         Ok(Self::new(header.into(), BufReader::new(Cursor::new(payload).chain(file))))
     }
 }
@@ -61,7 +62,7 @@ impl<R: Read> Read for AgeFile<R> {
         if self.header.is_empty() {
             return self.payload.read(buf);
         }
-        let count = copy(&self.header, buf);
+        let count = copy_prefix(&self.header, buf);
         drop(self.header.split_to(count));
         Ok(count)
     }
@@ -80,23 +81,23 @@ impl<R: BufRead> BufRead for AgeFile<R> {
         }
     }
 
-    /// The whole header as one line: age parses all that it has again after each line, which takes
-    /// minutes for a header of 9,000 recipients.
+    /// Returns the whole header as a single line. age parses all its input again after each line,
+    /// which would take minutes for a header with 9,000 recipients.
     fn read_until(&mut self, _: u8, buf: &mut Vec<u8>) -> io::Result<usize> {
         buf.extend_from_slice(&self.header);
         Ok(std::mem::take(&mut self.header).len())
     }
 }
 
-/// For a file whose header was read: positions are those in the stored object.
+/// Seeks after the header has been consumed. Positions are offsets in the stored object.
 impl<R: Seek> Seek for AgeFile<R> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.payload.seek(to)
     }
 }
 
-/// Copies as many bytes as there are and as fit.
-pub(crate) fn copy(from: &[u8], to: &mut [u8]) -> usize {
+/// Copies as many leading bytes of `from` as fit in `to`, and returns their number.
+pub(crate) fn copy_prefix(from: &[u8], to: &mut [u8]) -> usize {
     let count = from.len().min(to.len());
     if let (Some(from), Some(to)) = (from.get(..count), to.get_mut(..count)) {
         to.copy_from_slice(from);
@@ -112,14 +113,15 @@ mod tests {
     use crate::keys::{Recipients, generate};
 
     #[test]
-    fn the_header_ends_before_the_nonce() {
-        let many: Vec<String> = (0..MAX_RECIPIENTS).map(|_| generate().recipient).collect();
+    fn header_ends_before_nonce() {
+        let recipients: Vec<String> = (0..MAX_RECIPIENTS).map(|_| generate().recipient).collect();
         for count in [1, 2, MAX_RECIPIENTS] {
-            let encryptor = Recipients::parse(&many[..count]).unwrap().encryptor().unwrap();
+            let encryptor = Recipients::parse(&recipients[..count]).unwrap().encryptor().unwrap();
             let mut writer = encryptor.wrap_output(Vec::new()).unwrap();
             writer.write_all(b"x").unwrap();
             let file = writer.finish().unwrap();
-            // 16 bytes of nonce, one byte, and its tag.
+
+            // The header is followed by a 16-byte nonce, one byte of data and a 16-byte tag.
             let end = file.len() - 16 - 1 - 16;
             assert_eq!(header_end(&file), Some(end));
             assert!(end <= MAX_HEADER, "{end}");

@@ -1,6 +1,8 @@
-//! Carries the index of an image inside it, in skippable frames: so it is encrypted, checked,
-//! copied and deleted with the image, and readers that do not know it pass over it. What its
-//! entries say is the engine's matter. docs/format.md, "Key index", has the layout.
+//! Stores the key index inside the snapshot data, in zstd skippable frames.
+//!
+//! The index is therefore encrypted, verified, copied and deleted along with the data, and readers
+//! that do not support it skip it. The restore engine defines the entries. See "Key index" in
+//! `docs/format.md` for the layout.
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::sync::Arc;
@@ -8,124 +10,147 @@ use std::sync::Arc;
 use super::opened::OpenedImage;
 use super::seek_table::{FRAME_SIZE, SectionStates};
 
-const MAGIC: [u8; 4] = [0x51, 0x2A, 0x4D, 0x18];
-/// The magic number, the size, and the frame of the part before.
-const PART_HEADER: usize = 12;
-/// A smaller image is read whole as quickly.
+/// The magic number of the skippable frame that holds an index part.
+const PART_MAGIC: [u8; 4] = [0x51, 0x2A, 0x4D, 0x18];
+/// The size of a part's header: the magic number, the length and the previous part's frame number.
+const PART_HEADER_BYTES: usize = 12;
+/// The minimum number of full frames for an index. Smaller snapshot data is just as fast to scan.
 const MIN_FRAMES: usize = 4;
-/// Entries are packed when there are so many bytes.
-const BLOCK: usize = 256 << 10;
-const MAX_BLOCK: usize = 16 << 20;
-/// Packed bytes that wait for the end of the image: each part before it costs readers a request.
-const PART: usize = if cfg!(test) { 100 } else { 2 << 20 };
-/// Most packed bytes that wait for room.
-const MAX_WAITING: usize = 8 << 20;
-/// Most packed bytes of an index: eight million rows.
-const MAX_INDEX: usize = 48 << 20;
+/// The amount of buffered entries at which they are compressed into a block.
+const TARGET_BLOCK_BYTES: usize = 256 << 10;
+/// The maximum uncompressed size of a block.
+const MAX_BLOCK_BYTES: usize = 16 << 20;
+/// The amount of compressed data at which a part is written before the last frame. Each extra part
+/// costs readers a request.
+const TARGET_PART_BYTES: usize = if cfg!(test) { 100 } else { 2 << 20 };
+/// The maximum amount of compressed data that may wait for a frame with enough free space.
+const MAX_PENDING_BYTES: usize = 8 << 20;
+/// The maximum compressed size of an index, enough for eight million records.
+const MAX_INDEX_BYTES: usize = 48 << 20;
 
-/// Packs entries, and deals them out to frames that have room.
+/// Compresses index entries and distributes them over the frames that have free space.
 #[derive(Default)]
-pub(super) struct IndexParts {
+pub(super) struct IndexWriter {
+    /// The entries that have not been compressed yet.
     entries: Vec<u8>,
-    waiting: Vec<u8>,
-    /// Full frames so far, and their packed bytes.
-    frames: u32,
+    /// The compressed blocks that have not been written to a part yet.
+    pending: Vec<u8>,
+    /// The number of full frames so far.
+    frame_count: u32,
+    /// The compressed size of the full frames so far.
     image_bytes: usize,
+    /// The compressed size of the index so far.
     index_bytes: usize,
-    /// The frame of the last part, from 1.
-    previous: u32,
-    is_given_up: bool,
+    /// The 1-based number of the frame that holds the latest part, or 0 if there is none.
+    previous_part_frame: u32,
+    is_abandoned: bool,
 }
 
-impl IndexParts {
-    /// Takes the entries of a frame; without any, there is no index.
+impl IndexWriter {
+    /// Adds the index entries of one frame. `None` abandons the index.
     pub(super) fn push(&mut self, entries: Option<Vec<u8>>) {
         match entries {
-            Some(entries) if !self.is_given_up => self.entries.extend(entries),
-            _ => self.is_given_up = true,
+            Some(entries) if !self.is_abandoned => self.entries.extend(entries),
+            _ => self.is_abandoned = true,
         }
     }
 
-    /// The skippable frame that goes with the next full frame, which has `packed` bytes. Mostly it
-    /// is empty.
-    pub(super) fn part(&mut self, packed: usize, is_last: bool) -> Vec<u8> {
-        let part = self.try_part(packed, is_last);
-        self.is_given_up = part.is_none();
+    /// Returns the skippable frame to store with the next full frame, whose compressed size is
+    /// `frame_bytes`. The result is empty for most frames.
+    pub(super) fn next_part(&mut self, frame_bytes: usize, is_last: bool) -> Vec<u8> {
+        let part = self.try_next_part(frame_bytes, is_last);
+        self.is_abandoned = part.is_none();
         part.unwrap_or_default()
     }
 
-    fn try_part(&mut self, packed: usize, is_last: bool) -> Option<Vec<u8>> {
-        if self.is_given_up || self.entries.len() > MAX_BLOCK {
+    /// Like [`Self::next_part`], but returns `None` if the index must be abandoned.
+    fn try_next_part(&mut self, frame_bytes: usize, is_last: bool) -> Option<Vec<u8>> {
+        if self.is_abandoned || self.entries.len() > MAX_BLOCK_BYTES {
             return None;
         }
-        self.frames += 1;
-        self.image_bytes += packed;
-        if is_last || self.entries.len() >= BLOCK {
+
+        self.frame_count += 1;
+        self.image_bytes += frame_bytes;
+        if is_last || self.entries.len() >= TARGET_BLOCK_BYTES {
             let block = zstd::bulk::compress(&self.entries, 1).ok()?;
             self.entries.clear();
             self.index_bytes += block.len();
-            self.waiting.extend(block);
+            self.pending.extend(block);
         }
-        // Of very small rows, an index would be a large part of the image.
-        let most = MAX_INDEX.min(BLOCK + self.image_bytes / 16);
-        // Readers refuse a frame that is larger than zstd could make it.
-        let room = (FRAME_SIZE as usize).saturating_sub(packed + PART_HEADER);
-        let may_wait = if is_last { room } else { MAX_WAITING };
-        if self.index_bytes > most
-            || self.waiting.len() > may_wait
-            || is_last && (self.frames as usize) < MIN_FRAMES
+
+        // With very small records, the index would be a large share of the snapshot data.
+        let max_index_bytes = MAX_INDEX_BYTES.min(TARGET_BLOCK_BYTES + self.image_bytes / 16);
+        // Readers reject a frame that is larger than zstd could have produced.
+        let free_bytes = (FRAME_SIZE as usize).saturating_sub(frame_bytes + PART_HEADER_BYTES);
+        let max_pending_bytes = if is_last { free_bytes } else { MAX_PENDING_BYTES };
+        if self.index_bytes > max_index_bytes
+            || self.pending.len() > max_pending_bytes
+            || is_last && (self.frame_count as usize) < MIN_FRAMES
         {
             return None;
         }
-        let size = self.waiting.len().min(room);
-        if !is_last && (self.waiting.len() < PART || size < PART / 4) {
+
+        let size = self.pending.len().min(free_bytes);
+        if !is_last && (self.pending.len() < TARGET_PART_BYTES || size < TARGET_PART_BYTES / 4) {
             return Some(Vec::new());
         }
-        let mut part =
-            [MAGIC, u32::try_from(size + 4).ok()?.to_le_bytes(), self.previous.to_le_bytes()]
-                .concat();
-        part.extend(self.waiting.drain(..size));
-        self.previous = self.frames;
+
+        let mut part = [
+            PART_MAGIC,
+            u32::try_from(size + 4).ok()?.to_le_bytes(),
+            self.previous_part_frame.to_le_bytes(),
+        ]
+        .concat();
+        part.extend(self.pending.drain(..size));
+        self.previous_part_frame = self.frame_count;
         Some(part)
     }
 }
 
-/// Gives the entries to `visit`, block by block. Blocks the thread.
-pub(super) fn read(opened: &OpenedImage, visit: &mut dyn FnMut(&[u8]) -> Option<()>) -> Option<()> {
+/// Passes the index entries to `visit`, one block at a time. Blocks the current thread.
+pub(super) fn read_index(
+    opened: &OpenedImage,
+    visit: &mut dyn FnMut(&[u8]) -> Option<()>,
+) -> Option<()> {
     let frames = opened.table.frames();
-    let last = frames.iter().rposition(|frame| frame.plain == FRAME_SIZE)? + 1;
-    let mut reader = opened.packed(Arc::new(u64::from(FRAME_SIZE).into())).ok()?;
-    let packed = join_parts(last, |number| {
-        let (frame, before) = frames.get(..number)?.split_last()?;
-        reader
-            .seek(SeekFrom::Start(before.iter().map(|frame| u64::from(frame.packed)).sum()))
-            .ok()?;
+    let last_full_frame = frames.iter().rposition(|frame| frame.plain == FRAME_SIZE)? + 1;
+    let mut reader = opened.packed_reader(Arc::new(u64::from(FRAME_SIZE).into())).ok()?;
+
+    let packed = join_parts(last_full_frame, |number| {
+        let (frame, preceding) = frames.get(..number)?.split_last()?;
+        let offset = preceding.iter().map(|frame| u64::from(frame.packed)).sum();
+        reader.seek(SeekFrom::Start(offset)).ok()?;
         let mut bytes = vec![0; frame.packed as usize];
         reader.read_exact(&mut bytes).ok()?;
         Some(bytes)
     })?;
-    unpack(&packed, opened.image.plain_size, visit)
+    decompress_blocks(&packed, opened.image.plain_size, visit)
 }
 
-/// Follows the parts back from the last full frame.
+/// Concatenates the parts of an index by following their links backward from frame `number`.
+/// `read_frame` returns the compressed frame with the given 1-based number.
 fn join_parts(
     mut number: usize,
-    mut frame: impl FnMut(usize) -> Option<Vec<u8>>,
+    mut read_frame: impl FnMut(usize) -> Option<Vec<u8>>,
 ) -> Option<Vec<u8>> {
     if number < MIN_FRAMES {
         return None;
     }
+
     let mut packed = Vec::new();
-    for _ in 0..=4 * MAX_INDEX / PART {
-        let frame = frame(number)?;
-        let states = SectionStates::before(&frame).map_or(0, |states| states.encode().len());
-        let (size, rest) = frame.get(states..)?.strip_prefix(&MAGIC)?.split_first_chunk()?;
+    for _ in 0..=4 * MAX_INDEX_BYTES / TARGET_PART_BYTES {
+        let frame = read_frame(number)?;
+        let states_size =
+            SectionStates::parse_prefix(&frame).map_or(0, |states| states.encode().len());
+        let (size, rest) =
+            frame.get(states_size..)?.strip_prefix(&PART_MAGIC)?.split_first_chunk()?;
         let (previous, part) =
             rest.get(..u32::from_le_bytes(*size) as usize)?.split_first_chunk()?;
         let previous = u32::from_le_bytes(*previous) as usize;
-        if previous >= number || packed.len() + part.len() > MAX_INDEX {
+        if previous >= number || packed.len() + part.len() > MAX_INDEX_BYTES {
             return None;
         }
+
         packed.splice(0..0, part.iter().copied());
         if previous == 0 {
             return Some(packed);
@@ -135,17 +160,21 @@ fn join_parts(
     None
 }
 
-fn unpack(
+/// Decompresses each block and passes it to `visit`. Returns `None` if the total exceeds
+/// `bytes_left`.
+fn decompress_blocks(
     mut packed: &[u8],
-    mut most: u64,
+    mut bytes_left: u64,
     visit: &mut dyn FnMut(&[u8]) -> Option<()>,
 ) -> Option<()> {
-    let (mut zstd, mut entries) =
-        (zstd::bulk::Decompressor::new().ok()?, Vec::with_capacity(MAX_BLOCK));
+    let mut decompressor = zstd::bulk::Decompressor::new().ok()?;
+    let mut entries = Vec::with_capacity(MAX_BLOCK_BYTES);
+
     while !packed.is_empty() {
-        let (block, rest) =
-            packed.split_at_checked(zstd::zstd_safe::find_frame_compressed_size(packed).ok()?)?;
-        most = most.checked_sub(zstd.decompress_to_buffer(block, &mut entries).ok()? as u64)?;
+        let block_size = zstd::zstd_safe::find_frame_compressed_size(packed).ok()?;
+        let (block, rest) = packed.split_at_checked(block_size)?;
+        let entries_size = decompressor.decompress_to_buffer(block, &mut entries).ok()?;
+        bytes_left = bytes_left.checked_sub(entries_size as u64)?;
         visit(&entries)?;
         packed = rest;
     }
@@ -157,38 +186,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_comes_back_whole_or_not_at_all() {
-        const FULL: usize = FRAME_SIZE as usize;
-        let entries =
-            |at: usize| (0..BLOCK).map(|n| (n % 251 + at).to_le_bytes()[0]).collect::<Vec<_>>();
-        // Packed bytes of each frame, the one without entries, and whether there is an index.
+    fn index_round_trips_or_is_omitted_entirely() {
+        const FULL_FRAME: usize = FRAME_SIZE as usize;
+        let entries = |frame_index: usize| {
+            (0..TARGET_BLOCK_BYTES)
+                .map(|n| (n % 251 + frame_index).to_le_bytes()[0])
+                .collect::<Vec<_>>()
+        };
+        // Each case has the compressed frame sizes, the frame without entries, and whether an index
+        // is expected.
         let cases: [(&[usize], _, _); 5] = [
             (&[9, 9, 9, 9], None, true),
-            (&[FULL, FULL - 99, 9, FULL, 9], None, true),
+            (&[FULL_FRAME, FULL_FRAME - 99, 9, FULL_FRAME, 9], None, true),
             (&[9, 9, 9], None, false),
-            (&[9, 9, 9, FULL - 99], None, false),
+            (&[9, 9, 9, FULL_FRAME - 99], None, false),
             (&[9, 9, 9, 9, 9], Some(2), false),
         ];
-        for (sizes, without, has_index) in cases {
-            let (mut parts, mut frames, mut found) =
-                (IndexParts::default(), Vec::new(), Vec::new());
-            for (at, size) in sizes.iter().enumerate() {
-                parts.push((without != Some(at)).then(|| entries(at)));
-                frames.push(parts.part(*size, at + 1 == sizes.len()));
-                assert!(frames[at].len() + size <= FULL);
+        for (sizes, frame_without_entries, has_index) in cases {
+            let mut writer = IndexWriter::default();
+            let mut frames = Vec::new();
+            let mut blocks = Vec::new();
+            for (frame_index, size) in sizes.iter().enumerate() {
+                writer.push(
+                    (frame_without_entries != Some(frame_index)).then(|| entries(frame_index)),
+                );
+                frames.push(writer.next_part(*size, frame_index + 1 == sizes.len()));
+                assert!(frames[frame_index].len() + size <= FULL_FRAME);
             }
+
             let packed = join_parts(frames.len(), |number| frames.get(number - 1).cloned());
             assert_eq!(packed.is_some(), has_index, "{sizes:?}");
             let Some(packed) = packed else { continue };
-            assert_eq!(unpack(&packed, 1000, &mut |_| Some(())), None, "it is bounded");
-            unpack(&packed, u64::MAX, &mut |block| {
-                found.push(block.to_vec());
+            assert_eq!(decompress_blocks(&packed, 1000, &mut |_| Some(())), None, "it is bounded");
+            decompress_blocks(&packed, u64::MAX, &mut |block| {
+                blocks.push(block.to_vec());
                 Some(())
             })
             .unwrap();
-            assert!(found.into_iter().eq((0..sizes.len()).map(entries)), "{sizes:?}");
+            assert!(blocks.into_iter().eq((0..sizes.len()).map(entries)), "{sizes:?}");
         }
-        let circle = [MAGIC, [4, 0, 0, 0], [9, 0, 0, 0]].concat();
-        assert_eq!(join_parts(9, |_| Some(circle.clone())), None);
+
+        let self_referencing_part = [PART_MAGIC, [4, 0, 0, 0], [9, 0, 0, 0]].concat();
+        assert_eq!(join_parts(9, |_| Some(self_referencing_part.clone())), None);
     }
 }

@@ -1,4 +1,4 @@
-//! An image whose two ends were read: its header, and the seek table that bounds everything after.
+//! The state and readers shared by all reads of snapshot data: header, seek table and stored bytes.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, Read, Seek, SeekFrom};
@@ -13,101 +13,120 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
-use super::age_file::{AgeFile, BadHeader, MAX_HEADER, copy, header_end};
+use super::age_file::{AgeFile, BadHeader, MAX_HEADER, copy_prefix, header_end};
 use super::pieces::Pieces;
 use crate::bridge::{self, joined};
 use crate::error::{Error, Result};
-use crate::image::seek_table::{Expected, FOOTER, MAX_FRAME_SIZE, SeekTable};
+use crate::image::seek_table::{ExpectedLayout, FOOTER_BYTES, MAX_FRAME_SIZE, SeekTable};
 use crate::keys::{FileKey, Identities, Recipients};
 use crate::store::fetch::Object;
 
-/// Bytes of one request at the end of an image: the seek table of an 8 GiB database fits.
-const TAIL: u64 = 128 << 10;
+/// The size of one request at the end of the object. It fits the seek table of an 8 GiB database.
+const TAIL_READ_BYTES: u64 = 128 << 10;
 
-/// An image whose header could be opened and whose seek table fits its manifest: what every
-/// reader of it needs.
+/// The state that all readers of one snapshot's data share. The age header has been decrypted, and
+/// the seek table has been validated against the manifest.
 pub(crate) struct OpenedImage {
     pub(crate) stored: StoredBytes,
+    /// The manifest's description of the snapshot data.
     pub(crate) image: Image,
     pub(crate) identities: Identities,
-    /// The age header; empty where the image is not encrypted.
+    /// The age header, which is empty if the data is not encrypted.
     pub(crate) header: Bytes,
     pub(crate) table: SeekTable,
+    /// The uncompressed size of every frame except the last, in bytes.
     pub(crate) frame_size: u32,
     pub(crate) handle: Handle,
-    /// Whether its last 32 bytes are the digest of the others, once all were read.
+    /// Whether the last 32 bytes are the SHA-256 of all preceding bytes. Set after a complete read.
     pub(crate) ends_with_digest: OnceLock<bool>,
 }
 
 impl OpenedImage {
-    /// Reads both ends of the object.
+    /// Reads the age header at the start of the object and the seek table at its end.
     pub(crate) async fn open(
         stored: StoredBytes,
         image: Image,
         identities: Identities,
     ) -> Result<Self> {
-        let (handle, frame_size) = (Handle::current(), frame_size(&image)?);
-        // On the heap: futures that hold one another have a limit of depth.
+        let handle = Handle::current();
+        let frame_size = validated_frame_size(&image)?;
+        // Box the future, because the compiler limits how deeply futures can be nested.
         let header = Box::pin(read_header(&stored, &image)).await?;
-        let (table, runtime) = (SeekTable::default(), handle.clone());
+
         let mut opened = Self {
             stored,
             image,
             identities,
             header,
-            table,
+            table: SeekTable::default(),
             frame_size,
-            handle: runtime,
+            handle: handle.clone(),
             ends_with_digest: OnceLock::new(),
         };
-        let opening = bridge::blocking(&handle, move || {
-            opened.table = opened.read_table()?;
+        let task = bridge::blocking(&handle, move || {
+            opened.table = opened.read_seek_table()?;
             Ok(opened)
         });
-        opening.join().await
+        task.join().await
     }
 
-    /// The packed bytes, at any offset. `read_ahead` is how many stored bytes are read at once.
-    pub(crate) fn packed(&self, read_ahead: Arc<AtomicU64>) -> Result<PackedReader<ObjectReader>> {
-        let (stored, handle) = (self.stored.clone(), self.handle.clone());
-        let stored = ObjectReader::new(stored, handle, self.header.len() as u64, read_ahead);
-        PackedReader::open(&self.image, &self.identities, self.header.clone(), stored)
+    /// Returns a seekable reader for the decrypted, compressed data. `read_ahead` is the number of
+    /// stored bytes to fetch at a time.
+    pub(crate) fn packed_reader(
+        &self,
+        read_ahead: Arc<AtomicU64>,
+    ) -> Result<PackedReader<ObjectReader>> {
+        let header_size = self.header.len() as u64;
+        let reader =
+            ObjectReader::new(self.stored.clone(), self.handle.clone(), header_size, read_ahead);
+        PackedReader::open(&self.image, &self.identities, self.header.clone(), reader)
     }
 
-    /// All stored bytes in order. Where each piece unpacks to many frames, the store has as long
-    /// for the next one, and one less is read ahead.
+    /// Streams all stored bytes in order.
+    ///
+    /// Highly compressed data uses one fewer concurrent fetch. Its chunks take longer to
+    /// decompress, which gives the backend more time to deliver the next one.
     pub(crate) fn stream(&self) -> BoxStream<'static, Result<Bytes>> {
-        let packs_well = self.image.plain_size / WELL_PACKED >= self.image.stored_size;
-        self.stored.stream_with(&self.handle, AHEAD - usize::from(packs_well))
+        let is_highly_compressed =
+            self.image.plain_size / HIGH_COMPRESSION_RATIO >= self.image.stored_size;
+        self.stored.stream_with_concurrency(
+            &self.handle,
+            CONCURRENT_FETCHES - usize::from(is_highly_compressed),
+        )
     }
 
-    fn read_table(&self) -> Result<SeekTable> {
+    fn read_seek_table(&self) -> Result<SeekTable> {
         let image = &self.image;
-        let failed = |error| Error::from_io(&image.key, error);
-        let mut packed = self.packed(Arc::new(AtomicU64::new(TAIL)))?;
-        // For an age file this authenticates the last chunk, and with it the length.
-        let packed_size = packed.seek(SeekFrom::End(0)).map_err(failed)?;
-        let (plain_size, frame_size) = (image.plain_size, self.frame_size);
-        let expected = Expected { key: &image.key, plain_size, frame_size, packed_size };
+        let to_error = |error| Error::from_io(&image.key, error);
+        let mut packed = self.packed_reader(Arc::new(AtomicU64::new(TAIL_READ_BYTES)))?;
+
+        // In an age file, this seek authenticates the last age chunk and therefore the length.
+        let packed_size = packed.seek(SeekFrom::End(0)).map_err(to_error)?;
+        let expected = ExpectedLayout {
+            key: &image.key,
+            plain_size: image.plain_size,
+            frame_size: self.frame_size,
+            packed_size,
+        };
+
         let mut read_last = |size: u64| -> Result<Vec<u8>> {
-            let at = packed_size.checked_sub(size);
-            let at = at.ok_or_else(|| {
+            let offset = packed_size.checked_sub(size).ok_or_else(|| {
                 Error::damaged(&image.key, "it is too short to contain a seek table")
             })?;
-            packed.seek(SeekFrom::Start(at)).map_err(failed)?;
-            // Bounded: the footer is 9 bytes, and the table was checked against the limit on
-            // frames.
+            packed.seek(SeekFrom::Start(offset)).map_err(to_error)?;
+            // The size is bounded: the footer has 9 bytes, and the table's frame count is limited.
             let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
-            packed.read_exact(&mut bytes).map_err(failed)?;
+            packed.read_exact(&mut bytes).map_err(to_error)?;
             Ok(bytes)
         };
-        let size = SeekTable::size_from_footer(&read_last(FOOTER)?, expected)?;
+
+        let size = SeekTable::size_from_footer(&read_last(FOOTER_BYTES)?, expected)?;
         SeekTable::parse(&read_last(size)?, expected)
     }
 }
 
-/// The frame size, in bounds; images are always compressed in format 1.
-fn frame_size(image: &Image) -> Result<u32> {
+/// Returns the manifest's frame size after checking its range. Format 1 always uses compression.
+fn validated_frame_size(image: &Image) -> Result<u32> {
     let Some(Compression::Zstd { frame_size, .. }) = image.codec.compression else {
         return Err(Error::damaged(
             &image.key,
@@ -124,17 +143,17 @@ fn frame_size(image: &Image) -> Result<u32> {
     Err(Error::damaged(&image.key, reason))
 }
 
-// The layers of an image from the outside in, for reading: stored bytes, age, packed bytes.
+// Readers for the layers of snapshot data, from the outside in: stored bytes, age, zstd frames.
 
-/// What the packed bytes (frames and seek table) are read through.
+/// A reader for the compressed frames and the seek table, which decrypts them if necessary.
 pub(crate) enum PackedReader<R> {
     Age(Box<StreamReader<AgeFile<R>>>),
     Plain(R),
 }
 
 impl<R: BufRead> PackedReader<R> {
-    /// Opens the outermost layer of `image`. `stored` begins after the `header`, whose size was
-    /// checked; it is empty where the image is not encrypted.
+    /// Opens the encryption layer of `image`, if it has one. `stored` must be positioned after
+    /// `header`, which has already been size-checked and is empty for unencrypted data.
     pub(crate) fn open(
         image: &Image,
         identities: &Identities,
@@ -167,52 +186,55 @@ impl<R: Read + Seek> Seek for PackedReader<R> {
     }
 }
 
-/// An image's object as a blocking, seekable file with one window of read-ahead.
+/// A blocking, seekable reader for a stored object, with one read-ahead window.
 pub(crate) struct ObjectReader {
     stored: StoredBytes,
     handle: Handle,
     position: u64,
     window: Bytes,
-    window_at: u64,
+    window_offset: u64,
     read_ahead: Arc<AtomicU64>,
 }
 
 impl ObjectReader {
-    /// Begins at `position`. `read_ahead` is how many bytes a read that misses the window asks for;
-    /// it can be changed while the reader is deep inside other layers.
+    /// Creates a reader that starts at `position`.
+    ///
+    /// `read_ahead` is the number of bytes to fetch when a read misses the window. It is shared, so
+    /// that it can be changed while the reader is wrapped in other readers.
     pub(crate) fn new(
         stored: StoredBytes,
         handle: Handle,
         position: u64,
         read_ahead: Arc<AtomicU64>,
     ) -> Self {
-        Self { stored, handle, position, window: Bytes::new(), window_at: 0, read_ahead }
+        Self { stored, handle, position, window: Bytes::new(), window_offset: 0, read_ahead }
     }
 
-    /// The part of the window from the current position on.
-    fn ready(&self) -> &[u8] {
-        let skip = self.position.checked_sub(self.window_at);
+    /// Returns the bytes of the window from the current position onward.
+    fn buffered(&self) -> &[u8] {
+        let skip = self.position.checked_sub(self.window_offset);
         let skip = skip.and_then(|skip| usize::try_from(skip).ok()).unwrap_or(usize::MAX);
         self.window.get(skip..).unwrap_or_default()
     }
 
-    fn load(&mut self) -> Result<()> {
-        let (stored, position) = (self.stored.clone(), self.position);
+    fn load_window(&mut self) -> Result<()> {
+        let stored = self.stored.clone();
+        let position = self.position;
         let read_ahead = self.read_ahead.load(Ordering::Relaxed).max(1);
-        // The old window goes first: two would double the memory.
+        // Free the old window first, so that two windows are never in memory at once.
         self.window = Bytes::new();
-        let loading = async move { stored.around(position, read_ahead).await };
-        (self.window_at, self.window) = bridge::wait(&self.handle, loading)?;
+        let fetch = async move { stored.fetch_around(position, read_ahead).await };
+        (self.window_offset, self.window) = bridge::block_on(&self.handle, fetch)?;
         Ok(())
     }
 }
 
 impl BufRead for ObjectReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.ready().is_empty() && self.position < self.stored.size() {
-            self.load().map_err(Error::into_io)?;
+        if self.buffered().is_empty() && self.position < self.stored.size() {
+            self.load_window().map_err(Error::into_io)?;
         }
-        Ok(self.ready())
+        Ok(self.buffered())
     }
 
     fn consume(&mut self, amount: usize) {
@@ -222,7 +244,7 @@ impl BufRead for ObjectReader {
 
 impl Read for ObjectReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = copy(self.fill_buf()?, buf);
+        let count = copy_prefix(self.fill_buf()?, buf);
         self.consume(count);
         Ok(count)
     }
@@ -231,215 +253,248 @@ impl Read for ObjectReader {
 impl Seek for ObjectReader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let target = match to {
-            SeekFrom::Start(at) => Some(at),
-            SeekFrom::End(by) => self.stored.size().checked_add_signed(by),
-            SeekFrom::Current(by) => self.position.checked_add_signed(by),
+            SeekFrom::Start(offset) => Some(offset),
+            SeekFrom::End(delta) => self.stored.size().checked_add_signed(delta),
+            SeekFrom::Current(delta) => self.position.checked_add_signed(delta),
         };
         self.position = target.ok_or(io::ErrorKind::InvalidInput)?;
         Ok(self.position)
     }
 }
 
-// Single frames, decompressed within the bounds that a checked seek table sets.
+// Decompression of single frames, bounded by the sizes in a validated seek table.
 
-/// Decompresses single frames to exactly the size that the seek table gives.
-pub(crate) struct Unpacker(zstd::bulk::Decompressor<'static>);
+/// Decompresses single frames and checks their sizes against the seek table.
+pub(crate) struct FrameDecompressor(zstd::bulk::Decompressor<'static>);
 
-impl Unpacker {
+impl FrameDecompressor {
     pub(crate) fn new() -> Result<Self> {
         zstd::bulk::Decompressor::new().map(Self).map_err(Error::Compress)
     }
 
-    /// Replaces the content of `out`. zstd writes no byte beyond the capacity, which is bounded: it
-    /// is that of some frame of a checked seek table.
-    pub(crate) fn unpack(
+    /// Decompresses `packed` into `out`, replacing its contents. Fails unless the result has
+    /// exactly `plain_size` bytes.
+    ///
+    /// zstd never writes beyond the capacity of `out`, which comes from a validated seek table.
+    pub(crate) fn decompress(
         &mut self,
         key: &str,
         packed: &[u8],
-        plain: u32,
+        plain_size: u32,
         out: &mut Vec<u8>,
     ) -> Result<()> {
         out.clear();
-        out.reserve_exact(plain as usize);
-        let done = self.0.decompress_to_buffer(packed, out);
-        done.map_err(|error| Error::damaged(key, format!("cannot decompress a frame: {error}")))?;
-        if out.len() == plain as usize {
+        out.reserve_exact(plain_size as usize);
+        let result = self.0.decompress_to_buffer(packed, out);
+        result
+            .map_err(|error| Error::damaged(key, format!("cannot decompress a frame: {error}")))?;
+        if out.len() == plain_size as usize {
             return Ok(());
         }
-        let reason =
-            format!("a frame decompressed to {} bytes instead of the expected {plain}", out.len());
+        let reason = format!(
+            "a frame decompressed to {} bytes instead of the expected {plain_size}",
+            out.len()
+        );
         Err(Error::damaged(key, reason))
     }
 }
 
-// The stored bytes of an image. Where its manifest names digests of its pieces, no byte comes out
-// before its piece was checked.
+// The stored bytes of snapshot data. If the manifest has chunk checksums, each chunk is verified
+// before any of its bytes are returned.
 
-/// Pieces that are read and hashed at once, each on a thread of its own: with their size, the bound
-/// of the memory of a sequential read.
-const AHEAD: usize = 3;
+/// The number of chunks that a sequential read fetches and hashes concurrently. Multiplied by the
+/// chunk size, this bounds the memory that the read uses.
+const CONCURRENT_FETCHES: usize = 3;
 
-/// Plain bytes for each stored one, from which on an image packs well.
-const WELL_PACKED: u64 = 8;
+/// The compression ratio at or above which snapshot data counts as highly compressed.
+const HIGH_COMPRESSION_RATIO: u64 = 8;
 
-/// Pieces that are kept for readers at random: neighbouring frames share them.
-const KEPT: usize = 4;
+/// The maximum number of chunks cached for random access. Neighboring frames often share a chunk.
+const MAX_CACHED_PIECES: usize = 4;
 
-/// A piece that was read, or is being read by somebody.
-type Slot = Arc<OnceCell<Bytes>>;
+/// A cache slot for a chunk that has been fetched or is being fetched.
+type PieceSlot = Arc<OnceCell<Bytes>>;
 
-/// An image's object. Cloning it is cheap, and clones share what they keep.
+/// Verified, cached access to the stored bytes of snapshot data. Clones are cheap and share the
+/// cache.
 #[derive(Clone)]
 pub(crate) struct StoredBytes {
     object: Object,
     key: Arc<str>,
+    /// The chunk checksums, or `None` if they are not available.
     pieces: Option<Pieces>,
-    /// By the offset of the piece; most recently used last.
-    kept: Arc<Mutex<VecDeque<(u64, Slot)>>>,
-    prefetches: Arc<AtomicBool>,
+    /// The cached chunks with their offsets, ordered from least to most recently used.
+    cache: Arc<Mutex<VecDeque<(u64, PieceSlot)>>>,
+    prefetch_enabled: Arc<AtomicBool>,
 }
 
 impl StoredBytes {
-    /// `key` is that of the image, for errors.
+    /// Wraps `object`. `key` identifies the snapshot data in errors.
     pub(crate) fn new(object: Object, key: &str, pieces: Option<Pieces>) -> Self {
         Self {
             object,
             key: key.into(),
             pieces,
-            kept: Arc::default(),
-            prefetches: Arc::new(true.into()),
+            cache: Arc::default(),
+            prefetch_enabled: Arc::new(true.into()),
         }
     }
 
-    pub(crate) fn set_prefetch(&self, on: bool) {
-        self.prefetches.store(on, Ordering::Relaxed);
+    pub(crate) fn set_prefetch(&self, enabled: bool) {
+        self.prefetch_enabled.store(enabled, Ordering::Relaxed);
     }
 
-    /// Bytes of the object.
+    /// Returns the size of the stored object in bytes.
     pub(crate) const fn size(&self) -> u64 {
         self.object.size()
     }
 
-    /// Bytes around `offset`, and where they begin: the whole piece, or, in an image without
-    /// digests, `read_ahead` bytes from there on.
-    pub(crate) async fn around(&self, offset: u64, read_ahead: u64) -> Result<(u64, Bytes)> {
+    /// Fetches a range that contains `offset`, and returns its start and its bytes. The range is
+    /// the whole chunk, or `read_ahead` bytes from `offset` if there are no chunk checksums.
+    pub(crate) async fn fetch_around(&self, offset: u64, read_ahead: u64) -> Result<(u64, Bytes)> {
         let Some(pieces) = &self.pieces else {
             let end = offset.saturating_add(read_ahead).min(self.size());
             return Ok((offset, self.object.range(offset..end).await?));
         };
-        let read = pieces.division().read_at(offset);
-        let (start, slot) = (read.start, self.slot(read.start));
-        self.prefetch(pieces, &read);
-        let bytes = slot.get_or_try_init(|| self.checked(pieces, read)).await?;
+
+        let range = pieces.division().fetch_range_at(offset);
+        let start = range.start;
+        let slot = self.cache_slot(range.start);
+        self.prefetch(pieces, &range);
+        let bytes = slot.get_or_try_init(|| self.fetch_verified(pieces, range)).await?;
         Ok((start, bytes.clone()))
     }
 
-    /// Begins to fetch the piece after `read`, for a reader that comes from the two before it.
-    fn prefetch(&self, pieces: &Pieces, read: &Range<u64>) {
+    /// Starts fetching the chunk after `range` if the two chunks before it are cached, which
+    /// indicates a sequential scan.
+    fn prefetch(&self, pieces: &Pieces, range: &Range<u64>) {
         let division = pieces.division();
-        let is_kept = |start: &u64| self.kept().iter().any(|(at, _)| at == start);
-        let before =
-            |start: u64| Some(division.read_at(start.checked_sub(1)?).start).filter(is_kept);
-        if !self.prefetches.load(Ordering::Relaxed)
-            || read.end >= self.size()
-            || is_kept(&read.end)
-            || before(read.start).and_then(before).is_none()
+        let is_cached = |start: &u64| self.lock_cache().iter().any(|(offset, _)| offset == start);
+        let cached_predecessor = |start: u64| {
+            Some(division.fetch_range_at(start.checked_sub(1)?).start).filter(is_cached)
+        };
+        if !self.prefetch_enabled.load(Ordering::Relaxed)
+            || range.end >= self.size()
+            || is_cached(&range.end)
+            || cached_predecessor(range.start).and_then(cached_predecessor).is_none()
         {
             return;
         }
-        let (own, pieces, slot) = (self.clone(), pieces.clone(), self.slot(read.end));
-        let next = division.read_at(read.end);
-        // Whoever needs the piece tries again, and gets the error.
+
+        let this = self.clone();
+        let pieces = pieces.clone();
+        let slot = self.cache_slot(range.end);
+        let next = division.fetch_range_at(range.end);
+        // Errors are ignored here. A reader that needs the chunk fetches it again and gets the
+        // error.
         let _detached = tokio::spawn(async move {
-            let _ = slot.get_or_try_init(|| own.checked(&pieces, next)).await;
+            let _ = slot.get_or_try_init(|| this.fetch_verified(&pieces, next)).await;
         });
     }
 
-    /// All bytes in order. Pieces are read and hashed in tasks of their own, ahead of the reader.
+    /// Streams all stored bytes in order. Separate tasks fetch and verify chunks ahead of the
+    /// consumer.
     pub(crate) fn stream(&self, handle: &Handle) -> BoxStream<'static, Result<Bytes>> {
-        self.stream_with(handle, AHEAD)
+        self.stream_with_concurrency(handle, CONCURRENT_FETCHES)
     }
 
-    fn stream_with(&self, handle: &Handle, ahead: usize) -> BoxStream<'static, Result<Bytes>> {
+    fn stream_with_concurrency(
+        &self,
+        handle: &Handle,
+        concurrency: usize,
+    ) -> BoxStream<'static, Result<Bytes>> {
         let Some(pieces) = self.pieces.clone() else {
             return self.object.stream(handle).boxed();
         };
-        let (own, handle) = (self.clone(), handle.clone());
-        stream::iter(pieces.division().reads())
-            .map(move |read| {
-                let (own, pieces) = (own.clone(), pieces.clone());
+
+        let this = self.clone();
+        let handle = handle.clone();
+        stream::iter(pieces.division().fetch_ranges())
+            .map(move |range| {
+                let this = this.clone();
+                let pieces = pieces.clone();
                 let task = handle.spawn(async move {
-                    match own.forget(read.start) {
+                    match this.take_cached(range.start) {
                         Some(bytes) => Ok(bytes),
-                        None => own.checked(&pieces, read).await,
+                        None => this.fetch_verified(&pieces, range).await,
                     }
                 });
                 async { joined(task.await) }
             })
-            .buffered(ahead)
+            .buffered(concurrency)
             .boxed()
     }
 
-    /// Reads one piece, or two of them, and compares the digests.
-    async fn checked(&self, pieces: &Pieces, read: Range<u64>) -> Result<Bytes> {
-        let bytes = self.object.range(read.clone()).await?;
-        let (key, pieces) = (Arc::clone(&self.key), pieces.clone());
-        let hashing = bridge::blocking(&Handle::current(), move || {
-            pieces.check(&key, &read, &bytes)?;
+    /// Fetches and verifies `range`, which is one chunk or the header and the first chunk.
+    async fn fetch_verified(&self, pieces: &Pieces, range: Range<u64>) -> Result<Bytes> {
+        let bytes = self.object.range(range.clone()).await?;
+        let key = Arc::clone(&self.key);
+        let pieces = pieces.clone();
+        let task = bridge::blocking(&Handle::current(), move || {
+            pieces.verify(&key, &range, &bytes)?;
             Ok(bytes)
         });
-        hashing.join().await
+        task.join().await
     }
 
-    fn kept(&self) -> MutexGuard<'_, VecDeque<(u64, Slot)>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cache(&self) -> MutexGuard<'_, VecDeque<(u64, PieceSlot)>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn slot(&self, start: u64) -> Slot {
-        let mut kept = self.kept();
-        let at = kept.iter().position(|(there, _)| *there == start);
-        let entry = at.and_then(|at| kept.remove(at)).unwrap_or_else(|| (start, Slot::default()));
+    /// Returns the cache slot for the chunk at `start`, and marks it as most recently used. A new
+    /// slot evicts the least recently used one if the cache is full.
+    fn cache_slot(&self, start: u64) -> PieceSlot {
+        let mut cache = self.lock_cache();
+        let index = cache.iter().position(|(offset, _)| *offset == start);
+        let entry = index
+            .and_then(|index| cache.remove(index))
+            .unwrap_or_else(|| (start, PieceSlot::default()));
         let slot = Arc::clone(&entry.1);
-        if kept.len() == KEPT {
-            kept.pop_front();
+
+        if cache.len() == MAX_CACHED_PIECES {
+            cache.pop_front();
         }
-        kept.push_back(entry);
+        cache.push_back(entry);
         slot
     }
 
-    /// Gives up the pieces that are kept.
-    pub(crate) fn clear(&self) {
-        self.kept().clear();
+    /// Frees all cached chunks.
+    pub(crate) fn clear_cache(&self) {
+        self.lock_cache().clear();
     }
 
-    /// A piece that is there already, and is needed once more only.
-    fn forget(&self, start: u64) -> Option<Bytes> {
-        let mut kept = self.kept();
-        let at = kept.iter().position(|(there, slot)| *there == start && slot.initialized())?;
-        kept.remove(at)?.1.get().cloned()
+    /// Removes the chunk at `start` from the cache and returns it, if it has already been fetched.
+    fn take_cached(&self, start: u64) -> Option<Bytes> {
+        let mut cache = self.lock_cache();
+        let index =
+            cache.iter().position(|(offset, slot)| *offset == start && slot.initialized())?;
+        cache.remove(index)?.1.get().cloned()
     }
 }
 
-// The age header of a stored image: whoever it is for can open the image. Another header can take
-// its place, and the bytes behind it stay as they are.
+// The age header of stored snapshot data, which determines the recipients that can decrypt it. The
+// header can be replaced without changing the bytes that follow it.
 
-/// Bytes between the header and the first encrypted one.
-const NONCE: [u8; 16] = [0; 16];
+/// A stand-in for the nonce that follows an age header, for decrypting the header on its own.
+const PLACEHOLDER_NONCE: [u8; 16] = [0; 16];
 
-/// The age header, which is found and limited here and not by age.
+/// Reads the age header with a size limit, without the age library. Returns an empty header for
+/// unencrypted data.
 pub(crate) async fn read_header(stored: &StoredBytes, image: &Image) -> Result<Bytes> {
     if image.codec.encryption.is_none() {
         return Ok(Bytes::new());
     }
-    let (_, bytes) = stored.around(0, MAX_HEADER as u64).await?;
-    let start = bytes.get(..MAX_HEADER).unwrap_or(&bytes);
-    let endless = || Error::damaged(&image.key, BadHeader.to_string());
-    let end = header_end(start).ok_or_else(endless)?;
-    // Copied, because the piece after it would stay in memory with it.
-    Ok(Bytes::copy_from_slice(start.get(..end).unwrap_or_default()))
+
+    let (_, bytes) = stored.fetch_around(0, MAX_HEADER as u64).await?;
+    let prefix = bytes.get(..MAX_HEADER).unwrap_or(&bytes);
+    let bad_header = || Error::damaged(&image.key, BadHeader.to_string());
+    let end = header_end(prefix).ok_or_else(bad_header)?;
+    // Copy the header, because a slice would keep the whole first chunk in memory.
+    Ok(Bytes::copy_from_slice(prefix.get(..end).unwrap_or_default()))
 }
 
-/// The key of an encrypted image, for whoever can open it. `name` is the key of the object.
+/// Decrypts the file key in an age `header` with `identities`. `name` is the object key, for
+/// errors.
 pub(crate) async fn file_key(
     header: &Bytes,
     name: &str,
@@ -447,39 +502,46 @@ pub(crate) async fn file_key(
     identities: &Identities,
 ) -> Result<FileKey> {
     let Encryption::Age { recipients } = encryption;
-    let (header, identities) = (header.clone(), identities.clone());
-    let (name, recipients) = (name.to_owned(), recipients.clone());
-    let finding = bridge::blocking(&Handle::current(), move || {
-        identities.file_key(AgeFile::new(header, NONCE.as_slice()), &name, &recipients)
+    let header = header.clone();
+    let identities = identities.clone();
+    let name = name.to_owned();
+    let recipients = recipients.clone();
+
+    let task = bridge::blocking(&Handle::current(), move || {
+        identities.file_key(AgeFile::new(header, PLACEHOLDER_NONCE.as_slice()), &name, &recipients)
     });
-    finding.join().await
+    task.join().await
 }
 
-/// A header for the same key, by which these recipients find it. Runs plugins, so it may block.
+/// Creates an age header that encrypts the file key `key` to `recipients`. May block, because it
+/// runs age plugins.
 pub(crate) fn header_for(recipients: &Recipients, key: &FileKey) -> Result<Bytes> {
-    let failed = |error| Error::from_io("the age header", error);
-    let unreadable = || Error::Encrypt { reason: BadHeader.to_string() };
-    let writer = recipients.encryptor_of(key)?.wrap_output(Vec::new()).map_err(failed)?;
-    let mut header = writer.finish().map_err(failed)?;
-    let end = header_end(&header).filter(|end| *end <= MAX_HEADER).ok_or_else(unreadable)?;
+    let to_error = |error| Error::from_io("the age header", error);
+    let bad_header = || Error::Encrypt { reason: BadHeader.to_string() };
+
+    let writer = recipients.encryptor_of(key)?.wrap_output(Vec::new()).map_err(to_error)?;
+    let mut header = writer.finish().map_err(to_error)?;
+    let end = header_end(&header).filter(|end| *end <= MAX_HEADER).ok_or_else(bad_header)?;
     header.truncate(end);
-    header.truncate(vouched(&header).ok_or_else(unreadable)?.len());
-    let last = format!(" {}\n", key.mac(&header));
-    header.extend_from_slice(last.as_bytes());
+
+    // Replace the MAC with one that is computed from `key`.
+    header.truncate(mac_input(&header).ok_or_else(bad_header)?.len());
+    let mac_suffix = format!(" {}\n", key.mac(&header));
+    header.extend_from_slice(mac_suffix.as_bytes());
     Ok(header.into())
 }
 
-/// Whether somebody made this header who had the key.
+/// Returns `true` if the MAC of `header` was computed with the file key `key`.
 pub(crate) fn is_made_with(header: &[u8], key: &FileKey) -> bool {
-    vouched(header).is_some_and(|before| {
-        header.get(before.len()..) == Some(format!(" {}\n", key.mac(before)).as_bytes())
+    mac_input(header).is_some_and(|covered| {
+        header.get(covered.len()..) == Some(format!(" {}\n", key.mac(covered)).as_bytes())
     })
 }
 
-/// What the last line of a header vouches for: all before it, and its first three characters.
-fn vouched(header: &[u8]) -> Option<&[u8]> {
-    let last = header.windows(5).rposition(|window| window == b"\n--- ")?;
-    header.get(..last + 4)
+/// Returns the part of `header` that its MAC covers: everything through the `---` of the last line.
+fn mac_input(header: &[u8]) -> Option<&[u8]> {
+    let last_line = header.windows(5).rposition(|window| window == b"\n--- ")?;
+    header.get(..last_line + 4)
 }
 
 #[cfg(test)]
@@ -489,10 +551,11 @@ mod tests {
     use super::*;
     use crate::keys::generate;
 
-    /// age itself opens the file with the new header, and only for the new recipient.
+    /// The age library decrypts the file with the new header, and only for the new recipient.
     #[test]
-    fn another_header_opens_the_same_bytes_for_others() {
-        let (old, new) = (generate(), generate());
+    fn replaced_header_decrypts_only_for_new_recipient() {
+        let old = generate();
+        let new = generate();
         let recipients = |pair: &crate::keys::AgePair| Recipients::parse(&[&pair.recipient]);
         let identity = |pair: &crate::keys::AgePair| Identities::parse(&pair.identity_file, "x");
         let encryptor = recipients(&old).unwrap().encryptor().unwrap();
@@ -501,28 +564,32 @@ mod tests {
         let file = writer.finish().unwrap();
         let (header, payload) = file.split_at(header_end(&file).unwrap());
 
-        let key = |pair, header: &[u8]| {
+        let decrypt_file_key = |pair, header: &[u8]| {
             let header = Bytes::copy_from_slice(header);
-            identity(pair).unwrap().file_key(AgeFile::new(header, NONCE.as_slice()), "k", &[])
+            identity(pair).unwrap().file_key(
+                AgeFile::new(header, PLACEHOLDER_NONCE.as_slice()),
+                "k",
+                &[],
+            )
         };
-        let found = key(&old, header).unwrap();
-        assert!(is_made_with(header, &found));
-        assert!(matches!(key(&new, header), Err(Error::WrongIdentity { .. })));
-        let other = header_for(&recipients(&new).unwrap(), &found).unwrap();
-        assert!(is_made_with(&other, &found));
-        assert_eq!(header_end(&other), Some(other.len()));
+        let file_key = decrypt_file_key(&old, header).unwrap();
+        assert!(is_made_with(header, &file_key));
+        assert!(matches!(decrypt_file_key(&new, header), Err(Error::WrongIdentity { .. })));
+        let new_header = header_for(&recipients(&new).unwrap(), &file_key).unwrap();
+        assert!(is_made_with(&new_header, &file_key));
+        assert_eq!(header_end(&new_header), Some(new_header.len()));
 
-        let whole = [&other, payload].concat();
-        let open = |pair| identity(pair).unwrap().decrypt(whole.as_slice(), "k", &[]);
+        let rewrapped = [&new_header, payload].concat();
+        let open = |pair| identity(pair).unwrap().decrypt(rewrapped.as_slice(), "k", &[]);
         let mut plain = Vec::new();
         open(&new).unwrap().read_to_end(&mut plain).unwrap();
         assert_eq!(plain, b"the plain bytes");
         assert!(matches!(open(&old), Err(Error::WrongIdentity { .. })));
 
-        let mut forged = other.to_vec();
+        let mut forged = new_header.to_vec();
         forged[30] ^= 1;
-        assert!(!is_made_with(&forged, &found));
-        assert!(key(&new, &forged).is_err());
-        assert!(!is_made_with(b"", &found) && !is_made_with(b"\n--- ", &found));
+        assert!(!is_made_with(&forged, &file_key));
+        assert!(decrypt_file_key(&new, &forged).is_err());
+        assert!(!is_made_with(b"", &file_key) && !is_made_with(b"\n--- ", &file_key));
     }
 }

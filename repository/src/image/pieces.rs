@@ -1,7 +1,8 @@
-//! The digests of an image's pieces, so that each piece is checked before anything parses it.
+//! Checksums for the chunks (*pieces*) of snapshot data, which verify each chunk before it is
+//! parsed.
 //!
-//! They are stored as text in the form of `sha256sum`, which `docs/format.md` describes. Its size
-//! follows from that of the image: 80 bytes for every 4 MiB.
+//! The checksums are stored as text in the format of `sha256sum`; see `docs/format.md`. The list
+//! has 80 bytes for every 4 MiB of snapshot data.
 
 use std::fmt::Write as _;
 use std::ops::{Range, RangeInclusive};
@@ -13,31 +14,34 @@ use etcdr_schemas::{RunningSha256, Sha256Digest};
 use crate::error::{Error, Result};
 use crate::image::age_file::{BadHeader, MAX_HEADER, header_end};
 
-/// Bytes of every piece after the header but the last, as this version writes them.
-const PIECE_SIZE: u32 = 4 << 20;
+/// The chunk size that this version writes. The header and the last chunk may be smaller.
+const PIECE_BYTES: u32 = 4 << 20;
 
-/// Sizes of pieces that are read: they bound the memory for one piece and for all digests.
-const READ_SIZES: RangeInclusive<u32> = 1 << 20..=16 << 20;
+/// The chunk sizes that readers accept. The limits bound the memory for one chunk and for all
+/// checksums.
+const SUPPORTED_PIECE_SIZES: RangeInclusive<u32> = 1 << 20..=16 << 20;
 
-/// Most pieces after the header: 8 TiB as this version writes them.
+/// The maximum number of chunks after the header, which is 8 TiB at the default chunk size.
 const MAX_PIECES: u64 = 1 << 21;
 
-/// How an image is divided.
+/// The division of stored snapshot data into an optional age header and chunks of a fixed size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Division {
+    /// The size of the age header in bytes, or 0 if the data is not encrypted.
     header_size: u64,
     piece_size: u32,
     stored_size: u64,
 }
 
 impl Division {
-    /// What a manifest says, within bounds.
+    /// Returns the chunk layout that a manifest specifies, after validating it.
     pub(crate) fn of(image: &Image, list: &PieceList) -> Result<Self> {
         let &PieceList { header_size, piece_size, .. } = list;
         let division = Self { header_size, piece_size, stored_size: image.stored_size };
         let fail = |reason: &str| {
             Err(Error::damaged(&image.key, format!("invalid chunk layout: {reason}")))
         };
+
         if (header_size > 0) != image.codec.encryption.is_some() || header_size > image.stored_size
         {
             return fail("the header size in the manifest is inconsistent with the snapshot data");
@@ -47,10 +51,10 @@ impl Division {
                 "the header size ({header_size} bytes) exceeds the limit of {MAX_HEADER} bytes"
             ));
         }
-        if !READ_SIZES.contains(&piece_size) || division.count() > MAX_PIECES {
+        if !SUPPORTED_PIECE_SIZES.contains(&piece_size) || division.piece_count() > MAX_PIECES {
             return fail("the chunk size in the manifest is not supported");
         }
-        if list.size != division.text_size() {
+        if list.size != division.checksum_list_size() {
             return fail(
                 "the manifest specifies a checksum list of the wrong size for the number of chunks",
             );
@@ -58,61 +62,62 @@ impl Division {
         Ok(division)
     }
 
-    /// The piece that holds a byte.
+    /// Returns the byte range of the chunk or header that contains `offset`.
     fn piece_at(self, offset: u64) -> Range<u64> {
-        let Some(after) = offset.checked_sub(self.header_size) else {
+        let Some(payload_offset) = offset.checked_sub(self.header_size) else {
             return 0..self.header_size;
         };
         let size = u64::from(self.piece_size);
-        let start = self.header_size.saturating_add(after / size * size);
+        let start = self.header_size.saturating_add(payload_offset / size * size);
         start..start.saturating_add(size).min(self.stored_size)
     }
 
-    /// What is read at once for a byte: its piece. The header comes with the piece after it, so
-    /// that it takes no request of its own.
-    pub(crate) fn read_at(self, offset: u64) -> Range<u64> {
+    /// Returns the range to fetch for `offset`, which is the chunk that contains it. The header is
+    /// fetched together with the first chunk, to save a request.
+    pub(crate) fn fetch_range_at(self, offset: u64) -> Range<u64> {
         let piece = self.piece_at(offset.max(self.header_size));
-        let first = piece.start <= self.header_size;
-        if first { 0..piece.end } else { piece }
+        let is_first = piece.start <= self.header_size;
+        if is_first { 0..piece.end } else { piece }
     }
 
-    /// All reads, in order.
-    pub(crate) fn reads(self) -> impl Iterator<Item = Range<u64>> + Send + 'static {
-        self.ranges(Self::read_at)
+    /// Returns the ranges to fetch for the whole object, in order.
+    pub(crate) fn fetch_ranges(self) -> impl Iterator<Item = Range<u64>> + Send + 'static {
+        self.consecutive_ranges(Self::fetch_range_at)
     }
 
-    /// Ranges one after the other that cover the image.
-    fn ranges(
+    /// Returns consecutive ranges that cover the object. `range_at` returns the range for an
+    /// offset.
+    fn consecutive_ranges(
         self,
-        at: fn(Self, u64) -> Range<u64>,
+        range_at: fn(Self, u64) -> Range<u64>,
     ) -> impl Iterator<Item = Range<u64>> + Send + 'static {
-        let from = move |start| (start < self.stored_size).then(|| at(self, start));
-        std::iter::successors(from(0), move |range| from(range.end))
+        let range_from = move |start| (start < self.stored_size).then(|| range_at(self, start));
+        std::iter::successors(range_from(0), move |range| range_from(range.end))
     }
 
-    /// Pieces after the header.
-    fn count(self) -> u64 {
-        let after = self.stored_size.saturating_sub(self.header_size);
-        after.div_ceil(u64::from(self.piece_size.max(1)))
+    /// Returns the number of chunks after the header.
+    fn piece_count(self) -> u64 {
+        let payload_size = self.stored_size.saturating_sub(self.header_size);
+        payload_size.div_ceil(u64::from(self.piece_size.max(1)))
     }
 
-    /// Bytes of the text that lists the digests.
-    fn text_size(self) -> u64 {
-        let line = |name: &str| (Sha256Digest::LEN * 2 + 2 + name.len() + 1) as u64;
-        let header = if self.header_size > 0 { line("header") } else { 0 };
-        header.saturating_add(self.count().saturating_mul(line("piece-0000000")))
+    /// Returns the size of the stored checksum list in bytes.
+    fn checksum_list_size(self) -> u64 {
+        let line_size = |name: &str| (Sha256Digest::LEN * 2 + 2 + name.len() + 1) as u64;
+        let header = if self.header_size > 0 { line_size("header") } else { 0 };
+        header.saturating_add(self.piece_count().saturating_mul(line_size("piece-0000000")))
     }
 
-    /// The place of a piece among the digests.
-    fn index(self, piece: &Range<u64>) -> usize {
-        let Some(after) = piece.start.checked_sub(self.header_size) else { return 0 };
-        let number = after / u64::from(self.piece_size.max(1));
+    /// Returns the position of `piece` in the checksum list.
+    fn digest_index(self, piece: &Range<u64>) -> usize {
+        let Some(payload_offset) = piece.start.checked_sub(self.header_size) else { return 0 };
+        let number = payload_offset / u64::from(self.piece_size.max(1));
         let number = usize::try_from(number).unwrap_or(usize::MAX);
         number.saturating_add(usize::from(self.header_size > 0))
     }
 }
 
-/// The pieces of an image with their digests. Cloning it is cheap.
+/// The chunk layout of snapshot data and the checksum of each chunk. Cloning is cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pieces {
     division: Division,
@@ -120,20 +125,26 @@ pub(crate) struct Pieces {
 }
 
 impl Pieces {
-    /// Reads the text that a manifest names: its digest, then each line.
+    /// Verifies the checksum list `text` against the manifest, and parses it.
     pub(crate) fn parse(image: &Image, list: &PieceList, text: &[u8]) -> Result<Self> {
         let division = Division::of(image, list)?;
         let found = Sha256Digest::of(text);
         if found != list.sha256 {
-            let (key, what, expected) = (list.key.clone(), "the chunk list", list.sha256);
-            return Err(Error::DigestMismatch { key, what, expected, found });
+            return Err(Error::DigestMismatch {
+                key: list.key.clone(),
+                what: "the chunk list",
+                expected: list.sha256,
+                found,
+            });
         }
+
         let lines = text.split(|byte| *byte == b'\n');
         let digests = lines.filter_map(|line| {
             std::str::from_utf8(line.get(..Sha256Digest::LEN * 2)?).ok()?.parse().ok()
         });
         let pieces = Self { division, digests: digests.collect() };
-        // Written again it is the same, or it is another text.
+
+        // A valid list is reproduced exactly when it is encoded again.
         if pieces.to_text() != text {
             return Err(Error::damaged(
                 &list.key,
@@ -143,15 +154,17 @@ impl Pieces {
         Ok(pieces)
     }
 
-    /// The text that is stored.
+    /// Encodes the checksums in the stored `sha256sum` format.
     pub(crate) fn to_text(&self) -> Vec<u8> {
         let mut text = String::new();
-        for (piece, digest) in self.division.ranges(Division::piece_at).zip(self.digests.iter()) {
+        for (piece, digest) in
+            self.division.consecutive_ranges(Division::piece_at).zip(self.digests.iter())
+        {
             // Writing to a string never fails.
             let _ = match piece.start.checked_sub(self.division.header_size) {
                 None => writeln!(text, "{digest}  header"),
-                Some(after) => {
-                    let number = after / u64::from(self.division.piece_size.max(1));
+                Some(payload_offset) => {
+                    let number = payload_offset / u64::from(self.division.piece_size.max(1));
                     writeln!(text, "{digest}  piece-{number:07}")
                 }
             };
@@ -159,7 +172,7 @@ impl Pieces {
         text.into_bytes()
     }
 
-    /// How the manifest of the image names the text, which is stored at `key`.
+    /// Returns the manifest's reference to the checksum list `text`, which is stored at `key`.
     pub(crate) fn listed(&self, key: String, text: &[u8]) -> PieceList {
         PieceList {
             key,
@@ -170,12 +183,12 @@ impl Pieces {
         }
     }
 
-    /// How the image is divided.
+    /// Returns the chunk layout.
     pub(crate) const fn division(&self) -> Division {
         self.division
     }
 
-    /// Whether two images have the same bytes after their headers.
+    /// Returns `true` if both objects have identical bytes after their age headers.
     pub(crate) fn same_payload(&self, other: &Self) -> bool {
         let payload = |pieces: &Self| {
             let Division { header_size, piece_size, stored_size } = pieces.division;
@@ -185,94 +198,105 @@ impl Pieces {
         payload(self) == payload(other)
     }
 
-    /// Refuses bytes that are not those of the pieces in `read`. `key` is that of the image.
-    pub(crate) fn check(&self, key: &str, read: &Range<u64>, bytes: &[u8]) -> Result<()> {
+    /// Verifies `bytes`, which were fetched from `range`, against the chunk checksums. `key`
+    /// identifies the object in errors.
+    pub(crate) fn verify(&self, key: &str, range: &Range<u64>, bytes: &[u8]) -> Result<()> {
         let missing = || Error::damaged(key, "it has more chunks than checksums");
-        let (mut at, mut rest) = (read.start, bytes);
-        while at < read.end {
-            let piece = self.division.piece_at(at);
+        let mut offset = range.start;
+        let mut rest = bytes;
+
+        while offset < range.end {
+            let piece = self.division.piece_at(offset);
             let size = usize::try_from(piece.end - piece.start).unwrap_or(usize::MAX);
-            let (now, later) = rest.split_at(size.min(rest.len()));
-            let expected = *self.digests.get(self.division.index(&piece)).ok_or_else(missing)?;
-            let found = Sha256Digest::of(now);
+            let (piece_bytes, remaining) = rest.split_at(size.min(rest.len()));
+            let expected =
+                *self.digests.get(self.division.digest_index(&piece)).ok_or_else(missing)?;
+            let found = Sha256Digest::of(piece_bytes);
             if expected != found {
-                let (key, what) = (key.to_owned(), "a chunk");
-                return Err(Error::DigestMismatch { key, what, expected, found });
+                return Err(Error::DigestMismatch {
+                    key: key.to_owned(),
+                    what: "a chunk",
+                    expected,
+                    found,
+                });
             }
-            (at, rest) = (piece.end, later);
+
+            offset = piece.end;
+            rest = remaining;
         }
         Ok(())
     }
 }
 
-/// Divides an image that passes by, and makes the digests.
+/// Splits a stream of stored snapshot data into chunks and computes their checksums.
 pub(crate) struct PieceHasher {
-    /// The first bytes, until all of the header is there.
+    /// The bytes received while the age header is incomplete, or `None` after the header.
     header: Option<Vec<u8>>,
     division: Division,
-    running: RunningSha256,
-    filled: u32,
+    current_hasher: RunningSha256,
+    current_piece_bytes: u32,
     digests: Vec<Sha256Digest>,
 }
 
 impl PieceHasher {
-    /// For an image that begins with an age header, or for one that is not encrypted.
+    /// Creates a hasher. If `encrypted` is set, the data must start with an age header.
     pub(crate) fn new(encrypted: bool) -> Self {
         Self {
             header: encrypted.then(Vec::new),
-            division: Division { header_size: 0, piece_size: PIECE_SIZE, stored_size: 0 },
-            running: RunningSha256::new(),
-            filled: 0,
+            division: Division { header_size: 0, piece_size: PIECE_BYTES, stored_size: 0 },
+            current_hasher: RunningSha256::new(),
+            current_piece_bytes: 0,
             digests: Vec::new(),
         }
     }
 
-    /// Sees the next bytes. A header that is larger than readers accept is an error.
+    /// Hashes the next bytes. Fails if the header is larger than readers accept.
     pub(crate) fn update(&mut self, bytes: &[u8]) -> Result<(), BadHeader> {
         self.division.stored_size = self.division.stored_size.saturating_add(bytes.len() as u64);
         let Some(header) = &mut self.header else {
-            self.divide(bytes);
+            self.hash_payload(bytes);
             return Ok(());
         };
+
         header.extend_from_slice(bytes);
         let end = header_end(header);
         if end.unwrap_or(header.len()) > MAX_HEADER {
             return Err(BadHeader);
         }
         if let Some(end) = end {
-            let start = self.header.take().unwrap_or_default();
-            let (header, rest) = start.split_at(end);
+            let buffered = self.header.take().unwrap_or_default();
+            let (header, rest) = buffered.split_at(end);
             self.division.header_size = end as u64;
             self.digests.push(Sha256Digest::of(header));
-            self.divide(rest);
+            self.hash_payload(rest);
         }
         Ok(())
     }
 
-    fn divide(&mut self, mut bytes: &[u8]) {
+    fn hash_payload(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let room = (self.division.piece_size - self.filled) as usize;
-            let (now, rest) = bytes.split_at(bytes.len().min(room));
-            self.running.update(now);
-            self.filled += u32::try_from(now.len()).unwrap_or(u32::MAX);
+            let space_left = (self.division.piece_size - self.current_piece_bytes) as usize;
+            let (head, rest) = bytes.split_at(bytes.len().min(space_left));
+            self.current_hasher.update(head);
+            self.current_piece_bytes += u32::try_from(head.len()).unwrap_or(u32::MAX);
             bytes = rest;
-            if now.len() == room {
+            if head.len() == space_left {
                 self.end_piece();
             }
         }
     }
 
     fn end_piece(&mut self) {
-        self.filled = 0;
-        self.digests.push(std::mem::take(&mut self.running).finish());
+        self.current_piece_bytes = 0;
+        self.digests.push(std::mem::take(&mut self.current_hasher).finish());
     }
 
-    /// All bytes have passed. A header that never ended is an error.
+    /// Returns the checksums of all chunks. Fails if the header is incomplete.
     pub(crate) fn finish(mut self) -> Result<Pieces, BadHeader> {
         if self.header.is_some() {
             return Err(BadHeader);
         }
-        if self.filled > 0 {
+        if self.current_piece_bytes > 0 {
             self.end_piece();
         }
         Ok(Pieces { division: self.division, digests: self.digests.into() })
@@ -287,7 +311,7 @@ mod tests {
 
     const HEADER: &[u8] = b"age-encryption.org/v1\n-> X25519 a\nb\n--- mac\n";
 
-    fn described(stored: &[u8], encrypted: bool) -> Image {
+    fn manifest_image(stored: &[u8], encrypted: bool) -> Image {
         let encryption = encrypted.then(|| Encryption::Age { recipients: Vec::new() });
         Image {
             key: "k".to_owned(),
@@ -300,61 +324,65 @@ mod tests {
         }
     }
 
-    fn hashed(stored: &[u8], encrypted: bool, step: usize) -> Pieces {
+    fn hash_in_steps(stored: &[u8], encrypted: bool, step: usize) -> Pieces {
         let mut hasher = PieceHasher::new(encrypted);
         stored.chunks(step).for_each(|chunk| hasher.update(chunk).unwrap());
         hasher.finish().unwrap()
     }
 
-    /// An image of so many bytes after its header.
-    fn image(encrypted: bool, payload: usize) -> Vec<u8> {
+    /// Returns stored snapshot data with `payload` bytes after its header.
+    fn stored_bytes(encrypted: bool, payload: usize) -> Vec<u8> {
         let mut bytes = if encrypted { HEADER.to_vec() } else { Vec::new() };
         bytes.extend((0..=250u8).cycle().take(payload));
         bytes
     }
 
     #[test]
-    fn pieces_are_the_same_however_the_image_comes_and_read_back_as_they_were() {
-        let full = PIECE_SIZE as usize;
+    fn checksums_round_trip_regardless_of_write_size() {
+        let piece_size = PIECE_BYTES as usize;
         for encrypted in [false, true] {
-            for payload in [1, full - 1, full, full + 1, 2 * full + 7] {
-                let stored = image(encrypted, payload);
-                let pieces = hashed(&stored, encrypted, full / 3);
-                assert_eq!(pieces, hashed(&stored, encrypted, stored.len()));
+            for payload in [1, piece_size - 1, piece_size, piece_size + 1, 2 * piece_size + 7] {
+                let stored = stored_bytes(encrypted, payload);
+                let pieces = hash_in_steps(&stored, encrypted, piece_size / 3);
+                assert_eq!(pieces, hash_in_steps(&stored, encrypted, stored.len()));
+
                 let text = pieces.to_text();
-                let (list, image) =
-                    (pieces.listed("l".into(), &text), described(&stored, encrypted));
+                let list = pieces.listed("l".into(), &text);
+                let image = manifest_image(&stored, encrypted);
                 assert_eq!(Pieces::parse(&image, &list, &text).unwrap(), pieces);
-                let mut at = 0;
-                for read in pieces.division().reads() {
-                    assert_eq!(read.start, at);
-                    at = read.end;
-                    let range = usize::try_from(read.start).unwrap()..usize::try_from(at).unwrap();
-                    let bytes = &stored[range];
-                    pieces.check("k", &read, bytes).unwrap();
-                    for changed in [0, bytes.len() / 2, bytes.len() - 1] {
-                        let mut bad = bytes.to_vec();
-                        bad[changed] ^= 1;
-                        assert!(pieces.check("k", &read, &bad).is_err());
+
+                let mut offset = 0;
+                for range in pieces.division().fetch_ranges() {
+                    assert_eq!(range.start, offset);
+                    offset = range.end;
+                    let indices =
+                        usize::try_from(range.start).unwrap()..usize::try_from(offset).unwrap();
+                    let bytes = &stored[indices];
+                    pieces.verify("k", &range, bytes).unwrap();
+                    for flipped_index in [0, bytes.len() / 2, bytes.len() - 1] {
+                        let mut corrupt = bytes.to_vec();
+                        corrupt[flipped_index] ^= 1;
+                        assert!(pieces.verify("k", &range, &corrupt).is_err());
                     }
-                    assert!(pieces.check("k", &read, &bytes[1..]).is_err());
-                    for offset in [read.start, read.end - 1] {
-                        assert_eq!(pieces.division().read_at(offset), read);
+                    assert!(pieces.verify("k", &range, &bytes[1..]).is_err());
+                    for offset in [range.start, range.end - 1] {
+                        assert_eq!(pieces.division().fetch_range_at(offset), range);
                     }
                 }
-                assert_eq!(at, stored.len() as u64);
+                assert_eq!(offset, stored.len() as u64);
             }
         }
     }
 
     #[test]
-    fn lists_that_lie_are_refused_before_their_numbers_are_used() {
-        let stored = image(true, 5 << 20);
-        let pieces = hashed(&stored, true, 1 << 20);
+    fn invalid_checksum_lists_are_rejected() {
+        let stored = stored_bytes(true, 5 << 20);
+        let pieces = hash_in_steps(&stored, true, 1 << 20);
         let text = pieces.to_text();
-        let good = pieces.listed("l".into(), &text);
-        let image = described(&stored, true);
-        let lies: [fn(&mut PieceList); 9] = [
+        let valid_list = pieces.listed("l".into(), &text);
+        let image = manifest_image(&stored, true);
+
+        let corruptions: [fn(&mut PieceList); 9] = [
             |list| list.size += 1,
             |list| list.size = u64::MAX,
             |list| list.header_size = 0,
@@ -365,34 +393,40 @@ mod tests {
             |list| list.piece_size = 1,
             |list| list.piece_size = u32::MAX,
         ];
-        for (number, lie) in lies.into_iter().enumerate() {
-            let mut list = good.clone();
-            lie(&mut list);
-            // One byte more of header is found when the header is checked, and not here.
-            let refused = Pieces::parse(&image, &list, &text).is_err();
-            assert_eq!(refused, number != 3, "lie {number}");
+        for (number, corrupt_list) in corruptions.into_iter().enumerate() {
+            let mut list = valid_list.clone();
+            corrupt_list(&mut list);
+            // A header size that is off by one is detected later, when the header is verified.
+            let is_rejected = Pieces::parse(&image, &list, &text).is_err();
+            assert_eq!(is_rejected, number != 3, "lie {number}");
         }
+
         let huge = Image { stored_size: u64::MAX, ..image.clone() };
-        assert!(Division::of(&huge, &good).is_err());
-        for at in 0..text.len() {
-            let mut bad = text.clone();
-            bad[at] ^= 1;
-            assert!(Pieces::parse(&image, &good, &bad).is_err(), "byte {at}");
-            // Also where the manifest vouches for the text.
-            let vouched = PieceList { sha256: Sha256Digest::of(&bad), ..good.clone() };
-            // The first line is that of the header, and shorter.
-            let digest = at.checked_sub(73).map_or(at, |at| at % 80) < 64;
-            assert!(digest || Pieces::parse(&image, &vouched, &bad).is_err(), "byte {at}");
+        assert!(Division::of(&huge, &valid_list).is_err());
+        for offset in 0..text.len() {
+            let mut corrupt = text.clone();
+            corrupt[offset] ^= 1;
+            assert!(Pieces::parse(&image, &valid_list, &corrupt).is_err(), "byte {offset}");
+            // Outside the checksums, a change is detected even if the manifest's hash matches.
+            let matching_list =
+                PieceList { sha256: Sha256Digest::of(&corrupt), ..valid_list.clone() };
+            // The first line is for the header, and is shorter than the others.
+            let is_in_checksum = offset.checked_sub(73).map_or(offset, |offset| offset % 80) < 64;
+            assert!(
+                is_in_checksum || Pieces::parse(&image, &matching_list, &corrupt).is_err(),
+                "byte {offset}"
+            );
         }
     }
 
     #[test]
-    fn a_header_without_an_end_takes_no_memory() {
+    fn unterminated_header_is_rejected_with_bounded_memory() {
         let mut hasher = PieceHasher::new(true);
-        let fed = (0..1000).take_while(|_| hasher.update(&[b'x'; 10_000]).is_ok()).count();
-        assert!(fed * 10_000 <= MAX_HEADER, "{fed}");
-        let mut cut = PieceHasher::new(true);
-        cut.update(&HEADER[..HEADER.len() - 1]).unwrap();
-        assert!(cut.finish().is_err());
+        let accepted = (0..1000).take_while(|_| hasher.update(&[b'x'; 10_000]).is_ok()).count();
+        assert!(accepted * 10_000 <= MAX_HEADER, "{accepted}");
+
+        let mut truncated = PieceHasher::new(true);
+        truncated.update(&HEADER[..HEADER.len() - 1]).unwrap();
+        assert!(truncated.finish().is_err());
     }
 }

@@ -1,8 +1,7 @@
-//! A small pool of threads that keeps order: results come out as the work went in.
+//! A small thread pool that returns results in the order in which the items were submitted.
 //!
-//! Compression and decompression of an image run through it. What is in flight is bounded: an item
-//! waits with its giver until a worker is free, and only so many results wait, so that memory does
-//! not depend on the length of the stream.
+//! The pool compresses and decompresses frames. Submitting blocks until a worker is free, and the
+//! number of pending results is limited, so memory use does not depend on the length of the stream.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,98 +11,107 @@ use tokio::runtime::Handle;
 use crate::bridge;
 use crate::error::{Error, Result};
 
-/// What a worker does with one item.
-pub(crate) type Work<I, O> = Box<dyn FnMut(I) -> Result<O> + Send>;
+/// A function that processes one item on a worker thread.
+pub(crate) type Worker<I, O> = Box<dyn FnMut(I) -> Result<O> + Send>;
 
-/// Makes the work of one worker; called once on each thread.
-pub(crate) type MakeWork<I, O> = Arc<dyn Fn() -> Result<Work<I, O>> + Send + Sync>;
+/// A function that creates a [`Worker`]. It is called once on each thread.
+pub(crate) type WorkerFactory<I, O> = Arc<dyn Fn() -> Result<Worker<I, O>> + Send + Sync>;
 
+/// An item, and the channel for its result.
 type Job<I, O> = (I, SyncSender<Result<O>>);
 
-enum Slot<O> {
-    Result(Receiver<Result<O>>),
+/// An entry in the ordered queue of results.
+enum QueueEntry<O> {
+    /// The channel on which a submitted item's result will arrive.
+    Pending(Receiver<Result<O>>),
+    /// The marker that follows the last item.
     Done,
 }
 
-/// The side that gives work.
-pub(crate) struct Submit<I, O> {
+/// The sending half of a pool, which submits items to the workers.
+pub(crate) struct Submitter<I, O> {
     jobs: SyncSender<Job<I, O>>,
-    order: SyncSender<Slot<O>>,
+    order: SyncSender<QueueEntry<O>>,
 }
 
-/// The side that takes results, in order.
-pub(crate) struct Collect<O>(Receiver<Slot<O>>);
+/// The receiving half of a pool, which returns results in submission order.
+pub(crate) struct Collector<O>(Receiver<QueueEntry<O>>);
 
-/// Starts `workers` threads. They end when the giving side is dropped. Up to `ahead` items are
-/// given after the one that the collector waits for: below `workers - 1`, some threads stay idle.
+/// Starts a pool of `workers` threads, which exit when the [`Submitter`] is dropped.
+///
+/// Up to `max_ahead` items can be submitted beyond the one that the collector is waiting for. If
+/// `max_ahead` is less than `workers - 1`, some threads stay idle.
 pub(crate) fn start<I: Send + 'static, O: Send + 'static>(
     handle: &Handle,
     workers: usize,
-    ahead: usize,
-    make: &MakeWork<I, O>,
-) -> (Submit<I, O>, Collect<O>) {
-    // Handed over, not queued: a frame that waits is four megabytes, and saves were no slower
-    // without it.
+    max_ahead: usize,
+    factory: &WorkerFactory<I, O>,
+) -> (Submitter<I, O>, Collector<O>) {
+    // The channel is unbuffered: a queued frame costs 4 MiB, and a queue did not speed up saves.
     let (jobs, queue) = sync_channel::<Job<I, O>>(0);
-    let (order, results) = sync_channel(ahead);
+    let (order, results) = sync_channel(max_ahead);
     let queue = Arc::new(Mutex::new(queue));
+
     for _ in 0..workers {
-        let (queue, make) = (Arc::clone(&queue), Arc::clone(make));
-        // Not joined: a worker that dies shows as a reply that never comes.
+        let queue = Arc::clone(&queue);
+        let factory = Arc::clone(factory);
+        // The task is not joined. The collector detects a dead worker by its missing result.
         let _detached = bridge::blocking(handle, move || {
-            serve(&queue, &make);
+            run_worker(&queue, &factory);
             Ok(())
         });
     }
-    (Submit { jobs, order }, Collect(results))
+
+    (Submitter { jobs, order }, Collector(results))
 }
 
-fn serve<I, O>(queue: &Mutex<Receiver<Job<I, O>>>, make: &MakeWork<I, O>) {
-    let mut work = make();
+fn run_worker<I, O>(queue: &Mutex<Receiver<Job<I, O>>>, factory: &WorkerFactory<I, O>) {
+    let mut worker = factory();
     loop {
         let next = queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
         let Ok((item, reply)) = next else { return };
-        let outcome = match &mut work {
-            Ok(work) => work(item),
+        let output = match &mut worker {
+            Ok(worker) => worker(item),
             Err(error) => Err(Error::Worker(error.to_string())),
         };
-        // The collector may have gone; the giver notices by itself.
-        let _ = reply.send(outcome);
+        // If the collector has been dropped, the submitter detects that on its next call.
+        let _ = reply.send(output);
     }
 }
 
-impl<I, O> Submit<I, O> {
-    /// Hands one item over; waits while too much is in flight.
-    pub(crate) fn give(&self, item: I) -> Result<()> {
+impl<I, O> Submitter<I, O> {
+    /// Submits one item. Blocks while too many items are in flight.
+    pub(crate) fn submit(&self, item: I) -> Result<()> {
         let (reply, result) = sync_channel(1);
-        self.order.send(Slot::Result(result)).map_err(|_| Error::Stopped)?;
+        self.order.send(QueueEntry::Pending(result)).map_err(|_| Error::Stopped)?;
         self.jobs.send((item, reply)).map_err(|_| Error::Stopped)
     }
 
-    /// All items were given.
-    pub(crate) fn done(self) -> Result<()> {
-        self.order.send(Slot::Done).map_err(|_| Error::Stopped)
+    /// Signals that all items have been submitted.
+    pub(crate) fn finish(self) -> Result<()> {
+        self.order.send(QueueEntry::Done).map_err(|_| Error::Stopped)
     }
 
-    /// The giver failed; the collector gets the error after the items before it.
+    /// Ends the input with `error`, which the collector receives after all earlier results.
     pub(crate) fn fail(self, error: Error) {
         let (reply, result) = sync_channel(1);
         if reply.send(Err(error)).is_ok() {
-            // A collector that is gone needs no error.
-            let _ = self.order.send(Slot::Result(result));
+            // If the collector has been dropped, the error is no longer needed.
+            let _ = self.order.send(QueueEntry::Pending(result));
         }
     }
 }
 
-impl<O> Collect<O> {
-    /// The next result; `None` after the last, [`Error::Stopped`] when the giver ended early.
+impl<O> Collector<O> {
+    /// Returns the next result, or `None` after the last one. Fails with [`Error::Stopped`] if the
+    /// submitter was dropped without finishing.
     pub(crate) fn next(&self) -> Result<Option<O>> {
         match self.0.recv() {
-            Ok(Slot::Result(result)) => match result.recv() {
-                Ok(outcome) => outcome.map(Some),
+            Ok(QueueEntry::Pending(result)) => match result.recv() {
+                Ok(output) => output.map(Some),
                 Err(_) => Err(Error::Worker("the thread exited without a result".to_owned())),
             },
-            Ok(Slot::Done) => Ok(None),
+            Ok(QueueEntry::Done) => Ok(None),
             Err(_) => Err(Error::Stopped),
         }
     }
@@ -113,10 +121,10 @@ impl<O> Collect<O> {
 mod tests {
     use super::*;
 
-    fn doubling() -> MakeWork<u64, u64> {
+    fn doubling_worker() -> WorkerFactory<u64, u64> {
         Arc::new(|| {
             Ok(Box::new(|item| {
-                // Later items are quicker, so that order is not luck.
+                // Later items finish sooner, so the results are not in order by accident.
                 std::thread::sleep(std::time::Duration::from_micros(200u64.saturating_sub(item)));
                 if item == 77 { Err(Error::Stopped) } else { Ok(item * 2) }
             }))
@@ -126,40 +134,42 @@ mod tests {
     #[tokio::test]
     async fn results_keep_their_order() {
         let handle = Handle::current();
-        let (submit, collect) = start(&handle, 3, 3, &doubling());
-        let giver = bridge::blocking(&handle, move || {
-            (100..300).try_for_each(|item| submit.give(item))?;
-            submit.done()
+        let (submitter, collector) = start(&handle, 3, 3, &doubling_worker());
+        let producer = bridge::blocking(&handle, move || {
+            (100..300).try_for_each(|item| submitter.submit(item))?;
+            submitter.finish()
         });
-        let taker = bridge::blocking(&handle, move || {
-            let mut all = Vec::new();
-            while let Some(item) = collect.next()? {
-                all.push(item);
+        let consumer = bridge::blocking(&handle, move || {
+            let mut results = Vec::new();
+            while let Some(item) = collector.next()? {
+                results.push(item);
             }
-            Ok(all)
+            Ok(results)
         });
-        giver.join().await.unwrap();
+
+        producer.join().await.unwrap();
         let expected: Vec<u64> = (100..300).map(|item| item * 2).collect();
-        assert_eq!(taker.join().await.unwrap(), expected);
+        assert_eq!(consumer.join().await.unwrap(), expected);
     }
 
     #[tokio::test]
-    async fn a_failure_arrives_in_its_place_and_a_cut_is_no_end() {
+    async fn errors_arrive_in_order_and_dropped_submitter_is_an_error() {
         let handle = Handle::current();
-        let (submit, collect) = start(&handle, 2, 2, &doubling());
-        let giver = bridge::blocking(&handle, move || {
-            submit.give(1)?;
-            submit.give(77)?;
-            drop(submit);
+        let (submitter, collector) = start(&handle, 2, 2, &doubling_worker());
+        let producer = bridge::blocking(&handle, move || {
+            submitter.submit(1)?;
+            submitter.submit(77)?;
+            drop(submitter);
             Ok(())
         });
-        let taker = bridge::blocking(&handle, move || {
-            assert_eq!(collect.next().unwrap(), Some(2));
-            assert!(collect.next().is_err());
-            assert!(matches!(collect.next(), Err(Error::Stopped)));
+        let consumer = bridge::blocking(&handle, move || {
+            assert_eq!(collector.next().unwrap(), Some(2));
+            assert!(collector.next().is_err());
+            assert!(matches!(collector.next(), Err(Error::Stopped)));
             Ok(())
         });
-        giver.join().await.unwrap();
-        taker.join().await.unwrap();
+
+        producer.join().await.unwrap();
+        consumer.join().await.unwrap();
     }
 }

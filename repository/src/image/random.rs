@@ -1,7 +1,6 @@
-//! An image read at any offset, without unpacking what is not asked for.
+//! Random access to snapshot data, which decompresses only the frames that are needed.
 //!
-//! Several threads may read at once: each unpacks another frame, and what one of them unpacks all
-//! can use.
+//! Several threads can read at the same time. They decompress different frames and share one cache.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,62 +10,68 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use etcdr_schemas::ReadAt;
 
-use crate::buffers::Buffers;
+use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
-use crate::image::opened::{ObjectReader, OpenedImage, PackedReader, Unpacker};
+use crate::image::opened::{FrameDecompressor, ObjectReader, OpenedImage, PackedReader};
 use crate::image::seek_table::Frame;
 
-/// Unpacked frames that are cached: 24 MiB of the frames that this version writes.
-const CACHED_FRAMES: usize = 6;
+/// The maximum number of decompressed frames in the cache, which is 24 MiB at the default frame
+/// size.
+const MAX_CACHED_FRAMES: usize = 6;
 
-/// Memory of so many more is kept for the next ones.
-const SPARE_FRAMES: usize = 1;
+/// The number of evicted frames whose buffers are kept for reuse.
+const MAX_SPARE_BUFFERS: usize = 1;
 
-/// The plain bytes of an image at any offset. Blocks while it fetches: use it on a thread that may.
-/// Errors carry [`crate::Error`] as their inner error.
+/// A random-access reader for the uncompressed bytes of snapshot data.
+///
+/// Reads block while they fetch data, so do not use this type in async code. Its I/O errors wrap a
+/// [`crate::Error`].
 pub struct RandomImage {
     opened: Arc<OpenedImage>,
-    /// Where each frame begins in the packed bytes.
-    starts: Vec<u64>,
-    state: Mutex<FrameCache>,
-    /// Signalled when a frame has arrived, or its thread gave up.
-    arrived: Condvar,
-    /// Memory of frames that left the cache: fresh memory for each costs half as much as unpacking.
-    plain: Buffers,
+    /// The offset of each frame in the compressed data.
+    frame_offsets: Vec<u64>,
+    cache: Mutex<FrameCache>,
+    /// Signaled when a thread has finished decompressing a frame, successfully or not.
+    frame_finished: Condvar,
+    /// The buffers of evicted frames. Allocating a new buffer costs half as much as decompressing a
+    /// frame.
+    buffer_pool: BufferPool,
 }
 
 #[derive(Default)]
 struct FrameCache {
-    /// Idle readers: as many as there were threads at once. One that failed is not used again,
-    /// because age's reader keeps half-read chunks.
-    sources: Vec<FrameReader>,
-    /// Most recently used last.
+    /// The readers that are not in use, at most one per concurrent thread. A reader that has failed
+    /// is discarded, because age's reader retains partially read data.
+    idle_readers: Vec<FrameReader>,
+    /// The cached frames with their indexes, ordered from least to most recently used.
     frames: VecDeque<(usize, Bytes)>,
-    /// Frames that threads are unpacking.
+    /// The indexes of the frames that are being decompressed.
     in_progress: Vec<usize>,
-    /// How many were unpacked.
-    unpacked: usize,
+    /// The total number of frames that have been decompressed.
+    decompressed_count: usize,
 }
 
+/// The reader, decompressor and buffer that one thread needs to load frames.
 struct FrameReader {
     packed: PackedReader<ObjectReader>,
     read_ahead: Arc<AtomicU64>,
-    unpacker: Unpacker,
-    /// Packed bytes of its last frame.
+    decompressor: FrameDecompressor,
+    /// The compressed bytes of the most recently read frame.
     bytes: Vec<u8>,
 }
 
 impl FrameCache {
-    fn cached(&mut self, index: usize) -> Option<Bytes> {
-        let at = self.frames.iter().position(|(cached, _)| *cached == index)?;
-        let entry = self.frames.remove(at)?;
+    /// Returns the frame at `index` if it is cached, and marks it as most recently used.
+    fn get(&mut self, index: usize) -> Option<Bytes> {
+        let position = self.frames.iter().position(|(cached_index, _)| *cached_index == index)?;
+        let entry = self.frames.remove(position)?;
         let frame = entry.1.clone();
         self.frames.push_back(entry);
         Some(frame)
     }
 }
 
-/// A frame on its way, until it is there or its thread gave up.
+/// A guard that marks a frame as being decompressed, and wakes waiting threads when dropped.
 struct FrameInProgress<'a> {
     image: &'a RandomImage,
     index: usize,
@@ -74,102 +79,124 @@ struct FrameInProgress<'a> {
 
 impl Drop for FrameInProgress<'_> {
     fn drop(&mut self) {
-        self.image.lock().in_progress.retain(|in_progress| *in_progress != self.index);
-        self.image.arrived.notify_all();
+        self.image.lock().in_progress.retain(|index| *index != self.index);
+        self.image.frame_finished.notify_all();
     }
 }
 
 impl RandomImage {
     pub(crate) fn new(opened: Arc<OpenedImage>) -> Self {
-        let mut at = 0u64;
-        let starts = opened.table.frames().iter().map(|frame| {
-            let start = at;
-            at = at.saturating_add(u64::from(frame.packed));
-            start
-        });
-        let (starts, plain) = (starts.collect(), Buffers::new(SPARE_FRAMES));
-        Self { opened, starts, state: Mutex::default(), arrived: Condvar::new(), plain }
+        let mut frame_offsets = Vec::with_capacity(opened.table.frames().len());
+        let mut offset = 0u64;
+        for frame in opened.table.frames() {
+            frame_offsets.push(offset);
+            offset = offset.saturating_add(u64::from(frame.packed));
+        }
+
+        Self {
+            opened,
+            frame_offsets,
+            cache: Mutex::default(),
+            frame_finished: Condvar::new(),
+            buffer_pool: BufferPool::new(MAX_SPARE_BUFFERS),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, FrameCache> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the decompressed frame at `index`, from the cache if possible.
     fn frame(&self, index: usize) -> Result<Bytes> {
-        let mut state = self.lock();
+        let mut cache = self.lock();
         loop {
-            if let Some(frame) = state.cached(index) {
+            if let Some(frame) = cache.get(index) {
                 return Ok(frame);
             }
-            if !state.in_progress.contains(&index) {
+            if !cache.in_progress.contains(&index) {
                 break;
             }
-            // Another thread unpacks it. Should that fail, this one tries.
-            state = self.arrived.wait(state).unwrap_or_else(PoisonError::into_inner);
+            // Another thread is decompressing this frame. If it fails, this thread takes over.
+            cache = self.frame_finished.wait(cache).unwrap_or_else(PoisonError::into_inner);
         }
-        state.in_progress.push(index);
-        let idle = state.sources.pop();
-        drop(state);
+        cache.in_progress.push(index);
+        let idle_reader = cache.idle_readers.pop();
+        drop(cache);
+
         let _in_progress = FrameInProgress { image: self, index };
-        let (source, frame) = self.unpack(idle, index)?;
-        let mut state = self.lock();
-        state.sources.push(source);
-        state.unpacked += 1;
-        if state.frames.len() >= CACHED_FRAMES {
-            state.frames.pop_front();
+        let (reader, frame) = self.decompress_frame(idle_reader, index)?;
+
+        let mut cache = self.lock();
+        cache.idle_readers.push(reader);
+        cache.decompressed_count += 1;
+        if cache.frames.len() >= MAX_CACHED_FRAMES {
+            cache.frames.pop_front();
         }
-        state.frames.push_back((index, frame.clone()));
+        cache.frames.push_back((index, frame.clone()));
         Ok(frame)
     }
 
-    fn unpack(&self, idle: Option<FrameReader>, index: usize) -> Result<(FrameReader, Bytes)> {
-        let mut source = match idle {
-            Some(source) => source,
-            None => self.open()?,
+    fn decompress_frame(
+        &self,
+        idle_reader: Option<FrameReader>,
+        index: usize,
+    ) -> Result<(FrameReader, Bytes)> {
+        let mut reader = match idle_reader {
+            Some(reader) => reader,
+            None => self.open_reader()?,
         };
-        let frame = self.load(&mut source, index)?;
-        Ok((source, frame))
+        let frame = self.load_frame(&mut reader, index)?;
+        Ok((reader, frame))
     }
 
-    fn open(&self) -> Result<FrameReader> {
+    fn open_reader(&self) -> Result<FrameReader> {
         let read_ahead = Arc::new(AtomicU64::new(64 << 10));
-        let packed = self.opened.packed(Arc::clone(&read_ahead))?;
-        Ok(FrameReader { packed, read_ahead, unpacker: Unpacker::new()?, bytes: Vec::new() })
+        let packed = self.opened.packed_reader(Arc::clone(&read_ahead))?;
+        Ok(FrameReader {
+            packed,
+            read_ahead,
+            decompressor: FrameDecompressor::new()?,
+            bytes: Vec::new(),
+        })
     }
 
-    fn load(&self, source: &mut FrameReader, index: usize) -> Result<Bytes> {
+    fn load_frame(&self, reader: &mut FrameReader, index: usize) -> Result<Bytes> {
         let key = &self.opened.image.key;
-        let failed = |error| Error::from_io(key, error);
-        let beyond = || Error::damaged(key, format!("frame {index} is missing"));
-        let &Frame { packed, plain } = self.opened.table.frames().get(index).ok_or_else(beyond)?;
-        let &start = self.starts.get(index).ok_or_else(beyond)?;
-        // One request for the frame, with the chunk borders of age around it.
-        source.read_ahead.store(u64::from(packed).saturating_add(160 << 10), Ordering::Relaxed);
-        source.packed.seek(SeekFrom::Start(start)).map_err(failed)?;
-        // Bounded: the table was checked when the image was opened.
-        source.bytes.resize(packed as usize, 0);
-        source.packed.read_exact(&mut source.bytes).map_err(failed)?;
-        let mut frame = self.plain.take(plain as usize);
-        source.unpacker.unpack(key, &source.bytes, plain, &mut frame)?;
-        Ok(self.plain.lend(frame))
+        let to_error = |error| Error::from_io(key, error);
+        let missing_frame = || Error::damaged(key, format!("frame {index} is missing"));
+        let &Frame { packed, plain } =
+            self.opened.table.frames().get(index).ok_or_else(missing_frame)?;
+        let &start = self.frame_offsets.get(index).ok_or_else(missing_frame)?;
+
+        // Fetch the frame in one request, with a margin for age's chunk boundaries on both sides.
+        reader.read_ahead.store(u64::from(packed).saturating_add(160 << 10), Ordering::Relaxed);
+        reader.packed.seek(SeekFrom::Start(start)).map_err(to_error)?;
+        // The size is bounded, because the seek table was validated when the data was opened.
+        reader.bytes.resize(packed as usize, 0);
+        reader.packed.read_exact(&mut reader.bytes).map_err(to_error)?;
+
+        let mut frame = self.buffer_pool.take(plain as usize);
+        reader.decompressor.decompress(key, &reader.bytes, plain, &mut frame)?;
+        Ok(self.buffer_pool.share(frame))
     }
 
-    fn fill(&self, mut buf: &mut [u8], mut offset: u64) -> Result<()> {
+    fn read_into(&self, mut buf: &mut [u8], mut offset: u64) -> Result<()> {
         let frame_size = u64::from(self.opened.frame_size);
         while !buf.is_empty() {
             let index = usize::try_from(offset / frame_size).unwrap_or(usize::MAX);
             let frame = self.frame(index)?;
-            let within = usize::try_from(offset % frame_size).unwrap_or(usize::MAX);
-            let ready = frame.get(within..).unwrap_or_default();
-            let count = ready.len().min(buf.len());
+            let offset_in_frame = usize::try_from(offset % frame_size).unwrap_or(usize::MAX);
+            let available = frame.get(offset_in_frame..).unwrap_or_default();
+            let count = available.len().min(buf.len());
             if count == 0 {
                 return Err(Error::damaged(
                     &self.opened.image.key,
                     "a frame is shorter than its declared size",
                 ));
             }
-            let (now, rest) = buf.split_at_mut(count);
-            now.copy_from_slice(ready.get(..count).unwrap_or_default());
+
+            let (destination, rest) = buf.split_at_mut(count);
+            destination.copy_from_slice(available.get(..count).unwrap_or_default());
             buf = rest;
             offset = offset.saturating_add(count as u64);
         }
@@ -179,9 +206,10 @@ impl RandomImage {
 
 impl Drop for RandomImage {
     fn drop(&mut self) {
-        // The pieces of a few reads serve the pass that follows them. None follows a whole one.
-        if self.lock().unpacked >= self.starts.len().max(CACHED_FRAMES) {
-            self.opened.stored.clear();
+        // Chunks cached by a few reads are useful for the full pass that follows. After a full
+        // pass, no other pass follows, so free them.
+        if self.lock().decompressed_count >= self.frame_offsets.len().max(MAX_CACHED_FRAMES) {
+            self.opened.stored.clear_cache();
         }
     }
 }
@@ -196,6 +224,6 @@ impl ReadAt for RandomImage {
         if end.is_none_or(|end| end > self.size()) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.fill(buf, offset).map_err(Error::into_io)
+        self.read_into(buf, offset).map_err(Error::into_io)
     }
 }

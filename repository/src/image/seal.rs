@@ -1,11 +1,11 @@
-//! The write side of an image: frames, zstd, age, digest, parts.
+//! The pipeline that compresses, encrypts and hashes (*seals*) snapshot data for upload.
 //!
 //! ```text
 //! frames -> [tap] -> [zstd xN] -> [seek table, age, sha256, parts] -> upload
 //! ```
-//! Each bracket is a thread, so that the caller's digest, compression and encryption overlap. The
-//! end of the stream is a message, never a closed channel: a source that dies cannot look like one
-//! that is done, at any stage.
+//! Each bracket is a thread, so that the caller's hashing, compression and encryption overlap. The
+//! end of the stream is an explicit message, never a closed channel. No stage can therefore mistake
+//! a failed source for a finished one.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -17,48 +17,48 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use zstd::zstd_safe::{CParameter, Strategy};
 
-use crate::bridge::{self, Blocking};
-use crate::buffers::Buffers;
+use crate::bridge::{self, BlockingTask};
+use crate::buffers::BufferPool;
 use crate::error::{BoxError, Error, Result};
 use crate::image::age_file::BadHeader;
-use crate::image::index::IndexParts;
+use crate::image::index::IndexWriter;
 use crate::image::pieces::{PieceHasher, Pieces};
-use crate::image::pool::{self, Collect, MakeWork, Submit};
-use crate::image::seek_table::{FRAME_SIZE, Frame, SECTION, SectionStates, SeekTable};
+use crate::image::pool::{self, Collector, Submitter, WorkerFactory};
+use crate::image::seek_table::{FRAME_SIZE, Frame, SECTION_BYTES, SectionStates, SeekTable};
 use crate::store::upload::Sink;
 
-/// Frames between the caller and the tap's thread.
-const INPUT_QUEUE: usize = 1;
+/// The number of frames that can be queued between the caller and the tap's thread.
+const INPUT_QUEUE_CAPACITY: usize = 1;
 
-/// Sees the plain bytes as they pass, on a thread of its own: the caller makes its own digest and
-/// checks here.
+/// An observer of the uncompressed snapshot data during an upload. It runs on its own thread, and
+/// lets the caller compute checksums and validate the data.
 pub trait Tap: Send + 'static {
-    /// Sees the next bytes.
+    /// Processes the next bytes of the data.
     ///
     /// # Errors
     /// Any error stops the upload.
     fn feed(&mut self, bytes: &[u8]) -> Result<(), BoxError>;
 
-    /// The state of the SHA-256 of all bytes that were seen. With it, readers can check the image
-    /// on all processors.
+    /// Returns the SHA-256 state after all bytes fed so far, if available. The states are stored
+    /// with the data, so that readers can verify it on all cores.
     fn sha256_state(&self) -> Option<Sha256State> {
         None
     }
 
-    /// Entries of an index for a whole frame of the bytes that were seen. After `None`, the image
-    /// has no index.
+    /// Returns the key index entries for a whole frame that has just been fed. After one `None`,
+    /// the snapshot data is stored without an index.
     fn index(&mut self, _: &[u8]) -> Option<Vec<u8>> {
         None
     }
 
-    /// All bytes were seen. The upload is completed only when this succeeds.
+    /// Called after the last byte. The upload is completed only if this method succeeds.
     ///
     /// # Errors
     /// Any error stops the upload.
     fn finish(&mut self) -> Result<(), BoxError>;
 }
 
-/// Hashes what passes.
+/// A tap that computes the SHA-256 of the data.
 impl Tap for RunningSha256 {
     fn feed(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
         self.update(bytes);
@@ -74,7 +74,7 @@ impl Tap for RunningSha256 {
     }
 }
 
-/// Sees nothing and agrees.
+/// A tap that ignores the data and always succeeds.
 impl Tap for () {
     fn feed(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
@@ -85,52 +85,55 @@ impl Tap for () {
     }
 }
 
-/// What goes into the pipeline.
-pub(crate) enum Input {
-    /// The bytes of a frame: [`FRAME_SIZE`] of them in all but the last.
+/// A message to the pipeline's first stage.
+pub(crate) enum PipelineInput {
+    /// An uncompressed frame. Every frame except the last has [`FRAME_SIZE`] bytes.
     Frame(Vec<u8>),
+    /// The end of the data.
     End,
 }
 
-/// One frame as it came.
+/// An uncompressed frame, with the metadata that the tap produced for it.
 pub(crate) struct PlainFrame {
     bytes: Vec<u8>,
-    /// Those that are known before its sections.
+    /// The SHA-256 states at the starts of the frame's sections, if the tap provides them.
     states: Vec<Sha256State>,
     index: Option<Vec<u8>>,
 }
 
-/// One frame, packed.
+/// A compressed frame, with its metadata.
 pub(crate) struct PackedFrame {
     states: Option<SectionStates>,
     index: Option<Vec<u8>>,
     bytes: Vec<u8>,
+    /// The uncompressed size in bytes.
     plain: u32,
 }
 
-/// How to pack.
+/// The compression workers, encryptor and buffers for a [`Pipeline`].
 pub(crate) struct PipelineSetup {
     pub(crate) workers: usize,
-    pub(crate) compress: MakeWork<PlainFrame, PackedFrame>,
+    pub(crate) compress: WorkerFactory<PlainFrame, PackedFrame>,
     pub(crate) encryptor: Option<Encryptor>,
     pub(crate) buffers: FrameBuffers,
 }
 
-/// Buffers of the frames, before and after compression.
+/// The buffer pools for uncompressed and compressed frames.
 #[derive(Clone)]
 pub(crate) struct FrameBuffers {
-    pub(crate) plain: Buffers,
-    packed: Buffers,
+    pub(crate) plain: BufferPool,
+    packed: BufferPool,
 }
 
 impl FrameBuffers {
-    /// As many as can be in flight: one per worker, one queued, one being filled, one being read.
+    /// Creates pools for all frames in flight: one per worker, one queued, one being filled and one
+    /// being read.
     pub(crate) fn new(workers: usize) -> Self {
-        Self { plain: Buffers::new(workers + 3), packed: Buffers::new(workers + 3) }
+        Self { plain: BufferPool::new(workers + 3), packed: BufferPool::new(workers + 3) }
     }
 }
 
-/// What was written.
+/// The size and checksums of a stored object, after compression and encryption.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Sealed {
     pub(crate) stored_size: u64,
@@ -138,136 +141,160 @@ pub(crate) struct Sealed {
     pub(crate) pieces: Pieces,
 }
 
-/// The running stages.
+/// The input channel and the tasks of a running pipeline.
 pub(crate) struct Pipeline<T> {
-    pub(crate) input: mpsc::Sender<Input>,
-    pub(crate) tapping: Blocking<(T, u64)>,
-    pub(crate) sealing: Blocking<Sealed>,
+    pub(crate) input: mpsc::Sender<PipelineInput>,
+    /// The task that runs the tap. It returns the tap and the uncompressed size in bytes.
+    pub(crate) tap_task: BlockingTask<(T, u64)>,
+    /// The task that encrypts, hashes and writes the compressed frames.
+    pub(crate) seal_task: BlockingTask<Sealed>,
 }
 
-/// Starts the stages; the sealed bytes go to `sink`.
+/// Starts the pipeline, which writes its output to `sink`.
 pub(crate) fn start<T: Tap, S: Sink + Send + 'static>(
     handle: &Handle,
     setup: PipelineSetup,
     tap: T,
     sink: S,
 ) -> Pipeline<T> {
-    let (input, frames) = mpsc::channel(INPUT_QUEUE);
-    let (submit, collect) = pool::start(handle, setup.workers, setup.workers, &setup.compress);
-    let packed = setup.buffers.packed;
-    let tapping = bridge::blocking(handle, move || tap_stage(frames, tap, submit));
-    let sealing =
-        bridge::blocking(handle, move || seal_stage(&collect, setup.encryptor, sink, &packed));
-    Pipeline { input, tapping, sealing }
+    let (input, frames) = mpsc::channel(INPUT_QUEUE_CAPACITY);
+    let (submitter, collector) = pool::start(handle, setup.workers, setup.workers, &setup.compress);
+
+    let packed_buffers = setup.buffers.packed;
+    let tap_task = bridge::blocking(handle, move || tap_stage(frames, tap, submitter));
+    let seal_task = bridge::blocking(handle, move || {
+        seal_stage(&collector, setup.encryptor, sink, &packed_buffers)
+    });
+    Pipeline { input, tap_task, seal_task }
 }
 
-/// Compression with frame checksums and sizes, one context per worker.
-pub(crate) fn zstd(level: i32, buffers: FrameBuffers) -> MakeWork<PlainFrame, PackedFrame> {
+/// Returns a factory for compression workers. Each worker has its own zstd context, and writes
+/// frames that include a checksum and the content size.
+pub(crate) fn zstd_worker_factory(
+    level: i32,
+    buffers: FrameBuffers,
+) -> WorkerFactory<PlainFrame, PackedFrame> {
     Arc::new(move || {
-        let mut context = zstd::bulk::Compressor::new(level).map_err(Error::Compress)?;
-        for parameter in parameters(level) {
-            context.set_parameter(parameter).map_err(Error::Compress)?;
+        let mut compressor = zstd::bulk::Compressor::new(level).map_err(Error::Compress)?;
+        for parameter in compression_parameters(level) {
+            compressor.set_parameter(parameter).map_err(Error::Compress)?;
         }
+
         let buffers = buffers.clone();
         Ok(Box::new(move |PlainFrame { bytes: plain, states, index }| {
-            let states = SectionStates::of(&states).filter(|_| plain.len() == FRAME_SIZE as usize);
+            let states =
+                SectionStates::from_slice(&states).filter(|_| plain.len() == FRAME_SIZE as usize);
             let mut bytes = buffers.packed.take(zstd::zstd_safe::compress_bound(plain.len()));
-            context.compress_to_buffer(&plain, &mut bytes).map_err(Error::Compress)?;
+            compressor.compress_to_buffer(&plain, &mut bytes).map_err(Error::Compress)?;
             let size = u32::try_from(plain.len())
                 .map_err(|_| Error::Worker("a frame is too large".to_owned()))?;
-            buffers.plain.give(plain);
+            buffers.plain.recycle(plain);
             Ok(PackedFrame { states, index, bytes, plain: size })
         }))
     })
 }
 
-/// Level 3 gets one match table of 128 KiB, which stays in the cache of one core, and matches of at
-/// least seven bytes. On objects of a Kubernetes API server that is half as fast again as its own
-/// choice and makes six percent fewer bytes; on source text and machine code it makes nine percent
-/// more.
-fn parameters(level: i32) -> Vec<CParameter> {
+/// Returns the zstd parameters for `level`.
+///
+/// Level 3 is tuned to use one 128 KiB match table, which fits in a core's cache, and matches of at
+/// least seven bytes. On Kubernetes objects, this is 50% faster than zstd's defaults, and the
+/// output is 6% smaller. On source code and machine code, the output is 9% larger.
+fn compression_parameters(level: i32) -> Vec<CParameter> {
     let mut parameters = vec![CParameter::ChecksumFlag(true), CParameter::ContentSizeFlag(true)];
     if level == 3 {
         parameters.extend([
             CParameter::Strategy(Strategy::ZSTD_fast),
             CParameter::HashLog(15),
             CParameter::MinMatch(7),
-            // zstd searches blocks of the largest size for places to split them, and no others.
+            // zstd searches only maximum-size blocks for split points, so stay just below that
+            // size.
             CParameter::MaxBlockSize(127 << 10),
         ]);
     }
     parameters
 }
 
+/// Feeds each frame to `tap` and submits it for compression. Returns the tap and the total size.
 fn tap_stage<T: Tap>(
-    mut frames: mpsc::Receiver<Input>,
+    mut frames: mpsc::Receiver<PipelineInput>,
     mut tap: T,
-    submit: Submit<PlainFrame, PackedFrame>,
+    submitter: Submitter<PlainFrame, PackedFrame>,
 ) -> Result<(T, u64)> {
     let mut size = 0u64;
     loop {
         let bytes = match frames.blocking_recv() {
-            Some(Input::Frame(bytes)) => bytes,
-            Some(Input::End) => break,
+            Some(PipelineInput::Frame(bytes)) => bytes,
+            Some(PipelineInput::End) => break,
             None => return Err(Error::Stopped),
         };
         size = size.saturating_add(bytes.len() as u64);
+
         let mut states = Vec::new();
-        for section in bytes.chunks(SECTION) {
+        for section in bytes.chunks(SECTION_BYTES) {
             states.extend(tap.sha256_state());
             tap.feed(section).map_err(Error::Tap)?;
         }
         let index = tap.index(&bytes);
-        submit.give(PlainFrame { bytes, states, index })?;
+        submitter.submit(PlainFrame { bytes, states, index })?;
     }
+
     tap.finish().map_err(Error::Tap)?;
-    submit.done()?;
+    submitter.finish()?;
     Ok((tap, size))
 }
 
+/// Writes the compressed frames, the key index and the seek table to `sink`, encrypting them if an
+/// `encryptor` is given.
 fn seal_stage<S: Sink>(
-    frames: &Collect<PackedFrame>,
+    frames: &Collector<PackedFrame>,
     encryptor: Option<Encryptor>,
     sink: S,
-    buffers: &Buffers,
+    buffers: &BufferPool,
 ) -> Result<Sealed> {
-    let failed = |error| Error::from_io("the snapshot data", error);
+    let to_error = |error| Error::from_io("the snapshot data", error);
     let sink = HashingWriter::new(sink, encryptor.is_some());
-    let mut outer = OuterLayer::open(encryptor, sink).map_err(failed)?;
+    let mut writer = EncryptionLayer::open(encryptor, sink).map_err(to_error)?;
+
     let mut table = SeekTable::default();
-    let (mut index, mut next) = (IndexParts::default(), frames.next()?);
+    let mut index = IndexWriter::default();
+    let mut next = frames.next()?;
     index.push(next.as_mut().and_then(|first| first.index.take()));
     while let Some(packed) = next {
-        // The index ends with the last full frame, and has the entries of the one after it.
+        // Read one frame ahead: the index ends in the last full frame, but also covers the next
+        // one.
         next = frames.next()?;
         if let Some(next) = &mut next {
             index.push(next.index.take());
         }
+
         let too_large = || Error::Worker("the database has too many frames".to_owned());
         let mut skippable = packed.states.map(|states| states.encode()).unwrap_or_default();
         if packed.plain == FRAME_SIZE {
             let is_last = next.as_ref().is_none_or(|next| next.plain < FRAME_SIZE);
-            skippable.extend(index.part(skippable.len() + packed.bytes.len(), is_last));
+            skippable.extend(index.next_part(skippable.len() + packed.bytes.len(), is_last));
         }
+
         let size = u32::try_from(skippable.len() + packed.bytes.len()).map_err(|_| too_large())?;
         if !table.push(Frame { packed: size, plain: packed.plain }) {
             return Err(too_large());
         }
-        outer.write_all(&skippable).map_err(failed)?;
-        outer.write_all(&packed.bytes).map_err(failed)?;
-        buffers.give(packed.bytes);
+
+        writer.write_all(&skippable).map_err(to_error)?;
+        writer.write_all(&packed.bytes).map_err(to_error)?;
+        buffers.recycle(packed.bytes);
     }
-    outer.write_all(&table.encode()).map_err(failed)?;
-    outer.finish().map_err(failed)?.close()
+
+    writer.write_all(&table.encode()).map_err(to_error)?;
+    writer.finish().map_err(to_error)?.close()
 }
 
-/// The outermost layer of an image.
-enum OuterLayer<S: Sink> {
+/// A writer that encrypts with age, or passes unencrypted data through.
+enum EncryptionLayer<S: Sink> {
     Age(Box<StreamWriter<HashingWriter<S>>>),
     Plain(Box<HashingWriter<S>>),
 }
 
-impl<S: Sink> OuterLayer<S> {
+impl<S: Sink> EncryptionLayer<S> {
     fn open(encryptor: Option<Encryptor>, sink: HashingWriter<S>) -> io::Result<Self> {
         match encryptor {
             Some(encryptor) => Ok(Self::Age(Box::new(encryptor.wrap_output(sink)?))),
@@ -282,7 +309,7 @@ impl<S: Sink> OuterLayer<S> {
         }
     }
 
-    /// Writes the last chunk of the age file: without it the file does not decrypt.
+    /// Writes the final age chunk, without which the file cannot be decrypted.
     fn finish(self) -> io::Result<HashingWriter<S>> {
         match self {
             Self::Age(writer) => writer.finish(),
@@ -291,12 +318,12 @@ impl<S: Sink> OuterLayer<S> {
     }
 }
 
-/// An image that no reader would open is never finished.
-fn unreadable(error: BadHeader) -> Error {
+/// Returns the error for an age header that readers would reject, so that the upload fails.
+fn bad_header_error(error: BadHeader) -> Error {
     Error::Encrypt { reason: error.to_string() }
 }
 
-/// Digests and size of what is stored.
+/// A writer that computes the size, SHA-256 and chunk checksums of the data passing through it.
 pub(crate) struct HashingWriter<S> {
     inner: S,
     hasher: RunningSha256,
@@ -305,16 +332,16 @@ pub(crate) struct HashingWriter<S> {
 }
 
 impl<S: Sink> HashingWriter<S> {
-    /// For an image that begins with an age header, or for one that is not encrypted.
+    /// Wraps `inner`. If `encrypted` is set, the data must start with an age header.
     pub(crate) fn new(inner: S, encrypted: bool) -> Self {
-        let (hasher, pieces) = (RunningSha256::new(), PieceHasher::new(encrypted));
-        Self { inner, hasher, pieces, size: 0 }
+        Self { inner, hasher: RunningSha256::new(), pieces: PieceHasher::new(encrypted), size: 0 }
     }
 
-    /// All of the image was written.
+    /// Closes the inner sink, and returns the size and checksums of the written data.
     pub(crate) fn close(self) -> Result<Sealed> {
-        let (stored_size, stored_sha256) = (self.size, self.hasher.finish());
-        let pieces = self.pieces.finish().map_err(unreadable)?;
+        let stored_size = self.size;
+        let stored_sha256 = self.hasher.finish();
+        let pieces = self.pieces.finish().map_err(bad_header_error)?;
         self.inner.close()?;
         Ok(Sealed { stored_size, stored_sha256, pieces })
     }
@@ -325,7 +352,7 @@ impl<S: Write> Write for HashingWriter<S> {
         let written = self.inner.write(data)?;
         let data = data.get(..written).unwrap_or(data);
         self.hasher.update(data);
-        self.pieces.update(data).map_err(|error| unreadable(error).into_io())?;
+        self.pieces.update(data).map_err(|error| bad_header_error(error).into_io())?;
         self.size = self.size.saturating_add(written as u64);
         Ok(written)
     }
@@ -343,34 +370,35 @@ mod tests {
 
     use super::*;
 
-    /// Keeps what was written; fails at a byte, and remembers whether it was closed.
+    /// An in-memory sink that fails after a given number of bytes and records whether it was
+    /// closed.
     #[derive(Clone)]
-    struct Disk {
-        fail_at: usize,
-        kept: Arc<Mutex<(Vec<u8>, bool)>>,
+    struct FailingSink {
+        fail_at_byte: usize,
+        state: Arc<Mutex<(Vec<u8>, bool)>>,
     }
 
-    impl Disk {
-        fn new(fail_at: usize) -> Self {
-            Self { fail_at, kept: Arc::default() }
+    impl FailingSink {
+        fn new(fail_at_byte: usize) -> Self {
+            Self { fail_at_byte, state: Arc::default() }
         }
 
-        fn closed(&self) -> bool {
-            self.kept.lock().unwrap().1
+        fn is_closed(&self) -> bool {
+            self.state.lock().unwrap().1
         }
 
         fn len(&self) -> usize {
-            self.kept.lock().unwrap().0.len()
+            self.state.lock().unwrap().0.len()
         }
     }
 
-    impl Write for Disk {
+    impl Write for FailingSink {
         fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-            let mut kept = self.kept.lock().unwrap();
-            if kept.0.len() + data.len() > self.fail_at {
+            let mut state = self.state.lock().unwrap();
+            if state.0.len() + data.len() > self.fail_at_byte {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            kept.0.extend_from_slice(data);
+            state.0.extend_from_slice(data);
             Ok(data.len())
         }
 
@@ -379,9 +407,9 @@ mod tests {
         }
     }
 
-    impl Sink for Disk {
+    impl Sink for FailingSink {
         fn close(self) -> Result<()> {
-            self.kept.lock().unwrap().1 = true;
+            self.state.lock().unwrap().1 = true;
             Ok(())
         }
     }
@@ -392,7 +420,7 @@ mod tests {
         recipients.encryptor().unwrap()
     }
 
-    fn noise(size: usize) -> Bytes {
+    fn random_bytes(size: usize) -> Bytes {
         let mut state = 7u32;
         let mut next = || {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -401,69 +429,79 @@ mod tests {
         (0..size).map(|_| next()).collect()
     }
 
-    /// Runs `data` through with a disk, and a compressor that fails at a frame.
-    async fn sealed(
+    /// Runs `data` through a pipeline that writes to `sink`. The compressor fails after
+    /// `fail_at_frame` frames.
+    async fn run_pipeline(
         data: &Bytes,
-        disk: Disk,
+        sink: FailingSink,
         fail_at_frame: usize,
         encryptor: Option<Encryptor>,
     ) -> Result<Sealed> {
         let buffers = FrameBuffers::new(2);
-        let zstd = zstd(1, buffers.clone());
+        let factory = zstd_worker_factory(1, buffers.clone());
         let frames = Arc::new(Mutex::new(0));
-        let compress: MakeWork<PlainFrame, PackedFrame> = Arc::new(move || {
-            let (mut work, frames) = (zstd()?, Arc::clone(&frames));
+        let compress: WorkerFactory<PlainFrame, PackedFrame> = Arc::new(move || {
+            let mut worker = factory()?;
+            let frames = Arc::clone(&frames);
             Ok(Box::new(move |frame| {
-                let mut seen = frames.lock().unwrap();
-                *seen += 1;
-                if *seen > fail_at_frame {
+                let mut frame_count = frames.lock().unwrap();
+                *frame_count += 1;
+                if *frame_count > fail_at_frame {
                     return Err(Error::Compress(io::ErrorKind::OutOfMemory.into()));
                 }
-                work(frame)
+                worker(frame)
             }))
         });
+
         let setup = PipelineSetup { workers: 2, compress, encryptor, buffers };
-        let Pipeline { input, tapping, sealing } = start(&Handle::current(), setup, (), disk);
+        let Pipeline { input, tap_task, seal_task } = start(&Handle::current(), setup, (), sink);
         for frame in data.chunks(FRAME_SIZE as usize) {
-            if input.send(Input::Frame(frame.to_vec())).await.is_err() {
+            if input.send(PipelineInput::Frame(frame.to_vec())).await.is_err() {
                 break;
             }
         }
-        let _ = input.send(Input::End).await;
-        let sealed = sealing.join().await;
-        assert!(sealed.is_err() || tapping.join().await.is_ok());
+
+        let _ = input.send(PipelineInput::End).await;
+        let sealed = seal_task.join().await;
+        assert!(sealed.is_err() || tap_task.join().await.is_ok());
         sealed
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_disk_that_fails_at_any_byte_is_never_closed() {
-        let data = noise(300_000);
-        // The header of an age file varies in length; without it, every byte is known.
-        for age in [true, false] {
-            let age = || age.then(encryptor);
-            let whole = Disk::new(usize::MAX);
-            sealed(&data, whole.clone(), usize::MAX, age()).await.unwrap();
-            assert!(whole.closed());
-            let size = whole.len();
+    async fn sink_is_not_closed_after_write_failure() {
+        let data = random_bytes(300_000);
+        // An age header varies in length, so only unencrypted output has an exact size.
+        for encrypted in [true, false] {
+            let age = || encrypted.then(encryptor);
+            let complete = FailingSink::new(usize::MAX);
+            run_pipeline(&data, complete.clone(), usize::MAX, age()).await.unwrap();
+            assert!(complete.is_closed());
+
+            let size = complete.len();
             let last = if age().is_some() { size - 1000 } else { size - 1 };
-            for k in (0..last).step_by(size / 220).chain([last]) {
-                let disk = Disk::new(k);
-                assert!(sealed(&data, disk.clone(), usize::MAX, age()).await.is_err(), "byte {k}");
-                assert!(!disk.closed(), "byte {k}");
+            for offset in (0..last).step_by(size / 220).chain([last]) {
+                let sink = FailingSink::new(offset);
+                assert!(
+                    run_pipeline(&data, sink.clone(), usize::MAX, age()).await.is_err(),
+                    "byte {offset}"
+                );
+                assert!(!sink.is_closed(), "byte {offset}");
             }
-            let enough = Disk::new(size + if age().is_some() { 1000 } else { 0 });
-            assert!(sealed(&data, enough, usize::MAX, age()).await.is_ok());
+
+            let large_enough = FailingSink::new(size + if age().is_some() { 1000 } else { 0 });
+            assert!(run_pipeline(&data, large_enough, usize::MAX, age()).await.is_ok());
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_compressor_that_fails_at_any_frame_closes_nothing() {
-        let data = noise(5 * FRAME_SIZE as usize + 1);
+    async fn sink_is_not_closed_after_compression_failure() {
+        let data = random_bytes(5 * FRAME_SIZE as usize + 1);
         for frame in 0..6 {
-            let disk = Disk::new(usize::MAX);
-            let error = sealed(&data, disk.clone(), frame, Some(encryptor())).await.unwrap_err();
+            let sink = FailingSink::new(usize::MAX);
+            let error =
+                run_pipeline(&data, sink.clone(), frame, Some(encryptor())).await.unwrap_err();
             assert!(matches!(error, Error::Compress(_)), "{error}");
-            assert!(!disk.closed());
+            assert!(!sink.is_closed());
         }
     }
 }

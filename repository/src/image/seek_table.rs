@@ -1,10 +1,14 @@
-//! The seek table at the end of an image: where each zstd frame lies.
+//! The seek table at the end of snapshot data, which locates each zstd frame.
 //!
-//! Layout (zstd's contrib/seekable_format, all numbers little-endian): a skippable frame of magic
-//! 0x184D2A5E and a length; for each frame its compressed and its plain size, 4 bytes each; a
-//! footer of the number of frames (4 bytes), a descriptor (1 byte, 0 = no checksums) and magic
-//! 0x8F92EAB1. The `zstd` program skips it. Each frame carries its own content checksum, so the
-//! table needs none.
+//! The table uses zstd's `contrib/seekable_format`, with little-endian numbers:
+//!
+//! - a skippable frame header: the magic number 0x184D2A5E and a length;
+//! - for each frame, its compressed and its uncompressed size (4 bytes each);
+//! - a footer: the frame count (4 bytes), a descriptor (1 byte, 0 for no checksums) and the magic
+//!   number 0x8F92EAB1.
+//!
+//! The `zstd` tool skips the table. Each frame has its own content checksum, so the table needs
+//! none.
 
 use std::array::from_fn;
 
@@ -14,65 +18,69 @@ use crate::error::{Error, Result};
 
 const SKIPPABLE_MAGIC: u32 = 0x184D_2A5E;
 const SEEKABLE_MAGIC: u32 = 0x8F92_EAB1;
-const HEADER: u64 = 8;
-const ENTRY: u64 = 8;
+const HEADER_BYTES: u64 = 8;
+const ENTRY_BYTES: u64 = 8;
 
-/// Bytes of the footer, with which a reader begins.
-pub(crate) const FOOTER: u64 = 9;
+/// The size of the seek table's footer, which a reader parses first.
+pub(crate) const FOOTER_BYTES: u64 = 9;
 
-/// Plain bytes of every frame but the last that this version writes.
+/// The uncompressed frame size that this version writes, in bytes. The last frame may be smaller.
 pub(crate) const FRAME_SIZE: u32 = 4 << 20;
 
-/// Largest frame that is read: it bounds the memory that a hostile image can ask for.
+/// The largest uncompressed frame size that readers accept, in bytes. It bounds the memory that
+/// malicious data can request.
 pub(crate) const MAX_FRAME_SIZE: u32 = 16 << 20;
 
-/// Largest number of frames: 4 TiB of frames as this version writes them.
+/// The maximum number of frames, which is 4 TiB at the default frame size.
 const MAX_FRAMES: u32 = 1 << 20;
 
-/// Sizes of one frame, in bytes.
+/// A seek table entry, which has the sizes of one frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Frame {
+    /// The compressed size in bytes, including any skippable frames that precede the data.
     pub(crate) packed: u32,
+    /// The uncompressed size in bytes.
     pub(crate) plain: u32,
 }
 
-/// Frames in order. Built while sealing, validated while unsealing.
+/// The sizes of all frames, in order. The table is built while writing and validated while reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SeekTable(Vec<Frame>);
 
-/// What the manifest says about the frames; the table must agree with it.
+/// The sizes that a seek table must match, from the manifest and the stored object.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Expected<'a> {
-    /// Key of the image, for errors.
+pub(crate) struct ExpectedLayout<'a> {
+    /// The object key of the snapshot data, for errors.
     pub(crate) key: &'a str,
-    /// Plain bytes in total.
+    /// The total uncompressed size in bytes.
     pub(crate) plain_size: u64,
-    /// Plain bytes of every frame but the last.
+    /// The uncompressed size of every frame except the last, in bytes.
     pub(crate) frame_size: u32,
-    /// Bytes of all frames and the table.
+    /// The total size of the compressed frames and the seek table, in bytes.
     pub(crate) packed_size: u64,
 }
 
 impl SeekTable {
-    /// Notes one frame. `false` when the table is full.
+    /// Appends an entry. Returns `false` if the table is full.
     #[must_use]
     pub(crate) fn push(&mut self, frame: Frame) -> bool {
-        let room = self.0.len() < MAX_FRAMES as usize;
-        if room {
+        let has_space = self.0.len() < MAX_FRAMES as usize;
+        if has_space {
             self.0.push(frame);
         }
-        room
+        has_space
     }
 
     pub(crate) fn frames(&self) -> &[Frame] {
         &self.0
     }
 
-    /// The skippable frame.
+    /// Encodes the table as a zstd skippable frame.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        // At most MAX_FRAMES entries: the numbers fit.
+        // The conversions cannot overflow, because there are at most `MAX_FRAMES` entries.
         let count = u32::try_from(self.0.len()).unwrap_or(u32::MAX);
-        let length = u64::from(count) * ENTRY + FOOTER;
+        let length = u64::from(count) * ENTRY_BYTES + FOOTER_BYTES;
+
         let mut bytes = Vec::with_capacity(self.0.len() * 8 + 17);
         bytes.extend(SKIPPABLE_MAGIC.to_le_bytes());
         bytes.extend(u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes());
@@ -86,11 +94,12 @@ impl SeekTable {
         bytes
     }
 
-    /// Reads the footer: the size in bytes of the whole table, which ends the packed bytes.
-    pub(crate) fn size_from_footer(footer: &[u8], expected: Expected<'_>) -> Result<u64> {
+    /// Validates the footer and returns the size of the whole seek table in bytes.
+    pub(crate) fn size_from_footer(footer: &[u8], expected: ExpectedLayout<'_>) -> Result<u64> {
         let fail = |reason: &str| {
             Err(Error::damaged(expected.key, format!("invalid seek table: {reason}")))
         };
+
         let (Some(count), Some(&descriptor), Some(magic)) =
             (u32_at(footer, 0), footer.get(4), u32_at(footer, 5))
         else {
@@ -102,11 +111,12 @@ impl SeekTable {
         if descriptor != 0 {
             return fail("the footer has an unsupported descriptor");
         }
-        let wanted = expected.plain_size.div_ceil(u64::from(expected.frame_size.max(1)));
-        if count > MAX_FRAMES || u64::from(count) != wanted {
+
+        let expected_count = expected.plain_size.div_ceil(u64::from(expected.frame_size.max(1)));
+        if count > MAX_FRAMES || u64::from(count) != expected_count {
             return fail("the frame count does not match the manifest");
         }
-        let size = HEADER + u64::from(count) * ENTRY + FOOTER;
+        let size = HEADER_BYTES + u64::from(count) * ENTRY_BYTES + FOOTER_BYTES;
         if size > expected.packed_size {
             fail("the table is larger than the snapshot data")
         } else {
@@ -114,22 +124,25 @@ impl SeekTable {
         }
     }
 
-    /// Reads the whole table and checks it against the manifest: this is what keeps a hostile image
-    /// from unpacking to more than it says.
-    pub(crate) fn parse(bytes: &[u8], expected: Expected<'_>) -> Result<Self> {
+    /// Parses the table and validates it against the manifest. This prevents malicious data from
+    /// decompressing to more than its declared size.
+    pub(crate) fn parse(bytes: &[u8], expected: ExpectedLayout<'_>) -> Result<Self> {
         let fail = |reason: &str| {
             Err(Error::damaged(expected.key, format!("invalid seek table: {reason}")))
         };
-        let length = (bytes.len() as u64).checked_sub(HEADER);
+
+        let length = (bytes.len() as u64).checked_sub(HEADER_BYTES);
         let header = (u32_at(bytes, 0), u32_at(bytes, 4).map(u64::from));
         if length.is_none() || header != (Some(SKIPPABLE_MAGIC), length) {
             return fail("the table does not start with a valid skippable frame header");
         }
+
         let entries = bytes.get(8..bytes.len().saturating_sub(9)).unwrap_or_default();
         let frames: Vec<Frame> = entries
             .chunks_exact(8)
             .filter_map(|entry| Some(Frame { packed: u32_at(entry, 0)?, plain: u32_at(entry, 4)? }))
             .collect();
+
         let packed: u64 = frames.iter().map(|frame| u64::from(frame.packed)).sum();
         let plain: u64 = frames.iter().map(|frame| u64::from(frame.plain)).sum();
         if packed.checked_add(bytes.len() as u64) != Some(expected.packed_size) {
@@ -138,10 +151,12 @@ impl SeekTable {
         if plain != expected.plain_size {
             return fail("the uncompressed frame sizes do not add up to the size in the manifest");
         }
-        let mut last_first = frames.iter().rev();
-        let last_fits = last_first.next().is_none_or(|last| last.fits(1, expected.frame_size));
-        let full = expected.frame_size;
-        if !last_fits || !last_first.all(|frame| frame.fits(full, full)) {
+
+        let mut reversed = frames.iter().rev();
+        let is_last_valid =
+            reversed.next().is_none_or(|last| last.has_valid_sizes(1, expected.frame_size));
+        let frame_size = expected.frame_size;
+        if !is_last_valid || !reversed.all(|frame| frame.has_valid_sizes(frame_size, frame_size)) {
             return fail("a frame has an invalid size");
         }
         Ok(Self(frames))
@@ -149,43 +164,48 @@ impl SeekTable {
 }
 
 impl Frame {
-    /// Whether the plain size is in bounds and the packed one possible for it.
-    fn fits(self, least: u32, most: u32) -> bool {
-        let bound = zstd::zstd_safe::compress_bound(self.plain as usize);
-        (least..=most).contains(&self.plain) && self.packed > 0 && self.packed as usize <= bound
+    /// Returns `true` if the uncompressed size is in the given range and zstd could have produced
+    /// the compressed size.
+    fn has_valid_sizes(self, min_plain: u32, max_plain: u32) -> bool {
+        let max_packed = zstd::zstd_safe::compress_bound(self.plain as usize);
+        (min_plain..=max_plain).contains(&self.plain)
+            && self.packed > 0
+            && self.packed as usize <= max_packed
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    let field = bytes.get(at..at.checked_add(4)?)?;
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    let field = bytes.get(offset..offset.checked_add(4)?)?;
     Some(u32::from_le_bytes(field.try_into().ok()?))
 }
 
-// The states of the plain bytes' SHA-256 at the sections of a frame.
+// Intermediate SHA-256 states, which let a reader hash the sections of a frame in parallel.
 //
-// SHA-256 takes one block after the other, and on a processor without instructions for it, it took
-// two thirds of the time of a restore. So the writer leaves the states that it came by anyway, and
-// a reader hashes sections side by side. Nobody has to believe them: a reader uses a state only
-// when its own way has led there, and hashes one after the other where it has not.
+// SHA-256 is sequential, and on a CPU without SHA instructions, it can take two thirds of the time
+// of a restore. The writer therefore stores the state that it had reached at the start of each
+// section. The states do not have to be trusted: a reader uses a state only if its own hashing has
+// reached the same state, and otherwise hashes sequentially.
 //
-// They lie in a skippable zstd frame before the frame of a full size, which every reader of zstd
-// leaves out: `50 2A 4D 18`, u32 256 (both little-endian), then eight states of 32 bytes.
+// The states are stored in a skippable frame before each full frame, so other zstd readers ignore
+// them. The layout is `50 2A 4D 18`, the length 256 as a little-endian u32, and eight 32-byte
+// states.
 
-const COUNT: usize = Sha256State::SECTIONS;
+const SECTIONS_PER_FRAME: usize = Sha256State::SECTIONS;
 
-/// Plain bytes of a section.
-pub(crate) const SECTION: usize = FRAME_SIZE as usize / COUNT;
+/// The uncompressed size of one section of a frame.
+pub(crate) const SECTION_BYTES: usize = FRAME_SIZE as usize / SECTIONS_PER_FRAME;
 
-const STATES: usize = COUNT * Sha256State::LEN;
+const STATES_BYTES: usize = SECTIONS_PER_FRAME * Sha256State::LEN;
 
-/// The magic number and the size of what follows.
+/// The header of the skippable frame that holds the states: the magic number and the length.
 const SECTIONS_HEADER: [u8; 8] = [0x50, 0x2A, 0x4D, 0x18, 0, 1, 0, 0];
 
-/// The states before the sections of a full frame.
+/// The SHA-256 state at the start of each section of a full frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SectionStates([Sha256State; COUNT]);
+pub(crate) struct SectionStates([Sha256State; SECTIONS_PER_FRAME]);
 
-/// Where the plain bytes of a frame lead: true, whatever the image says.
+/// The SHA-256 states before and after a frame. `after` is computed from `before` and the frame's
+/// bytes, so it can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HashedFrame {
     before: Sha256State,
@@ -193,46 +213,49 @@ pub(crate) struct HashedFrame {
 }
 
 impl SectionStates {
-    /// All of them, in order.
-    pub(crate) fn of(states: &[Sha256State]) -> Option<Self> {
+    /// Returns `None` unless `states` has exactly one state for each section.
+    pub(crate) fn from_slice(states: &[Sha256State]) -> Option<Self> {
         states.try_into().ok().map(Self)
     }
 
-    /// The skippable frame.
+    /// Encodes the states as a zstd skippable frame.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let states = self.0.iter().flat_map(|state| state.to_bytes());
         SECTIONS_HEADER.into_iter().chain(states).collect()
     }
 
-    /// Those before a packed frame, if there are any.
-    pub(crate) fn before(packed: &[u8]) -> Option<Self> {
-        let (states, _) = packed.strip_prefix(&SECTIONS_HEADER)?.split_first_chunk::<STATES>()?;
+    /// Parses the states at the start of a compressed frame. Returns `None` if there are none.
+    pub(crate) fn parse_prefix(packed: &[u8]) -> Option<Self> {
+        let (states, _) =
+            packed.strip_prefix(&SECTIONS_HEADER)?.split_first_chunk::<STATES_BYTES>()?;
         let (states, _) = states.as_chunks();
-        Some(Self(from_fn(|at| Sha256State::from_bytes(&states[at]))))
+        Some(Self(from_fn(|index| Sha256State::from_bytes(&states[index]))))
     }
 
-    /// Hashes the sections side by side. Nothing when the frame is not a full one, or when a
-    /// section does not lead to the state that the next one begins with.
+    /// Hashes the sections of `frame` in parallel. Returns `None` if the frame is not full, or if a
+    /// section's end state differs from the stored start state of the next section.
     pub(crate) fn hash(&self, frame: &[u8]) -> Option<HashedFrame> {
-        if frame.len() != COUNT * SECTION {
+        if frame.len() != SECTIONS_PER_FRAME * SECTION_BYTES {
             return None;
         }
-        let after =
-            Sha256State::after_each(self.0, from_fn(|at| &frame[at * SECTION..][..SECTION]));
-        let (&[before, ref later @ ..], &[ref sooner @ .., after]) = (&self.0, &after);
-        (later == sooner).then_some(HashedFrame { before, after })
+
+        let sections = from_fn(|index| &frame[index * SECTION_BYTES..][..SECTION_BYTES]);
+        let end_states = Sha256State::after_each(self.0, sections);
+        let [before, ref stored @ ..] = self.0;
+        let [ref computed @ .., after] = end_states;
+        (stored == computed).then_some(HashedFrame { before, after })
     }
 }
 
 impl HashedFrame {
-    /// Takes the frame into the digest of all frames, without a look at its bytes where that has
-    /// come to the state that the frame was hashed from.
-    pub(crate) fn feed(hashed: Option<Self>, frame: &[u8], all: &mut RunningSha256) {
+    /// Adds `frame` to `hasher`. If `hasher` is in the state from which the frame was hashed, it
+    /// skips directly to the end state without reading the frame's bytes.
+    pub(crate) fn feed(hashed: Option<Self>, frame: &[u8], hasher: &mut RunningSha256) {
         match hashed {
-            Some(Self { before, after }) if all.state() == Some(before) => {
-                all.skip(frame.len() as u64, after);
+            Some(Self { before, after }) if hasher.state() == Some(before) => {
+                hasher.skip(frame.len() as u64, after);
             }
-            _ => all.update(frame),
+            _ => hasher.update(frame),
         }
     }
 }
@@ -241,19 +264,19 @@ impl HashedFrame {
 mod tests {
     use super::*;
 
-    const FULL: Frame = Frame { packed: 100, plain: 1000 };
-    const LAST: Frame = Frame { packed: 50, plain: 10 };
+    const FULL_FRAME: Frame = Frame { packed: 100, plain: 1000 };
+    const LAST_FRAME: Frame = Frame { packed: 50, plain: 10 };
 
     fn table() -> SeekTable {
-        SeekTable(vec![FULL, FULL, LAST])
+        SeekTable(vec![FULL_FRAME, FULL_FRAME, LAST_FRAME])
     }
 
-    fn expected() -> Expected<'static> {
-        Expected { key: "k", plain_size: 2010, frame_size: 1000, packed_size: 250 + 41 }
+    fn expected() -> ExpectedLayout<'static> {
+        ExpectedLayout { key: "k", plain_size: 2010, frame_size: 1000, packed_size: 250 + 41 }
     }
 
     #[test]
-    fn a_table_round_trips() {
+    fn table_round_trips() {
         let bytes = table().encode();
         assert_eq!(bytes.len(), 41);
         let footer = &bytes[bytes.len() - 9..];
@@ -262,79 +285,89 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_byte_of_a_table_is_found() {
-        let good = table().encode();
-        for at in 0..good.len() {
-            let mut bad = good.clone();
-            bad[at] ^= 0x10;
-            let footer = &bad[bad.len() - 9..];
-            let found = SeekTable::size_from_footer(footer, expected())
-                .and_then(|_| SeekTable::parse(&bad, expected()));
-            assert!(found.is_err(), "byte {at}");
+    fn corrupt_or_truncated_table_is_rejected() {
+        let valid = table().encode();
+        for offset in 0..valid.len() {
+            let mut corrupt = valid.clone();
+            corrupt[offset] ^= 0x10;
+            let footer = &corrupt[corrupt.len() - 9..];
+            let result = SeekTable::size_from_footer(footer, expected())
+                .and_then(|_| SeekTable::parse(&corrupt, expected()));
+            assert!(result.is_err(), "byte {offset}");
         }
-        for cut in 0..good.len() {
-            assert!(SeekTable::parse(&good[..cut], expected()).is_err(), "length {cut}");
+
+        for length in 0..valid.len() {
+            assert!(SeekTable::parse(&valid[..length], expected()).is_err(), "length {length}");
         }
     }
 
     #[test]
-    fn frames_that_add_up_but_hide_a_bomb_are_refused() {
+    fn invalid_frame_sizes_are_rejected_even_if_totals_match() {
         let bomb = SeekTable(vec![
             Frame { packed: 100, plain: 2000 },
             Frame { packed: 100, plain: 0 },
-            LAST,
+            LAST_FRAME,
         ]);
         assert!(SeekTable::parse(&bomb.encode(), expected()).is_err());
-        let fat = SeekTable(vec![
+
+        let uneven = SeekTable(vec![
             Frame { packed: 199, plain: 1000 },
             Frame { packed: 1, plain: 1000 },
-            LAST,
+            LAST_FRAME,
         ]);
-        assert!(SeekTable::parse(&fat.encode(), expected()).is_ok());
-        let fatter = Expected { packed_size: 5050 + 41, ..expected() };
-        let fat = SeekTable(vec![Frame { packed: 4900, plain: 1000 }, FULL, LAST]);
-        assert!(SeekTable::parse(&fat.encode(), fatter).is_err());
+        assert!(SeekTable::parse(&uneven.encode(), expected()).is_ok());
+
+        let larger_layout = ExpectedLayout { packed_size: 5050 + 41, ..expected() };
+        let oversized =
+            SeekTable(vec![Frame { packed: 4900, plain: 1000 }, FULL_FRAME, LAST_FRAME]);
+        assert!(SeekTable::parse(&oversized.encode(), larger_layout).is_err());
     }
 
     #[test]
-    fn states_are_used_when_they_are_true_and_never_believed() {
-        let plain: Vec<u8> = (0..=250).cycle().take(2 * COUNT * SECTION).collect();
-        let (first, second) = plain.split_at(COUNT * SECTION);
+    fn section_states_are_used_only_if_they_match() {
+        let plain: Vec<u8> =
+            (0..=250).cycle().take(2 * SECTIONS_PER_FRAME * SECTION_BYTES).collect();
+        let (first, second) = plain.split_at(SECTIONS_PER_FRAME * SECTION_BYTES);
         let mut whole = RunningSha256::new();
         whole.update(first);
         let mut states = Vec::new();
-        for section in second.chunks(SECTION) {
+        for section in second.chunks(SECTION_BYTES) {
             states.push(whole.state().unwrap());
             whole.update(section);
         }
         let digest = whole.finish();
-        let states = SectionStates::of(&states).unwrap();
+
+        let states = SectionStates::from_slice(&states).unwrap();
         let packed = states.encode();
-        assert_eq!(SectionStates::before(&packed), Some(states));
-        assert_eq!(SectionStates::before(&packed[..packed.len() - 1]), None);
+        assert_eq!(SectionStates::parse_prefix(&packed), Some(states));
+        assert_eq!(SectionStates::parse_prefix(&packed[..packed.len() - 1]), None);
+
         let hashed = states.hash(second).unwrap();
-        let begun = |bytes: &[u8]| {
-            let mut all = RunningSha256::new();
-            all.update(bytes);
-            all
+        let hasher_after = |bytes: &[u8]| {
+            let mut hasher = RunningSha256::new();
+            hasher.update(bytes);
+            hasher
         };
-        // Only a reader that skips does not notice that these are other bytes.
-        let mut all = begun(first);
-        HashedFrame::feed(Some(hashed), &vec![0; second.len()], &mut all);
-        assert_eq!(all.finish(), digest);
-        // Another way led there: the bytes count.
-        let mut other = begun(&first[64..]);
+
+        // The checksum matches despite the wrong bytes, which shows that the frame was skipped.
+        let mut hasher = hasher_after(first);
+        HashedFrame::feed(Some(hashed), &vec![0; second.len()], &mut hasher);
+        assert_eq!(hasher.finish(), digest);
+
+        // A hasher in a different state must hash the bytes themselves.
+        let mut other = hasher_after(&first[64..]);
         HashedFrame::feed(Some(hashed), second, &mut other);
-        assert_eq!(other.finish(), begun(&plain[64..]).finish());
-        // Each state and each section counts.
-        for at in 0..COUNT {
-            let mut lie = packed.clone();
-            lie[SECTIONS_HEADER.len() + at * Sha256State::LEN] ^= 1;
-            let lie = SectionStates::before(&lie).unwrap().hash(second);
-            assert!(lie.is_none_or(|lie| lie.before != hashed.before), "state {at}");
+        assert_eq!(other.finish(), hasher_after(&plain[64..]).finish());
+
+        // A change to any state or any section is detected.
+        for index in 0..SECTIONS_PER_FRAME {
+            let mut forged = packed.clone();
+            forged[SECTIONS_HEADER.len() + index * Sha256State::LEN] ^= 1;
+            let forged = SectionStates::parse_prefix(&forged).unwrap().hash(second);
+            assert!(forged.is_none_or(|forged| forged.before != hashed.before), "state {index}");
             let mut changed = second.to_vec();
-            changed[at * SECTION] ^= 1;
-            assert_ne!(states.hash(&changed), Some(hashed), "section {at}");
+            changed[index * SECTION_BYTES] ^= 1;
+            assert_ne!(states.hash(&changed), Some(hashed), "section {index}");
         }
         assert_eq!(states.hash(&second[1..]), None);
     }

@@ -1,12 +1,12 @@
-//! An image read from the first byte to the last: the mirror of `seal`, which trusts nothing.
+//! Reads and verifies snapshot data from start to end. This is the inverse of `seal`.
 //!
 //! ```text
 //! pieces -> [sha256 xN] -> [sha256, age, frames] -> [zstd, sha256 of the content xN]
 //!        -> [hold back the last] -> chunks
 //! ```
-//! The seek table was read and checked against the manifest before: it says how large each frame
-//! is, so that no image unpacks to more than its manifest says. The last chunk is released only
-//! when the stored and the plain digest both matched.
+//! The seek table has already been validated against the manifest. It specifies the size of each
+//! frame, so the data cannot decompress to more than the manifest states. The last frame is
+//! released only after the checksums of both the stored and the uncompressed data have matched.
 
 use std::io::{self, BufRead, Read};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -20,126 +20,150 @@ use futures_util::stream::BoxStream;
 use tokio::runtime::Handle;
 
 use crate::bridge;
-use crate::buffers::Buffers;
+use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
 use crate::image::PlainChunks;
-use crate::image::age_file::copy;
-use crate::image::opened::{OpenedImage, PackedReader, Unpacker};
-use crate::image::pool::{self, Collect, MakeWork, Submit};
+use crate::image::age_file::copy_prefix;
+use crate::image::opened::{FrameDecompressor, OpenedImage, PackedReader};
+use crate::image::pool::{self, Collector, Submitter, WorkerFactory};
 use crate::image::seek_table::{Frame, HashedFrame, SectionStates};
 
-/// Decompression threads: with hashing and writing beside them, two cores are busy.
-const WORKERS: usize = 2;
+/// The number of decompression threads. Together with hashing and writing, they keep two cores
+/// busy.
+const DECOMPRESSION_THREADS: usize = 2;
 
-/// Starts the threads that read an image from the first byte to the last.
-pub(crate) fn read(opened: &Arc<OpenedImage>) -> PlainChunks {
-    // Handed over, not queued: a frame that waits is four megabytes.
-    let (chunks, out) = sync_channel(0);
-    let buffers =
-        FrameBuffers { packed: Buffers::new(WORKERS + 3), plain: Buffers::new(WORKERS + 3) };
-    let unpack = unpack(&opened.image.key, &buffers);
-    let (submit, collect) = pool::start(&opened.handle, WORKERS, WORKERS - 1, &unpack);
-    let (splitting, plain) = (Arc::clone(opened), buffers.plain.clone());
+/// Starts the threads that read `opened` from start to end, and returns their output.
+pub(crate) fn start_reading(opened: &Arc<OpenedImage>) -> PlainChunks {
+    // The channel is unbuffered, because each queued frame would cost 4 MiB.
+    let (sender, receiver) = sync_channel(0);
+    let buffers = FrameBuffers {
+        packed: BufferPool::new(DECOMPRESSION_THREADS + 3),
+        plain: BufferPool::new(DECOMPRESSION_THREADS + 3),
+    };
+    let factory = decompression_worker_factory(&opened.image.key, &buffers);
+    let (submitter, collector) =
+        pool::start(&opened.handle, DECOMPRESSION_THREADS, DECOMPRESSION_THREADS - 1, &factory);
+
+    let image_for_split = Arc::clone(opened);
+    let plain_buffers = buffers.plain.clone();
     let _detached = bridge::blocking(&opened.handle, move || {
-        split_stage(&splitting, submit, &buffers.packed);
+        split_stage(&image_for_split, submitter, &buffers.packed);
         Ok(())
     });
-    let ordering = Arc::clone(opened);
+
+    let image_for_output = Arc::clone(opened);
     let _detached = bridge::blocking(&opened.handle, move || {
-        order_stage(&ordering, &collect, &chunks, &plain);
+        output_stage(&image_for_output, &collector, &sender, &plain_buffers);
         Ok(())
     });
-    let sequential = Sequential { out: Some(out), left: opened.image.plain_size };
-    PlainChunks::new(Some(opened.image.plain_size), sequential)
+
+    let frames = FrameReceiver { receiver: Some(receiver), bytes_left: opened.image.plain_size };
+    PlainChunks::new(Some(opened.image.plain_size), frames)
 }
 
-/// One frame, as it lies in the image.
+/// A compressed frame.
 struct PackedFrame {
     bytes: Vec<u8>,
+    /// The uncompressed size in bytes, according to the seek table.
     plain: u32,
 }
 
-/// One frame, unpacked.
+/// A decompressed frame.
 struct PlainFrame {
     bytes: Vec<u8>,
+    /// The result of hashing the frame in parallel, or `None` if it must be hashed sequentially.
     hashed: Option<HashedFrame>,
 }
 
-/// Buffers of the frames, before and after decompression.
+/// The buffer pools for compressed and decompressed frames.
 #[derive(Clone)]
 struct FrameBuffers {
-    packed: Buffers,
-    plain: Buffers,
+    packed: BufferPool,
+    plain: BufferPool,
 }
 
-fn unpack(key: &str, buffers: &FrameBuffers) -> MakeWork<PackedFrame, PlainFrame> {
-    let (key, buffers) = (key.to_owned(), buffers.clone());
+/// Returns a factory for workers that decompress and hash frames.
+fn decompression_worker_factory(
+    key: &str,
+    buffers: &FrameBuffers,
+) -> WorkerFactory<PackedFrame, PlainFrame> {
+    let key = key.to_owned();
+    let buffers = buffers.clone();
     Arc::new(move || {
-        let (key, buffers) = (key.clone(), buffers.clone());
-        let mut unpacker = Unpacker::new()?;
+        let key = key.clone();
+        let buffers = buffers.clone();
+        let mut decompressor = FrameDecompressor::new()?;
         Ok(Box::new(move |frame: PackedFrame| {
             let mut plain = buffers.plain.take(frame.plain as usize);
-            unpacker.unpack(&key, &frame.bytes, frame.plain, &mut plain)?;
-            let states = SectionStates::before(&frame.bytes);
+            decompressor.decompress(&key, &frame.bytes, frame.plain, &mut plain)?;
+            let states = SectionStates::parse_prefix(&frame.bytes);
             let hashed = states.and_then(|states| states.hash(&plain));
-            buffers.packed.give(frame.bytes);
+            buffers.packed.recycle(frame.bytes);
             Ok(PlainFrame { bytes: plain, hashed })
         }))
     })
 }
 
-/// Reads the stored bytes once, in order, and cuts the frames out of them.
-fn split_stage(opened: &OpenedImage, submit: Submit<PackedFrame, PlainFrame>, buffers: &Buffers) {
+/// Reads the stored bytes once, submits each frame for decompression, and verifies the stored
+/// checksum.
+fn split_stage(
+    opened: &OpenedImage,
+    submitter: Submitter<PackedFrame, PlainFrame>,
+    buffers: &BufferPool,
+) {
     let digest = Arc::new(OnceLock::new());
     let reader = StoredReader::new(opened, Arc::clone(&digest));
-    match split(opened, reader, &submit, buffers)
-        .and_then(|()| check_stored(&opened.image, &digest))
+    match split_frames(opened, reader, &submitter, buffers)
+        .and_then(|()| verify_stored_digest(&opened.image, &digest))
     {
-        // A reader that is gone needs no end.
-        Ok(()) => drop(submit.done()),
-        Err(error) => submit.fail(error),
+        // If the collector has been dropped, it does not need the end marker.
+        Ok(()) => drop(submitter.finish()),
+        Err(error) => submitter.fail(error),
     }
 }
 
-fn split(
+fn split_frames(
     opened: &OpenedImage,
     mut reader: StoredReader,
-    submit: &Submit<PackedFrame, PlainFrame>,
-    buffers: &Buffers,
+    submitter: &Submitter<PackedFrame, PlainFrame>,
+    buffers: &BufferPool,
 ) -> Result<()> {
-    let failed = |error| Error::from_io(&opened.image.key, error);
-    // The header was read when the image was opened.
+    let to_error = |error| Error::from_io(&opened.image.key, error);
+    // Skip the header, which was parsed when the data was opened.
     let header = opened.header.clone();
-    io::copy(&mut (&mut reader).take(header.len() as u64), &mut io::sink()).map_err(failed)?;
+    io::copy(&mut (&mut reader).take(header.len() as u64), &mut io::sink()).map_err(to_error)?;
     let mut packed = PackedReader::open(&opened.image, &opened.identities, header, reader)?;
+
     for &Frame { packed: size, plain } in opened.table.frames() {
         let mut bytes = buffers.take(size as usize);
-        let read = (&mut packed).take(size.into()).read_to_end(&mut bytes).map_err(failed)?;
-        if read != size as usize {
+        let bytes_read =
+            (&mut packed).take(size.into()).read_to_end(&mut bytes).map_err(to_error)?;
+        if bytes_read != size as usize {
             return Err(Error::damaged(
                 &opened.image.key,
                 "it is truncated in the middle of a frame",
             ));
         }
-        submit.give(PackedFrame { bytes, plain })?;
+        submitter.submit(PackedFrame { bytes, plain })?;
     }
-    // The rest is the seek table, read before; reading to the end authenticates the age file and
-    // completes the digest.
-    let table = io::copy(&mut packed, &mut io::sink()).map_err(failed)?;
-    if table == opened.table.encode().len() as u64 {
+
+    // The rest is the seek table, which was parsed earlier. Reading to the end authenticates the
+    // age file and completes the checksum.
+    let table_size = io::copy(&mut packed, &mut io::sink()).map_err(to_error)?;
+    if table_size == opened.table.encode().len() as u64 {
         Ok(())
     } else {
         Err(Error::damaged(&opened.image.key, "it changed while it was being read"))
     }
 }
 
-fn check_stored(image: &Image, digest: &OnceLock<Sha256Digest>) -> Result<()> {
-    let cut = || Error::damaged(&image.key, "it could not be read to the end");
-    let found = *digest.get().ok_or_else(cut)?;
-    matching(image, "the stored bytes", image.stored_sha256, found)
+fn verify_stored_digest(image: &Image, digest: &OnceLock<Sha256Digest>) -> Result<()> {
+    let truncated = || Error::damaged(&image.key, "it could not be read to the end");
+    let found = *digest.get().ok_or_else(truncated)?;
+    verify_digest(image, "the stored bytes", image.stored_sha256, found)
 }
 
-fn matching(
+fn verify_digest(
     image: &Image,
     what: &'static str,
     expected: Sha256Digest,
@@ -151,28 +175,35 @@ fn matching(
     Err(Error::DigestMismatch { key: image.key.clone(), what, expected, found })
 }
 
-/// Puts frames out in order, and the last one only when everything matched: a reader
-/// cannot take back what it has passed on, but without the last frame nothing looks complete.
-fn order_stage(
+/// Sends the frames to `out` in order, and holds back the last one until all checksums have
+/// matched.
+///
+/// Frames that have been sent cannot be recalled, but without the last frame, the output never
+/// looks complete.
+fn output_stage(
     opened: &OpenedImage,
-    frames: &Collect<PlainFrame>,
+    frames: &Collector<PlainFrame>,
     out: &SyncSender<io::Result<Bytes>>,
-    buffers: &Buffers,
+    buffers: &BufferPool,
 ) {
     let mut hasher = RunningSha256::new();
-    let (image, mut before_last) = (&opened.image, hasher.clone());
-    let (mut held, mut left) = (None, opened.table.frames().len());
+    let image = &opened.image;
+    let mut hasher_before_last = hasher.clone();
+    let mut last_frame = None;
+    let mut frames_left = opened.table.frames().len();
+
     loop {
         let next = match frames.next() {
             Ok(Some(PlainFrame { bytes, hashed })) => {
-                before_last.clone_from(&hasher);
+                hasher_before_last.clone_from(&hasher);
                 HashedFrame::feed(hashed, &bytes, &mut hasher);
-                (held, left) = (Some(buffers.lend(bytes)), left.saturating_sub(1));
-                held.take_if(|_| left > 0).map(Ok)
+                last_frame = Some(buffers.share(bytes));
+                frames_left = frames_left.saturating_sub(1);
+                last_frame.take_if(|_| frames_left > 0).map(Ok)
             }
             Ok(None) => break,
             Err(error) => {
-                // A reader that is gone needs no error.
+                // If the receiver has been dropped, the error is no longer needed.
                 let _ = out.send(Err(error.into_io()));
                 return;
             }
@@ -181,38 +212,44 @@ fn order_stage(
             return;
         }
     }
-    if let Some((body, trailer)) = held.as_deref().and_then(<[u8]>::split_last_chunk) {
-        before_last.update(body);
-        opened.ends_with_digest.get_or_init(|| before_last.finish().as_bytes() == trailer);
+
+    if let Some((body, trailer)) = last_frame.as_deref().and_then(<[u8]>::split_last_chunk) {
+        hasher_before_last.update(body);
+        opened.ends_with_digest.get_or_init(|| hasher_before_last.finish().as_bytes() == trailer);
     }
-    let matched = matching(image, "the content", image.plain_sha256, hasher.finish());
-    let last = matched.map(|()| held).map_err(Error::into_io).transpose();
+
+    let verified = verify_digest(image, "the content", image.plain_sha256, hasher.finish());
+    let last = verified.map(|()| last_frame).map_err(Error::into_io).transpose();
     if let Some(last) = last {
         let _ = out.send(last);
     }
 }
 
-/// The stored bytes as a blocking reader that hashes what passes.
+/// A blocking reader for the stored bytes that also computes their SHA-256.
 struct StoredReader {
-    /// `None` after their end, and after an error of the runtime.
+    /// The remaining chunks, or `None` after the end of the stream or a runtime shutdown.
     chunks: Option<BoxStream<'static, Result<Bytes>>>,
     handle: Handle,
     current: Bytes,
     hasher: RunningSha256,
+    /// The SHA-256 of all stored bytes, which is set at the end of the stream.
     digest: Arc<OnceLock<Sha256Digest>>,
 }
 
 impl StoredReader {
     fn new(opened: &OpenedImage, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
-        let (chunks, handle) = (Some(opened.stream()), opened.handle.clone());
+        let chunks = Some(opened.stream());
+        let handle = opened.handle.clone();
         Self { chunks, handle, current: Bytes::new(), hasher: RunningSha256::new(), digest }
     }
 
-    /// The stream reads ahead by itself, so nothing waits in between: a piece is four megabytes.
+    /// Waits for the next chunk. There is no queue, because the stream already reads ahead and each
+    /// chunk takes 4 MiB.
     fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         self.current = Bytes::new();
         let Some(chunks) = self.chunks.take() else { return Ok(None) };
-        let (chunk, rest) = bridge::wait(&self.handle, async { Ok(chunks.into_future().await) })?;
+        let (chunk, rest) =
+            bridge::block_on(&self.handle, async { Ok(chunks.into_future().await) })?;
         self.chunks = chunk.is_some().then_some(rest);
         chunk.transpose()
     }
@@ -238,35 +275,36 @@ impl BufRead for StoredReader {
 
 impl Read for StoredReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = copy(self.fill_buf()?, buf);
+        let count = copy_prefix(self.fill_buf()?, buf);
         self.consume(count);
         Ok(count)
     }
 }
 
-/// The reading end of the pipeline. One that dies is an error and never an end: the end is known by
-/// the number of bytes.
-struct Sequential {
-    out: Option<Receiver<io::Result<Bytes>>>,
-    left: u64,
+/// The output end of the pipeline. It counts the bytes, so that a thread that dies causes an error
+/// instead of an early end.
+struct FrameReceiver {
+    receiver: Option<Receiver<io::Result<Bytes>>>,
+    bytes_left: u64,
 }
 
-impl Iterator for Sequential {
+impl Iterator for FrameReceiver {
     type Item = io::Result<Bytes>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let next = self.out.as_ref()?.recv();
+        let next = self.receiver.as_ref()?.recv();
         if let Ok(Ok(chunk)) = &next {
-            self.left = self.left.saturating_sub(chunk.len() as u64);
+            self.bytes_left = self.bytes_left.saturating_sub(chunk.len() as u64);
         } else {
-            self.out = None;
+            self.receiver = None;
         }
-        let died = || {
+
+        let stopped_early = || {
             Error::Worker(
                 "the thread stopped before it had read all of the snapshot data".to_owned(),
             )
             .into_io()
         };
-        next.ok().or_else(|| (self.left > 0).then(|| Err(died())))
+        next.ok().or_else(|| (self.bytes_left > 0).then(|| Err(stopped_early())))
     }
 }

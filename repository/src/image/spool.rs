@@ -1,14 +1,15 @@
-//! Room for sealed bytes on a local disk, for stores that are slower than etcd.
+//! A disk buffer (*spool*) for uploads to storage backends that are slower than etcd.
 //!
-//! Without it the store's pace is etcd's: its read transaction stays open until the last part is on
-//! its way. With it the sealing side writes to a file, and another thread feeds the upload from
-//! there. The file is a ring of a fixed size. A full ring waits for the store, as without a spool;
-//! a disk that refuses bytes (full, or broken) ends the use of the file, and pieces then go
-//! straight from the writer to the reader. Neither fails the snapshot.
+//! Without a spool, etcd's read transaction stays open until the last part is being uploaded. With
+//! a spool, the pipeline writes to a file, and another thread feeds the upload from that file.
 //!
-//! Only sealed bytes are in the file, it has no name once it is open, and what the store holds is
-//! read back against the digest that was made before the bytes came here: the spool is trusted with
-//! nothing.
+//! The file is a ring buffer with a fixed size. When it is full, the writer waits for the backend.
+//! If a disk write fails, the file is abandoned and data passes directly from the writer to the
+//! reader. Neither case fails the snapshot.
+//!
+//! The spool does not have to be trusted. It holds only data that has already been compressed and
+//! encrypted, and its file is unlinked as soon as it is open. The upload is read back and verified
+//! against a checksum that was computed before the data entered the spool.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -20,58 +21,59 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use crate::error::{Error, Result};
 use crate::store::upload::{PartWriter, Sink};
 
-/// Most bytes that are written or read at once.
-const PIECE: usize = 128 << 10;
+/// The maximum size of a single read or write.
+const MAX_IO_BYTES: usize = 128 << 10;
 
-/// Names that are tried before the directory counts as unusable.
-const TRIES: u32 = 64;
+/// The number of file names to try before treating the directory as unusable.
+const MAX_NAME_ATTEMPTS: u32 = 64;
 
-/// Where sealed bytes may wait.
+/// The settings for buffering an upload on a local disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Spool {
-    /// A directory that exists, not on etcd's disk.
+    /// An existing directory for the spool file. It should not be on etcd's disk.
     pub directory: PathBuf,
-    /// Most bytes that wait there for one image.
+    /// The maximum size of the spool file for one upload, in bytes.
     pub max_size: u64,
 }
 
-/// The writing end.
-pub(crate) struct SpoolWriter(Arc<Ring>);
+/// The writing end of a spool.
+pub(crate) struct SpoolWriter(Arc<RingBuffer>);
 
-/// The reading end, which feeds an upload.
-pub(crate) struct SpoolReader(Arc<Ring>);
+/// The reading end of a spool, which feeds the upload.
+pub(crate) struct SpoolReader(Arc<RingBuffer>);
 
-struct Ring {
+/// A file that is used as a ring buffer between one writer and one reader.
+struct RingBuffer {
     file: File,
     size: u64,
     state: Mutex<SpoolState>,
     changed: Condvar,
-    /// Bytes that the disk takes before it is full.
+    /// The number of bytes after which writes fail, to simulate a full disk.
     #[cfg(test)]
-    room: std::sync::atomic::AtomicU64,
+    disk_space_left: std::sync::atomic::AtomicU64,
 }
 
 #[derive(Default)]
 struct SpoolState {
-    /// Bytes that were written to the file, from the beginning.
-    written: u64,
-    /// Bytes of them that were taken out.
-    read: u64,
-    /// A piece that bypasses the file; it comes after all that is in it.
+    /// The total number of bytes written to the file.
+    bytes_written: u64,
+    /// The total number of bytes read from the file.
+    bytes_read: u64,
+    /// A chunk that bypasses the file. It follows all the data in the file.
     bypass: Option<Vec<u8>>,
-    /// The file is no longer used.
-    file_given_up: bool,
-    /// The writer has written all.
-    closed: bool,
-    /// One end is gone.
-    broken: bool,
+    /// Whether the writer has stopped using the file after a write error.
+    is_file_abandoned: bool,
+    /// Whether the writer has written all its data.
+    is_closed: bool,
+    /// Whether one end was dropped before the transfer was complete.
+    is_disconnected: bool,
 }
 
 impl Spool {
-    /// Opens a file without a name. `None`, with a warning, where there cannot be one: a snapshot
-    /// that is slow to take is better than none.
+    /// Creates the spool file and returns its two ends. On failure, logs a warning and returns
+    /// `None`, because a slow snapshot is better than no snapshot.
     pub(crate) fn open(&self) -> Option<(SpoolWriter, SpoolReader)> {
-        match unnamed(&self.directory) {
+        match create_unlinked_file(&self.directory) {
             Ok(file) => Some(writer_and_reader(file, self.max_size)),
             Err(error) => {
                 let directory = self.directory.display();
@@ -88,25 +90,25 @@ impl Spool {
 }
 
 fn writer_and_reader(file: File, size: u64) -> (SpoolWriter, SpoolReader) {
-    let size = size.max(PIECE as u64);
-    let ring = Ring {
+    let size = size.max(MAX_IO_BYTES as u64);
+    let ring = RingBuffer {
         file,
         size,
         state: Mutex::default(),
         changed: Condvar::new(),
         #[cfg(test)]
-        room: u64::MAX.into(),
+        disk_space_left: u64::MAX.into(),
     };
     let ring = Arc::new(ring);
     (SpoolWriter(Arc::clone(&ring)), SpoolReader(ring))
 }
 
-/// A file of mode 0600 whose name is taken away at once, so that the kernel frees it however this
-/// process ends.
-fn unnamed(directory: &Path) -> io::Result<File> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    for _ in 0..TRIES {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+/// Creates a file with mode 0600 and unlinks it immediately, so that the kernel frees it however
+/// the process exits.
+fn create_unlinked_file(directory: &Path) -> io::Result<File> {
+    static NEXT_FILE_NUMBER: AtomicU32 = AtomicU32::new(0);
+    for _ in 0..MAX_NAME_ATTEMPTS {
+        let number = NEXT_FILE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = directory.join(format!(".etcdr-spool-{}-{number}", std::process::id()));
         let mut options = OpenOptions::new();
         match options.read(true).write(true).create_new(true).mode(0o600).open(&path) {
@@ -121,10 +123,11 @@ fn unnamed(directory: &Path) -> io::Result<File> {
     Err(io::ErrorKind::AlreadyExists.into())
 }
 
-impl Ring {
+impl RingBuffer {
     fn write(&self, data: &[u8], offset: u64) -> io::Result<()> {
         #[cfg(test)]
-        if self.room.fetch_sub(data.len() as u64, Ordering::Relaxed) < data.len() as u64 {
+        if self.disk_space_left.fetch_sub(data.len() as u64, Ordering::Relaxed) < data.len() as u64
+        {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.file.write_all_at(data, offset)
@@ -134,50 +137,61 @@ impl Ring {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut SpoolState)) {
-        change(&mut self.lock());
+    /// Applies `update` to the state and wakes the other end.
+    fn update_state(&self, update: impl FnOnce(&mut SpoolState)) {
+        update(&mut self.lock());
         self.changed.notify_all();
     }
 
-    /// Waits until the condition no longer holds, or the other end is gone.
-    fn wait(&self, waiting: impl Fn(&SpoolState) -> bool) -> Result<MutexGuard<'_, SpoolState>> {
-        let state = self.changed.wait_while(self.lock(), |state| !state.broken && waiting(state));
+    /// Blocks while `condition` holds. Fails with [`Error::Stopped`] if the other end has
+    /// disconnected.
+    fn wait_while(
+        &self,
+        condition: impl Fn(&SpoolState) -> bool,
+    ) -> Result<MutexGuard<'_, SpoolState>> {
+        let state = self
+            .changed
+            .wait_while(self.lock(), |state| !state.is_disconnected && condition(state));
         let state = state.unwrap_or_else(PoisonError::into_inner);
-        if state.broken { Err(Error::Stopped) } else { Ok(state) }
+        if state.is_disconnected { Err(Error::Stopped) } else { Ok(state) }
     }
 
-    /// Place in the file and bytes up to its end.
-    fn place(&self, at: u64, most: u64) -> (u64, usize) {
-        let offset = at % self.size;
-        let length = most.min(self.size - offset).min(PIECE as u64);
-        (offset, usize::try_from(length).unwrap_or(PIECE))
+    /// Maps a stream `position` to a file offset, and returns it with the number of bytes that one
+    /// read or write may access there.
+    fn contiguous_span(&self, position: u64, max_bytes: u64) -> (u64, usize) {
+        let offset = position % self.size;
+        let length = max_bytes.min(self.size - offset).min(MAX_IO_BYTES as u64);
+        (offset, usize::try_from(length).unwrap_or(MAX_IO_BYTES))
     }
 }
 
 impl SpoolWriter {
-    /// Writes some of the bytes to the file; waits while it is full.
-    fn to_file(&self, data: &[u8]) -> Result<io::Result<usize>> {
+    /// Writes a prefix of `data` to the file, and waits while the file is full. The outer error
+    /// means that the reader has stopped, and the inner error comes from the disk.
+    fn write_to_file(&self, data: &[u8]) -> Result<io::Result<usize>> {
         let ring = &self.0;
-        let state = ring.wait(|state| state.written - state.read >= ring.size)?;
-        let (written, free) = (state.written, ring.size - (state.written - state.read));
+        let state = ring.wait_while(|state| state.bytes_written - state.bytes_read >= ring.size)?;
+        let bytes_written = state.bytes_written;
+        let free = ring.size - (state.bytes_written - state.bytes_read);
         drop(state);
-        let (offset, length) = ring.place(written, free.min(data.len() as u64));
-        let (now, _) = data.split_at(length.min(data.len()));
-        if let Err(error) = ring.write(now, offset) {
+
+        let (offset, length) = ring.contiguous_span(bytes_written, free.min(data.len() as u64));
+        let (chunk, _) = data.split_at(length.min(data.len()));
+        if let Err(error) = ring.write(chunk, offset) {
             return Ok(Err(error));
         }
-        ring.change(|state| state.written += now.len() as u64);
-        Ok(Ok(now.len()))
+        ring.update_state(|state| state.bytes_written += chunk.len() as u64);
+        Ok(Ok(chunk.len()))
     }
 
-    /// Gives a piece to the reader, which first takes what is in the file.
-    fn past_the_file(&self, data: &[u8]) -> Result<usize> {
-        let (now, _) = data.split_at(data.len().min(PIECE));
-        let mut state = self.0.wait(|state| state.bypass.is_some())?;
-        state.bypass = Some(now.to_vec());
+    /// Passes a prefix of `data` directly to the reader, which first drains the file.
+    fn write_bypassing_file(&self, data: &[u8]) -> Result<usize> {
+        let (chunk, _) = data.split_at(data.len().min(MAX_IO_BYTES));
+        let mut state = self.0.wait_while(|state| state.bypass.is_some())?;
+        state.bypass = Some(chunk.to_vec());
         drop(state);
         self.0.changed.notify_all();
-        Ok(now.len())
+        Ok(chunk.len())
     }
 }
 
@@ -186,8 +200,9 @@ impl Write for SpoolWriter {
         if data.is_empty() {
             return Ok(0);
         }
-        if !self.0.lock().file_given_up {
-            match self.to_file(data).map_err(Error::into_io)? {
+
+        if !self.0.lock().is_file_abandoned {
+            match self.write_to_file(data).map_err(Error::into_io)? {
                 Ok(count) => return Ok(count),
                 Err(error) => {
                     tracing::warn!(
@@ -195,11 +210,11 @@ impl Write for SpoolWriter {
                         "cannot write to the spool file, so a slow upload will also slow down \
                          reading from etcd"
                     );
-                    self.0.change(|state| state.file_given_up = true);
+                    self.0.update_state(|state| state.is_file_abandoned = true);
                 }
             }
         }
-        self.past_the_file(data).map_err(Error::into_io)
+        self.write_bypassing_file(data).map_err(Error::into_io)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -209,38 +224,43 @@ impl Write for SpoolWriter {
 
 impl Sink for SpoolWriter {
     fn close(self) -> Result<()> {
-        self.0.change(|state| state.closed = true);
+        self.0.update_state(|state| state.is_closed = true);
         Ok(())
     }
 }
 
 impl Drop for SpoolWriter {
     fn drop(&mut self) {
-        self.0.change(|state| state.broken |= !state.closed);
+        self.0.update_state(|state| state.is_disconnected |= !state.is_closed);
     }
 }
 
 impl SpoolReader {
-    /// Takes everything out and gives it to the upload; returns when the upload has been closed.
+    /// Copies all spooled data to `parts`, and closes `parts` after the writer has finished.
     pub(crate) fn drain(self, mut parts: PartWriter) -> Result<()> {
-        let (ring, mut buffer) = (&self.0, vec![0; PIECE]);
-        let failed = |error| Error::from_io("the spool file", error);
+        let ring = &self.0;
+        let mut buffer = vec![0; MAX_IO_BYTES];
+        let to_error = |error| Error::from_io("the spool file", error);
+
         loop {
-            let mut state = ring.wait(|state| {
-                state.read == state.written && state.bypass.is_none() && !state.closed
+            let mut state = ring.wait_while(|state| {
+                state.bytes_read == state.bytes_written
+                    && state.bypass.is_none()
+                    && !state.is_closed
             })?;
-            if state.read < state.written {
-                let (read, waiting) = (state.read, state.written - state.read);
+            if state.bytes_read < state.bytes_written {
+                let position = state.bytes_read;
+                let available = state.bytes_written - state.bytes_read;
                 drop(state);
-                let (offset, length) = ring.place(read, waiting);
-                let (piece, _) = buffer.split_at_mut(length);
-                ring.file.read_exact_at(piece, offset).map_err(failed)?;
-                parts.write_all(piece).map_err(failed)?;
-                ring.change(|state| state.read += length as u64);
-            } else if let Some(piece) = state.bypass.take() {
+                let (offset, length) = ring.contiguous_span(position, available);
+                let (chunk, _) = buffer.split_at_mut(length);
+                ring.file.read_exact_at(chunk, offset).map_err(to_error)?;
+                parts.write_all(chunk).map_err(to_error)?;
+                ring.update_state(|state| state.bytes_read += length as u64);
+            } else if let Some(chunk) = state.bypass.take() {
                 drop(state);
                 ring.changed.notify_all();
-                parts.write_all(&piece).map_err(failed)?;
+                parts.write_all(&chunk).map_err(to_error)?;
             } else {
                 break;
             }
@@ -251,22 +271,24 @@ impl SpoolReader {
 
 impl Drop for SpoolReader {
     fn drop(&mut self) {
-        self.0.change(|state| state.broken |= !state.closed || state.read < state.written);
+        self.0.update_state(|state| {
+            state.is_disconnected |= !state.is_closed || state.bytes_read < state.bytes_written;
+        });
     }
 }
 
-/// How sealed bytes get to their upload.
+/// The destination of the pipeline's output: the upload itself, or a spool in front of it.
 pub(crate) enum UploadRoute {
-    /// Straight.
-    Straight(PartWriter),
-    /// Through a spool.
+    /// Writes directly to the upload.
+    Direct(PartWriter),
+    /// Writes to a spool that feeds the upload.
     Spooled(SpoolWriter),
 }
 
 impl Write for UploadRoute {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         match self {
-            Self::Straight(parts) => parts.write(data),
+            Self::Direct(parts) => parts.write(data),
             Self::Spooled(spool) => spool.write(data),
         }
     }
@@ -279,7 +301,7 @@ impl Write for UploadRoute {
 impl Sink for UploadRoute {
     fn close(self) -> Result<()> {
         match self {
-            Self::Straight(parts) => parts.close(),
+            Self::Direct(parts) => parts.close(),
             Self::Spooled(spool) => spool.close(),
         }
     }
@@ -297,106 +319,124 @@ mod tests {
     use crate::store::upload::PartSize;
     use crate::store::upload::{Part, parts};
 
-    const TOTAL: usize = 9 << 20;
+    const TOTAL_BYTES: usize = 9 << 20;
 
     fn pattern(length: usize) -> Vec<u8> {
-        (0..length).map(|at| at.wrapping_mul(2_654_435_761).to_le_bytes()[2]).collect()
+        (0..length).map(|index| index.wrapping_mul(2_654_435_761).to_le_bytes()[2]).collect()
     }
 
-    /// Sends `TOTAL` bytes through a spool of that size to a store that takes so long for each
-    /// part. Gives the time that the writer took and what arrived.
-    fn send(file: File, size: u64, slow: Duration) -> (Duration, Vec<u8>) {
-        send_with(file, size, slow, u64::MAX)
+    /// Sends `TOTAL_BYTES` through a spool of `size` bytes to a backend that takes `part_delay` per
+    /// part. Returns the writer's elapsed time and the data that the backend received.
+    fn send_through_spool(file: File, size: u64, part_delay: Duration) -> (Duration, Vec<u8>) {
+        send_with_disk_limit(file, size, part_delay, u64::MAX)
     }
 
-    fn send_with(file: File, size: u64, slow: Duration, room: u64) -> (Duration, Vec<u8>) {
+    fn send_with_disk_limit(
+        file: File,
+        size: u64,
+        part_delay: Duration,
+        disk_space_left: u64,
+    ) -> (Duration, Vec<u8>) {
         let runtime = Runtime::new().unwrap();
         let (writer, mut reader) = parts(PartSize::REMOTE);
-        let (mut spool, rest) = writer_and_reader(file, size);
-        spool.0.room.store(room, Ordering::Relaxed);
-        let pump = thread::spawn(move || rest.drain(writer));
-        let (reported, writing) = mpsc::sync_channel(1);
+        let (mut spool, spool_reader) = writer_and_reader(file, size);
+        spool.0.disk_space_left.store(disk_space_left, Ordering::Relaxed);
+
+        let drain_thread = thread::spawn(move || spool_reader.drain(writer));
+        let (elapsed_sender, elapsed_receiver) = mpsc::sync_channel(1);
         thread::spawn(move || {
-            let bytes = pattern(TOTAL);
-            let began = Instant::now();
-            // Odd lengths, so that pieces cross the end of the ring.
+            let bytes = pattern(TOTAL_BYTES);
+            let started_at = Instant::now();
+            // Use an odd length, so that some writes wrap around the end of the ring.
             for chunk in bytes.chunks(70_001) {
                 spool.write_all(chunk).unwrap();
             }
             spool.close().unwrap();
-            reported.send(began.elapsed()).unwrap();
+            elapsed_sender.send(started_at.elapsed()).unwrap();
         });
-        let arrived = runtime.block_on(async {
-            let mut all = Vec::new();
+
+        let received = runtime.block_on(async {
+            let mut received = Vec::new();
             while let Some(part) = reader.next().await {
-                tokio::time::sleep(slow).await;
+                tokio::time::sleep(part_delay).await;
                 let (Part::More(bytes) | Part::Last(bytes)) = part;
-                all.extend_from_slice(&bytes);
+                received.extend_from_slice(&bytes);
                 reader.release();
             }
-            all
+            received
         });
-        pump.join().unwrap().unwrap();
-        (writing.recv().unwrap(), arrived)
+
+        drain_thread.join().unwrap().unwrap();
+        (elapsed_receiver.recv().unwrap(), received)
     }
 
-    fn file() -> File {
-        unnamed(tempfile::tempdir().unwrap().path()).unwrap()
-    }
-
-    #[test]
-    fn a_slow_store_does_not_hold_up_the_writer() {
-        let (took, arrived) = send(file(), 64 << 20, Duration::from_millis(700));
-        assert!(took < Duration::from_millis(600), "{took:?}");
-        assert!(arrived == pattern(TOTAL));
+    fn spool_file() -> File {
+        create_unlinked_file(tempfile::tempdir().unwrap().path()).unwrap()
     }
 
     #[test]
-    fn a_full_spool_waits_for_the_store() {
+    fn slow_backend_does_not_block_writer() {
+        let (elapsed, received) =
+            send_through_spool(spool_file(), 64 << 20, Duration::from_millis(700));
+        assert!(elapsed < Duration::from_millis(600), "{elapsed:?}");
+        assert!(received == pattern(TOTAL_BYTES));
+    }
+
+    #[test]
+    fn full_spool_waits_for_backend() {
         for size in [0, 200_003, 1 << 20] {
-            let (_, arrived) = send(file(), size, Duration::from_millis(20));
-            assert!(arrived == pattern(TOTAL), "{size}");
+            let (_, received) = send_through_spool(spool_file(), size, Duration::from_millis(20));
+            assert!(received == pattern(TOTAL_BYTES), "{size}");
         }
     }
 
     #[test]
-    fn a_disk_that_is_full_is_done_without() {
+    fn full_disk_is_bypassed() {
         let full = OpenOptions::new().read(true).write(true).open("/dev/full").unwrap();
-        let (_, arrived) = send(full, 64 << 20, Duration::ZERO);
-        assert!(arrived == pattern(TOTAL));
-        // It fills up on the way, while bytes wait in it.
-        for room in [1, 300_000, 7 << 20] {
-            let (_, arrived) = send_with(file(), 64 << 20, Duration::from_millis(300), room);
-            assert!(arrived == pattern(TOTAL), "{room}");
+        let (_, received) = send_through_spool(full, 64 << 20, Duration::ZERO);
+        assert!(received == pattern(TOTAL_BYTES));
+
+        // The disk fills up midway, while the file still holds unread data.
+        for disk_space_left in [1, 300_000, 7 << 20] {
+            let (_, received) = send_with_disk_limit(
+                spool_file(),
+                64 << 20,
+                Duration::from_millis(300),
+                disk_space_left,
+            );
+            assert!(received == pattern(TOTAL_BYTES), "{disk_space_left}");
         }
     }
 
     #[test]
-    fn the_file_has_no_name_and_is_nobody_elses() {
+    fn spool_file_is_unlinked_and_private() {
         use std::os::unix::fs::MetadataExt as _;
         let dir = tempfile::tempdir().unwrap();
-        let file = unnamed(dir.path()).unwrap();
+        let file = create_unlinked_file(dir.path()).unwrap();
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
         assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
         assert_eq!(file.metadata().unwrap().nlink(), 0);
+
         let missing = Spool { directory: dir.path().join("no"), max_size: 1 };
         assert!(missing.open().is_none());
     }
 
     #[test]
-    fn an_end_that_dies_takes_the_other_with_it() {
-        let (writer, reader) = writer_and_reader(file(), 1 << 20);
+    fn dropping_one_end_stops_the_other() {
+        let (writer, reader) = writer_and_reader(spool_file(), 1 << 20);
         let (parts_writer, _parts) = parts(PartSize::REMOTE);
         drop(writer);
         assert!(matches!(reader.drain(parts_writer), Err(Error::Stopped)));
-        let (mut writer, reader) = writer_and_reader(file(), 1 << 20);
+
+        let (mut writer, reader) = writer_and_reader(spool_file(), 1 << 20);
         drop(reader);
         assert!(writer.write_all(b"x").is_err());
-        // A store that is gone while the ring is full.
-        let (mut writer, reader) = writer_and_reader(file(), 1 << 20);
-        let waiting = thread::spawn(move || writer.write_all(&pattern(8 << 20)));
+
+        // The reader is dropped while the writer is waiting on a full ring.
+        let (mut writer, reader) = writer_and_reader(spool_file(), 1 << 20);
+        let writer_thread = thread::spawn(move || writer.write_all(&pattern(8 << 20)));
         thread::sleep(Duration::from_millis(50));
         drop(reader);
-        assert!(waiting.join().unwrap().is_err());
+        assert!(writer_thread.join().unwrap().is_err());
     }
 }

@@ -1,36 +1,38 @@
-//! Azure Blob Storage, behind the feature `azure`.
+//! Opens Azure Blob Storage containers. Requires the `azure` feature.
 
-use super::location::{Bucket, Location, StoreOptions};
+use super::location::{BucketPath, Location, StoreOptions};
 use super::{Result, Store};
 
-/// Opens a container.
+/// Opens an Azure Blob Storage container.
 ///
 /// # Errors
-/// [`crate::Error::BadStoreSettings`], also in a build without the feature.
+/// Returns [`crate::Error::BadStoreSettings`] if the settings are invalid or the `azure` feature
+/// is disabled.
 #[cfg(feature = "azure")]
 pub(super) fn open_azure(
     location: &Location,
-    at: &Bucket,
+    container: &BucketPath,
     options: &StoreOptions,
 ) -> Result<Store> {
     use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 
-    let (settings, client) = super::settings(options, &AzureConfigKey::Endpoint)?;
-    let unasked = super::location::metadata_unasked(&options.variables, "AZURE_");
+    let (settings, client_options) = super::backend_settings(options, &AzureConfigKey::Endpoint)?;
+    let skip_reason = super::location::metadata_skip_reason(&options.variables, "AZURE_");
+
     let builder = MicrosoftAzureBuilder::new();
     let store = settings
         .into_iter()
         .fold(builder, |builder, (key, value)| builder.with_config(key, value))
-        .with_container_name(&at.name)
-        .with_client_options(client)
-        .with_http_connector(super::connector(options, unasked))
+        .with_container_name(&container.name)
+        .with_client_options(client_options)
+        .with_http_connector(super::build_connector(options, skip_reason))
         .with_retry(super::no_retries())
         .build()
-        .map_err(|source| super::unusable(location, &source))?;
-    Ok(super::prefixed(store, at))
+        .map_err(|source| super::settings_error(location, &source))?;
+    Ok(super::with_prefix(store, container))
 }
 
 #[cfg(not(feature = "azure"))]
-pub(super) fn open_azure(location: &Location, _: &Bucket, _: &StoreOptions) -> Result<Store> {
-    Err(super::not_built_in(location, "Azure Blob Storage"))
+pub(super) fn open_azure(location: &Location, _: &BucketPath, _: &StoreOptions) -> Result<Store> {
+    Err(super::missing_feature_error(location, "Azure Blob Storage"))
 }

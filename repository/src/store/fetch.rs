@@ -1,4 +1,5 @@
-//! Reading an object by ranges: a broken read is resumed where it broke, for a bounded time.
+//! Reads an object in byte ranges, so that a failed read retries only one range, for a limited
+//! time.
 
 use std::ops::Range;
 
@@ -14,48 +15,63 @@ use crate::store::Store;
 use crate::store::retry::{Patience, in_time, retried, retried_with};
 use crate::store::upload::RangeSize;
 
-/// Requests of a sequential read that are on their way at once: with the range size, the bound of
-/// its memory.
-const AHEAD: usize = 4;
+/// The number of concurrent requests in a sequential read. Multiplied by the range size, this
+/// bounds the memory that the read uses.
+const CONCURRENT_REQUESTS: usize = 4;
 
-/// An object of known size.
+/// A reader for byte ranges of a stored object whose size is known.
 #[derive(Clone)]
 pub(crate) struct Object {
     store: Store,
     key: Path,
     size: u64,
-    patience: Patience,
-    step: u64,
-    /// A byte that is read wrongly.
-    damaged: Option<u64>,
+    retry_policy: Patience,
+    /// The number of bytes that each request of a sequential read fetches.
+    range_bytes: u64,
+    /// The offset of a byte that is deliberately corrupted when read, to simulate damaged data.
+    corrupt_offset: Option<u64>,
 }
 
 impl Object {
-    /// Asks for the size and refuses another one than `expected`.
+    /// Opens the object at `key`. Fails if the object is missing or its size is not
+    /// `expected_size`.
     pub(crate) async fn open(
         store: Store,
         key: Path,
-        expected: u64,
-        patience: Patience,
+        expected_size: u64,
+        retry_policy: Patience,
         range_size: RangeSize,
     ) -> Result<Self> {
-        let head = retried(&patience, || in_time(&patience, "stat", &key, store.head(&key)));
-        let found = match head.await {
+        let head =
+            retried(&retry_policy, || in_time(&retry_policy, "stat", &key, store.head(&key)));
+        let actual_size = match head.await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 return Err(Error::ImageMissing { key: key.to_string() });
             }
             other => other?.size,
         };
-        if found != expected {
-            return Err(Error::SizeMismatch { key: key.to_string(), expected, found });
+        if actual_size != expected_size {
+            return Err(Error::SizeMismatch {
+                key: key.to_string(),
+                expected: expected_size,
+                found: actual_size,
+            });
         }
-        let step = range_size.bytes();
-        Ok(Self { store, key, size: expected, patience, step, damaged: None })
+
+        let range_bytes = range_size.bytes();
+        Ok(Self {
+            store,
+            key,
+            size: expected_size,
+            retry_policy,
+            range_bytes,
+            corrupt_offset: None,
+        })
     }
 
-    /// The object as a store gives it that has lost a byte in the middle.
+    /// Simulates corruption: reads return the middle byte of the object with one bit flipped.
     pub(crate) const fn damaged(mut self) -> Self {
-        self.damaged = Some(self.size / 2);
+        self.corrupt_offset = Some(self.size / 2);
         self
     }
 
@@ -63,16 +79,17 @@ impl Object {
         self.size
     }
 
-    /// Exactly the bytes of a range.
+    /// Reads exactly the bytes in `range`.
     pub(crate) async fn range(&self, range: Range<u64>) -> Result<Bytes> {
         let size = range.end.saturating_sub(range.start);
-        retried_with(&self.patience, size, || async {
-            let bytes = self.store.get_range(&self.key, range.clone());
-            let bytes = in_time(&self.patience, "read", &self.key, bytes).await?;
+        retried_with(&self.retry_policy, size, || async {
+            let request = self.store.get_range(&self.key, range.clone());
+            let bytes = in_time(&self.retry_policy, "read", &self.key, request).await?;
             if bytes.len() as u64 == size {
-                return Ok(self.with_damage(bytes, range.start));
+                return Ok(self.apply_simulated_damage(bytes, range.start));
             }
-            // A body that was cut is a broken read like any other: it is tried again.
+
+            // Treat a truncated body like any other failed read, so that it is retried.
             let source = object_store::Error::Generic {
                 store: "etcdr",
                 source: format!(
@@ -86,30 +103,36 @@ impl Object {
         .await
     }
 
-    fn with_damage(&self, bytes: Bytes, start: u64) -> Bytes {
-        let place = self.damaged.and_then(|at| usize::try_from(at.checked_sub(start)?).ok());
-        let Some(place) = place.filter(|place| *place < bytes.len()) else { return bytes };
+    /// Flips the bit at `corrupt_offset` if it falls within `bytes`, which were read at `start`.
+    fn apply_simulated_damage(&self, bytes: Bytes, start: u64) -> Bytes {
+        let index =
+            self.corrupt_offset.and_then(|offset| usize::try_from(offset.checked_sub(start)?).ok());
+        let Some(index) = index.filter(|index| *index < bytes.len()) else { return bytes };
+
         let mut bytes = Vec::from(bytes);
-        bytes.iter_mut().skip(place).take(1).for_each(|byte| *byte ^= 1);
+        bytes.iter_mut().skip(index).take(1).for_each(|byte| *byte ^= 1);
         bytes.into()
     }
 
-    /// All bytes in order. Requests run in tasks of their own, so that they progress while the
-    /// reader works on what it has.
+    /// Streams the whole object in order. Each request runs in its own task, so that it makes
+    /// progress while the consumer processes earlier ranges.
     pub(crate) fn stream(
         &self,
         handle: &Handle,
     ) -> impl Stream<Item = Result<Bytes>> + Send + 'static + use<> {
-        let (object, handle) = (self.clone(), handle.clone());
-        let step = self.step;
-        let starts = (0..self.size.div_ceil(step)).map(move |index| index.saturating_mul(step));
+        let object = self.clone();
+        let handle = handle.clone();
+        let range_bytes = self.range_bytes;
+        let starts = (0..self.size.div_ceil(range_bytes))
+            .map(move |index| index.saturating_mul(range_bytes));
+
         stream::iter(starts)
             .map(move |start| {
                 let object = object.clone();
-                let end = start.saturating_add(step).min(object.size);
+                let end = start.saturating_add(range_bytes).min(object.size);
                 let task = handle.spawn(async move { object.range(start..end).await });
                 async { joined(task.await) }
             })
-            .buffered(AHEAD)
+            .buffered(CONCURRENT_REQUESTS)
     }
 }

@@ -1,31 +1,36 @@
-//! Google Cloud Storage, behind the feature `gcp`.
+//! Opens Google Cloud Storage buckets. Requires the `gcp` feature.
 
-use super::location::{Bucket, Location, StoreOptions};
+use super::location::{BucketPath, Location, StoreOptions};
 use super::{Result, Store};
 
-/// Opens a bucket.
+/// Opens a Google Cloud Storage bucket.
 ///
 /// # Errors
-/// [`crate::Error::BadStoreSettings`], also in a build without the feature.
+/// Returns [`crate::Error::BadStoreSettings`] if the settings are invalid or the `gcp` feature is
+/// disabled.
 #[cfg(feature = "gcp")]
-pub(super) fn open_gcs(location: &Location, at: &Bucket, options: &StoreOptions) -> Result<Store> {
+pub(super) fn open_gcs(
+    location: &Location,
+    bucket: &BucketPath,
+    options: &StoreOptions,
+) -> Result<Store> {
     use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 
-    let (settings, client) = super::settings(options, &GoogleConfigKey::BaseUrl)?;
+    let (settings, client_options) = super::backend_settings(options, &GoogleConfigKey::BaseUrl)?;
     let builder = GoogleCloudStorageBuilder::new();
     let store = settings
         .into_iter()
         .fold(builder, |builder, (key, value)| builder.with_config(key, value))
-        .with_bucket_name(&at.name)
-        .with_client_options(client)
-        .with_http_connector(super::connector(options, None))
+        .with_bucket_name(&bucket.name)
+        .with_client_options(client_options)
+        .with_http_connector(super::build_connector(options, None))
         .with_retry(super::no_retries())
         .build()
-        .map_err(|source| super::unusable(location, &source))?;
-    Ok(super::prefixed(store, at))
+        .map_err(|source| super::settings_error(location, &source))?;
+    Ok(super::with_prefix(store, bucket))
 }
 
 #[cfg(not(feature = "gcp"))]
-pub(super) fn open_gcs(location: &Location, _: &Bucket, _: &StoreOptions) -> Result<Store> {
-    Err(super::not_built_in(location, "Google Cloud Storage"))
+pub(super) fn open_gcs(location: &Location, _: &BucketPath, _: &StoreOptions) -> Result<Store> {
+    Err(super::missing_feature_error(location, "Google Cloud Storage"))
 }

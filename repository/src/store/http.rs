@@ -1,9 +1,9 @@
-//! The HTTP client below every cloud store: each request has a deadline, and what a store says when
-//! it refuses one is read here, once, for all kinds of store.
+//! The HTTP client used by every cloud backend, and workarounds for differences between backends.
 //!
-//! object_store repeats nothing ([`super::retry`] does), and its errors carry the text of the
-//! answer. So the answer is replaced by a short one that holds code, message and region, and no
-//! credential ([`Answer`]).
+//! The client applies a timeout to each request and parses the error responses of all backends.
+//! object_store does not retry requests ([`super::retry`] does), and its errors include the
+//! response body. The client therefore replaces each error body with a short one that contains the
+//! code, message and region, but no credentials ([`ErrorResponse`]).
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,73 +27,82 @@ use object_store::{
 };
 
 use super::retry::Patience;
-use crate::error::answer::Answer;
+use crate::error::answer::ErrorResponse;
 use crate::error::{RequestTimeout, StoreFault};
 
-/// Largest body whose request must be answered as quickly as one without.
-const SMALL_BODY: usize = 1 << 20;
-/// Most bytes of a refusal that are read.
-const MAX_REFUSAL: usize = 64 << 10;
-/// Time in which the body of a refusal must have come.
-const REFUSAL_TIME: Duration = Duration::from_secs(5);
+/// The largest request body for which the short response timeout still applies.
+const MAX_SMALL_BODY_BYTES: usize = 1 << 20;
+/// The maximum number of bytes that are read from the body of an error response.
+const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
+/// The timeout for reading the body of an error response.
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Deadlines of requests.
+/// The timeouts and retry policy for HTTP requests.
 #[derive(Debug, Clone)]
-pub(crate) struct Deadlines {
-    /// Until the head of the answer to a small request has come.
-    pub(crate) answer: Duration,
-    /// For a request with its body, or one that makes the store copy or join objects.
+pub(crate) struct Timeouts {
+    /// The timeout for receiving the response headers of a small request.
+    pub(crate) response: Duration,
+    /// The timeout for a request that has a large body, copies an object or completes an upload.
     pub(crate) transfer: Duration,
-    /// For requests that join parts. The library forgets the parts when it has asked once, so
-    /// nobody above can ask again.
-    pub(crate) patience: Patience,
+    /// The retry policy for requests that complete a multipart upload. object_store forgets the
+    /// list of parts after one attempt, so higher layers cannot retry these requests.
+    pub(crate) retry_policy: Patience,
 }
 
-/// Why the metadata service of this machine is not asked for credentials, as a sentence's end.
-pub(crate) type Unasked = Option<String>;
+/// The reason not to query the instance metadata service for credentials, as the end of a
+/// sentence. `None` means that the service may be queried.
+pub(crate) type MetadataSkipReason = Option<String>;
 
-/// Makes clients with deadlines. All that ask for a store share one, and its connections: each
-/// would read the authorities that this machine trusts, and shake hands with the store, by itself.
+/// Creates and caches the HTTP clients for one backend.
+///
+/// Requests with the same options share a client and its connections. Separate clients would each
+/// load the system's CA certificates and perform their own TLS handshakes.
 #[derive(Debug)]
 pub(crate) struct Connector {
-    deadlines: Deadlines,
-    unasked: Unasked,
+    timeouts: Timeouts,
+    metadata_skip_reason: MetadataSkipReason,
     skipped_keys: Option<Arc<AtomicU64>>,
-    made: Mutex<Vec<(Differences, HttpClient)>>,
+    clients: Mutex<Vec<(ClientCacheKey, HttpClient)>>,
 }
 
-/// In what the library changes the options of a store: for a cloud's metadata service.
-type Differences = [Option<String>; 2];
+/// The client options that object_store overrides for a metadata service: `AllowHttp` and
+/// `ConnectTimeout`.
+type ClientCacheKey = [Option<String>; 2];
 
 impl Connector {
     pub(crate) const fn new(
-        deadlines: Deadlines,
-        unasked: Unasked,
+        timeouts: Timeouts,
+        metadata_skip_reason: MetadataSkipReason,
         skipped_keys: Option<Arc<AtomicU64>>,
     ) -> Self {
-        Self { deadlines, unasked, skipped_keys, made: Mutex::new(Vec::new()) }
+        Self { timeouts, metadata_skip_reason, skipped_keys, clients: Mutex::new(Vec::new()) }
     }
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> Result<HttpClient> {
-        let asked = [ClientConfigKey::AllowHttp, ClientConfigKey::ConnectTimeout]
+        let cache_key = [ClientConfigKey::AllowHttp, ClientConfigKey::ConnectTimeout]
             .map(|key| options.get_config_value(&key));
-        let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, client)) = made.iter().find(|(of, _)| *of == asked) {
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, client)) = clients.iter().find(|(key, _)| *key == cache_key) {
             return Ok(client.clone());
         }
+
         let inner = build_client(options)?;
-        let (deadlines, unasked) = (self.deadlines.clone(), self.unasked.clone());
+        let timeouts = self.timeouts.clone();
+        let metadata_skip_reason = self.metadata_skip_reason.clone();
         let skipped_keys = self.skipped_keys.clone();
-        let client = HttpClient::new(Client { inner, deadlines, unasked, skipped_keys });
-        made.push((asked, client.clone()));
+        let client =
+            HttpClient::new(TimeoutClient { inner, timeouts, metadata_skip_reason, skipped_keys });
+        clients.push((cache_key, client.clone()));
         Ok(client)
     }
 }
 
-/// Builds the HTTP client, which fails on a system without CA certificates. A client that may use
-/// plain HTTP then trusts no system CA: `http://` works, and `https://` fails in the handshake.
+/// Builds the underlying HTTP client.
+///
+/// On a system without CA certificates, this fails unless plain HTTP is allowed. In that case, the
+/// client trusts no system CA, so `http://` works and `https://` fails in the handshake.
 fn build_client(options: &ClientOptions) -> Result<HttpClient> {
     let connector = ReqwestConnector::default();
     connector.connect(options).or_else(|_| {
@@ -101,122 +110,138 @@ fn build_client(options: &ClientOptions) -> Result<HttpClient> {
         if options.get_config_value(&ClientConfigKey::AllowHttp).as_deref() == Some("true") {
             Ok(client)
         } else {
-            Err(Error::Generic { store: "TLS", source: Box::new(NoSystemCa) })
+            Err(Error::Generic { store: "TLS", source: Box::new(NoSystemCaError) })
         }
     })
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("no system CA certificates found; install ca-certificates or use --store-cacert")]
-struct NoSystemCa;
+struct NoSystemCaError;
 
+/// An HTTP client that applies timeouts and normalizes error responses.
 #[derive(Debug)]
-struct Client {
+struct TimeoutClient {
     inner: HttpClient,
-    deadlines: Deadlines,
-    unasked: Unasked,
+    timeouts: Timeouts,
+    metadata_skip_reason: MetadataSkipReason,
     skipped_keys: Option<Arc<AtomicU64>>,
 }
 
 #[async_trait]
-impl HttpService for Client {
+impl HttpService for TimeoutClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if let Some(skipped) = self.skipped_keys.as_ref().filter(|_| lists(request.uri())) {
-            return without_odd_keys(self.once(request).await?, skipped).await;
+        if let Some(skipped) = self.skipped_keys.as_ref().filter(|_| is_list_request(request.uri()))
+        {
+            return remove_invalid_keys(self.send_once(request).await?, skipped).await;
         }
-        if joins(request.method(), request.uri()) {
-            self.join(request).await
+        if is_upload_completion(request.method(), request.uri()) {
+            self.complete_upload(request).await
         } else {
-            self.once(request).await
+            self.send_once(request).await
         }
     }
 }
 
-impl Client {
-    /// Asks until the parts are joined, for a bounded time.
-    async fn join(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (began, mut attempt) = (Instant::now(), 1);
+impl TimeoutClient {
+    /// Sends a request that completes a multipart upload, and retries it for a limited time.
+    async fn complete_upload(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let started_at = Instant::now();
+        let mut attempt = 1;
         loop {
-            let answered = match self.once(request.clone()).await {
-                Ok(answer) => whole(answer).await,
+            let result = match self.send_once(request.clone()).await {
+                Ok(response) => detect_embedded_error(response).await,
                 Err(error) => Err(error),
             };
-            let failure = match &answered {
-                Ok(answer) if answer.status().is_success() => return answered,
-                Ok(answer) => RetryFailure::Status(answer.status()),
+            let failure = match &result {
+                Ok(response) if response.status().is_success() => return result,
+                Ok(response) => RetryFailure::Status(response.status()),
                 Err(error) => RetryFailure::Transport(error.kind()),
             };
-            let patience = &self.deadlines.patience;
-            let Some(pause) = patience.pause_before_part(&failure, attempt, began.elapsed()) else {
-                return answered;
+
+            let retry_policy = &self.timeouts.retry_policy;
+            let Some(delay) =
+                retry_policy.part_retry_delay(&failure, attempt, started_at.elapsed())
+            else {
+                return result;
             };
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
             attempt += 1;
         }
     }
 
-    async fn once(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let gives_credentials = gives_credentials(request.uri());
-        if gives_credentials && let Some(why) = &self.unasked {
-            return Ok(no_credentials(why));
+    /// Sends one request with a timeout. Failures of the metadata service are reported as missing
+    /// credentials.
+    async fn send_once(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_metadata_service = is_metadata_service(request.uri());
+        if is_metadata_service && let Some(reason) = &self.metadata_skip_reason {
+            return Ok(no_credentials_response(reason));
         }
+
         let size = request.body().content_length();
-        let limit = if is_quick(request.method(), request.uri(), request.headers(), size) {
-            self.deadlines.answer
-        } else {
-            self.deadlines.transfer
-        };
-        let answered = tokio::time::timeout(limit, self.inner.execute(request)).await;
-        let answered = answered
-            .unwrap_or_else(|_| Err(HttpError::new(HttpErrorKind::Timeout, RequestTimeout(limit))));
-        match answered {
-            Err(_) if gives_credentials => Ok(no_credentials(SILENT)),
-            Ok(answer)
-                if gives_credentials
-                    && matches!(answer.status().as_u16(), 400..=402 | 404..=428) =>
+        let timeout =
+            if expects_fast_response(request.method(), request.uri(), request.headers(), size) {
+                self.timeouts.response
+            } else {
+                self.timeouts.transfer
+            };
+        let result = tokio::time::timeout(timeout, self.inner.execute(request)).await;
+        let result = result.unwrap_or_else(|_| {
+            Err(HttpError::new(HttpErrorKind::Timeout, RequestTimeout(timeout)))
+        });
+
+        match result {
+            Err(_) if is_metadata_service => Ok(no_credentials_response(METADATA_FAILURE_REASON)),
+            Ok(response)
+                if is_metadata_service
+                    && matches!(response.status().as_u16(), 400..=402 | 404..=428) =>
             {
-                Ok(no_credentials(SILENT))
+                Ok(no_credentials_response(METADATA_FAILURE_REASON))
             }
-            Ok(answer) if is_refusal(answer.status().as_u16()) => Ok(short(answer).await),
+            Ok(response) if is_error_status(response.status().as_u16()) => {
+                Ok(shorten_error_response(response).await)
+            }
             other => other,
         }
     }
 }
 
-/// Whether the store can answer at once: little comes with the request, and nothing has to be
-/// copied or joined.
-fn is_quick(method: &Method, uri: &Uri, headers: &HeaderMap, size: usize) -> bool {
-    let copies = ["x-amz-copy-source", "x-ms-copy-source", "x-goog-copy-source"];
-    let copies = copies.iter().any(|name| headers.contains_key(*name));
-    size <= SMALL_BODY && !copies && !joins(method, uri)
+/// Returns `true` if the backend can respond immediately: the request has a small body, and
+/// neither copies an object nor completes an upload.
+fn expects_fast_response(method: &Method, uri: &Uri, headers: &HeaderMap, size: usize) -> bool {
+    let copy_headers = ["x-amz-copy-source", "x-ms-copy-source", "x-goog-copy-source"];
+    let is_copy = copy_headers.iter().any(|name| headers.contains_key(*name));
+    size <= MAX_SMALL_BODY_BYTES && !is_copy && !is_upload_completion(method, uri)
 }
 
-/// Whether a request makes one object of the parts of an upload.
-fn joins(method: &Method, uri: &Uri) -> bool {
+/// Returns `true` if the request assembles the parts of an upload into an object.
+fn is_upload_completion(method: &Method, uri: &Uri) -> bool {
     let query = uri.query().unwrap_or_default();
     method == Method::POST && query.contains("uploadId=")
         || method == Method::PUT && query.contains("comp=blocklist")
 }
 
-/// An answer that was read to its end. S3 begins to answer before the parts are joined, and may say
-/// in the text of a success that it failed.
-async fn whole(answer: HttpResponse) -> Result<HttpResponse, HttpError> {
-    if !answer.status().is_success() {
-        return Ok(answer);
+/// Reads the whole body of a successful response, and returns a 503 if the body contains an error.
+///
+/// S3 sends the status before it has assembled the parts, so it may report a failure in the body.
+async fn detect_embedded_error(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    if !response.status().is_success() {
+        return Ok(response);
     }
-    let (mut parts, body) = answer.into_parts();
+
+    let (mut parts, body) = response.into_parts();
     let bytes = body.bytes().await?;
     if String::from_utf8_lossy(&bytes).contains("<Error>") {
         parts.status = http::StatusCode::SERVICE_UNAVAILABLE;
-        let answer = HttpResponse::from_parts(parts, HttpResponseBody::from(bytes));
-        return Ok(short(answer).await);
+        let response = HttpResponse::from_parts(parts, HttpResponseBody::from(bytes));
+        return Ok(shorten_error_response(response).await);
     }
     Ok(HttpResponse::from_parts(parts, HttpResponseBody::from(bytes)))
 }
 
-/// The services of a machine or container that give its workloads credentials. Nobody has asked for
-/// them by name: where none answers, there are simply no credentials.
-fn gives_credentials(uri: &Uri) -> bool {
+/// Returns `true` if `uri` belongs to a metadata service that provides credentials to a host or
+/// container. Such a service is queried implicitly, so its failure only means "no credentials".
+fn is_metadata_service(uri: &Uri) -> bool {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let hosts = ["169.254.169.254", "fd00:ec2::254", "metadata.google.internal", "metadata"];
     let paths =
@@ -224,112 +249,128 @@ fn gives_credentials(uri: &Uri) -> bool {
     hosts.contains(&host) || paths.iter().any(|path| uri.path().starts_with(path))
 }
 
-const SILENT: &str = "the instance metadata service did not provide any";
+/// The end of the "no credentials" message when the metadata service fails.
+const METADATA_FAILURE_REASON: &str = "the instance metadata service did not provide any";
 
-const fn is_refusal(status: u16) -> bool {
+const fn is_error_status(status: u16) -> bool {
     !matches!(status, 100..=299 | 304)
 }
 
-fn no_credentials(why: &str) -> HttpResponse {
-    let message = format!("none are configured, and {why}");
-    let answer = Answer { code: "NoCredentials".to_owned(), message, region: None };
-    let mut response = HttpResponse::new(HttpResponseBody::from(answer.to_body()));
+/// Builds a 401 response with the error code `NoCredentials`.
+fn no_credentials_response(reason: &str) -> HttpResponse {
+    let message = format!("none are configured, and {reason}");
+    let error = ErrorResponse { code: "NoCredentials".to_owned(), message, region: None };
+    let mut response = HttpResponse::new(HttpResponseBody::from(error.to_body()));
     *response.status_mut() = http::StatusCode::UNAUTHORIZED;
     response
 }
 
-/// The same refusal with a body of a few words. A redirect becomes an error that can be read, and
-/// what passes gets a status that says so.
-async fn short(answer: HttpResponse) -> HttpResponse {
-    let (mut parts, body) = answer.into_parts();
+/// Replaces the body of an error response with a short summary that contains no credentials.
+///
+/// A redirect becomes a 400, so that its body is reported. A transient 4xx error becomes a 503, so
+/// that it is retried.
+async fn shorten_error_response(response: HttpResponse) -> HttpResponse {
+    let (mut parts, body) = response.into_parts();
     let status = parts.status.as_u16();
-    let read = tokio::time::timeout(REFUSAL_TIME, read(body)).await.unwrap_or_default();
-    let parsed = Answer::read(status, &parts.headers, &String::from_utf8_lossy(&read));
-    let fault = StoreFault::of_answer(&parsed);
+    let bytes =
+        tokio::time::timeout(ERROR_BODY_TIMEOUT, read_error_body(body)).await.unwrap_or_default();
+    let parsed = ErrorResponse::parse(status, &parts.headers, &String::from_utf8_lossy(&bytes));
+    let fault = StoreFault::from_response(&parsed);
+
     parts.status = match (status, fault) {
         (300..=399, _) => http::StatusCode::BAD_REQUEST,
         (400..=499, Some(fault)) if fault.passes() => http::StatusCode::SERVICE_UNAVAILABLE,
         _ => parts.status,
     };
+
     parts.headers.remove(http::header::CONTENT_LENGTH);
     parts.headers.remove(http::header::TRANSFER_ENCODING);
     let text = if parsed.code.is_empty() { String::new() } else { parsed.to_body() };
     HttpResponse::from_parts(parts, HttpResponseBody::from(text))
 }
 
-async fn read(body: HttpResponseBody) -> Vec<u8> {
-    let (mut chunks, mut all) = (body.bytes_stream(), Vec::new());
+/// Reads at most [`MAX_ERROR_BODY_BYTES`] of `body`, and stops at the first error.
+async fn read_error_body(body: HttpResponseBody) -> Vec<u8> {
+    let mut chunks = body.bytes_stream();
+    let mut bytes = Vec::new();
     while let Some(Ok(chunk)) = chunks.next().await {
-        let room = MAX_REFUSAL.saturating_sub(all.len()).min(chunk.len());
-        all.extend_from_slice(chunk.get(..room).unwrap_or_default());
-        if all.len() >= MAX_REFUSAL {
+        let count = MAX_ERROR_BODY_BYTES.saturating_sub(bytes.len()).min(chunk.len());
+        bytes.extend_from_slice(chunk.get(..count).unwrap_or_default());
+        if bytes.len() >= MAX_ERROR_BODY_BYTES {
             break;
         }
     }
-    all
+    bytes
 }
 
-// A store that denies what is not there.
+// Backends that report a missing object as access denied.
 //
-// S3 says that an object is missing only to those who may list its key, and calls it forbidden
-// otherwise. Where a policy allows lists of a prefix (as those in `examples/s3` do), Ceph takes
-// the question after one object for none of them. So the list is asked: it knows.
+// S3 reports a missing object only to clients that may list its key, and otherwise responds with
+// access denied. If a policy allows listing only under a prefix (like those in `examples/s3`),
+// Ceph does not apply that permission to requests for single objects. A listing then shows whether
+// the object exists.
 
-/// Most entries that are read to find one: keys that begin as it does.
-const MAX_ENTRIES: usize = 1000;
+/// The maximum number of listing entries that are scanned to find one key among similar keys.
+const MAX_SCANNED_ENTRIES: usize = 1000;
 
-/// A store that may hide whether an object is missing.
+/// A backend wrapper that turns "access denied" into "not found" if a listing lacks the object.
 #[derive(Debug)]
-pub(super) struct Hidden<S> {
+pub(super) struct NotFoundResolver<S> {
     store: S,
-    /// Whether lists are in the order of keys.
-    ordered: bool,
+    /// Whether listings are sorted by key.
+    has_ordered_listings: bool,
 }
 
-impl<S: ObjectStore> Hidden<S> {
+impl<S: ObjectStore> NotFoundResolver<S> {
     pub(super) fn new(store: S, bucket: &str) -> Self {
-        // Directory buckets end so, and list in any order.
-        Self { store, ordered: !bucket.ends_with("--x-s3") }
+        // S3 directory buckets have this suffix, and their listings are unordered.
+        Self { store, has_ordered_listings: !bucket.ends_with("--x-s3") }
     }
 
-    /// Whether the store's list is without this key. `false` when nobody can say.
+    /// Returns `true` if a listing shows that `key` does not exist, and `false` if it exists or the
+    /// listing is inconclusive.
     async fn is_absent(&self, key: &Path) -> bool {
         let mut parts: Vec<_> = key.parts().collect();
         parts.pop();
-        let folder: Path = parts.into_iter().collect();
-        // Lists begin after a key; this one is the last that can be before it.
-        let mut before = key.to_string();
-        before.pop();
-        let entries = self.store.list_with_offset(Some(&folder), &Path::from(before));
-        let mut entries = entries.take(MAX_ENTRIES);
-        let mut seen = 0;
+        let parent: Path = parts.into_iter().collect();
+
+        // A listing starts after the given key, so pass a key that sorts just before `key`.
+        let mut start_after = key.to_string();
+        start_after.pop();
+        let entries = self.store.list_with_offset(Some(&parent), &Path::from(start_after));
+        let mut entries = entries.take(MAX_SCANNED_ENTRIES);
+
+        let mut scanned = 0;
         while let Some(entry) = entries.next().await {
             match entry {
                 Ok(entry) if entry.location == *key => return false,
-                Ok(entry) if entry.location > *key && self.ordered => return true,
-                Ok(_) => seen += 1,
+                Ok(entry) if entry.location > *key && self.has_ordered_listings => return true,
+                Ok(_) => scanned += 1,
                 Err(_) => return false,
             }
         }
-        seen < MAX_ENTRIES
+        scanned < MAX_SCANNED_ENTRIES
     }
 }
 
-impl<S: ObjectStore> fmt::Display for Hidden<S> {
+impl<S: ObjectStore> fmt::Display for NotFoundResolver<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.store)
     }
 }
 
 #[async_trait]
-impl<S: ObjectStore> ObjectStore for Hidden<S> {
+impl<S: ObjectStore> ObjectStore for NotFoundResolver<S> {
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         match self.store.get_opts(location, options).await {
             Err(error)
                 if StoreFault::of(&error) == StoreFault::Denied
                     && self.is_absent(location).await =>
             {
-                Err(Error::NotFound { path: location.to_string(), source: Box::new(Denied) })
+                Err(Error::NotFound {
+                    path: location.to_string(),
+                    source: Box::new(DeniedAndUnlisted),
+                })
             }
             other => other,
         }
@@ -380,87 +421,95 @@ impl<S: ObjectStore> ObjectStore for Hidden<S> {
     }
 }
 
-/// The store's answer does not tell that the object is missing: its list does.
+/// The cause of a "not found" error that was inferred from a listing after access was denied.
 #[derive(Debug, thiserror::Error)]
 #[error("access was denied, and the object does not appear in the bucket listing")]
-struct Denied;
+struct DeniedAndUnlisted;
 
-// A checksum with everything that is written, for as long as the store takes it.
+// Upload checksums, which are sent unless the backend rejects them.
 //
-// Buckets with a default retention refuse what comes without one, and a checksum tells the store
-// of bytes that changed on the way. It costs nothing: the signature of a request has hashed its
-// body already. Some stores refuse the header; then everything goes without, as it always did.
+// Buckets with a default retention period reject writes without a checksum. A checksum also lets
+// the backend detect corruption in transit, and it is free, because signing a request already
+// hashes its body. If a backend rejects the header, all later writes omit the checksum.
 
-/// One bucket by two clients.
+/// A backend wrapper that sends checksums with writes, and stops if the backend rejects them.
 #[derive(Debug)]
-pub(crate) struct Checksums<S> {
-    with: S,
-    without: S,
-    refused: Arc<AtomicBool>,
+pub(crate) struct ChecksumFallbackStore<S> {
+    with_checksums: S,
+    without_checksums: S,
+    checksums_rejected: Arc<AtomicBool>,
 }
 
-impl<S: ObjectStore> Checksums<S> {
-    /// `with` sends checksums and `without` does not; otherwise they are equal.
-    pub(crate) fn new(with: S, without: S) -> Self {
-        Self { with, without, refused: Arc::default() }
+impl<S: ObjectStore> ChecksumFallbackStore<S> {
+    /// Wraps two clients for the same bucket, which differ only in whether they send checksums.
+    pub(crate) fn new(with_checksums: S, without_checksums: S) -> Self {
+        Self { with_checksums, without_checksums, checksums_rejected: Arc::default() }
     }
 
-    fn current(&self) -> &S {
-        if self.refused.load(Ordering::Relaxed) { &self.without } else { &self.with }
-    }
-
-    /// What the store answers to a write; a refusal of the checksum is remembered, and the write is
-    /// made again without.
-    async fn write<'a, T, F: Future<Output = Result<T>> + 'a>(
-        &'a self,
-        work: impl Fn(&'a S) -> F,
-    ) -> Result<T> {
-        let outcome = work(self.current()).await;
-        let Err(error) = &outcome else { return outcome };
-        let known = self.refused.load(Ordering::Relaxed);
-        if known || !is_about_the_checksum(error) {
-            return outcome;
+    fn active_client(&self) -> &S {
+        if self.checksums_rejected.load(Ordering::Relaxed) {
+            &self.without_checksums
+        } else {
+            &self.with_checksums
         }
-        let named = StoreFault::of(error) == StoreFault::Checksum;
-        let again = work(&self.without).await;
-        // Only another answer shows that the checksum was the reason. Otherwise the first one
-        // counts: that of a bucket that wants checksums would hide what it refuses.
-        let shown = match &again {
-            Err(error) if is_about_the_checksum(error) => {
-                named && StoreFault::of(error) == StoreFault::Unsupported
+    }
+
+    /// Runs a write `operation`. If the backend rejects the checksum, repeats the write without one
+    /// and disables checksums for later writes.
+    async fn write_with_fallback<'a, T, F: Future<Output = Result<T>> + 'a>(
+        &'a self,
+        operation: impl Fn(&'a S) -> F,
+    ) -> Result<T> {
+        let result = operation(self.active_client()).await;
+        let Err(error) = &result else { return result };
+        let already_rejected = self.checksums_rejected.load(Ordering::Relaxed);
+        if already_rejected || !may_be_checksum_error(error) {
+            return result;
+        }
+
+        let names_checksum = StoreFault::of(error) == StoreFault::Checksum;
+        let retry_result = operation(&self.without_checksums).await;
+        // Only a different response shows that the checksum was the cause. Otherwise, return the
+        // first error: a bucket that requires checksums would hide it behind a checksum error.
+        let checksum_was_cause = match &retry_result {
+            Err(error) if may_be_checksum_error(error) => {
+                names_checksum && StoreFault::of(error) == StoreFault::Unsupported
             }
             _ => true,
         };
-        if !shown {
-            return outcome;
+        if !checksum_was_cause {
+            return result;
         }
+
         tracing::debug!("the storage backend rejects upload checksums; uploading without them");
-        self.refused.store(true, Ordering::Relaxed);
-        again
+        self.checksums_rejected.store(true, Ordering::Relaxed);
+        retry_result
     }
 }
 
-/// Whether an error may come from the checksum: stores name it, or say that a header is not
-/// implemented. (A write with a condition is refused in those words too, and fails again without.)
-fn is_about_the_checksum(error: &Error) -> bool {
+/// Returns `true` if `error` mentions the checksum or reports an unimplemented header.
+///
+/// An unsupported conditional write causes the same error, and fails again without a checksum.
+fn may_be_checksum_error(error: &Error) -> bool {
     matches!(StoreFault::of(error), StoreFault::Checksum | StoreFault::Unsupported)
 }
 
-impl<S: ObjectStore> fmt::Display for Checksums<S> {
+impl<S: ObjectStore> fmt::Display for ChecksumFallbackStore<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.with)
+        write!(f, "{}", self.with_checksums)
     }
 }
 
 #[async_trait]
-impl<S: ObjectStore> ObjectStore for Checksums<S> {
+impl<S: ObjectStore> ObjectStore for ChecksumFallbackStore<S> {
     async fn put_opts(
         &self,
         location: &Path,
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        self.write(|store| store.put_opts(location, payload.clone(), options.clone())).await
+        self.write_with_fallback(|store| store.put_opts(location, payload.clone(), options.clone()))
+            .await
     }
 
     async fn put_multipart_opts(
@@ -468,74 +517,80 @@ impl<S: ObjectStore> ObjectStore for Checksums<S> {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.write(|store| store.put_multipart_opts(location, options.clone())).await
+        self.write_with_fallback(|store| store.put_multipart_opts(location, options.clone())).await
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.without.get_opts(location, options).await
+        self.without_checksums.get_opts(location, options).await
     }
 
     fn delete_stream(
         &self,
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        self.without.delete_stream(locations)
+        self.without_checksums.delete_stream(locations)
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.without.list(prefix)
+        self.without_checksums.list(prefix)
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.without.list_with_delimiter(prefix).await
+        self.without_checksums.list_with_delimiter(prefix).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.write(|store| store.copy_opts(from, to, options.clone())).await
+        self.write_with_fallback(|store| store.copy_opts(from, to, options.clone())).await
     }
 }
 
-// Listings of buckets that others write into. A key may hold anything, and object_store refuses a
-// whole page for one key with a control character or an empty segment. So such keys are taken out
-// of the page before it is parsed, and counted. Azure has another format, and is not covered.
+// Listings of buckets that other tools write to. Their keys may contain anything, and object_store
+// rejects a whole page if one key has a control character or an empty segment. Such keys are
+// therefore removed and counted before the page is parsed. Azure's format is not covered.
 
-/// Whether a request asks S3 or Google for a page of a listing.
-fn lists(uri: &Uri) -> bool {
+/// Returns `true` if `uri` requests a page of an S3 or Google Cloud Storage listing.
+fn is_list_request(uri: &Uri) -> bool {
     uri.query().is_some_and(|query| query.contains("list-type=2"))
 }
 
-/// The page without the keys that cannot be used; their number is added to `skipped`.
-async fn without_odd_keys(
-    answer: HttpResponse,
+/// Removes the invalid keys from a listing response, and adds their number to `skipped`.
+async fn remove_invalid_keys(
+    response: HttpResponse,
     skipped: &AtomicU64,
 ) -> Result<HttpResponse, HttpError> {
-    let (mut parts, body) = answer.into_parts();
-    let (page, count) = usable(&String::from_utf8_lossy(&body.bytes().await?));
+    let (mut parts, body) = response.into_parts();
+    let (page, count) = filter_listing_page(&String::from_utf8_lossy(&body.bytes().await?));
     skipped.fetch_add(count, Ordering::Relaxed);
     parts.headers.remove(http::header::CONTENT_LENGTH);
     Ok(HttpResponse::from_parts(parts, HttpResponseBody::from(page)))
 }
 
-/// A `<` in a key is escaped, so no key can hold these tags.
-fn usable(page: &str) -> (String, u64) {
-    let (mut kept, mut skipped) = (String::with_capacity(page.len()), 0);
+/// Returns `page` without invalid keys and directory markers, and the number of invalid keys.
+///
+/// Searching for tags in the text is safe, because a `<` in a key is always escaped.
+fn filter_listing_page(page: &str) -> (String, u64) {
+    let mut filtered = String::with_capacity(page.len());
+    let mut skipped = 0;
+
     for part in page.split_inclusive("</Contents>") {
         let Some((before, entry)) = part.split_once("<Contents>") else {
-            kept.push_str(part);
+            filtered.push_str(part);
             continue;
         };
         let key = entry.split_once("<Key>").and_then(|(_, rest)| rest.split_once("</Key>"));
         match key.and_then(|(key, _)| quick_xml::escape::unescape(key).ok()) {
-            // The mark of a folder would look like an empty file.
-            Some(key) if key.ends_with('/') => kept.push_str(before),
-            Some(key) if !key.starts_with('/') && Path::parse(&key).is_ok() => kept.push_str(part),
+            // A directory marker would look like an empty file.
+            Some(key) if key.ends_with('/') => filtered.push_str(before),
+            Some(key) if !key.starts_with('/') && Path::parse(&key).is_ok() => {
+                filtered.push_str(part);
+            }
             _ => {
-                kept.push_str(before);
+                filtered.push_str(before);
                 skipped += 1;
             }
         }
     }
-    (kept, skipped)
+    (filtered, skipped)
 }
 
 #[cfg(test)]
@@ -543,17 +598,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_cannot_be_used_are_taken_out_and_counted() {
+    fn invalid_keys_are_removed_from_listing_and_counted() {
         let page = |keys: &[&str]| {
             let entry = |key| format!("<Contents><Key>{key}</Key><Size>1</Size></Contents>");
             format!("<List>{}<Next>t</Next></List>", keys.iter().map(entry).collect::<String>())
         };
-        let all = ["a//b", "a &lt;b.db", "a/../b", "a&#x1b;", "snapshots/", "ü", "/a", "a\nb"];
-        assert_eq!(usable(&page(&all)), (page(&["a &lt;b.db", "ü"]), 5));
+        let keys = ["a//b", "a &lt;b.db", "a/../b", "a&#x1b;", "snapshots/", "ü", "/a", "a\nb"];
+        assert_eq!(filter_listing_page(&page(&keys)), (page(&["a &lt;b.db", "ü"]), 5));
     }
 
     #[test]
-    fn only_what_moves_or_joins_bytes_gets_the_long_deadline() {
+    fn only_large_copy_and_completion_requests_get_long_timeout() {
         let header = |name: &'static str| {
             HeaderMap::from_iter([(name.parse().unwrap(), "/b/k".parse().unwrap())])
         };
@@ -570,14 +625,14 @@ mod tests {
             (Method::POST, "http://h/b/k?uploadId=1", none(), 900, false),
             (Method::PUT, "http://h/c/k?comp=blocklist", none(), 900, false),
         ];
-        for (method, uri, headers, size, quick) in cases {
-            let found = is_quick(&method, &uri.parse().unwrap(), &headers, size);
-            assert_eq!(found, quick, "{method} {uri}");
+        for (method, uri, headers, size, expected) in cases {
+            let actual = expects_fast_response(&method, &uri.parse().unwrap(), &headers, size);
+            assert_eq!(actual, expected, "{method} {uri}");
         }
     }
 
     #[test]
-    fn the_services_that_give_credentials_are_known() {
+    fn metadata_service_urls_are_recognized() {
         let cases = [
             ("http://169.254.169.254/latest/api/token", true),
             ("http://10.0.0.1:1338/latest/meta-data/iam/security-credentials/", true),
@@ -586,13 +641,13 @@ mod tests {
             ("http://169.254.169.254/metadata/identity/oauth2/token?api-version=1", true),
             ("http://minio:9000/bucket/etcdr.json", false),
         ];
-        for (uri, want) in cases {
-            assert_eq!(gives_credentials(&uri.parse().unwrap()), want, "{uri}");
+        for (uri, expected) in cases {
+            assert_eq!(is_metadata_service(&uri.parse().unwrap()), expected, "{uri}");
         }
     }
 
     #[tokio::test]
-    async fn a_refusal_keeps_its_words_and_loses_its_secrets() {
+    async fn shortened_error_keeps_code_and_drops_secrets() {
         let cases = [
             (403, "ExpiredToken", 403),
             (301, "PermanentRedirect", 400),
@@ -600,16 +655,17 @@ mod tests {
             (400, "RequestTimeout", 503),
             (412, "PreconditionFailed", 412),
         ];
-        for (status, code, want) in cases {
+        for (status, code, expected) in cases {
             let body = format!(
                 "<Error><Code>{code}</Code><Message>m</Message><Token-0>s3cr3t</Token-0>\
                  <Endpoint>e</Endpoint></Error>"
             );
-            let mut answer = HttpResponse::new(HttpResponseBody::from(body));
-            *answer.status_mut() = http::StatusCode::from_u16(status).unwrap();
-            let answer = short(answer).await;
-            assert_eq!(answer.status().as_u16(), want, "{code}");
-            let text = answer.into_body().bytes().await.unwrap();
+            let mut response = HttpResponse::new(HttpResponseBody::from(body));
+            *response.status_mut() = http::StatusCode::from_u16(status).unwrap();
+
+            let response = shorten_error_response(response).await;
+            assert_eq!(response.status().as_u16(), expected, "{code}");
+            let text = response.into_body().bytes().await.unwrap();
             let text = String::from_utf8_lossy(&text).into_owned();
             assert!(text.contains(code) && !text.contains("s3cr3t"), "{text}");
         }

@@ -1,4 +1,4 @@
-//! Where a repository is, and how to reach it.
+//! Parses repository URLs, and defines and validates the options for connecting to a backend.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,48 +11,49 @@ use std::time::Duration;
 use etcdr_schemas::secrets;
 use url::Url;
 
-use super::retry::{DEFAULT_TIME, StoreWatch};
+use super::retry::{DEFAULT_RETRY_DURATION, StoreWatch};
 use crate::error::{Error, Result};
 
-/// Location of a repository. Printing it never prints credentials.
+/// The location of a repository. Its `Display` output never contains credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Location(StoreKind);
 
+/// The type of a storage backend, with its path or bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StoreKind {
-    /// A directory.
+    /// A local directory.
     File(PathBuf),
-    /// Memory of this process; gone when the store is dropped.
+    /// An in-memory backend, whose contents are lost when it is dropped.
     Memory,
-    /// Amazon S3 or what speaks its protocol.
-    S3(Bucket),
+    /// Amazon S3 or an S3-compatible service.
+    S3(BucketPath),
     /// Google Cloud Storage.
-    Gcs(Bucket),
+    Gcs(BucketPath),
     /// Azure Blob Storage.
-    Azure(Bucket),
+    Azure(BucketPath),
 }
 
-/// A bucket or container and a prefix in it.
+/// The name of a bucket or Azure container, and a key prefix within it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Bucket {
+pub(crate) struct BucketPath {
     pub(crate) name: String,
     pub(crate) prefix: String,
 }
 
 impl Location {
-    /// A local directory.
+    /// Returns the location of a local directory.
     #[must_use]
     pub fn directory(path: impl Into<PathBuf>) -> Self {
         Self(StoreKind::File(path.into()))
     }
 
-    /// Memory of this process.
+    /// Returns the location of an in-memory repository.
     #[must_use]
     pub const fn memory() -> Self {
         Self(StoreKind::Memory)
     }
 
-    /// The same place, by a name that does not depend on the working directory.
+    /// Makes a relative directory path absolute. Other locations are returned unchanged.
     #[must_use]
     pub fn absolute(self) -> Self {
         let StoreKind::File(path) = &self.0 else { return self };
@@ -63,26 +64,30 @@ impl Location {
         &self.0
     }
 
-    /// The folder above it; `None` above a bucket. Of a directory, it is the one that the system
-    /// finds there, whatever links lead to it.
+    /// Returns the parent directory or prefix, or `None` for a bucket's root or an in-memory
+    /// location.
+    ///
+    /// The parent of a directory is `<path>/..`, which the operating system resolves after
+    /// following symbolic links.
     #[must_use]
     pub fn parent(&self) -> Option<Self> {
-        let above = |at: &Bucket| {
-            let prefix = at.prefix.rsplit_once('/').map_or("", |(above, _)| above);
-            let (name, prefix) = (at.name.clone(), prefix.to_owned());
-            (!at.prefix.is_empty()).then_some(Bucket { name, prefix })
+        let parent_of = |bucket: &BucketPath| {
+            let prefix = bucket.prefix.rsplit_once('/').map_or("", |(parent, _)| parent);
+            let parent = BucketPath { name: bucket.name.clone(), prefix: prefix.to_owned() };
+            (!bucket.prefix.is_empty()).then_some(parent)
         };
+
         Some(Self(match &self.0 {
             StoreKind::File(path) => StoreKind::File(path.join("..")),
             StoreKind::Memory => return None,
-            StoreKind::S3(at) => StoreKind::S3(above(at)?),
-            StoreKind::Gcs(at) => StoreKind::Gcs(above(at)?),
-            StoreKind::Azure(at) => StoreKind::Azure(above(at)?),
+            StoreKind::S3(bucket) => StoreKind::S3(parent_of(bucket)?),
+            StoreKind::Gcs(bucket) => StoreKind::Gcs(parent_of(bucket)?),
+            StoreKind::Azure(bucket) => StoreKind::Azure(parent_of(bucket)?),
         }))
     }
 
-    /// Whether it is on this machine: a request costs no round trip, so reading ahead would only
-    /// cost memory.
+    /// Returns `true` for a directory or an in-memory location. Their requests need no network
+    /// round trip, so reading ahead would only waste memory.
     #[must_use]
     pub const fn is_local(&self) -> bool {
         match self.0 {
@@ -94,14 +99,14 @@ impl Location {
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bucket = |scheme: &str, bucket: &Bucket| {
+        let mut write_url = |scheme: &str, bucket: &BucketPath| {
             let slash = if bucket.prefix.is_empty() { "" } else { "/" };
             write!(f, "{scheme}://{}{slash}{}", bucket.name, bucket.prefix)
         };
         match &self.0 {
-            StoreKind::S3(at) => bucket("s3", at),
-            StoreKind::Gcs(at) => bucket("gs", at),
-            StoreKind::Azure(at) => bucket("az", at),
+            StoreKind::S3(bucket) => write_url("s3", bucket),
+            StoreKind::Gcs(bucket) => write_url("gs", bucket),
+            StoreKind::Azure(bucket) => write_url("az", bucket),
             StoreKind::Memory => f.write_str("memory:"),
             StoreKind::File(path) => match Url::from_file_path(path) {
                 Ok(url) => f.write_str(url.as_str()),
@@ -114,109 +119,122 @@ impl fmt::Display for Location {
 impl FromStr for Location {
     type Err = Error;
 
-    /// `file:///path`, `file:relative/path`, a bare path that begins with `/`, `./` or `../`,
-    /// `s3://bucket/prefix`, `gs://bucket/prefix`, `az://container/prefix`, `memory:`.
+    /// Parses `file:///path`, `file:relative/path`, a bare path that starts with `/`, `./` or
+    /// `../`, `s3://bucket/prefix`, `gs://bucket/prefix`, `az://container/prefix` or `memory:`.
     fn from_str(text: &str) -> Result<Self> {
         if text.starts_with('/') || text.starts_with("./") || text.starts_with("../") {
-            return local(text, text.into());
+            return directory_location(text, text.into());
         }
+
         match text.split_once(':') {
-            Some(("file", rest)) => file(text, rest),
+            Some(("file", rest)) => parse_file_url(text, rest),
             Some(("memory", "" | "/" | "///")) => Ok(Self::memory()),
-            Some(("s3" | "s3a", _)) => Ok(Self(StoreKind::S3(bucket(text)?))),
-            Some(("gs", _)) => Ok(Self(StoreKind::Gcs(bucket(text)?))),
-            Some(("az" | "azure", _)) => Ok(Self(StoreKind::Azure(bucket(text)?))),
-            Some((scheme, _)) => Err(bad(text, format!("unsupported scheme {scheme:?}"))),
-            None => Err(bad(text, "the URL has no scheme")),
+            Some(("s3" | "s3a", _)) => Ok(Self(StoreKind::S3(parse_bucket_url(text)?))),
+            Some(("gs", _)) => Ok(Self(StoreKind::Gcs(parse_bucket_url(text)?))),
+            Some(("az" | "azure", _)) => Ok(Self(StoreKind::Azure(parse_bucket_url(text)?))),
+            Some((scheme, _)) => {
+                Err(invalid_location(text, format!("unsupported scheme {scheme:?}")))
+            }
+            None => Err(invalid_location(text, "the URL has no scheme")),
         }
     }
 }
 
-/// The part after `file:`. Relative paths stay relative to the process, which `Url` would not
-/// allow.
-fn file(text: &str, rest: &str) -> Result<Location> {
+/// Parses a `file:` URL, where `rest` is the text after the scheme. Unlike `Url`, this accepts
+/// paths that are relative to the working directory.
+fn parse_file_url(text: &str, rest: &str) -> Result<Location> {
     let path = if rest.starts_with("//") {
-        let url = Url::parse(text).map_err(|error| bad(text, error.to_string()))?;
+        let url = Url::parse(text).map_err(|error| invalid_location(text, error.to_string()))?;
         if url.query().is_some() || url.fragment().is_some() {
-            return Err(bad(text, "in a file URL, ? must be encoded as %3F and # as %23"));
+            return Err(invalid_location(
+                text,
+                "in a file URL, ? must be encoded as %3F and # as %23",
+            ));
         }
-        url.to_file_path()
-            .map_err(|()| bad(text, "a file URL needs three slashes, as in file:///path"))?
+        url.to_file_path().map_err(|()| {
+            invalid_location(text, "a file URL needs three slashes, as in file:///path")
+        })?
     } else {
         PathBuf::from(rest)
     };
-    local(text, path)
+    directory_location(text, path)
 }
 
-/// A directory that is not the root of the file system, however that is written.
-fn local(text: &str, path: PathBuf) -> Result<Location> {
-    let named = path.components().any(|part| matches!(part, Component::Normal(_)));
-    if path.as_os_str().is_empty() || (path.has_root() && !named) {
-        return Err(bad(text, "the path must be a directory other than /"));
+/// Returns the location for `path`. Rejects an empty path and every spelling of the root directory.
+fn directory_location(text: &str, path: PathBuf) -> Result<Location> {
+    let has_name = path.components().any(|part| matches!(part, Component::Normal(_)));
+    if path.as_os_str().is_empty() || (path.has_root() && !has_name) {
+        return Err(invalid_location(text, "the path must be a directory other than /"));
     }
     Ok(Location::directory(path))
 }
 
-fn bucket(text: &str) -> Result<Bucket> {
-    let url = Url::parse(text).map_err(|error| bad(text, error.to_string()))?;
+fn parse_bucket_url(text: &str) -> Result<BucketPath> {
+    let url = Url::parse(text).map_err(|error| invalid_location(text, error.to_string()))?;
     if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
-        return Err(bad(
+        return Err(invalid_location(
             text,
             "credentials and options must be set in the environment, not in the URL",
         ));
     }
+
     let name = url.host_str().unwrap_or_default().to_owned();
     if name.is_empty() {
-        return Err(bad(text, "the bucket name is missing"));
+        return Err(invalid_location(text, "the bucket name is missing"));
     }
+
     let prefix = url.path().trim_matches('/');
-    let harmless = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-' | '=');
+    let is_allowed =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-' | '=');
     let segments = || prefix.split('/');
-    let bad_segment = |part: &str| part == "." || part == ".." || part.is_empty();
-    if !prefix.is_empty() && (!prefix.chars().all(harmless) || segments().any(bad_segment)) {
-        return Err(bad(
+    let is_invalid_segment = |part: &str| part == "." || part == ".." || part.is_empty();
+    if !prefix.is_empty() && (!prefix.chars().all(is_allowed) || segments().any(is_invalid_segment))
+    {
+        return Err(invalid_location(
             text,
             "the prefix must consist of names separated by single slashes, and each name may \
              contain only letters, digits, '.', '_', '-' and '='",
         ));
     }
-    Ok(Bucket { name, prefix: prefix.to_owned() })
+    Ok(BucketPath { name, prefix: prefix.to_owned() })
 }
 
-/// The error never repeats what may hold a password.
-fn bad(text: &str, reason: impl Into<String>) -> Error {
-    let shown = match text.split_once('@') {
+/// Returns an [`Error::BadLocation`] without the URL's user info and query, which may contain
+/// secrets.
+fn invalid_location(text: &str, reason: impl Into<String>) -> Error {
+    let redacted = match text.split_once('@') {
         Some((_, host)) if text.contains("://") => format!("…@{host}"),
         _ => text.to_owned(),
     };
-    let shown = shown.split('?').next().unwrap_or_default().chars().take(200).collect();
-    Error::BadLocation { text: shown, reason: reason.into() }
+    let redacted = redacted.split('?').next().unwrap_or_default().chars().take(200).collect();
+    Error::BadLocation { text: redacted, reason: reason.into() }
 }
 
-/// How to reach a store. Values that come from the environment are collected by the caller.
+/// Options for connecting to a storage backend. The caller collects the environment variables.
 #[derive(Clone)]
 pub struct StoreOptions {
-    /// `AWS_*`, `AZURE_*` and `GOOGLE_*` variables; other names are ignored.
+    /// The `AWS_*`, `AZURE_*` and `GOOGLE_*` variables. Other names are ignored.
     pub variables: BTreeMap<String, String>,
-    /// PEM file with the certificates of a private authority, trusted beside the system's.
+    /// A PEM file with private CA certificates, which are trusted in addition to the system's.
     pub ca_bundle: Option<PathBuf>,
-    /// Time in which a connection must stand.
+    /// The timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// Time in which one request, with its body, must be done.
+    /// The timeout for one whole request, including its body.
     pub request_timeout: Duration,
-    /// Time in which a request that carries little must begin to be answered.
+    /// The timeout for receiving the response headers of a small request.
     pub answer_timeout: Duration,
-    /// For how long a request is tried again after failures that may pass.
+    /// The time for which a request is retried after transient failures.
     pub retry_for: Duration,
-    /// 0: nothing is tried again. Any other number leaves it to `retry_for`.
+    /// Disables retries if 0. With any other value, `retry_for` limits the retries.
     pub retries: usize,
-    /// Longest first pause between two tries; it doubles.
+    /// The maximum delay before the first retry. The maximum doubles with each retry.
     pub retry_pause: Duration,
-    /// Whether the group of a local repository that is made may read it.
+    /// Whether a newly created local repository is readable by its group.
     pub group_readable: bool,
-    /// Hears when requests wait for the store.
+    /// The listener that is notified when requests are slow or being retried.
     pub watch: StoreWatch,
-    /// With it, a key that cannot be used does not end a listing: it is left out and counted here.
+    /// A counter of invalid object keys. If set, listings skip and count such keys instead of
+    /// failing.
     pub skipped_keys: Option<Arc<AtomicU64>>,
 }
 
@@ -228,7 +246,7 @@ impl Default for StoreOptions {
             connect_timeout: Duration::from_secs(10),
             request_timeout: Duration::from_secs(120),
             answer_timeout: Duration::from_secs(30),
-            retry_for: DEFAULT_TIME,
+            retry_for: DEFAULT_RETRY_DURATION,
             retries: 5,
             retry_pause: Duration::from_millis(200),
             group_readable: false,
@@ -239,23 +257,24 @@ impl Default for StoreOptions {
 }
 
 impl StoreOptions {
-    /// The defaults with the variables of an environment that concern object stores.
+    /// Returns the default options with the non-empty storage variables from an environment.
     pub fn from_variables(variables: impl IntoIterator<Item = (String, String)>) -> Self {
-        let ours = |name: &str| {
+        let is_storage_variable = |name: &str| {
             ["AWS_", "AZURE_", "GOOGLE_"].iter().any(|prefix| name.starts_with(prefix))
         };
         let variables: BTreeMap<_, _> = variables
             .into_iter()
-            .filter(|(name, value)| ours(name) && trimmed(value).is_some())
+            .filter(|(name, value)| is_storage_variable(name) && trim_value(value).is_some())
             .collect();
-        let ca_bundle = variables.get("AWS_CA_BUNDLE").and_then(|value| trimmed(value));
+
+        let ca_bundle = variables.get("AWS_CA_BUNDLE").and_then(|value| trim_value(value));
         let ca_bundle = ca_bundle.map(PathBuf::from);
         Self { variables, ca_bundle, ..Self::default() }
     }
 }
 
 impl fmt::Debug for StoreOptions {
-    /// Names only: the values are secrets.
+    /// Prints only the names of the variables, because their values may be secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoreOptions")
             .field("variables", &self.variables.keys().collect::<Vec<_>>())
@@ -264,102 +283,102 @@ impl fmt::Debug for StoreOptions {
     }
 }
 
-// The variables of a store, before a library sees them: trimmed, and refused by name where they
-// could make it fail in a way that nobody understands.
+// Validation of storage variables. Values are trimmed before a library receives them. A value that
+// would cause a confusing failure is rejected with an error that names the variable.
 //
-// Secrets often come from a file with a newline at its end. In a header, such a value is a panic
-// of the HTTP library, and not an error.
+// Secrets often come from a file with a trailing newline. The HTTP library panics, instead of
+// returning an error, if such a value is used in a header.
 
-/// What a variable must look like.
+/// The required format of a storage variable's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
-    /// One word of visible ASCII: what goes into headers and signatures.
+enum ValueFormat {
+    /// Printable ASCII without whitespace, as required in headers and signatures.
     Word,
-    /// The address of a service.
-    Address,
-    /// The rest of an address, after its host.
-    Rest,
-    /// `us-east-1`, `auto`: one label of a host name.
-    Region,
-    /// A file, whose name may be in any language.
+    /// The `http://` or `https://` URL of a service.
+    Url,
+    /// The part of a URL after the host, starting with `/`.
+    UrlPath,
+    /// A single label of a host name, such as `us-east-1` or `auto`.
+    DnsLabel,
+    /// A file path, which may contain non-ASCII characters.
     File,
     /// `true` or `false`.
-    Switch,
-    /// Any text without control characters.
+    Boolean,
+    /// Any text whose only control characters are line breaks and tabs.
     Text,
 }
 
-/// The form of each variable that is more than text. What ends a name decides for the rest.
-const FORMS: &[(&str, Form)] = &[
-    ("AWS_ACCESS_KEY_ID", Form::Word),
-    ("AWS_SECRET_ACCESS_KEY", Form::Word),
-    ("AWS_SESSION_TOKEN", Form::Word),
-    ("AWS_TOKEN", Form::Word),
-    ("AWS_REGION", Form::Region),
-    ("AWS_DEFAULT_REGION", Form::Region),
-    ("AWS_ENDPOINT", Form::Address),
-    ("AWS_ENDPOINT_URL", Form::Address),
-    ("AWS_ENDPOINT_URL_S3", Form::Address),
-    ("AWS_ENDPOINT_URL_STS", Form::Address),
-    ("AWS_METADATA_ENDPOINT", Form::Address),
-    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", Form::Rest),
-    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", Form::Address),
-    ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", Form::File),
-    ("AWS_WEB_IDENTITY_TOKEN_FILE", Form::File),
-    ("AWS_CA_BUNDLE", Form::File),
-    ("AWS_ROLE_ARN", Form::Word),
-    ("AWS_ROLE_SESSION_NAME", Form::Word),
-    ("AWS_CHECKSUM_ALGORITHM", Form::Word),
-    ("AWS_SERVER_SIDE_ENCRYPTION", Form::Word),
-    ("AWS_SSE_KMS_KEY_ID", Form::Word),
-    ("AWS_SSE_CUSTOMER_KEY_BASE64", Form::Word),
-    ("AWS_SSE_BUCKET_KEY_ENABLED", Form::Switch),
-    ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", Form::Switch),
-    ("AWS_S3_EXPRESS", Form::Switch),
-    ("AWS_IMDSV1_FALLBACK", Form::Switch),
-    ("AWS_EC2_METADATA_DISABLED", Form::Switch),
-    ("AWS_UNSIGNED_PAYLOAD", Form::Switch),
-    ("AWS_SKIP_SIGNATURE", Form::Switch),
-    ("AWS_DISABLE_TAGGING", Form::Switch),
-    ("AWS_DISABLE_BULK_DELETE", Form::Switch),
-    ("AWS_REQUEST_PAYER", Form::Switch),
-    ("GOOGLE_APPLICATION_CREDENTIALS", Form::File),
-    ("GOOGLE_SERVICE_ACCOUNT", Form::File),
-    ("GOOGLE_SERVICE_ACCOUNT_PATH", Form::File),
-    ("GOOGLE_SERVICE_ACCOUNT_KEY", Form::Text),
-    ("GOOGLE_BASE_URL", Form::Address),
-    ("GOOGLE_SKIP_SIGNATURE", Form::Switch),
-    ("AZURE_STORAGE_ACCOUNT_NAME", Form::Region),
-    ("AZURE_STORAGE_ACCOUNT_KEY", Form::Word),
-    ("AZURE_STORAGE_SAS_KEY", Form::Word),
-    ("AZURE_STORAGE_SAS_TOKEN", Form::Word),
-    ("AZURE_STORAGE_TOKEN", Form::Word),
-    ("AZURE_STORAGE_ENDPOINT", Form::Address),
-    ("AZURE_ENDPOINT", Form::Address),
-    ("AZURE_AUTHORITY_HOST", Form::Address),
-    ("AZURE_MSI_ENDPOINT", Form::Address),
-    ("AZURE_FEDERATED_TOKEN_FILE", Form::File),
-    ("AZURE_USE_AZURE_CLI", Form::Switch),
-    ("AZURE_SKIP_SIGNATURE", Form::Switch),
-    ("AZURE_STORAGE_USE_EMULATOR", Form::Switch),
-    ("AZURE_USE_FABRIC_ENDPOINT", Form::Switch),
+/// The formats of known variables. Other variables are matched against [`FORMATS_BY_SUFFIX`].
+const FORMATS_BY_NAME: &[(&str, ValueFormat)] = &[
+    ("AWS_ACCESS_KEY_ID", ValueFormat::Word),
+    ("AWS_SECRET_ACCESS_KEY", ValueFormat::Word),
+    ("AWS_SESSION_TOKEN", ValueFormat::Word),
+    ("AWS_TOKEN", ValueFormat::Word),
+    ("AWS_REGION", ValueFormat::DnsLabel),
+    ("AWS_DEFAULT_REGION", ValueFormat::DnsLabel),
+    ("AWS_ENDPOINT", ValueFormat::Url),
+    ("AWS_ENDPOINT_URL", ValueFormat::Url),
+    ("AWS_ENDPOINT_URL_S3", ValueFormat::Url),
+    ("AWS_ENDPOINT_URL_STS", ValueFormat::Url),
+    ("AWS_METADATA_ENDPOINT", ValueFormat::Url),
+    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", ValueFormat::UrlPath),
+    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", ValueFormat::Url),
+    ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", ValueFormat::File),
+    ("AWS_WEB_IDENTITY_TOKEN_FILE", ValueFormat::File),
+    ("AWS_CA_BUNDLE", ValueFormat::File),
+    ("AWS_ROLE_ARN", ValueFormat::Word),
+    ("AWS_ROLE_SESSION_NAME", ValueFormat::Word),
+    ("AWS_CHECKSUM_ALGORITHM", ValueFormat::Word),
+    ("AWS_SERVER_SIDE_ENCRYPTION", ValueFormat::Word),
+    ("AWS_SSE_KMS_KEY_ID", ValueFormat::Word),
+    ("AWS_SSE_CUSTOMER_KEY_BASE64", ValueFormat::Word),
+    ("AWS_SSE_BUCKET_KEY_ENABLED", ValueFormat::Boolean),
+    ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", ValueFormat::Boolean),
+    ("AWS_S3_EXPRESS", ValueFormat::Boolean),
+    ("AWS_IMDSV1_FALLBACK", ValueFormat::Boolean),
+    ("AWS_EC2_METADATA_DISABLED", ValueFormat::Boolean),
+    ("AWS_UNSIGNED_PAYLOAD", ValueFormat::Boolean),
+    ("AWS_SKIP_SIGNATURE", ValueFormat::Boolean),
+    ("AWS_DISABLE_TAGGING", ValueFormat::Boolean),
+    ("AWS_DISABLE_BULK_DELETE", ValueFormat::Boolean),
+    ("AWS_REQUEST_PAYER", ValueFormat::Boolean),
+    ("GOOGLE_APPLICATION_CREDENTIALS", ValueFormat::File),
+    ("GOOGLE_SERVICE_ACCOUNT", ValueFormat::File),
+    ("GOOGLE_SERVICE_ACCOUNT_PATH", ValueFormat::File),
+    ("GOOGLE_SERVICE_ACCOUNT_KEY", ValueFormat::Text),
+    ("GOOGLE_BASE_URL", ValueFormat::Url),
+    ("GOOGLE_SKIP_SIGNATURE", ValueFormat::Boolean),
+    ("AZURE_STORAGE_ACCOUNT_NAME", ValueFormat::DnsLabel),
+    ("AZURE_STORAGE_ACCOUNT_KEY", ValueFormat::Word),
+    ("AZURE_STORAGE_SAS_KEY", ValueFormat::Word),
+    ("AZURE_STORAGE_SAS_TOKEN", ValueFormat::Word),
+    ("AZURE_STORAGE_TOKEN", ValueFormat::Word),
+    ("AZURE_STORAGE_ENDPOINT", ValueFormat::Url),
+    ("AZURE_ENDPOINT", ValueFormat::Url),
+    ("AZURE_AUTHORITY_HOST", ValueFormat::Url),
+    ("AZURE_MSI_ENDPOINT", ValueFormat::Url),
+    ("AZURE_FEDERATED_TOKEN_FILE", ValueFormat::File),
+    ("AZURE_USE_AZURE_CLI", ValueFormat::Boolean),
+    ("AZURE_SKIP_SIGNATURE", ValueFormat::Boolean),
+    ("AZURE_STORAGE_USE_EMULATOR", ValueFormat::Boolean),
+    ("AZURE_USE_FABRIC_ENDPOINT", ValueFormat::Boolean),
 ];
 
-/// What the ends of other names say: siblings of the variables above, in later versions too.
-const ENDS: &[(&str, Form)] = &[
-    ("_KEY", Form::Word),
-    ("_KEY_ID", Form::Word),
-    ("_TOKEN", Form::Word),
-    ("_SECRET", Form::Word),
-    ("_ID", Form::Word),
-    ("_ENDPOINT", Form::Address),
-    ("_FILE", Form::File),
-    ("_PATH", Form::File),
+/// The formats implied by name suffixes, which cover related variables and future additions.
+const FORMATS_BY_SUFFIX: &[(&str, ValueFormat)] = &[
+    ("_KEY", ValueFormat::Word),
+    ("_KEY_ID", ValueFormat::Word),
+    ("_TOKEN", ValueFormat::Word),
+    ("_SECRET", ValueFormat::Word),
+    ("_ID", ValueFormat::Word),
+    ("_ENDPOINT", ValueFormat::Url),
+    ("_FILE", ValueFormat::File),
+    ("_PATH", ValueFormat::File),
 ];
 
-/// Credentials that are none without another variable. The libraries pass over such a half, and ask
-/// the machine's metadata service instead.
-const HALVES: &[(&str, &str)] = &[
+/// Pairs of credential variables in which the first is useless without the second. The libraries
+/// ignore such incomplete credentials and query the instance metadata service instead.
+const REQUIRED_COMPANIONS: &[(&str, &str)] = &[
     ("AWS_SESSION_TOKEN", "AWS_ACCESS_KEY_ID"),
     ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
     ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
@@ -370,110 +389,126 @@ const HALVES: &[(&str, &str)] = &[
     ("AZURE_FEDERATED_TOKEN_FILE", "AZURE_TENANT_ID"),
 ];
 
-/// Why the machine's metadata service is not asked for the credentials of a store whose variables
-/// begin with `prefix`: it is forbidden, or others are given.
-pub(crate) fn metadata_unasked(
+/// Returns the reason not to query the instance metadata service, or `None` if it may be queried.
+///
+/// The service is skipped if it is disabled, or if incomplete credentials are set. `prefix` selects
+/// the backend's variables, for example `AWS_`.
+pub(crate) fn metadata_skip_reason(
     variables: &BTreeMap<String, String>,
     prefix: &str,
 ) -> Option<String> {
-    const SWITCH: &str = "AWS_EC2_METADATA_DISABLED";
-    let is_on = SWITCH.starts_with(prefix) && variables.get(SWITCH).is_some_and(|on| is_true(on));
-    if is_on {
-        return Some(format!("{SWITCH} disables the instance metadata service"));
+    const DISABLE_VARIABLE: &str = "AWS_EC2_METADATA_DISABLED";
+    let is_disabled = DISABLE_VARIABLE.starts_with(prefix)
+        && variables.get(DISABLE_VARIABLE).is_some_and(|value| is_true(value));
+    if is_disabled {
+        return Some(format!("{DISABLE_VARIABLE} disables the instance metadata service"));
     }
-    let half = |(one, other): &&(&str, &str)| {
-        one.starts_with(prefix) && variables.contains_key(*one) && !variables.contains_key(*other)
+
+    let is_incomplete = |(present, required): &&(&str, &str)| {
+        present.starts_with(prefix)
+            && variables.contains_key(*present)
+            && !variables.contains_key(*required)
     };
-    HALVES.iter().find(half).map(|(one, other)| format!("{one} is set, but {other} is not"))
+    REQUIRED_COMPANIONS
+        .iter()
+        .find(is_incomplete)
+        .map(|(present, required)| format!("{present} is set, but {required} is not"))
 }
 
-/// Whether a switch is on.
+/// Returns `true` if `value` is one of the accepted spellings of true.
 pub(super) fn is_true(value: &str) -> bool {
     matches!(value.to_ascii_lowercase().as_str(), "1" | "true" | "on" | "yes" | "y")
 }
 
-/// What may stand around a value and belongs to whoever wrote it down: white space, control
-/// characters, and the mark that some editors put before a text.
-fn is_margin(c: char) -> bool {
+/// Returns `true` for characters that are trimmed from a value: whitespace, control characters and
+/// the byte order mark that some editors insert.
+fn is_padding(c: char) -> bool {
     c.is_whitespace() || c.is_control() || c == '\u{feff}'
 }
 
-/// A value without what stands around it; `None` when nothing is left: an empty variable is unset.
-fn trimmed(value: &str) -> Option<&str> {
-    Some(value.trim_matches(is_margin)).filter(|value| !value.is_empty())
+/// Trims `value`. Returns `None` if nothing remains, because an empty variable counts as unset.
+fn trim_value(value: &str) -> Option<&str> {
+    Some(value.trim_matches(is_padding)).filter(|value| !value.is_empty())
 }
 
-/// The variables as a store can use them.
+/// Trims and validates `variables`, and registers the secrets among them for redaction.
 ///
 /// # Errors
-/// [`Error::BadVariable`] with the name of the first that none can use; the value is not repeated.
-pub(crate) fn checked_variables(
+/// Returns [`Error::BadVariable`] for the first invalid variable. The error omits the value.
+pub(crate) fn validate_variables(
     variables: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>> {
-    let mut usable = BTreeMap::new();
+    let mut validated = BTreeMap::new();
     for (name, value) in variables {
-        let Some(value) = trimmed(value) else { continue };
-        if let Some(reason) = complaint(form(name), value) {
+        let Some(value) = trim_value(value) else { continue };
+        if let Some(reason) = rejection_reason(expected_format(name), value) {
             return Err(Error::BadVariable { name: name.clone(), reason });
         }
         if is_secret(name) {
             secrets::remember(value);
         }
-        usable.insert(name.clone(), value.to_owned());
+        validated.insert(name.clone(), value.to_owned());
     }
-    Ok(usable)
+    Ok(validated)
 }
 
-/// Whether a variable holds a secret itself, and not a file or the name of one.
+/// Returns `true` if the variable `name` holds a secret itself, as opposed to a path or an ID.
 fn is_secret(name: &str) -> bool {
-    let parts = ["SECRET", "TOKEN", "_KEY", "SAS"];
-    let named = parts.iter().any(|part| name.contains(part));
-    named && !["_ID", "_FILE", "_PATH", "_ENABLED"].iter().any(|end| name.ends_with(end))
+    let markers = ["SECRET", "TOKEN", "_KEY", "SAS"];
+    let has_marker = markers.iter().any(|marker| name.contains(marker));
+    has_marker && !["_ID", "_FILE", "_PATH", "_ENABLED"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-fn form(name: &str) -> Form {
+fn expected_format(name: &str) -> ValueFormat {
     let name = name.to_ascii_uppercase();
-    let whole = FORMS.iter().find(|(other, _)| *other == name);
-    let end = || ENDS.iter().find(|(end, _)| name.ends_with(end));
-    whole.or_else(end).map_or(Form::Text, |(_, form)| *form)
+    let by_name = FORMATS_BY_NAME.iter().find(|(known_name, _)| *known_name == name);
+    let by_suffix = || FORMATS_BY_SUFFIX.iter().find(|(suffix, _)| name.ends_with(suffix));
+    by_name.or_else(by_suffix).map_or(ValueFormat::Text, |(_, format)| *format)
 }
 
-/// Why a value cannot be used, as the rest of a sentence that begins with the name.
-fn complaint(form: Form, value: &str) -> Option<String> {
-    // A key in JSON has lines; everything else is one.
-    if value.chars().any(|c| c.is_control() && !(form == Form::Text && "\n\r\t".contains(c))) {
+/// Returns the reason why `value` is invalid, as a phrase that follows the variable's name, or
+/// `None` if it is valid.
+fn rejection_reason(format: ValueFormat, value: &str) -> Option<String> {
+    // Only free text, such as a service account key in JSON, may span several lines.
+    if value
+        .chars()
+        .any(|c| c.is_control() && !(format == ValueFormat::Text && "\n\r\t".contains(c)))
+    {
         return Some("contains a line break or control character".to_owned());
     }
     if value.contains(char::REPLACEMENT_CHARACTER) {
         return Some("is not valid UTF-8".to_owned());
     }
-    match form {
-        Form::File | Form::Text => None,
-        Form::Word if value.contains(char::is_whitespace) => Some("contains whitespace".to_owned()),
-        Form::Word if !value.is_ascii() => Some("contains a non-ASCII character".to_owned()),
-        Form::Word => None,
-        Form::Rest => {
-            let good =
+
+    match format {
+        ValueFormat::File | ValueFormat::Text => None,
+        ValueFormat::Word if value.contains(char::is_whitespace) => {
+            Some("contains whitespace".to_owned())
+        }
+        ValueFormat::Word if !value.is_ascii() => Some("contains a non-ASCII character".to_owned()),
+        ValueFormat::Word => None,
+        ValueFormat::UrlPath => {
+            let is_valid =
                 value.starts_with('/') && format!("http://h{value}").parse::<http::Uri>().is_ok();
-            (!good).then(|| "must be a URL path that starts with /".to_owned())
+            (!is_valid).then(|| "must be a URL path that starts with /".to_owned())
         }
-        Form::Region => {
-            let label = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            let good = value.chars().all(label) && value.len() <= 63;
-            (!good).then(|| "must be a single word of letters, digits and hyphens".to_owned())
+        ValueFormat::DnsLabel => {
+            let is_label_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+            let is_valid = value.chars().all(is_label_char) && value.len() <= 63;
+            (!is_valid).then(|| "must be a single word of letters, digits and hyphens".to_owned())
         }
-        Form::Switch => {
-            let known = ["1", "0", "true", "false", "on", "off", "yes", "no", "y", "n"];
-            let good = known.contains(&value.to_ascii_lowercase().as_str());
-            (!good).then(|| "must be true or false".to_owned())
+        ValueFormat::Boolean => {
+            let spellings = ["1", "0", "true", "false", "on", "off", "yes", "no", "y", "n"];
+            let is_valid = spellings.contains(&value.to_ascii_lowercase().as_str());
+            (!is_valid).then(|| "must be true or false".to_owned())
         }
-        Form::Address => address(value),
+        ValueFormat::Url => url_rejection_reason(value),
     }
 }
 
-fn address(value: &str) -> Option<String> {
-    let lower = value.to_ascii_lowercase();
-    if !lower.starts_with("http://") && !lower.starts_with("https://") {
+fn url_rejection_reason(value: &str) -> Option<String> {
+    let lowercase = value.to_ascii_lowercase();
+    if !lowercase.starts_with("http://") && !lowercase.starts_with("https://") {
         return Some("must start with https:// or http://".to_owned());
     }
     let Ok(url) = Url::parse(value) else {
@@ -482,10 +517,12 @@ fn address(value: &str) -> Option<String> {
     if value.contains(char::is_whitespace) || !value.is_ascii() {
         return Some("is not a valid URL: it contains whitespace or a non-ASCII character".into());
     }
-    let plain = url.username().is_empty() && url.password().is_none() && url.fragment().is_none();
+
+    let has_no_extras =
+        url.username().is_empty() && url.password().is_none() && url.fragment().is_none();
     match url.host_str() {
         None | Some("") => Some("is a URL without a host".to_owned()),
-        Some(_) if !plain || url.query().is_some() => {
+        Some(_) if !has_no_extras || url.query().is_some() => {
             Some("must not contain a user name, query (?) or fragment (#)".to_owned())
         }
         Some(_) => None,
@@ -497,7 +534,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locations_print_as_they_are_meant() {
+    fn locations_display_in_canonical_form() {
         let cases = [
             ("file:///var/backups/etcd", "file:///var/backups/etcd"),
             ("/var/backups/etcd", "file:///var/backups/etcd"),
@@ -511,25 +548,26 @@ mod tests {
             ("az://container/a", "az://container/a"),
             ("memory:", "memory:"),
         ];
-        for (text, want) in cases {
-            assert_eq!(text.parse::<Location>().unwrap().to_string(), want);
+        for (text, expected) in cases {
+            assert_eq!(text.parse::<Location>().unwrap().to_string(), expected);
         }
     }
 
     #[test]
-    fn a_bucket_ends_the_way_up() {
-        let mut at: Location = "s3://bucket/a/b".parse().unwrap();
-        for above in ["s3://bucket/a", "s3://bucket"] {
-            at = at.parent().unwrap();
-            assert_eq!(at.to_string(), above);
+    fn parent_stops_at_bucket_root() {
+        let mut location: Location = "s3://bucket/a/b".parse().unwrap();
+        for expected_parent in ["s3://bucket/a", "s3://bucket"] {
+            location = location.parent().unwrap();
+            assert_eq!(location.to_string(), expected_parent);
         }
-        assert_eq!(at.parent(), None);
+        assert_eq!(location.parent(), None);
+
         let directory: Location = "/var/backups/etcd".parse().unwrap();
         assert_eq!(directory.parent(), Some(Location::directory("/var/backups/etcd/..")));
     }
 
     #[test]
-    fn nonsense_is_refused_without_repeating_secrets() {
+    fn invalid_urls_are_rejected_without_printing_secrets() {
         let cases = [
             "",
             "backup",
@@ -565,17 +603,17 @@ mod tests {
         assert!(!text.contains("HOME"));
     }
 
-    fn one(name: &str, value: &str) -> Result<Option<String>, String> {
+    fn validate_variable(name: &str, value: &str) -> Result<Option<String>, String> {
         let variables = BTreeMap::from([(name.to_owned(), value.to_owned())]);
-        match checked_variables(&variables) {
-            Ok(mut usable) => Ok(usable.remove(name)),
+        match validate_variables(&variables) {
+            Ok(mut validated) => Ok(validated.remove(name)),
             Err(error) => Err(error.to_string()),
         }
     }
 
     #[test]
-    fn what_stands_around_a_value_is_left_out_and_empty_is_unset() {
-        for (name, value, want) in [
+    fn values_are_trimmed_and_empty_values_are_unset() {
+        for (name, value, expected) in [
             ("AWS_ACCESS_KEY_ID", "k\n", Some("k")),
             ("AWS_SESSION_TOKEN", " t\r\n", Some("t")),
             ("AWS_REGION", "\u{feff}us-east-1\n", Some("us-east-1")),
@@ -586,13 +624,17 @@ mod tests {
             ("AZURE_STORAGE_ACCOUNT_KEY", "a+b/c==\n", Some("a+b/c==")),
             ("GOOGLE_SERVICE_ACCOUNT_KEY", "{\n\"a\": 1\n}\n", Some("{\n\"a\": 1\n}")),
         ] {
-            assert_eq!(one(name, value), Ok(want.map(str::to_owned)), "{name} {value:?}");
+            assert_eq!(
+                validate_variable(name, value),
+                Ok(expected.map(str::to_owned)),
+                "{name} {value:?}"
+            );
         }
     }
 
     #[test]
-    fn a_metadata_service_is_not_asked_where_that_is_forbidden_or_credentials_are_given() {
-        for (set, prefix, says) in [
+    fn metadata_service_is_skipped_if_disabled_or_credentials_are_incomplete() {
+        for (assignments, prefix, expected_reason) in [
             (&["AWS_EC2_METADATA_DISABLED=TRUE"][..], "AWS_", Some("AWS_EC2_METADATA_DISABLED")),
             (&["AWS_EC2_METADATA_DISABLED=false"], "AWS_", None),
             (&["AWS_EC2_METADATA_DISABLED=true"], "AZURE_", None),
@@ -604,17 +646,20 @@ mod tests {
             (&["AZURE_CLIENT_ID=i"], "AZURE_", None),
             (&["AZURE_CLIENT_SECRET=s"], "AWS_", None),
         ] {
-            let pairs = set.iter().filter_map(|one| one.split_once('='));
+            let pairs = assignments.iter().filter_map(|assignment| assignment.split_once('='));
             let variables = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
-            let why = metadata_unasked(&variables.collect(), prefix);
-            assert_eq!(why.is_some(), says.is_some(), "{set:?}: {why:?}");
-            assert!(why.unwrap_or_default().contains(says.unwrap_or_default()), "{set:?}");
+            let reason = metadata_skip_reason(&variables.collect(), prefix);
+            assert_eq!(reason.is_some(), expected_reason.is_some(), "{assignments:?}: {reason:?}");
+            assert!(
+                reason.unwrap_or_default().contains(expected_reason.unwrap_or_default()),
+                "{assignments:?}"
+            );
         }
     }
 
     #[test]
-    fn what_no_store_can_use_is_refused_by_name_and_not_repeated() {
-        for (name, value, why) in [
+    fn invalid_variables_are_reported_by_name_without_value() {
+        for (name, value, reason) in [
             ("AWS_ACCESS_KEY_ID", "hunter\n2", "line break"),
             ("AWS_SECRET_ACCESS_KEY", "hunter 2", "space"),
             ("AWS_SESSION_TOKEN", "hunter\u{0}2", "control"),
@@ -632,9 +677,9 @@ mod tests {
             ("AZURE_CLIENT_SECRET", "a b", "space"),
             ("AWS_REGION", "us\u{fffd}", "UTF-8"),
         ] {
-            let refused = one(name, value).unwrap_err();
-            assert!(refused.starts_with(name) && refused.contains(why), "{refused}");
-            assert!(!refused.contains("hunter"), "{refused}");
+            let message = validate_variable(name, value).unwrap_err();
+            assert!(message.starts_with(name) && message.contains(reason), "{message}");
+            assert!(!message.contains("hunter"), "{message}");
         }
     }
 }

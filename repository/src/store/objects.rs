@@ -1,5 +1,5 @@
-//! Small objects: read whole with a limit, written once, and read again before they count as
-//! written.
+//! Reads, writes, deletes and lists small objects. Reads have a size limit, and every write is
+//! verified by reading the object back.
 
 use std::time::Duration;
 
@@ -16,41 +16,48 @@ use crate::error::WRITE;
 use crate::error::{Error, Result, StoreFault};
 use crate::store::retry::{Patience, in_time, retried};
 
-/// Whether a store keeps the condition "only where there is none" of a write.
+/// A storage backend's support for conditional writes, which create an object only if it is absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteCondition {
-    /// It was tried, and the store keeps it: of several writers exactly one succeeds.
+    /// The backend was tested and supports conditional writes, so exactly one of several writers
+    /// succeeds.
     Kept,
-    /// It was tried, and the store ignores or refuses it: only one writer at a time is safe.
+    /// The backend was tested and ignores or rejects the condition, so only one writer at a time is
+    /// safe.
     NotKept,
-    /// It was not tried: an earlier version made the repository.
+    /// The backend was not tested, because an earlier version of etcdr created the repository.
     Unknown,
 }
 
-/// An object whose bytes were read again after the store had acknowledged them: a store can say
-/// that it has them and have lost or changed them. Only [`create`] and [`put`] make one.
+/// Evidence that an object was read back unchanged after it was written.
+///
+/// A backend can acknowledge a write and still lose or alter the data. Only [`create`],
+/// [`replace`] and [`put`] return this type.
 #[derive(Debug)]
 pub(crate) struct Proven(());
 
-/// The entries under a prefix, each within the deadline (no store's own deadline covers a listing),
-/// and all of them within bounds: a listing that repeats itself or goes on for ever is an error.
+/// Lists the objects under `prefix`.
+///
+/// Each entry must arrive within the request timeout, because no backend's own timeout covers a
+/// whole listing. A listing that repeats itself or never ends yields an error.
 pub(crate) fn under<'a>(
     store: &'a dyn ObjectStore,
     prefix: &'a Path,
-    patience: &'a Patience,
+    retry_policy: &'a Patience,
 ) -> impl Stream<Item = Result<ObjectMeta>> + Send + Unpin + 'a {
-    let listing = (store.list(Some(prefix)), Bounds::default());
+    let listing = (store.list(Some(prefix)), ListingGuard::default());
     Box::pin(stream::unfold(Some(listing), move |listing| async move {
-        let (mut listing, mut bounds) = listing?;
+        let (mut listing, mut guard) = listing?;
         let next = async { listing.next().await.transpose() };
-        let entry = match in_time(patience, "list", prefix, next).await {
+        let entry = match in_time(retry_policy, "list", prefix, next).await {
             Ok(entry) => entry?,
             Err(error) => return Some((Err(error), None)),
         };
-        match bounds.pass(&entry.location) {
-            Ok(()) => Some((Ok(entry), Some((listing, bounds)))),
-            Err(what) => {
-                let source = what.into();
+
+        match guard.check_entry(&entry.location) {
+            Ok(()) => Some((Ok(entry), Some((listing, guard)))),
+            Err(reason) => {
+                let source = reason.into();
                 let error = object_store::Error::Generic { store: "etcdr", source };
                 let error = Error::store("list", prefix, error);
                 Some((Err(error.with_fault(StoreFault::Endless)), None))
@@ -59,301 +66,333 @@ pub(crate) fn under<'a>(
     }))
 }
 
-/// Reads a whole object of at most `limit` bytes, whatever size the store claims it has.
+/// Reads a whole object. Fails if it exceeds `max_bytes`, regardless of the size that the backend
+/// reports.
 pub(crate) async fn read_small(
     store: &dyn ObjectStore,
     key: &Path,
-    limit: u64,
-    patience: &Patience,
+    max_bytes: u64,
+    retry_policy: &Patience,
 ) -> Result<Bytes> {
-    Ok(read_version(store, key, limit, patience).await?.0)
+    Ok(read_version(store, key, max_bytes, retry_policy).await?.0)
 }
 
-/// The same, and which version of the object it is: [`replace`] writes in the place of that one.
+/// Reads a whole object like [`read_small`], and also returns its version for use with [`replace`].
 pub(crate) async fn read_version(
     store: &dyn ObjectStore,
     key: &Path,
-    limit: u64,
-    patience: &Patience,
+    max_bytes: u64,
+    retry_policy: &Patience,
 ) -> Result<(Bytes, UpdateVersion)> {
-    retried(patience, || read_once(store, key, limit, patience)).await
+    retried(retry_policy, || read_once(store, key, max_bytes, retry_policy)).await
 }
 
 async fn read_once(
     store: &dyn ObjectStore,
     key: &Path,
-    limit: u64,
-    patience: &Patience,
+    max_bytes: u64,
+    retry_policy: &Patience,
 ) -> Result<(Bytes, UpdateVersion)> {
-    let too_large = || Error::damaged(key, format!("it is larger than {limit} bytes"));
-    let object = in_time(patience, "read", key, store.get(key)).await?;
-    if object.meta.size > limit {
+    let too_large = || Error::damaged(key, format!("it is larger than {max_bytes} bytes"));
+    let object = in_time(retry_policy, "read", key, store.get(key)).await?;
+    if object.meta.size > max_bytes {
         return Err(too_large());
     }
+
     let version =
         UpdateVersion { e_tag: object.meta.e_tag.clone(), version: object.meta.version.clone() };
     let mut stream = object.into_stream();
     let mut bytes = Vec::new();
     while let Some(chunk) =
-        in_time(patience, "read", key, async { stream.next().await.transpose() }).await?
+        in_time(retry_policy, "read", key, async { stream.next().await.transpose() }).await?
     {
         bytes.extend_from_slice(&chunk);
-        if bytes.len() as u64 > limit {
+        if bytes.len() as u64 > max_bytes {
             return Err(too_large());
         }
     }
     Ok((bytes.into(), version))
 }
 
-/// Writes an object that must not exist yet: of several writers exactly one succeeds, where the
-/// store keeps the condition. The commit of a manifest and every claim rest on this.
+/// Writes an object that must not exist yet. Manifest commits and locks depend on this function.
 ///
-/// Where the store does not keep it, or nobody has tried, it looks before it writes, and once more
-/// afterwards: two writers at once can still both believe that they were the first.
+/// If the backend supports conditional writes, exactly one of several writers succeeds. If support
+/// is missing or unknown, the key is checked before and after the write, and two concurrent writers
+/// may still both succeed.
 ///
-/// A request whose answer was lost may have written it; the repetition then finds the object. What
-/// is there is compared, so that only somebody else's object counts as [`Error::AlreadyExists`],
-/// and an object that is there as it should be is never reported as a failure. One that is not is
-/// [`StoreFault::NotAsWritten`].
+/// A request whose response was lost may have written the object, in which case the retry finds
+/// it. An existing object with identical contents therefore counts as success, and only different
+/// contents cause [`Error::AlreadyExists`]. An acknowledged write that does not read back
+/// correctly fails with [`StoreFault::NotAsWritten`].
 pub(crate) async fn create(
     store: &dyn ObjectStore,
     key: &Path,
     bytes: &Bytes,
-    patience: &Patience,
+    retry_policy: &Patience,
     condition: WriteCondition,
 ) -> Result<Proven> {
-    let writer = Writer { store, key, bytes, patience };
+    let writer = ObjectWriter { store, key, bytes, retry_policy };
     if condition != WriteCondition::Kept
-        && let Some(found) = writer.look().await?
+        && let Some(comparison) = writer.compare_stored().await?
     {
-        return found.verdict(key);
+        return comparison.into_result(key);
     }
+
     match condition {
-        WriteCondition::Kept | WriteCondition::Unknown => writer.write(&PutMode::Create).await,
+        WriteCondition::Kept | WriteCondition::Unknown => {
+            writer.put_conditional(&PutMode::Create).await
+        }
         WriteCondition::NotKept => writer.put().await,
     }
 }
 
-/// Writes an object in the place of a version of it that was read. One that somebody else has
-/// written since is [`Error::AlreadyExists`], where the store can tell; where it cannot, the later
-/// one stays.
+/// Replaces the given `version` of an object.
+///
+/// Fails with [`Error::AlreadyExists`] if another writer has changed the object since that version
+/// was read. If the backend cannot detect such a change, the last write wins.
 pub(crate) async fn replace(
     store: &dyn ObjectStore,
     key: &Path,
     bytes: &Bytes,
     version: &UpdateVersion,
-    patience: &Patience,
+    retry_policy: &Patience,
 ) -> Result<Proven> {
-    let writer = Writer { store, key, bytes, patience };
+    let writer = ObjectWriter { store, key, bytes, retry_policy };
     if version.e_tag.is_none() && version.version.is_none() {
         return writer.put().await;
     }
-    match writer.write(&PutMode::Update(version.clone())).await {
+
+    match writer.put_conditional(&PutMode::Update(version.clone())).await {
         Err(error) if error.store_fault() == Some(StoreFault::Unsupported) => writer.put().await,
         written => written,
     }
 }
 
-/// Writes an object, whatever is there.
+/// Writes an object unconditionally, overwriting any existing object.
 pub(crate) async fn put(
     store: &dyn ObjectStore,
     key: &Path,
     bytes: &Bytes,
-    patience: &Patience,
+    retry_policy: &Patience,
 ) -> Result<Proven> {
-    Writer { store, key, bytes, patience }.put().await
+    ObjectWriter { store, key, bytes, retry_policy }.put().await
 }
 
-/// Deletes an object, and looks whether it is gone. `false` when there was none, where the store
-/// says so.
+/// Deletes an object and verifies that it is gone. Returns `false` if the backend reports that the
+/// object did not exist.
 pub(crate) async fn remove(
     store: &dyn ObjectStore,
     key: &Path,
-    patience: &Patience,
+    retry_policy: &Patience,
 ) -> Result<bool> {
     let is_missing = |error: &Error| error.store_fault() == Some(StoreFault::Missing);
-    match retried(patience, || in_time(patience, "delete", key, store.delete(key))).await {
+    match retried(retry_policy, || in_time(retry_policy, "delete", key, store.delete(key))).await {
         Err(error) if is_missing(&error) => return Ok(false),
         other => other?,
     }
-    match retried(patience, || in_time(patience, "stat", key, store.head(key))).await {
+
+    match retried(retry_policy, || in_time(retry_policy, "stat", key, store.head(key))).await {
         Err(error) if is_missing(&error) => Ok(true),
         Err(error) => Err(error),
-        Ok(_) => Err(not_as_written("delete", key, "the object still exists after it was deleted")),
-    }
-}
-
-/// Whose object is there.
-enum Found {
-    Ours,
-    Others,
-}
-
-impl Found {
-    fn verdict(self, key: &Path) -> Result<Proven> {
-        match self {
-            Self::Ours => Ok(Proven(())),
-            Self::Others => Err(Error::AlreadyExists { key: key.to_string() }),
+        Ok(_) => {
+            Err(not_applied_error("delete", key, "the object still exists after it was deleted"))
         }
     }
 }
 
-struct Writer<'a> {
+/// The result of comparing a stored object with the bytes to be written.
+enum Comparison {
+    Identical,
+    Different,
+}
+
+impl Comparison {
+    /// Treats an identical object as a successful write, and a different one as another writer's.
+    fn into_result(self, key: &Path) -> Result<Proven> {
+        match self {
+            Self::Identical => Ok(Proven(())),
+            Self::Different => Err(Error::AlreadyExists { key: key.to_string() }),
+        }
+    }
+}
+
+/// Writes the given bytes to one object key and verifies the result.
+struct ObjectWriter<'a> {
     store: &'a dyn ObjectStore,
     key: &'a Path,
     bytes: &'a Bytes,
-    patience: &'a Patience,
+    retry_policy: &'a Patience,
 }
 
-impl Writer<'_> {
+impl ObjectWriter<'_> {
     async fn put(&self) -> Result<Proven> {
-        let acknowledged = retried(self.patience, || async {
+        let request = retried(self.retry_policy, || async {
             let put = self.store.put(self.key, PutPayload::from(self.bytes.clone()));
-            in_time(self.patience, WRITE, self.key, put).await.map(drop)
+            in_time(self.retry_policy, WRITE, self.key, put).await.map(drop)
         });
-        acknowledged.await?;
+        request.await?;
         self.read_back().await
     }
 
-    /// Writes under a condition.
-    async fn write(&self, mode: &PutMode) -> Result<Proven> {
-        match retried(self.patience, || self.write_once(mode)).await? {
+    /// Writes the object under the condition in `mode`, with retries, and verifies the result.
+    async fn put_conditional(&self, mode: &PutMode) -> Result<Proven> {
+        match retried(self.retry_policy, || self.put_conditional_once(mode)).await? {
             Some(proven) => Ok(proven),
             None => self.read_back().await,
         }
     }
 
-    /// What was written, as the store gives it back.
+    /// Verifies that the backend returns the bytes that were written.
     async fn read_back(&self) -> Result<Proven> {
-        let what = match self.look().await? {
-            Some(Found::Ours) => return Ok(Proven(())),
-            Some(Found::Others) => {
+        let reason = match self.compare_stored().await? {
+            Some(Comparison::Identical) => return Ok(Proven(())),
+            Some(Comparison::Different) => {
                 "the data that was read back differs from the data that was written"
             }
             None => "the object was not found after it was written",
         };
-        Err(not_as_written(WRITE, self.key, what))
+        Err(not_applied_error(WRITE, self.key, reason))
     }
 
-    /// `None` when the store has acknowledged it, and nobody has looked yet.
-    async fn write_once(&self, mode: &PutMode) -> Result<Option<Proven>> {
+    /// Attempts one conditional write. Returns `None` if the backend acknowledged the write, which
+    /// then still needs to be read back.
+    async fn put_conditional_once(&self, mode: &PutMode) -> Result<Option<Proven>> {
         let options = PutOptions::from(mode.clone());
         let payload = PutPayload::from(self.bytes.clone());
         let put = self.store.put_opts(self.key, payload, options);
-        let Err(error) = in_time(self.patience, WRITE, self.key, put).await else {
+        let Err(error) = in_time(self.retry_policy, WRITE, self.key, put).await else {
             return Ok(None);
         };
-        let exists = error.store_fault() == Some(StoreFault::Exists);
-        if !exists && error.is_permanent() {
+
+        let already_exists = error.store_fault() == Some(StoreFault::Exists);
+        if !already_exists && error.is_permanent() {
             return Err(error);
         }
-        match self.look_once().await {
-            Ok(Some(Found::Ours)) => Ok(Some(Proven(()))),
-            Ok(Some(Found::Others)) if exists => {
+
+        match self.compare_stored_once().await {
+            Ok(Some(Comparison::Identical)) => Ok(Some(Proven(()))),
+            Ok(Some(Comparison::Different)) if already_exists => {
                 Err(Error::AlreadyExists { key: self.key.to_string() })
             }
-            // The version that was to be replaced is gone.
-            Ok(None) if exists && matches!(mode, PutMode::Update(_)) => {
+            // The version that was to be replaced has been deleted.
+            Ok(None) if already_exists && matches!(mode, PutMode::Update(_)) => {
                 Err(Error::AlreadyExists { key: self.key.to_string() })
             }
-            // It exists and is not there: another request on the key is under way.
-            Ok(None) if exists => Err(conflict(self.key)),
-            Err(other) if exists && other.is_permanent() => {
+            // The object reportedly exists but is not found: a concurrent request is in progress.
+            Ok(None) if already_exists => Err(conflict_error(self.key)),
+            Err(read_error) if already_exists && read_error.is_permanent() => {
                 Err(Error::AlreadyExists { key: self.key.to_string() })
             }
-            Err(other) if exists => Err(other),
+            Err(read_error) if already_exists => Err(read_error),
             _ => Err(error),
         }
     }
 
-    /// What is there; `None` when nothing is.
-    async fn look(&self) -> Result<Option<Found>> {
-        retried(self.patience, || self.look_once()).await
+    /// Compares the stored object with `self.bytes`. Returns `None` if the object does not exist.
+    async fn compare_stored(&self) -> Result<Option<Comparison>> {
+        retried(self.retry_policy, || self.compare_stored_once()).await
     }
 
-    async fn look_once(&self) -> Result<Option<Found>> {
-        let limit = self.bytes.len() as u64;
-        match read_once(self.store, self.key, limit, self.patience).await {
-            Ok((found, _)) if found == *self.bytes => Ok(Some(Found::Ours)),
-            // Larger than ours.
-            Ok(_) | Err(Error::Damaged { .. }) => Ok(Some(Found::Others)),
+    async fn compare_stored_once(&self) -> Result<Option<Comparison>> {
+        let max_bytes = self.bytes.len() as u64;
+        match read_once(self.store, self.key, max_bytes, self.retry_policy).await {
+            Ok((stored, _)) if stored == *self.bytes => Ok(Some(Comparison::Identical)),
+            // `Damaged` means that the stored object is larger than `self.bytes`.
+            Ok(_) | Err(Error::Damaged { .. }) => Ok(Some(Comparison::Different)),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
             Err(error) => Err(error),
         }
     }
 }
 
-/// The error of a store that has said yes to what it has not done.
-fn not_as_written(operation: &'static str, key: &Path, what: &'static str) -> Error {
+/// Returns the error for a backend that acknowledged an operation but did not apply it.
+fn not_applied_error(operation: &'static str, key: &Path, reason: &'static str) -> Error {
     let error = Error::store(
         operation,
         key,
-        object_store::Error::Generic { store: "etcdr", source: what.into() },
+        object_store::Error::Generic { store: "etcdr", source: reason.into() },
     );
     error.with_fault(StoreFault::NotAsWritten)
 }
 
-fn conflict(key: &Path) -> Error {
+/// Returns a retryable error that is classified as [`StoreFault::Conflict`].
+fn conflict_error(key: &Path) -> Error {
     let source = "<Code>OperationAborted</Code>".into();
     Error::store(WRITE, key, object_store::Error::Generic { store: "etcdr", source })
 }
 
-// Bounds of one listing: a store whose listing never ends must not keep anybody for ever.
+// Limits on a listing, so that a backend whose listing never ends cannot block etcdr forever.
 
-/// Most entries: a cluster may have 200,000 snapshots with some ten objects each.
-const MAX_ENTRIES: u64 = 5_000_000;
-/// Longest time.
-const MAX_TIME: Duration = Duration::from_secs(1800);
-/// How often a key may come again: some stores repeat the last key of a page.
-const MAX_REPEATS: u32 = 2;
+/// The maximum number of entries in a listing. A cluster may have 200,000 snapshots with about ten
+/// objects each.
+const MAX_LISTING_ENTRIES: u64 = 5_000_000;
+/// The maximum duration of a listing.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The maximum number of times that a key may be repeated. Some backends repeat the last key of a
+/// page.
+const MAX_KEY_REPEATS: u32 = 2;
 
-/// What is wrong with a listing that does not end.
+/// The reason why a listing is considered endless.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Endless {
+pub(super) enum EndlessListing {
     #[error("{key} was listed repeatedly within the first {entries} results")]
-    Repeats { key: Path, entries: u64 },
-    #[error("more than {MAX_ENTRIES} objects were listed")]
-    Entries,
+    RepeatedKey { key: Path, entries: u64 },
+    #[error("more than {MAX_LISTING_ENTRIES} objects were listed")]
+    TooManyEntries,
     #[error("still listing objects after {} min ({entries} so far)",
-        MAX_TIME.as_secs() / 60)]
-    Time { entries: u64 },
+        LISTING_TIMEOUT.as_secs() / 60)]
+    TimedOut { entries: u64 },
 }
 
-/// How far a listing is. One key is remembered, a later one at each doubling of the entries: a
-/// listing that goes in a circle passes it again and again, however long the circle is.
+/// Detects a listing that loops or exceeds its limits.
+///
+/// The guard remembers one key, and replaces it each time the number of entries doubles. A listing
+/// that loops eventually returns the remembered key repeatedly, however long the loop is.
 #[derive(Debug)]
-pub(super) struct Bounds {
-    began: Instant,
+pub(super) struct ListingGuard {
+    started_at: Instant,
     entries: u64,
-    mark: Path,
-    next_mark: u64,
+    checkpoint_key: Path,
+    /// The entry count at which `checkpoint_key` is next replaced.
+    next_checkpoint: u64,
+    /// The number of times that `checkpoint_key` has been listed again.
     repeats: u32,
 }
 
-impl Default for Bounds {
+impl Default for ListingGuard {
     fn default() -> Self {
-        let (began, mark) = (Instant::now(), Path::default());
-        Self { began, entries: 0, mark, next_mark: 1, repeats: 0 }
+        Self {
+            started_at: Instant::now(),
+            entries: 0,
+            checkpoint_key: Path::default(),
+            next_checkpoint: 1,
+            repeats: 0,
+        }
     }
 }
 
-impl Bounds {
-    /// Whether the listing may go on after this entry; else what is wrong with it.
-    pub(super) fn pass(&mut self, key: &Path) -> Result<(), Endless> {
+impl ListingGuard {
+    /// Counts one entry, and returns an error if the listing must be stopped.
+    pub(super) fn check_entry(&mut self, key: &Path) -> Result<(), EndlessListing> {
         self.entries = self.entries.saturating_add(1);
-        if *key == self.mark {
+        if *key == self.checkpoint_key {
             self.repeats = self.repeats.saturating_add(1);
         }
-        if self.entries >= self.next_mark {
-            self.mark = key.clone();
-            (self.next_mark, self.repeats) = (self.next_mark.saturating_mul(2), 0);
+        if self.entries >= self.next_checkpoint {
+            self.checkpoint_key = key.clone();
+            self.next_checkpoint = self.next_checkpoint.saturating_mul(2);
+            self.repeats = 0;
         }
+
         let entries = self.entries;
-        match () {
-            () if self.repeats > MAX_REPEATS => Err(Endless::Repeats { key: key.clone(), entries }),
-            () if entries > MAX_ENTRIES => Err(Endless::Entries),
-            () if self.began.elapsed() > MAX_TIME => Err(Endless::Time { entries }),
-            () => Ok(()),
+        if self.repeats > MAX_KEY_REPEATS {
+            Err(EndlessListing::RepeatedKey { key: key.clone(), entries })
+        } else if entries > MAX_LISTING_ENTRIES {
+            Err(EndlessListing::TooManyEntries)
+        } else if self.started_at.elapsed() > LISTING_TIMEOUT {
+            Err(EndlessListing::TimedOut { entries })
+        } else {
+            Ok(())
         }
     }
 }
@@ -366,41 +405,46 @@ mod tests {
         Path::from(format!("default/manifests/{n}.json"))
     }
 
-    fn ends(keys: impl Iterator<Item = u64>) -> Option<(u64, Endless)> {
-        let mut bounds = Bounds::default();
+    /// Lists `keys`, and returns the position and reason at which the guard stops the listing.
+    fn first_rejection(keys: impl Iterator<Item = u64>) -> Option<(u64, EndlessListing)> {
+        let mut guard = ListingGuard::default();
         let mut keys = keys.map(key).zip(1..);
-        keys.find_map(|(key, at)| Some((at, bounds.pass(&key).err()?)))
+        keys.find_map(|(key, position)| Some((position, guard.check_entry(&key).err()?)))
     }
 
     #[test]
-    fn a_circle_is_noticed_wherever_it_begins_and_however_long_it_is() {
-        for (before, circle) in [(0, 1), (0, 1000), (5000, 1000), (1, 3), (777, 12_345)] {
-            let keys = (0..before).chain((before..before + circle).cycle());
-            let (at, what) = ends(keys).unwrap();
-            assert!(matches!(what, Endless::Repeats { .. }), "{what}");
-            assert!(at < 8 * (before + circle) + 16, "{before} {circle}: {at}");
+    fn loop_is_detected_for_any_start_and_length() {
+        for (lead_in, loop_length) in [(0, 1), (0, 1000), (5000, 1000), (1, 3), (777, 12_345)] {
+            let keys = (0..lead_in).chain((lead_in..lead_in + loop_length).cycle());
+            let (position, reason) = first_rejection(keys).unwrap();
+            assert!(matches!(reason, EndlessListing::RepeatedKey { .. }), "{reason}");
+            assert!(
+                position < 8 * (lead_in + loop_length) + 16,
+                "{lead_in} {loop_length}: {position}"
+            );
         }
     }
 
     #[test]
     #[ignore = "extended: slow"]
-    fn an_endless_listing_ends_and_a_good_one_is_not_disturbed() {
-        let (at, what) = ends(0..).unwrap();
-        assert_eq!(at, MAX_ENTRIES + 1, "{what}");
-        assert_eq!(ends(0..200_000), None);
-        // The last key of each page once more.
+    fn endless_listing_is_stopped_and_finite_listing_is_accepted() {
+        let (position, reason) = first_rejection(0..).unwrap();
+        assert_eq!(position, MAX_LISTING_ENTRIES + 1, "{reason}");
+        assert_eq!(first_rejection(0..200_000), None);
+
+        // The last key of each page is repeated.
         let pages =
             (0..200_000).flat_map(|n| std::iter::repeat_n(n, 1 + usize::from(n % 1000 == 0)));
-        assert_eq!(ends(pages), None);
+        assert_eq!(first_rejection(pages), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_listing_that_drips_ends() {
-        let mut bounds = Bounds::default();
+    async fn slow_listing_times_out() {
+        let mut guard = ListingGuard::default();
         for n in 0.. {
             tokio::time::advance(Duration::from_secs(100)).await;
-            if let Err(what) = bounds.pass(&key(n)) {
-                assert!(what.to_string().contains("30 min"), "{what}");
+            if let Err(reason) = guard.check_entry(&key(n)) {
+                assert!(reason.to_string().contains("30 min"), "{reason}");
                 assert_eq!(n, 18);
                 return;
             }

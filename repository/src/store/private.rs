@@ -1,15 +1,17 @@
-//! A local repository for its owner: what is made in it has the modes of the repository and not
-//! those of the umask, and a little room is kept for writing down deletions when the disk is full.
+//! The local directory backend, with private file modes and a reserve of disk space.
 //!
-//! The mode of `etcdr.json` decides: 0600 after `init`, 0640 with `repository.group_readable`. So
-//! every program that writes here does the same, and a repository of an earlier version stays as
-//! readable as it was.
+//! New files and directories get the repository's modes, regardless of the umask. The modes are
+//! derived from `etcdr.json`, which is 0600 after `init`, or 0640 with `repository.group_readable`.
+//! All writers therefore use the same modes, and a repository created by an earlier version stays
+//! as readable as it was.
+//!
+//! A small reserve file makes it possible to log deletions when the disk is full.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
-use std::path::{Path as File, PathBuf};
+use std::path::{Path as FsPath, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -25,20 +27,20 @@ use object_store::{
 use crate::error::StoreFault;
 use crate::layout;
 
-/// The file of the room that is kept; no key, and in no listing.
-const RESERVE: &str = ".etcdr-reserve";
-/// Bytes of it: some pages of the ledger, and notes of a few deletions.
-const RESERVE_SIZE: usize = 256 << 10;
+/// The name of the file that reserves disk space. It is not an object, and listings omit it.
+const RESERVE_FILE_NAME: &str = ".etcdr-reserve";
+/// The size of the reserve file: enough for a few deletion log pages and tombstones.
+const RESERVE_BYTES: usize = 256 << 10;
 
-/// The modes of what is made in a repository.
+/// The permission bits for new files and directories in a local repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Modes {
+pub(super) struct FileModes {
     file: u32,
     pub(super) directory: u32,
 }
 
-impl Modes {
-    /// Those of a new repository.
+impl FileModes {
+    /// Returns the modes for a new repository.
     pub(super) const fn new(group_readable: bool) -> Self {
         if group_readable {
             Self { file: 0o640, directory: 0o750 }
@@ -47,82 +49,85 @@ impl Modes {
         }
     }
 
-    /// Those of a repository that is there; of a new one, where there is none.
-    fn of(root: &File, group_readable: bool) -> Self {
-        let Ok(found) = fs::metadata(root.join(layout::REPOSITORY)) else {
+    /// Returns the modes of the repository at `root`, or the modes for a new one if none exists.
+    fn from_repository(root: &FsPath, group_readable: bool) -> Self {
+        let Ok(metadata) = fs::metadata(root.join(layout::REPOSITORY)) else {
             return Self::new(group_readable);
         };
-        let readable = found.permissions().mode() & 0o044;
-        // Who may read the files may enter the directories.
+        let readable = metadata.permissions().mode() & 0o044;
+        // Users who may read the files must also be able to enter the directories.
         Self { file: 0o600 | readable, directory: 0o700 | readable | readable >> 2 }
     }
 }
 
-/// The store of a local directory.
+/// A storage backend in a local directory that sets file modes and reserves disk space.
 #[derive(Debug, Clone)]
-pub(super) struct Private {
+pub(super) struct LocalStore {
     inner: Arc<LocalFileSystem>,
-    root: Arc<File>,
-    modes: Modes,
+    root: Arc<FsPath>,
+    modes: FileModes,
 }
 
-impl fmt::Display for Private {
+impl fmt::Display for LocalStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.inner.fmt(f)
     }
 }
 
-impl Private {
-    pub(super) fn new(inner: LocalFileSystem, root: &File, group_readable: bool) -> Self {
-        let modes = Modes::of(root, group_readable);
+impl LocalStore {
+    pub(super) fn new(inner: LocalFileSystem, root: &FsPath, group_readable: bool) -> Self {
+        let modes = FileModes::from_repository(root, group_readable);
         Self { inner: Arc::new(inner), root: root.into(), modes }
     }
 
-    /// Makes the directories of a key, so that nobody else can enter them while it is written.
-    fn make_way(&self, key: &Path) {
+    /// Creates the parent directories of `key`, so that they are private before the object is
+    /// written.
+    fn create_parent_directories(&self, key: &Path) {
         let mut directory: PathBuf = self.root.to_path_buf();
         let mut parts: Vec<_> = key.parts().collect();
         parts.pop();
+
         for part in parts {
             directory.push(part.as_ref());
-            let made = DirBuilder::new().mode(self.modes.directory).create(&directory);
-            if made.is_ok() {
-                // The umask has taken something away, or an access list has given something.
-                set(&directory, self.modes.directory);
+            let created = DirBuilder::new().mode(self.modes.directory).create(&directory);
+            if created.is_ok() {
+                // The umask may have removed permissions, or an ACL may have added some.
+                set_mode(&directory, self.modes.directory);
             }
         }
     }
 
-    /// Gives a new object its mode.
-    fn finish(&self, key: &Path) {
+    /// Applies the repository's file mode to a newly written object.
+    fn set_object_mode(&self, key: &Path) {
         let mut file: PathBuf = self.root.to_path_buf();
         file.extend(key.parts().map(|part| part.as_ref().to_owned()));
-        set(&file, self.modes.file);
+        set_mode(&file, self.modes.file);
     }
 
-    fn reserve(&self) -> PathBuf {
-        self.root.join(RESERVE)
+    fn reserve_path(&self) -> PathBuf {
+        self.root.join(RESERVE_FILE_NAME)
     }
 
-    /// Keeps room, where there is some and it is not kept yet.
-    fn keep_reserve(&self) {
-        let path = self.reserve();
+    /// Creates the reserve file if it does not exist and the disk has enough space.
+    fn ensure_reserve(&self) {
+        let path = self.reserve_path();
         if path.symlink_metadata().is_ok() {
             return;
         }
+
         let mut options = fs::OpenOptions::new();
-        let made = options.write(true).create_new(true).mode(0o600).open(&path);
-        // Bytes, and not a length: a file with holes takes no room.
-        let kept = made.and_then(|mut file| file.write_all(&vec![0x55; RESERVE_SIZE]));
-        match kept {
-            Ok(()) => set(&path, 0o600),
+        let created = options.write(true).create_new(true).mode(0o600).open(&path);
+        // Write real data instead of setting the length, because a sparse file reserves no space.
+        let written = created.and_then(|mut file| file.write_all(&vec![0x55; RESERVE_BYTES]));
+        match written {
+            Ok(()) => set_mode(&path, 0o600),
             Err(_) => drop(fs::remove_file(&path)),
         }
     }
 
-    /// Whether there was room, and is now.
-    fn give_reserve(&self) -> bool {
-        fs::remove_file(self.reserve()).is_ok()
+    /// Deletes the reserve file to free disk space. Returns `true` if the file was deleted.
+    fn release_reserve(&self) -> bool {
+        fs::remove_file(self.reserve_path()).is_ok()
     }
 
     async fn put_once(
@@ -131,50 +136,52 @@ impl Private {
         body: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        self.make_way(key);
-        let put = self.inner.put_opts(key, body, options).await?;
-        self.finish(key);
-        Ok(put)
+        self.create_parent_directories(key);
+        let result = self.inner.put_opts(key, body, options).await?;
+        self.set_object_mode(key);
+        Ok(result)
     }
 }
 
-/// A file system that has no modes keeps none, and what is gone by now needs none.
-fn set(path: &File, mode: u32) {
+/// Sets the mode of `path`. A failure is only logged, because the file system may not support
+/// modes, or the file may have been deleted in the meantime.
+fn set_mode(path: &FsPath, mode: u32) {
     if let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode)) {
         tracing::debug!(path = %path.display(), %error, "cannot change the file mode");
     }
 }
 
-/// Whether an object writes down that a snapshot is deleted: a page of the ledger, or a note.
-fn is_of_deletion(key: &Path) -> bool {
+/// Returns `true` if `key` records a snapshot's deletion, as a deletion log page or a tombstone.
+fn is_deletion_record(key: &Path) -> bool {
     key.parts().nth(1).is_some_and(|part| matches!(part.as_ref(), "pruned" | "deleted"))
 }
 
-fn is_key(key: &Path) -> bool {
-    key.as_ref() != RESERVE
+/// Returns `true` for every path except the reserve file.
+fn is_object_key(key: &Path) -> bool {
+    key.as_ref() != RESERVE_FILE_NAME
 }
 
 #[async_trait]
-impl ObjectStore for Private {
+impl ObjectStore for LocalStore {
     async fn put_opts(
         &self,
-        at: &Path,
+        key: &Path,
         body: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        let first = self.put_once(at, body.clone(), options.clone()).await;
-        match first {
-            // To delete is what makes room, and it must be written down first.
+        let first_attempt = self.put_once(key, body.clone(), options.clone()).await;
+        match first_attempt {
+            // Deleting snapshots frees space, but each deletion must be logged first.
             Err(error)
                 if StoreFault::of(&error) == StoreFault::Full
-                    && is_of_deletion(at)
-                    && self.give_reserve() =>
+                    && is_deletion_record(key)
+                    && self.release_reserve() =>
             {
-                self.put_once(at, body, options).await
+                self.put_once(key, body, options).await
             }
-            Ok(put) if !is_of_deletion(at) => {
-                self.keep_reserve();
-                Ok(put)
+            Ok(result) if !is_deletion_record(key) => {
+                self.ensure_reserve();
+                Ok(result)
             }
             other => other,
         }
@@ -182,16 +189,16 @@ impl ObjectStore for Private {
 
     async fn put_multipart_opts(
         &self,
-        at: &Path,
+        key: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.make_way(at);
-        let inner = self.inner.put_multipart_opts(at, options).await?;
-        Ok(Box::new(PrivateUpload { inner, store: self.clone(), at: at.clone() }))
+        self.create_parent_directories(key);
+        let inner = self.inner.put_multipart_opts(key, options).await?;
+        Ok(Box::new(LocalUpload { inner, store: self.clone(), key: key.clone() }))
     }
 
-    async fn get_opts(&self, at: &Path, options: GetOptions) -> Result<GetResult> {
-        self.inner.get_opts(at, options).await
+    async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
+        self.inner.get_opts(key, options).await
     }
 
     fn delete_stream(
@@ -202,44 +209,45 @@ impl ObjectStore for Private {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let keys = |entry: &Result<ObjectMeta>| {
-            let is_key = entry.as_ref().map_or(true, |entry| is_key(&entry.location));
-            std::future::ready(is_key)
+        let is_visible = |entry: &Result<ObjectMeta>| {
+            let visible = entry.as_ref().map_or(true, |entry| is_object_key(&entry.location));
+            std::future::ready(visible)
         };
-        self.inner.list(prefix).filter(keys).boxed()
+        self.inner.list(prefix).filter(is_visible).boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let mut listed = self.inner.list_with_delimiter(prefix).await?;
-        listed.objects.retain(|object| is_key(&object.location));
-        Ok(listed)
+        let mut listing = self.inner.list_with_delimiter(prefix).await?;
+        listing.objects.retain(|object| is_object_key(&object.location));
+        Ok(listing)
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.make_way(to);
+        self.create_parent_directories(to);
         self.inner.copy_opts(from, to, options).await?;
-        self.finish(to);
+        self.set_object_mode(to);
         Ok(())
     }
 }
 
+/// A multipart upload that sets the object's file mode when it completes.
 #[derive(Debug)]
-struct PrivateUpload {
+struct LocalUpload {
     inner: Box<dyn MultipartUpload>,
-    store: Private,
-    at: Path,
+    store: LocalStore,
+    key: Path,
 }
 
 #[async_trait]
-impl MultipartUpload for PrivateUpload {
+impl MultipartUpload for LocalUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
         self.inner.put_part(data)
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        let put = self.inner.complete().await?;
-        self.store.finish(&self.at);
-        Ok(put)
+        let result = self.inner.complete().await?;
+        self.store.set_object_mode(&self.key);
+        Ok(result)
     }
 
     async fn abort(&mut self) -> Result<()> {

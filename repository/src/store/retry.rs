@@ -1,8 +1,9 @@
-//! The one layer that tries requests again: with pauses that grow up to a limit and are random
-//! below it, for a time and not for a number of tries.
+//! The only layer that retries storage requests, and the notifications about slow requests.
 //!
-//! object_store repeats nothing, and nothing above repeats single requests: layers multiply, and
-//! tries that are counted are over in a second, while a store that stumbles needs ten.
+//! Retries use capped exponential backoff with jitter. They are limited by time, not by a number of
+//! attempts: a few attempts are used up in a second, whereas a brief outage can last ten seconds.
+//! Neither object_store nor any higher layer retries single requests, because the retries of
+//! several layers would multiply.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -16,157 +17,181 @@ use etcdr_schemas::Diagnose;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::secrets::hide_in_answer;
 use futures_util::FutureExt as _;
-use object_store::retry::{RetryContext, RetryFailure, RetryPolicy};
+use object_store::retry::{RetryContext, RetryFailure};
 use tokio::time::Instant;
 
 use crate::error::{Error, RequestTimeout, Result, StoreFault};
 
-/// Longest pause between two tries.
-const LONGEST_PAUSE: Duration = Duration::from_secs(3);
-/// Time for a store that has never answered and cannot be reached: its address may be mistyped.
-const FIRST_CONTACT: Duration = Duration::from_secs(15);
-/// Default time for everything else.
-pub(crate) const DEFAULT_TIME: Duration = Duration::from_secs(60);
+/// The maximum delay between two attempts.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The retry duration for an unreachable backend that has never responded. It is short, because the
+/// address may be mistyped.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The default time for which a request is retried.
+pub(crate) const DEFAULT_RETRY_DURATION: Duration = Duration::from_secs(60);
 
-/// For how long, and how, failures that may pass are waited out.
+/// The retry policy for a storage backend: the backoff, retry duration and request timeout.
 #[derive(Debug, Clone)]
 pub struct Patience {
     backoff: Backoff,
-    time: Duration,
-    /// Deadline of one try that nothing else limits.
-    deadline: Duration,
+    /// The time for which a request is retried after transient failures.
+    retry_duration: Duration,
+    /// The timeout for a single attempt.
+    request_timeout: Duration,
     pub(crate) watch: StoreWatch,
-    /// Whether the store has ever answered.
-    answered: Arc<AtomicBool>,
+    /// Whether the backend has ever responded. Clones share this flag.
+    has_responded: Arc<AtomicBool>,
 }
 
 impl Patience {
-    /// Tries again for `time`, first after a pause of at most `first_pause`.
+    /// Creates a policy that retries for `retry_duration`, with a first delay of at most
+    /// `first_pause`.
     #[must_use]
-    pub fn new(first_pause: Duration, time: Duration) -> Self {
-        let (watch, deadline) = (StoreWatch::default(), Duration::from_secs(120));
-        let backoff = Backoff { first: first_pause, most: LONGEST_PAUSE };
-        Self { backoff, time, deadline, watch, answered: Arc::default() }
+    pub fn new(first_pause: Duration, retry_duration: Duration) -> Self {
+        let watch = StoreWatch::default();
+        let request_timeout = Duration::from_secs(120);
+        let backoff = Backoff { first: first_pause, most: MAX_RETRY_DELAY };
+        Self { backoff, retry_duration, request_timeout, watch, has_responded: Arc::default() }
     }
 
-    /// One try takes no longer than `deadline`, and `watch` hears of waits.
+    /// Sets the timeout for a single attempt, and the `watch` that is notified of slow requests.
     #[must_use]
-    pub(crate) fn with(self, deadline: Duration, watch: StoreWatch) -> Self {
-        Self { deadline, watch, ..self }
+    pub(crate) fn with_timeout_and_watch(
+        self,
+        request_timeout: Duration,
+        watch: StoreWatch,
+    ) -> Self {
+        Self { request_timeout, watch, ..self }
     }
 
-    /// The time for an error: none for what does not pass.
-    fn time_for(&self, error: &Error) -> Duration {
+    /// Returns the time for which `error` is retried, which is zero for a permanent error.
+    fn retry_duration_for(&self, error: &Error) -> Duration {
         let unreachable = error.store_fault() == Some(StoreFault::Unreachable);
-        match (error.is_permanent(), self.answered.load(Ordering::Relaxed)) {
+        match (error.is_permanent(), self.has_responded.load(Ordering::Relaxed)) {
             (true, _) => Duration::ZERO,
-            (false, false) if unreachable => self.time.min(FIRST_CONTACT),
-            (false, _) => self.time,
+            (false, false) if unreachable => self.retry_duration.min(FIRST_CONTACT_TIMEOUT),
+            (false, _) => self.retry_duration,
         }
     }
 }
 
-/// It need not be unpredictable, only different in each process.
-pub(crate) fn random() -> u32 {
+/// Returns a random number for backoff jitter. It only has to differ between processes, and need
+/// not be unpredictable.
+pub(crate) fn random_jitter() -> u32 {
     u32::try_from(RandomState::new().hash_one(0) >> 32).unwrap_or_default()
 }
 
-/// Runs `work` until it succeeds, fails for good, or the time is over.
+/// Runs `operation` until it succeeds, fails permanently, or exceeds the retry duration.
 pub(crate) async fn retried<T, F: Future<Output = Result<T>>>(
-    patience: &Patience,
-    work: impl Fn() -> F,
+    retry_policy: &Patience,
+    operation: impl Fn() -> F,
 ) -> Result<T> {
-    retried_with(patience, 0, work).await
+    retried_with(retry_policy, 0, operation).await
 }
 
-/// [`retried`] for work that sends so many bytes.
+/// Like [`retried`], for an operation that transfers `bytes` bytes. A large transfer may take
+/// longer before it is reported as slow.
 pub(crate) async fn retried_with<T, F: Future<Output = Result<T>>>(
-    patience: &Patience,
+    retry_policy: &Patience,
     bytes: u64,
-    work: impl Fn() -> F,
+    operation: impl Fn() -> F,
 ) -> Result<T> {
-    let mut wait = patience.watch.begin(bytes);
+    let mut pending = retry_policy.watch.start_request(bytes);
     let mut tries = 0;
     loop {
-        let error = match wait.beside(caught(work())).await {
-            Ok(done) => {
-                patience.answered.store(true, Ordering::Relaxed);
-                wait.answered();
-                return Ok(done);
+        let error = match pending.track(catch_panic_flat(operation())).await {
+            Ok(value) => {
+                retry_policy.has_responded.store(true, Ordering::Relaxed);
+                pending.finish();
+                return Ok(value);
             }
             Err(error) => error,
         };
+
         tries += 1;
-        let pause = patience.backoff.pause(tries, random());
-        if wait.elapsed() + pause >= patience.time_for(&error) {
-            return Err(ended(patience, wait, error));
+        let delay = retry_policy.backoff.pause(tries, random_jitter());
+        if pending.elapsed() + delay >= retry_policy.retry_duration_for(&error) {
+            return Err(give_up(retry_policy, pending, error));
         }
+
         tracing::debug!(%error, tries, "retrying");
-        wait.failed(&error);
-        wait.beside(tokio::time::sleep(pause)).await;
+        pending.record_failure(&error);
+        pending.track(tokio::time::sleep(delay)).await;
     }
 }
 
-/// A store that refuses is there; one that was waited for in vain is not.
-fn ended(patience: &Patience, wait: Wait, error: Error) -> Error {
+/// Ends a request that is not retried any further, and returns its error.
+///
+/// A permanent error from the backend counts as a response. A transient error is annotated with
+/// the time spent retrying.
+fn give_up(retry_policy: &Patience, pending: PendingRequest, error: Error) -> Error {
     if error.is_permanent() {
         if error.store_fault().is_some() {
-            patience.answered.store(true, Ordering::Relaxed);
+            retry_policy.has_responded.store(true, Ordering::Relaxed);
         }
-        wait.answered();
+        pending.finish();
         return error;
     }
-    error.after(wait.elapsed())
+    error.with_time_waited(pending.elapsed())
 }
 
-/// One request with a deadline: for stores that have none of their own, as a file system whose
-/// server is gone.
+/// Runs one request with the request timeout. Some backends have no timeout of their own, such as a
+/// network file system whose server is down.
 pub(crate) async fn in_time<T>(
-    patience: &Patience,
+    retry_policy: &Patience,
     operation: &'static str,
     key: &impl std::fmt::Display,
-    work: impl Future<Output = object_store::Result<T>>,
+    request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<T> {
-    within(patience.deadline, operation, key, work).await
+    run_with_timeout(retry_policy.request_timeout, operation, key, request).await
 }
 
-/// All tries of a part of an upload, which the store's client makes itself.
-pub(crate) async fn in_all_tries<T>(
-    patience: &Patience,
+/// Runs an upload request that the backend's client retries internally. The timeout covers all
+/// attempts.
+pub(crate) async fn with_total_timeout<T>(
+    retry_policy: &Patience,
     operation: &'static str,
     key: &impl std::fmt::Display,
-    work: impl Future<Output = object_store::Result<T>>,
+    request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<T> {
-    within(patience.deadline + patience.time, operation, key, work).await
+    run_with_timeout(
+        retry_policy.request_timeout + retry_policy.retry_duration,
+        operation,
+        key,
+        request,
+    )
+    .await
 }
 
-async fn within<T>(
-    limit: Duration,
+/// Runs `request`, and converts a timeout, a panic or a backend error into an [`Error`].
+async fn run_with_timeout<T>(
+    timeout: Duration,
     operation: &'static str,
     key: &impl std::fmt::Display,
-    work: impl Future<Output = object_store::Result<T>>,
+    request: impl Future<Output = object_store::Result<T>>,
 ) -> Result<T> {
-    match tokio::time::timeout(limit, caught_store(work)).await {
-        Ok(outcome) => outcome?.map_err(|source| Error::store(operation, key, source)),
+    match tokio::time::timeout(timeout, catch_panic(request)).await {
+        Ok(result) => result?.map_err(|source| Error::store(operation, key, source)),
         Err(_) => {
-            let source = Box::new(RequestTimeout(limit));
+            let source = Box::new(RequestTimeout(timeout));
             let source = object_store::Error::Generic { store: "etcdr", source };
             Err(Error::store(operation, key, source))
         }
     }
 }
 
-/// A library's panic is an error of ours, and no end of the task.
-async fn caught<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    caught_store(work).await?
+/// Like [`catch_panic`], but flattens the result of a fallible future.
+async fn catch_panic_flat<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    catch_panic(future).await?
 }
 
-async fn caught_store<T>(work: impl Future<Output = T>) -> Result<T> {
-    AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| panicked(panic.as_ref()))
+/// Converts a panic in `future` into an error, so that a library's panic does not end the task.
+async fn catch_panic<T>(future: impl Future<Output = T>) -> Result<T> {
+    AssertUnwindSafe(future).catch_unwind().await.map_err(|panic| panic_to_error(panic.as_ref()))
 }
 
-/// The error of a panic.
-pub(crate) fn panicked(panic: &(dyn std::any::Any + Send)) -> Error {
+/// Converts a panic payload into an [`Error::Panicked`] with a short, redacted message.
+pub(crate) fn panic_to_error(panic: &(dyn std::any::Any + Send)) -> Error {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     let text = text.unwrap_or("panic without a message");
@@ -174,31 +199,31 @@ pub(crate) fn panicked(panic: &(dyn std::any::Any + Send)) -> Error {
     Error::Panicked { what }
 }
 
-/// Parts of an upload, which only object_store can send again.
+/// Decides the retries of upload parts, which only object_store can resend.
 #[async_trait]
-impl RetryPolicy for Patience {
+impl object_store::retry::RetryPolicy for Patience {
     async fn retry(&self, context: RetryContext) -> bool {
-        let Some(pause) =
-            self.pause_before_part(&context.failure, context.attempt, context.elapsed)
+        let Some(delay) = self.part_retry_delay(&context.failure, context.attempt, context.elapsed)
         else {
             return false;
         };
         tracing::debug!(failure = ?context.failure, "retrying an upload part");
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
         true
     }
 }
 
 impl Patience {
-    /// The pause before a part is sent again; `None` when it is not.
-    pub(crate) fn pause_before_part(
+    /// Returns the delay before an upload part is resent, or `None` if it must not be retried.
+    pub(crate) fn part_retry_delay(
         &self,
         failure: &RetryFailure,
         attempt: usize,
         elapsed: Duration,
     ) -> Option<Duration> {
-        let passes = match failure {
-            // An answer of success whose text is an error counts as one of the server's.
+        let is_transient = match failure {
+            // A failure with a success status has an error in its body, and counts as a server
+            // error.
             RetryFailure::Status(status) => {
                 status.is_success()
                     || status.is_server_error()
@@ -207,83 +232,94 @@ impl Patience {
             RetryFailure::Transport(_) => true,
             _ => false,
         };
-        let pause = self.backoff.pause(u32::try_from(attempt).unwrap_or(u32::MAX), random());
-        (passes && elapsed + pause < self.time).then_some(pause)
+
+        let delay = self.backoff.pause(u32::try_from(attempt).unwrap_or(u32::MAX), random_jitter());
+        (is_transient && elapsed + delay < self.retry_duration).then_some(delay)
     }
 }
 
-// What is known of a store that lets requests wait: since when, and why. Whoever runs commands or
-// an agent hears it while they wait, and not when all is over.
+// Notifications about slow requests. They let a command or the agent report the duration and cause
+// of a delay while it lasts, instead of only at the end.
 
-/// Time after which a request that has not succeeded is worth a word.
-const SAY_AFTER: Duration = Duration::from_secs(10);
-/// Time between two words about one wait.
-const SAY_AGAIN: Duration = Duration::from_secs(30);
-/// A large body may take this much longer for each of so many bytes.
-const SLOWEST: u64 = 256 << 10;
+/// The time after which a pending request is first reported as slow.
+const FIRST_REPORT_DELAY: Duration = Duration::from_secs(10);
+/// The interval between reports about the same delay.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// The slowest expected transfer rate. The first report is postponed by the time that the body
+/// takes at this rate.
+const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 
-/// What is heard of a store.
+/// A notification about requests that are waiting for the storage backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreWait {
-    /// Requests wait.
+    /// One or more requests are still waiting.
     Waiting {
-        /// For how long the oldest of them.
+        /// The time for which the oldest request has been waiting.
         so_far: Duration,
-        /// Why the last try failed; `None` while the first one has no answer.
+        /// The error of the last failed attempt, or `None` if the first attempt is still pending.
         why: Option<String>,
     },
-    /// It answers again.
+    /// The backend has responded, and no slow requests remain.
     Over {
-        /// For how long requests waited.
+        /// The time for which the last slow request waited.
         after: Duration,
     },
-    /// The request was given up.
+    /// The last slow request was abandoned.
     GivenUp {
-        /// After what time.
+        /// The time for which the request waited.
         after: Duration,
     },
 }
 
-/// Hears of waits.
+/// A callback that receives [`StoreWait`] notifications.
 type Listener = dyn Fn(&StoreWait) + Send + Sync;
 
-/// Tells a listener of waits; nobody, by default. Cloning it is cheap, and clones share what they
-/// know.
+/// Notifies a listener of slow storage requests. The default value has no listener.
+///
+/// Cloning is cheap, and clones share their state.
 #[derive(Clone, Default)]
-pub struct StoreWatch(Option<Arc<SharedWait>>);
+pub struct StoreWatch(Option<Arc<WatchState>>);
 
-struct SharedWait {
+struct WatchState {
     listener: Box<Listener>,
-    waits: Mutex<Waits>,
+    slow_requests: Mutex<SlowRequests>,
 }
 
-/// The requests that have waited for long, by number, with the time of their beginning.
+/// The requests that have been waiting long enough to be reported.
 #[derive(Default)]
-struct Waits {
-    next: u64,
-    open: BTreeMap<u64, Instant>,
-    said_at: Option<Instant>,
-    /// Why the last request failed, of all.
-    why: Option<String>,
+struct SlowRequests {
+    /// The most recently assigned request ID.
+    last_id: u64,
+    /// The start time of each slow request, by request ID.
+    start_times: BTreeMap<u64, Instant>,
+    last_reported_at: Option<Instant>,
+    /// The most recent error of any request.
+    last_error: Option<String>,
 }
 
 impl StoreWatch {
-    /// Tells `listener`, from any thread.
+    /// Creates a watch that calls `listener`, possibly from any thread.
     pub fn new(listener: impl Fn(&StoreWait) + Send + Sync + 'static) -> Self {
         let listener = Box::new(listener);
-        Self(Some(Arc::new(SharedWait { listener, waits: Mutex::default() })))
+        Self(Some(Arc::new(WatchState { listener, slow_requests: Mutex::default() })))
     }
 
-    /// A request begins, with a body of so many bytes.
-    pub(crate) fn begin(&self, bytes: u64) -> Wait {
-        let patience = SAY_AFTER + Duration::from_secs(bytes / SLOWEST);
-        let began = Instant::now();
-        Wait { watch: self.clone(), began, say_at: began + patience, number: None, why: None }
+    /// Starts tracking a request that transfers `bytes` bytes.
+    pub(crate) fn start_request(&self, bytes: u64) -> PendingRequest {
+        let report_delay = FIRST_REPORT_DELAY + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+        let started_at = Instant::now();
+        PendingRequest {
+            watch: self.clone(),
+            started_at,
+            next_report_at: started_at + report_delay,
+            id: None,
+            last_error: None,
+        }
     }
 
-    fn lock(&self) -> Option<(&SharedWait, MutexGuard<'_, Waits>)> {
+    fn lock(&self) -> Option<(&WatchState, MutexGuard<'_, SlowRequests>)> {
         let shared = self.0.as_deref()?;
-        Some((shared, shared.waits.lock().unwrap_or_else(PoisonError::into_inner)))
+        Some((shared, shared.slow_requests.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }
 
@@ -293,81 +329,91 @@ impl std::fmt::Debug for StoreWatch {
     }
 }
 
-/// A request that is under way, with all its tries.
-pub(crate) struct Wait {
+/// Tracks one request across all its attempts, and reports it to a [`StoreWatch`] if it is slow.
+pub(crate) struct PendingRequest {
     watch: StoreWatch,
-    began: Instant,
-    say_at: Instant,
-    /// Its number, once it counts as waiting.
-    number: Option<u64>,
-    why: Option<String>,
+    started_at: Instant,
+    next_report_at: Instant,
+    /// The request's ID in [`SlowRequests`], or `None` if the request is not slow yet.
+    id: Option<u64>,
+    last_error: Option<String>,
 }
 
-impl Wait {
+impl PendingRequest {
     pub(crate) fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
-    /// The last try failed.
-    pub(crate) fn failed(&mut self, why: &impl std::fmt::Display) {
-        self.why = Some(why.to_string());
-        if let Some((_, mut waits)) = self.watch.lock() {
-            waits.why.clone_from(&self.why);
+    /// Records the error of the latest attempt.
+    pub(crate) fn record_failure(&mut self, error: &impl std::fmt::Display) {
+        self.last_error = Some(error.to_string());
+        if let Some((_, mut slow_requests)) = self.watch.lock() {
+            slow_requests.last_error.clone_from(&self.last_error);
         }
     }
 
-    /// Waits for `work`, and says so when it takes long.
-    pub(crate) async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
+    /// Awaits `future`, and periodically notifies the listener if the request is slow.
+    pub(crate) async fn track<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
         loop {
             tokio::select! {
-                done = &mut work => return done,
-                () = tokio::time::sleep_until(self.say_at) => self.say(),
+                output = &mut future => return output,
+                () = tokio::time::sleep_until(self.next_report_at) => self.report_waiting(),
             }
         }
     }
 
-    fn say(&mut self) {
-        self.say_at = Instant::now() + SAY_AGAIN;
-        let Some((shared, mut waits)) = self.watch.lock() else { return };
-        let number = *self.number.get_or_insert_with(|| {
-            waits.next += 1;
-            waits.next
+    fn report_waiting(&mut self) {
+        self.next_report_at = Instant::now() + REPORT_INTERVAL;
+        let Some((shared, mut slow_requests)) = self.watch.lock() else { return };
+
+        let id = *self.id.get_or_insert_with(|| {
+            slow_requests.last_id += 1;
+            slow_requests.last_id
         });
-        waits.open.insert(number, self.began);
-        // Of many requests that wait for one store, one speaks.
-        if waits.said_at.is_some_and(|at| at.elapsed() < SAY_AGAIN) {
+        slow_requests.start_times.insert(id, self.started_at);
+
+        // Send only one report per interval, however many requests are waiting.
+        if slow_requests
+            .last_reported_at
+            .is_some_and(|reported_at| reported_at.elapsed() < REPORT_INTERVAL)
+        {
             return;
         }
-        waits.said_at = Some(Instant::now());
-        let why = self.why.clone().or_else(|| waits.why.clone());
-        let oldest = waits.open.values().min().copied().unwrap_or(self.began);
-        drop(waits);
+
+        slow_requests.last_reported_at = Some(Instant::now());
+        let why = self.last_error.clone().or_else(|| slow_requests.last_error.clone());
+        let oldest = slow_requests.start_times.values().min().copied().unwrap_or(self.started_at);
+        drop(slow_requests);
         let so_far = oldest.elapsed();
         (shared.listener)(&StoreWait::Waiting { so_far, why });
     }
 
-    /// It succeeded, or the store refused it: in any case the store is there.
-    pub(crate) fn answered(mut self) {
+    /// Ends the request after the backend has responded, with either a result or a permanent error.
+    pub(crate) fn finish(mut self) {
         self.end(|after| StoreWait::Over { after });
     }
 
-    fn end(&mut self, what: impl FnOnce(Duration) -> StoreWait) {
-        let Some(number) = self.number.take() else { return };
-        let Some((shared, mut waits)) = self.watch.lock() else { return };
-        waits.open.remove(&number);
-        let last = waits.open.is_empty();
-        if last {
-            (waits.said_at, waits.why) = (None, None);
+    /// Unregisters the request. If it was the last slow request, sends the listener the event from
+    /// `make_event`.
+    fn end(&mut self, make_event: impl FnOnce(Duration) -> StoreWait) {
+        let Some(id) = self.id.take() else { return };
+        let Some((shared, mut slow_requests)) = self.watch.lock() else { return };
+        slow_requests.start_times.remove(&id);
+        let was_last = slow_requests.start_times.is_empty();
+        if was_last {
+            slow_requests.last_reported_at = None;
+            slow_requests.last_error = None;
         }
-        drop(waits);
-        if last {
-            (shared.listener)(&what(self.began.elapsed()));
+
+        drop(slow_requests);
+        if was_last {
+            (shared.listener)(&make_event(self.started_at.elapsed()));
         }
     }
 }
 
-impl Drop for Wait {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
         self.end(|after| StoreWait::GivenUp { after });
     }
@@ -379,43 +425,53 @@ mod tests {
 
     use super::*;
 
-    fn failing(text: &str) -> Error {
+    fn store_error(text: &str) -> Error {
         let source = object_store::Error::Generic { store: "S3", source: text.into() };
         Error::store("read", "k", source)
     }
 
-    fn patience() -> Patience {
-        Patience::new(Duration::from_millis(200), DEFAULT_TIME)
+    fn default_policy() -> Patience {
+        Patience::new(Duration::from_millis(200), DEFAULT_RETRY_DURATION)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_that_stumbles_for_ten_seconds_costs_nothing() {
+    async fn request_succeeds_after_ten_second_outage() {
         for text in ["broken off", "tcp connect error: Connection refused"] {
-            let (began, patience) = (Instant::now(), patience());
-            let work = || async {
-                if began.elapsed() < Duration::from_secs(10) { Err(failing(text)) } else { Ok(7) }
+            let started_at = Instant::now();
+            let retry_policy = default_policy();
+            let operation = || async {
+                if started_at.elapsed() < Duration::from_secs(10) {
+                    Err(store_error(text))
+                } else {
+                    Ok(7)
+                }
             };
-            assert_eq!(retried(&patience, work).await.unwrap(), 7, "{text}");
+            assert_eq!(retried(&retry_policy, operation).await.unwrap(), 7, "{text}");
         }
     }
 
-    /// What fails, whether the store has answered before, and the seconds after which it is given
-    /// up.
+    /// Each case has the error text, whether the backend has responded before, and the expected
+    /// retry duration in seconds.
     #[tokio::test(start_paused = true)]
-    async fn time_is_the_limit_and_not_the_number_of_tries() {
+    async fn retries_are_limited_by_time() {
         let refused = "tcp connect error: Connection refused";
         let cases = [("broken off", false, 60), (refused, true, 60), (refused, false, 15)];
-        for (text, before, limit) in cases {
-            let (patience, tries) = (patience(), AtomicU32::new(0));
-            patience.answered.store(before, Ordering::Relaxed);
-            let began = Instant::now();
-            let work = || async {
+        for (text, has_responded, expected_seconds) in cases {
+            let retry_policy = default_policy();
+            let tries = AtomicU32::new(0);
+            retry_policy.has_responded.store(has_responded, Ordering::Relaxed);
+            let started_at = Instant::now();
+            let operation = || async {
                 tries.fetch_add(1, Ordering::Relaxed);
-                Err::<(), _>(failing(text))
+                Err::<(), _>(store_error(text))
             };
-            let error = retried(&patience, work).await.unwrap_err();
-            let took = began.elapsed().as_secs();
-            assert!((limit - 4..=limit).contains(&took), "{text}: {took} s");
+
+            let error = retried(&retry_policy, operation).await.unwrap_err();
+            let elapsed_seconds = started_at.elapsed().as_secs();
+            assert!(
+                (expected_seconds - 4..=expected_seconds).contains(&elapsed_seconds),
+                "{text}: {elapsed_seconds} s"
+            );
             assert!(error.to_string().contains("(gave up after"), "{error}");
             let tries = tries.into_inner();
             assert!((8..=200).contains(&tries), "{tries} tries are a loop, or too few");
@@ -423,28 +479,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_does_not_pass_is_not_tried_again() {
+    async fn permanent_error_is_not_retried() {
         let tries = AtomicU32::new(0);
-        let work = || async {
+        let operation = || async {
             tries.fetch_add(1, Ordering::Relaxed);
-            Err::<(), _>(failing("<Code>ExpiredToken</Code>"))
+            Err::<(), _>(store_error("<Code>ExpiredToken</Code>"))
         };
-        retried(&patience(), work).await.unwrap_err();
+        retried(&default_policy(), operation).await.unwrap_err();
         assert_eq!(tries.into_inner(), 1);
     }
 
     #[tokio::test]
-    async fn a_panic_in_a_library_is_an_error() {
-        let work = || async {
+    async fn library_panic_becomes_error() {
+        let operation = || async {
             assert!(std::hint::black_box(false), "request must be valid");
             Ok(())
         };
-        let error = retried(&patience(), work).await.unwrap_err();
+        let error = retried(&default_policy(), operation).await.unwrap_err();
         assert!(matches!(&error, Error::Panicked { what } if what.contains("must be valid")));
     }
 
     #[test]
-    fn parts_are_sent_again_for_the_same_time() {
+    fn upload_parts_are_retried_for_the_retry_duration() {
         let status = |code| RetryFailure::Status(http::StatusCode::from_u16(code).unwrap());
         let timeout = RetryFailure::Transport(object_store::client::HttpErrorKind::Timeout);
         let cases = [
@@ -454,39 +510,41 @@ mod tests {
             (status(403), 1, 0, false),
             (status(503), 1, 60, false),
         ];
-        for (failure, attempt, seconds, again) in cases {
+        for (failure, attempt, seconds, is_retried) in cases {
             let elapsed = Duration::from_secs(seconds);
-            let pause = patience().pause_before_part(&failure, attempt, elapsed);
-            assert_eq!(pause.is_some(), again, "{failure:?} {seconds}");
+            let delay = default_policy().part_retry_delay(&failure, attempt, elapsed);
+            assert_eq!(delay.is_some(), is_retried, "{failure:?} {seconds}");
         }
     }
 
-    fn heard() -> (StoreWatch, Arc<Mutex<Vec<StoreWait>>>) {
-        let all = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&all);
-        (StoreWatch::new(move |wait| kept.lock().unwrap().push(wait.clone())), all)
+    fn recording_watch() -> (StoreWatch, Arc<Mutex<Vec<StoreWait>>>) {
+        let events = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&events);
+        (StoreWatch::new(move |event| recorded.lock().unwrap().push(event.clone())), events)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wait_is_told_after_ten_seconds_and_its_end_at_once() {
-        let (watch, all) = heard();
-        let mut quick = watch.begin(0);
-        quick.beside(tokio::time::sleep(Duration::from_secs(9))).await;
-        quick.answered();
-        assert!(all.lock().unwrap().is_empty());
+    async fn slow_request_is_reported_after_ten_seconds_and_when_it_ends() {
+        let (watch, events) = recording_watch();
+        let mut quick = watch.start_request(0);
+        quick.track(tokio::time::sleep(Duration::from_secs(9))).await;
+        quick.finish();
+        assert!(events.lock().unwrap().is_empty());
 
-        let (mut slow, mut beside) = (watch.begin(0), watch.begin(0));
-        slow.failed(&"connection refused");
+        let mut slow = watch.start_request(0);
+        let mut concurrent = watch.start_request(0);
+        slow.record_failure(&"connection refused");
         tokio::join!(
-            slow.beside(tokio::time::sleep(Duration::from_secs(45))),
-            beside.beside(tokio::time::sleep(Duration::from_secs(20))),
+            slow.track(tokio::time::sleep(Duration::from_secs(45))),
+            concurrent.track(tokio::time::sleep(Duration::from_secs(20))),
         );
-        beside.answered();
-        slow.answered();
+        concurrent.finish();
+        slow.finish();
+
         let second = Duration::from_secs(1);
         let why = Some("connection refused".to_owned());
         assert_eq!(
-            *all.lock().unwrap(),
+            *events.lock().unwrap(),
             [
                 StoreWait::Waiting { so_far: 10 * second, why: why.clone() },
                 StoreWait::Waiting { so_far: 40 * second, why },
@@ -496,15 +554,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_body_has_more_time_and_what_is_dropped_is_given_up() {
-        let (watch, all) = heard();
-        let mut large = watch.begin(8 << 20);
-        large.beside(tokio::time::sleep(Duration::from_secs(40))).await;
-        assert!(all.lock().unwrap().is_empty());
-        large.beside(tokio::time::sleep(Duration::from_secs(10))).await;
+    async fn large_request_is_reported_later_and_dropping_it_gives_up() {
+        let (watch, events) = recording_watch();
+        let mut large = watch.start_request(8 << 20);
+        large.track(tokio::time::sleep(Duration::from_secs(40))).await;
+        assert!(events.lock().unwrap().is_empty());
+
+        large.track(tokio::time::sleep(Duration::from_secs(10))).await;
         drop(large);
         assert!(matches!(
-            all.lock().unwrap().as_slice(),
+            events.lock().unwrap().as_slice(),
             [StoreWait::Waiting { .. }, StoreWait::GivenUp { .. }]
         ));
     }

@@ -1,13 +1,13 @@
-//! Uploads that were begun and neither completed nor aborted. Their parts take room, and no listing
-//! of objects shows them.
+//! Lists and aborts incomplete uploads, which use space but do not appear in object listings.
 //!
-//! A process that fails aborts its upload; one that is killed cannot. S3 lists what was begun
-//! (`ListMultipartUploads`), a local directory has the files. Azure drops what was not committed
-//! within a week by itself; Google's needs a lifecycle rule of the bucket.
+//! A process that fails aborts its upload, but a process that is killed cannot. S3 lists such
+//! uploads with `ListMultipartUploads`, and a local directory contains their temporary files. Azure
+//! discards uncommitted data automatically within a week. Google Cloud Storage needs a lifecycle
+//! rule on the bucket.
 
 use std::fs::{self, DirEntry};
 use std::io;
-use std::path::{Path as File, PathBuf};
+use std::path::{Path as FsPath, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,70 +26,73 @@ use crate::bridge::blocking;
 use crate::error::{Error, Result};
 use crate::layout::{self, KeyKind};
 
-/// Most uploads of one listing; a later sweep finds the rest.
-const MAX_LISTED: usize = 100_000;
+/// The maximum number of uploads in one listing. A later garbage collection finds the rest.
+const MAX_LISTED_UPLOADS: usize = 100_000;
 
-/// Where unfinished uploads are searched.
+/// The backend-specific means of listing and aborting incomplete uploads.
 #[derive(Clone)]
 pub(crate) enum Uploads {
-    /// The store cannot list them, or removes them by itself.
+    /// The backend cannot list incomplete uploads, or removes them automatically.
     Unlisted,
-    /// The directory of a local repository.
+    /// The root directory of a local repository.
     Local(PathBuf),
-    /// A bucket that speaks S3.
-    S3(Arc<Bucket>),
+    /// A bucket on Amazon S3 or an S3-compatible service.
+    S3(Arc<S3Uploads>),
 }
 
-/// How a bucket is asked.
-pub(crate) struct Bucket {
+/// The clients that list and abort the multipart uploads in an S3 bucket.
+pub(crate) struct S3Uploads {
     pub(crate) store: AmazonS3,
     pub(crate) http: HttpClient,
-    /// Prefix of the repository in the bucket.
+    /// The repository's prefix in the bucket.
     pub(crate) prefix: Path,
 }
 
-/// One of them.
+/// An upload that was started but neither completed nor aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Upload {
-    /// Key under the repository's root that it was to become.
+    /// The destination object key, relative to the repository's root.
     pub(crate) key: Path,
-    /// What the store calls it; of a local file: what its name has after the key.
+    /// The backend's upload ID. For a local file, this is the number after the `#` in its name.
     pub(crate) id: String,
-    /// When it was begun; of a local file: when it was last written.
+    /// The time at which the upload started. For a local file, this is its modification time.
     pub(crate) at: DateTime<Utc>,
-    /// Bytes, where the store says so.
+    /// The size in bytes, or 0 if the backend does not report it.
     pub(crate) size: u64,
 }
 
 impl Uploads {
-    /// All unfinished uploads under a cluster's prefix whose keys are of this format; uploads of
-    /// other programs are left alone.
+    /// Lists the incomplete uploads under a cluster's prefix. Uploads whose keys are not part of
+    /// the repository format belong to other tools and are omitted.
     ///
     /// # Errors
-    /// [`crate::Error::Store`], with [`crate::StoreFault::Unsupported`] and
-    /// [`crate::StoreFault::Denied`] where the store does not list them.
+    /// Returns [`crate::Error::Store`]. Its fault is [`crate::StoreFault::Unsupported`] or
+    /// [`crate::StoreFault::Denied`] if the backend does not support or permit the listing.
     pub(crate) async fn list(&self, cluster: &ClusterName) -> Result<Vec<Upload>> {
-        let mut found = match self {
+        let mut uploads = match self {
             Self::Unlisted => Vec::new(),
             Self::Local(root) => {
-                let (root, folder) = (root.clone(), root.join(cluster.as_str()));
-                blocking(&Handle::current(), move || list_local(&root, &folder)).join().await?
+                let directory = root.join(cluster.as_str());
+                let root = root.clone();
+                blocking(&Handle::current(), move || list_local(&root, &directory)).join().await?
             }
             Self::S3(bucket) => bucket.list(&layout::cluster(cluster)).await?,
         };
-        found.retain(|upload| {
+
+        uploads.retain(|upload| {
             !matches!(layout::classify(cluster, &upload.key), KeyKind::Unknown | KeyKind::Reserved)
         });
-        Ok(found)
+        Ok(uploads)
     }
 
-    /// Removes one upload and its parts.
+    /// Aborts `upload` and removes its parts.
     ///
     /// # Errors
-    /// [`crate::Error::Store`], with [`crate::StoreFault::Missing`] where it is gone.
+    /// Returns [`crate::Error::Store`]. Its fault is [`crate::StoreFault::Missing`] if the upload
+    /// no longer exists.
     pub(crate) async fn abort(&self, upload: &Upload) -> Result<()> {
         match self {
-            // It lists none.
+            // This backend never lists an upload, so there is nothing to abort.
             Self::Unlisted => Ok(()),
             Self::Local(root) => remove_local(root, upload),
             Self::S3(bucket) => bucket.abort(upload).await,
@@ -97,28 +100,33 @@ impl Uploads {
     }
 }
 
-// A local directory: the store writes beside an object, into a file whose name ends with `#` and a
-// number, and renames last. Listings leave such files out.
+// Local directories. The backend writes an object to a temporary file named `<key>#<number>` and
+// then renames the file. Object listings omit the temporary files.
 
-/// Deepest folder of the format under a cluster's: `claims/<schedule>/<tick>/`.
-const DEPTH: usize = 4;
+/// The maximum directory depth below a cluster's directory, enough for `claims/<schedule>/<tick>/`.
+const MAX_DIRECTORY_DEPTH: usize = 4;
 
-/// All under a folder of the repository in `root`. A folder that is not there has none.
-fn list_local(root: &File, folder: &File) -> Result<Vec<Upload>> {
-    let mut found = Vec::new();
-    walk(root, folder, DEPTH, &mut found)
-        .map_err(|source| failed("list", folder.display(), source))?;
-    Ok(found)
+/// Lists the incomplete uploads under `directory` in the repository at `root`. A missing directory
+/// has none.
+fn list_local(root: &FsPath, directory: &FsPath) -> Result<Vec<Upload>> {
+    let mut uploads = Vec::new();
+    collect_uploads(root, directory, MAX_DIRECTORY_DEPTH, &mut uploads)
+        .map_err(|source| file_system_error("list", directory.display(), source))?;
+    Ok(uploads)
 }
 
-/// Removes the file of one upload.
-fn remove_local(root: &File, upload: &Upload) -> Result<()> {
+/// Removes the temporary file of `upload`.
+fn remove_local(root: &FsPath, upload: &Upload) -> Result<()> {
     let path = root.join(format!("{}#{}", upload.key, upload.id));
-    fs::remove_file(path).map_err(|source| failed("delete", &upload.key, source))
+    fs::remove_file(path).map_err(|source| file_system_error("delete", &upload.key, source))
 }
 
-/// An error of the system as one of the store, so that it gets the same [`crate::StoreFault`].
-fn failed(operation: &'static str, key: impl std::fmt::Display, source: io::Error) -> Error {
+/// Wraps an I/O error in an [`Error::Store`], so that it is classified by [`crate::StoreFault`].
+fn file_system_error(
+    operation: &'static str,
+    key: impl std::fmt::Display,
+    source: io::Error,
+) -> Error {
     let key = key.to_string();
     let source = match source.kind() {
         io::ErrorKind::NotFound => {
@@ -129,67 +137,78 @@ fn failed(operation: &'static str, key: impl std::fmt::Display, source: io::Erro
     Error::store(operation, key, source)
 }
 
-fn walk(root: &File, folder: &File, depth: usize, found: &mut Vec<Upload>) -> io::Result<()> {
-    let entries = match fs::read_dir(folder) {
-        // The store has removed it together with its last object.
+/// Appends the incomplete uploads in `directory` to `uploads`, descending at most `depth` levels.
+fn collect_uploads(
+    root: &FsPath,
+    directory: &FsPath,
+    depth: usize,
+    uploads: &mut Vec<Upload>,
+) -> io::Result<()> {
+    let entries = match fs::read_dir(directory) {
+        // The backend removes a directory along with its last object.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
+
     for entry in entries {
         let entry = entry?;
-        if found.len() == MAX_LISTED {
+        if uploads.len() == MAX_LISTED_UPLOADS {
             return Ok(());
         }
         if depth > 0 && entry.file_type()?.is_dir() {
-            walk(root, &entry.path(), depth - 1, found)?;
+            collect_uploads(root, &entry.path(), depth - 1, uploads)?;
         } else {
-            found.extend(upload(root, &entry)?);
+            uploads.extend(parse_temporary_file(root, &entry)?);
         }
     }
     Ok(())
 }
 
-/// `None` for whatever is no such file, or is gone by now.
-fn upload(root: &File, entry: &DirEntry) -> io::Result<Option<Upload>> {
+/// Returns the upload that `entry` belongs to, or `None` if `entry` is not a temporary file or no
+/// longer exists.
+fn parse_temporary_file(root: &FsPath, entry: &DirEntry) -> io::Result<Option<Upload>> {
     let path = entry.path();
-    let name = path.strip_prefix(root).ok().and_then(File::to_str);
+    let name = path.strip_prefix(root).ok().and_then(FsPath::to_str);
     let Some((key, id)) = name.and_then(|name| name.rsplit_once('#')) else { return Ok(None) };
-    let numbered = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit());
-    let (Ok(key), true) = (Path::parse(key), numbered) else { return Ok(None) };
-    // Of the entry itself: a link is not followed.
-    let meta = match entry.metadata() {
+    let is_numbered = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit());
+    let (Ok(key), true) = (Path::parse(key), is_numbered) else { return Ok(None) };
+
+    // `DirEntry::metadata` does not follow symbolic links.
+    let metadata = match entry.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        meta => meta?,
+        metadata => metadata?,
     };
-    if !meta.is_file() {
+    if !metadata.is_file() {
         return Ok(None);
     }
-    let at = DateTime::<Utc>::from(meta.modified()?);
-    Ok(Some(Upload { key, id: id.to_owned(), at, size: meta.len() }))
+
+    let modified = DateTime::<Utc>::from(metadata.modified()?);
+    Ok(Some(Upload { key, id: id.to_owned(), at: modified, size: metadata.len() }))
 }
 
-// A bucket that speaks S3: `ListMultipartUploads`, page by page, by signed addresses, and
-// `AbortMultipartUpload`.
+// S3 buckets. Uploads are listed page by page with presigned `ListMultipartUploads` requests, and
+// aborted with `AbortMultipartUpload`.
 //
-// Facts of the protocol:
+// API reference:
 // <https://docs.aws.amazon.com/AmazonS3/latest/API/API_ListMultipartUploads.html>.
 
-/// How long a signed URL is valid. It is used at once.
+/// The lifetime of a presigned URL. It can be short, because the URL is used immediately.
 const URL_VALIDITY: Duration = Duration::from_secs(60);
 
-/// Upper bound of a page, in bytes: 1,000 uploads with keys of 1,024 bytes and room for the markup.
-const MAX_PAGE: usize = 4 << 20;
+/// The maximum size of a response page: enough for 1,000 uploads with 1,024-byte keys, plus markup.
+const MAX_PAGE_BYTES: usize = 4 << 20;
 
-/// Most pages: those of other prefixes count, too.
+/// The maximum number of pages in one listing, including pages with uploads of other prefixes.
 const MAX_PAGES: usize = 1_000;
 
-/// What the answer's outermost element is called. A server that does not know the request may
-/// answer another one.
-const ROOT: &str = "<ListMultipartUploadsResult";
+/// The opening tag of a `ListMultipartUploads` response. A server that does not implement the
+/// request may respond with a different element.
+const ROOT_ELEMENT: &str = "<ListMultipartUploadsResult";
 
+/// One page of a `ListMultipartUploads` response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Page {
+struct UploadListPage {
     #[serde(default)]
     is_truncated: bool,
     #[serde(default)]
@@ -197,97 +216,113 @@ struct Page {
     #[serde(default)]
     next_upload_id_marker: String,
     #[serde(default, rename = "Upload")]
-    uploads: Vec<Entry>,
+    uploads: Vec<UploadListEntry>,
 }
 
+/// One upload in a `ListMultipartUploads` response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Entry {
+struct UploadListEntry {
     key: String,
     upload_id: String,
     initiated: DateTime<Utc>,
 }
 
-/// Where the next page begins.
+/// The position at which the next page of a listing starts.
 #[derive(Default, PartialEq, Eq)]
-struct Marker {
+struct PageMarker {
     key: String,
     upload_id: String,
 }
 
-impl Bucket {
-    /// All unfinished uploads under a prefix of the repository.
+impl S3Uploads {
+    /// Lists the incomplete uploads under `prefix`, which is relative to the repository's root.
     async fn list(&self, prefix: &Path) -> Result<Vec<Upload>> {
-        let prefix = self.full(prefix);
-        let mut found = Vec::new();
-        let mut marker = Marker::default();
+        let prefix = self.full_key(prefix);
+        let mut uploads = Vec::new();
+        let mut marker = PageMarker::default();
+
         for _ in 0..MAX_PAGES {
-            if found.len() >= MAX_LISTED {
+            if uploads.len() >= MAX_LISTED_UPLOADS {
                 break;
             }
-            let fail = |source| Error::store("list the incomplete uploads under", &prefix, source);
-            let page = self.page(&prefix, &marker).await.map_err(fail)?;
-            found.extend(page.uploads.into_iter().filter_map(|entry| self.upload(entry)));
-            let next = Marker { key: page.next_key_marker, upload_id: page.next_upload_id_marker };
-            // A server that gives the same marker again would keep us here for ever.
+
+            let to_error =
+                |source| Error::store("list the incomplete uploads under", &prefix, source);
+            let page = self.fetch_page(&prefix, &marker).await.map_err(to_error)?;
+            uploads.extend(page.uploads.into_iter().filter_map(|entry| self.parse_entry(entry)));
+
+            let next =
+                PageMarker { key: page.next_key_marker, upload_id: page.next_upload_id_marker };
+            // Stop if the server repeats a marker, because the listing would never advance.
             if !page.is_truncated || next == marker {
                 break;
             }
             marker = next;
         }
-        Ok(found)
+        Ok(uploads)
     }
 
-    /// Aborts one upload.
     async fn abort(&self, upload: &Upload) -> Result<()> {
-        let aborted = self.store.abort_multipart(&self.full(&upload.key), &upload.id).await;
+        let aborted = self.store.abort_multipart(&self.full_key(&upload.key), &upload.id).await;
         aborted.map_err(|source| Error::store("abort the upload of", &upload.key, source))
     }
 
-    fn full(&self, key: &Path) -> Path {
+    /// Prepends the repository's prefix to `key`.
+    fn full_key(&self, key: &Path) -> Path {
         self.prefix.parts().chain(key.parts()).collect()
     }
 
-    /// `None` for one that is outside the repository.
-    fn upload(&self, entry: Entry) -> Option<Upload> {
+    /// Converts a listing entry to an [`Upload`]. Returns `None` if its key is outside the
+    /// repository.
+    fn parse_entry(&self, entry: UploadListEntry) -> Option<Upload> {
         let key = Path::parse(entry.key).ok()?;
         let key = key.prefix_match(&self.prefix)?.collect();
         Some(Upload { key, id: entry.upload_id, at: entry.initiated, size: 0 })
     }
 
-    async fn page(&self, prefix: &Path, marker: &Marker) -> object_store::Result<Page> {
+    async fn fetch_page(
+        &self,
+        prefix: &Path,
+        marker: &PageMarker,
+    ) -> object_store::Result<UploadListPage> {
         let prefix = format!("{prefix}/");
         let mut query = vec![("uploads", ""), ("prefix", &prefix)];
-        if *marker != Marker::default() {
+        if *marker != PageMarker::default() {
             query.push(("key-marker", &marker.key));
             query.push(("upload-id-marker", &marker.upload_id));
         }
+
         let options = SignedUrlOptions::default().with_query(query);
         let method = http::Method::GET;
         let url =
             self.store.signed_url_opts(method, &Path::default(), URL_VALIDITY, &options).await?;
         let request: HttpRequest = http::Request::get(url.as_str())
             .body(HttpRequestBody::empty())
-            .map_err(|error| generic(error.to_string()))?;
-        // The error's own text holds the signed URL, which is a credential.
-        let failed =
-            |error: object_store::client::HttpError| generic(format!("{:?}", error.kind()));
-        let answer = self.http.execute(request).await.map_err(failed)?;
-        check_status(&answer, &prefix)?;
-        let mut body = answer.into_body().bytes_stream();
+            .map_err(|error| s3_error(error.to_string()))?;
+
+        // Report only the error's kind. Its text contains the presigned URL, which is a credential.
+        let redact_error =
+            |error: object_store::client::HttpError| s3_error(format!("{:?}", error.kind()));
+        let response = self.http.execute(request).await.map_err(redact_error)?;
+        check_status(&response, &prefix)?;
+
+        let mut body = response.into_body().bytes_stream();
         let mut text = Vec::new();
         while let Some(chunk) = body.next().await {
-            text.extend_from_slice(&chunk.map_err(failed)?);
-            if text.len() > MAX_PAGE {
-                return Err(generic(format!("the response is larger than {MAX_PAGE} bytes")));
+            text.extend_from_slice(&chunk.map_err(redact_error)?);
+            if text.len() > MAX_PAGE_BYTES {
+                return Err(s3_error(format!(
+                    "the response is larger than {MAX_PAGE_BYTES} bytes"
+                )));
             }
         }
-        parse(&String::from_utf8_lossy(&text))
+        parse_page(&String::from_utf8_lossy(&text))
     }
 }
 
-fn check_status(answer: &HttpResponse, prefix: &str) -> object_store::Result<()> {
-    let status = answer.status();
+fn check_status(response: &HttpResponse, prefix: &str) -> object_store::Result<()> {
+    let status = response.status();
     let (path, source) = (prefix.to_owned(), format!("status {status}").into());
     match status.as_u16() {
         200..300 => Ok(()),
@@ -298,15 +333,15 @@ fn check_status(answer: &HttpResponse, prefix: &str) -> object_store::Result<()>
     }
 }
 
-fn parse(text: &str) -> object_store::Result<Page> {
-    let unlike = |source| object_store::Error::NotSupported { source };
-    if !text.contains(ROOT) {
-        return Err(unlike("the response is not a list of uploads".into()));
+fn parse_page(text: &str) -> object_store::Result<UploadListPage> {
+    let unsupported = |source| object_store::Error::NotSupported { source };
+    if !text.contains(ROOT_ELEMENT) {
+        return Err(unsupported("the response is not a list of uploads".into()));
     }
-    quick_xml::de::from_str(text).map_err(|error| unlike(error.into()))
+    quick_xml::de::from_str(text).map_err(|error| unsupported(error.into()))
 }
 
-fn generic(text: String) -> object_store::Error {
+fn s3_error(text: String) -> object_store::Error {
     object_store::Error::Generic { store: "S3", source: text.into() }
 }
 
@@ -315,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_read_and_what_is_no_page_is_refused() {
+    fn parse_page_accepts_only_upload_listings() {
         let text = r#"<?xml version="1.0" encoding="UTF-8"?>
             <ListMultipartUploadsResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">
               <Bucket>backups</Bucket><KeyMarker/><UploadIdMarker/>
@@ -329,16 +364,18 @@ mod tests {
               <Upload><Key>a/images/y.part</Key><UploadId>two</UploadId>
                 <Initiated>2026-11-26T07:40:55Z</Initiated></Upload>
             </ListMultipartUploadsResult>"#;
-        let page = parse(text).unwrap();
+        let page = parse_page(text).unwrap();
         assert!(page.is_truncated);
         assert_eq!(page.next_key_marker, "a/images/x&y.part");
         assert_eq!(page.uploads.len(), 2);
         assert_eq!(page.uploads[1].upload_id, "two");
 
-        let empty = parse("<ListMultipartUploadsResult></ListMultipartUploadsResult>").unwrap();
+        let empty =
+            parse_page("<ListMultipartUploadsResult></ListMultipartUploadsResult>").unwrap();
         assert!(!empty.is_truncated && empty.uploads.is_empty());
-        for other in ["", "<ListBucketResult/>", "<ListMultipartUploadsResult><Upload>"] {
-            assert!(parse(other).is_err(), "{other}");
+
+        for invalid in ["", "<ListBucketResult/>", "<ListMultipartUploadsResult><Upload>"] {
+            assert!(parse_page(invalid).is_err(), "{invalid}");
         }
     }
 }

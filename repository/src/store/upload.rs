@@ -1,8 +1,9 @@
-//! Bounded multipart upload: a blocking writer on one side, a task that sends parts on the other.
+//! Multipart uploads with bounded memory: a blocking writer fills parts, and a task sends them.
 //!
-//! At most [`PARTS`] parts exist at a time, the one being filled included. The object appears only
-//! when the writer was closed; whatever ends early (the source, a stage, the caller) drops its
-//! channel end, and the task aborts the upload, so that nothing is left behind to pay for.
+//! At most [`MAX_BUFFERED_PARTS`] parts exist at a time, including the one being filled. The object
+//! appears only after the writer has been closed. If the source, a stage or the caller stops early,
+//! it drops its end of the channel. The task then aborts the upload, so that no billable parts are
+//! left behind.
 
 use std::io::{self, Write};
 use std::sync::{Arc, mpsc as blocking_mpsc};
@@ -18,115 +19,134 @@ use tokio::task::JoinSet;
 
 use super::location::Location;
 use crate::bridge::joined;
-use crate::buffers::Buffers;
+use crate::buffers::BufferPool;
 use crate::error::{Error, Result, StoreFault};
 use crate::store::Store;
-use crate::store::retry::{Patience, in_all_tries, in_time, random, retried, retried_with};
+use crate::store::retry::{
+    Patience, in_time, random_jitter, retried, retried_with, with_total_timeout,
+};
 
-/// Parts in memory: one being filled, the others on their way.
-const PARTS: usize = 3;
+/// The maximum number of parts in memory: one being filled, and the others being uploaded.
+const MAX_BUFFERED_PARTS: usize = 3;
 
-/// Time in which one try to abort must be done.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for a single request to abort an upload.
+const ABORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the uploader waits for the abort. If the program ends after that, a sweep removes the
-/// parts.
-const ABORT_PATIENCE: Duration = Duration::from_secs(10);
+/// The time that a failed upload waits for its abort. If the process exits before the abort
+/// succeeds, garbage collection removes the parts.
+const ABORT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For how long, and after which pauses, a process that goes on tries to abort.
-const ABORT_TRIES_FOR: Duration = Duration::from_secs(3600);
-const ABORT_PAUSES: Backoff =
+/// The time for which a long-running process keeps retrying an abort.
+const ABORT_RETRY_DURATION: Duration = Duration::from_secs(3600);
+
+/// The delays between attempts to abort an upload.
+const ABORT_BACKOFF: Backoff =
     Backoff { first: Duration::from_secs(1), most: Duration::from_secs(60) };
 
-/// How long the abort waits for parts that are still on their way: a request that is given up here
-/// may have reached the store already.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// The time that an abort waits for parts in flight. Canceling their requests is not enough,
+/// because a request may already have reached the backend.
+const IN_FLIGHT_PARTS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A part on its way from the writer to the task.
+/// A part of an upload, sent from the writer to the upload task.
 pub(crate) enum Part {
-    /// There are more.
+    /// A part that is followed by more parts.
     More(Bytes),
-    /// The object ends with this one.
+    /// The final part of the object.
     Last(Bytes),
 }
 
-/// A destination that must be closed to count.
+/// A writer whose output takes effect only when it is closed.
 pub(crate) trait Sink: Write {
-    /// All bytes were written.
+    /// Completes the output after all bytes have been written.
     fn close(self) -> Result<()>;
 }
 
-/// The blocking half: cuts a byte stream into parts.
+/// The blocking half of an upload, which splits a byte stream into parts.
 pub(crate) struct PartWriter {
     parts: mpsc::Sender<Part>,
+    /// The writer takes one permit for each part that it starts.
     permits: blocking_mpsc::Receiver<()>,
     buffer: Vec<u8>,
-    size: PartSize,
-    limit: usize,
-    sent: u64,
-    spare: Buffers,
+    part_size: PartSize,
+    /// The target size of the part being filled, or 0 if no part has been started.
+    current_part_bytes: usize,
+    sent_bytes: u64,
+    buffer_pool: BufferPool,
 }
 
-/// The asynchronous half's end of the channels.
+/// The async half of an upload, which receives the parts from a [`PartWriter`].
 pub(crate) struct PartReader {
     parts: mpsc::Receiver<Part>,
     permits: blocking_mpsc::SyncSender<()>,
 }
 
-/// Makes the two halves.
-pub(crate) fn parts(size: PartSize) -> (PartWriter, PartReader) {
-    let (parts, incoming) = mpsc::channel(1);
-    let (release, permits) = blocking_mpsc::sync_channel(PARTS);
-    for _ in 0..PARTS {
-        // The channel has room for all of them.
-        let _ = release.try_send(());
+/// Creates the two connected halves of an upload.
+pub(crate) fn parts(part_size: PartSize) -> (PartWriter, PartReader) {
+    let (parts, part_receiver) = mpsc::channel(1);
+    let (permit_sender, permits) = blocking_mpsc::sync_channel(MAX_BUFFERED_PARTS);
+    for _ in 0..MAX_BUFFERED_PARTS {
+        // Sending cannot fail, because the channel has capacity for every permit.
+        let _ = permit_sender.try_send(());
     }
-    let spare = Buffers::new(PARTS);
-    let writer = PartWriter { parts, permits, buffer: Vec::new(), size, limit: 0, sent: 0, spare };
-    (writer, PartReader { parts: incoming, permits: release })
+
+    let buffer_pool = BufferPool::new(MAX_BUFFERED_PARTS);
+    let writer = PartWriter {
+        parts,
+        permits,
+        buffer: Vec::new(),
+        part_size,
+        current_part_bytes: 0,
+        sent_bytes: 0,
+        buffer_pool,
+    };
+    (writer, PartReader { parts: part_receiver, permits: permit_sender })
 }
 
 #[cfg(test)]
 impl PartReader {
-    /// The next part, for tests that are the store.
+    /// Receives the next part, for tests that act as the backend.
     pub(crate) async fn next(&mut self) -> Option<Part> {
         self.parts.recv().await
     }
 
-    /// A part is done.
+    /// Returns a permit to the writer after a part has been processed.
     pub(crate) fn release(&self) {
         let _ = self.permits.try_send(());
     }
 }
 
 impl PartWriter {
+    /// Waits for a permit and takes a buffer for the next part.
     fn begin_part(&mut self) -> Result<()> {
         self.permits.recv().map_err(|_| Error::Stopped)?;
-        self.limit = self.size.after(self.sent);
-        self.buffer = self.spare.take(self.limit);
+        self.current_part_bytes = self.part_size.next_part_bytes(self.sent_bytes);
+        self.buffer = self.buffer_pool.take(self.current_part_bytes);
         Ok(())
     }
 
-    fn send(&mut self, part: fn(Bytes) -> Part) -> Result<()> {
+    fn send(&mut self, make_part: fn(Bytes) -> Part) -> Result<()> {
         let body = std::mem::take(&mut self.buffer);
-        self.sent = self.sent.saturating_add(body.len() as u64);
-        self.limit = 0;
-        self.parts.blocking_send(part(self.spare.lend(body))).map_err(|_| Error::Stopped)
+        self.sent_bytes = self.sent_bytes.saturating_add(body.len() as u64);
+        self.current_part_bytes = 0;
+        self.parts
+            .blocking_send(make_part(self.buffer_pool.share(body)))
+            .map_err(|_| Error::Stopped)
     }
 }
 
 impl Write for PartWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        if self.limit != 0 && self.buffer.len() == self.limit {
+        if self.current_part_bytes != 0 && self.buffer.len() == self.current_part_bytes {
             self.send(Part::More).map_err(Error::into_io)?;
         }
-        if self.limit == 0 {
+        if self.current_part_bytes == 0 {
             self.begin_part().map_err(Error::into_io)?;
         }
-        let take = data.len().min(self.limit - self.buffer.len());
-        let (now, _) = data.split_at(take);
-        self.buffer.extend_from_slice(now);
-        Ok(take)
+
+        let count = data.len().min(self.current_part_bytes - self.buffer.len());
+        let (accepted, _) = data.split_at(count);
+        self.buffer.extend_from_slice(accepted);
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -140,114 +160,127 @@ impl Sink for PartWriter {
     }
 }
 
-/// The asynchronous half: sends parts until the last, then completes the object.
+/// Uploads the parts from `incoming` and completes the object at `key`. Aborts the upload on
+/// failure.
 pub(crate) async fn run(
     store: Store,
     key: Path,
     mut incoming: PartReader,
-    patience: Patience,
+    retry_policy: Patience,
 ) -> Result<()> {
     let first = match incoming.parts.recv().await {
         None => return Err(Error::Stopped),
-        Some(Part::Last(whole)) => return put_whole(&store, &key, whole, &patience).await,
+        Some(Part::Last(body)) => return put_whole(&store, &key, body, &retry_policy).await,
         Some(Part::More(first)) => first,
     };
-    let begun = retried(&patience, || {
-        let options = PutMultipartOptions::default().with_retry_policy(Arc::new(patience.clone()));
-        in_time(&patience, "upload", &key, store.put_multipart_opts(&key, options))
+
+    let start_upload = retried(&retry_policy, || {
+        let options =
+            PutMultipartOptions::default().with_retry_policy(Arc::new(retry_policy.clone()));
+        in_time(&retry_policy, "upload", &key, store.put_multipart_opts(&key, options))
     });
-    let mut upload = begun.await?;
+    let mut upload = start_upload.await?;
+
     let mut in_flight = JoinSet::new();
-    let mut outcome =
-        send_parts(upload.as_mut(), &mut in_flight, first, incoming, &key, &patience).await;
-    if outcome.is_ok() {
-        outcome = complete(upload.as_mut(), &key, &store, &patience).await;
+    let mut result =
+        send_parts(upload.as_mut(), &mut in_flight, first, incoming, &key, &retry_policy).await;
+    if result.is_ok() {
+        result = complete_upload(upload.as_mut(), &key, &store, &retry_policy).await;
     }
-    if outcome.is_err() {
-        let shown = key.clone();
-        // A task of its own, so that the abort goes on after the wait below has ended.
-        let ended = tokio::spawn(clean_up(upload, in_flight, store, key));
-        if tokio::time::timeout(ABORT_PATIENCE, ended).await.is_err() {
+
+    if result.is_err() {
+        let logged_key = key.clone();
+        // Use a separate task, so that the abort continues after the timeout below.
+        let cleanup = tokio::spawn(clean_up(upload, in_flight, store, key));
+        if tokio::time::timeout(ABORT_WAIT_TIMEOUT, cleanup).await.is_err() {
             tracing::warn!(
-                key = %shown,
+                key = %logged_key,
                 "the upload has not been aborted yet; its parts may remain in the bucket"
             );
         }
     }
-    outcome
+    result
 }
 
-/// Largest slice of a part that a store is given at once. The local store writes each slice by
-/// itself, and small writes get page-cache memory that is at hand; see the engine's durable writes.
-const SLICE: usize = 128 << 10;
+/// The maximum size of one slice of a payload. The local backend writes each slice separately, and
+/// small writes can use readily available page cache memory. See the engine's `durable` module.
+const MAX_SLICE_BYTES: usize = 128 << 10;
 
-/// A part in slices, none of them copied.
-fn payload(body: &Bytes) -> PutPayload {
-    let starts = (0..body.len()).step_by(SLICE);
-    starts.map(|start| body.slice(start..body.len().min(start + SLICE))).collect()
+/// Splits `body` into a payload of slices without copying it.
+fn sliced_payload(body: &Bytes) -> PutPayload {
+    let starts = (0..body.len()).step_by(MAX_SLICE_BYTES);
+    starts.map(|start| body.slice(start..body.len().min(start + MAX_SLICE_BYTES))).collect()
 }
 
-/// An object of one part needs no multipart upload; the staging key is this run's own, so that a
-/// repeated request does no harm.
-async fn put_whole(store: &Store, key: &Path, body: Bytes, patience: &Patience) -> Result<()> {
-    retried_with(patience, body.len() as u64, || async {
-        in_time(patience, "upload", key, store.put(key, payload(&body))).await.map(drop)
+/// Uploads an object that fits in one part with a single request. Retrying is safe, because the
+/// staging key is unique to this run.
+async fn put_whole(store: &Store, key: &Path, body: Bytes, retry_policy: &Patience) -> Result<()> {
+    retried_with(retry_policy, body.len() as u64, || async {
+        in_time(retry_policy, "upload", key, store.put(key, sliced_payload(&body))).await.map(drop)
     })
     .await
 }
 
-/// Joins the parts; the store's client asks again. A request whose answer was lost has made the
-/// object, and a repetition finds no upload any more: what is there counts, and the read-back
-/// decides whether it is right.
-async fn complete(
+/// Completes a multipart upload. The backend's client retries the request.
+///
+/// If a response is lost, the object exists, but the retry reports that the upload is missing. An
+/// existing object therefore counts as success. The read-back verifies its contents later.
+async fn complete_upload(
     upload: &mut dyn MultipartUpload,
     key: &Path,
     store: &Store,
-    patience: &Patience,
+    retry_policy: &Patience,
 ) -> Result<()> {
-    let mut wait = patience.watch.begin(0);
-    let completed =
-        wait.beside(in_all_tries(patience, "complete the upload of", key, upload.complete())).await;
+    let mut pending = retry_policy.watch.start_request(0);
+    let completed = pending
+        .track(with_total_timeout(retry_policy, "complete the upload of", key, upload.complete()))
+        .await;
     let Err(error) = completed else {
-        wait.answered();
+        pending.finish();
         return Ok(());
     };
-    let may_be_lost = !error.is_permanent() || error.store_fault() == Some(StoreFault::Missing);
-    if may_be_lost && in_time(patience, "stat", key, store.head(key)).await.is_ok() {
+
+    let may_have_succeeded =
+        !error.is_permanent() || error.store_fault() == Some(StoreFault::Missing);
+    if may_have_succeeded && in_time(retry_policy, "stat", key, store.head(key)).await.is_ok() {
         Ok(())
     } else {
         Err(error)
     }
 }
 
+/// Uploads `first` and the remaining parts concurrently, and waits until all of them are stored.
 async fn send_parts(
     upload: &mut dyn MultipartUpload,
     in_flight: &mut JoinSet<Result<()>>,
     first: Bytes,
     mut incoming: PartReader,
     key: &Path,
-    patience: &Patience,
+    retry_policy: &Patience,
 ) -> Result<()> {
     let mut put = |in_flight: &mut JoinSet<Result<()>>, body: Bytes| {
-        let (part, key) = (upload.put_part(payload(&body)), key.clone());
-        let (patience, size) = (patience.clone(), body.len() as u64);
-        in_flight.spawn(send_part(part, key, patience, size));
+        let part = upload.put_part(sliced_payload(&body));
+        let key = key.clone();
+        let retry_policy = retry_policy.clone();
+        let size = body.len() as u64;
+        in_flight.spawn(send_part(part, key, retry_policy, size));
     };
     put(in_flight, first);
-    let mut open = true;
+
+    let mut expects_more_parts = true;
     loop {
         tokio::select! {
-            part = incoming.parts.recv(), if open => match part {
+            part = incoming.parts.recv(), if expects_more_parts => match part {
                 None => return Err(Error::Stopped),
                 Some(Part::More(body)) => put(in_flight, body),
                 Some(Part::Last(body)) => {
                     put(in_flight, body);
-                    open = false;
+                    expects_more_parts = false;
                 }
             },
-            Some(done) = in_flight.join_next() => {
-                joined(done)?;
-                // The writer may be done and gone; then the permit is not needed.
+            Some(part_result) = in_flight.join_next() => {
+                joined(part_result)?;
+                // The permit is not needed if the writer has already finished.
                 let _ = incoming.permits.try_send(());
             }
             else => return Ok(()),
@@ -255,105 +288,113 @@ async fn send_parts(
     }
 }
 
-/// Sends one part. The store's client repeats it with this patience, because only it can give the
-/// repetition the number of the part.
-async fn send_part(part: UploadPart, key: Path, patience: Patience, size: u64) -> Result<()> {
-    let mut wait = patience.watch.begin(size);
-    let sent = wait.beside(in_all_tries(&patience, "upload", &key, part)).await;
-    if sent.is_ok() {
-        wait.answered();
+/// Uploads one part. The backend's client does the retries, because only the client can resend a
+/// part under the same part number.
+async fn send_part(part: UploadPart, key: Path, retry_policy: Patience, size: u64) -> Result<()> {
+    let mut pending = retry_policy.watch.start_request(size);
+    let result = pending.track(with_total_timeout(&retry_policy, "upload", &key, part)).await;
+    if result.is_ok() {
+        pending.finish();
     }
-    sent
+    result
 }
 
-/// Ends an upload that failed. What made it fail often makes the abort fail too, and parts that
-/// nobody aborts are paid for, so it is tried until the store is back. A `complete` whose answer
-/// was lost may have made the object, so the key is deleted as well; without the right to delete,
-/// the sweep does that.
+/// Aborts a failed upload and deletes its object key.
+///
+/// The cause of the failure often makes the abort fail too, and leftover parts are billed, so the
+/// abort is retried until the backend recovers. The key is deleted because a completion request
+/// whose response was lost may have created the object. Without permission to delete, the object
+/// is left for garbage collection.
 async fn clean_up(
     mut upload: Box<dyn MultipartUpload>,
     mut in_flight: JoinSet<Result<()>>,
     store: Store,
     key: Path,
 ) {
-    // No request of this upload may be on its way when it is aborted: a part that comes later
-    // stays.
-    let settled = async { while in_flight.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(SETTLE_TIME, settled).await;
+    // Wait for the parts in flight, because a part that arrives after the abort is never removed.
+    let drain_parts = async { while in_flight.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(IN_FLIGHT_PARTS_TIMEOUT, drain_parts).await;
     in_flight.shutdown().await;
-    let (began, mut failed) = (Instant::now(), 0);
+
+    let started_at = Instant::now();
+    let mut failures = 0;
     loop {
-        let why = match tokio::time::timeout(ABORT_TIMEOUT, upload.abort()).await {
+        let cause = match tokio::time::timeout(ABORT_REQUEST_TIMEOUT, upload.abort()).await {
             Ok(Ok(())) => break,
-            // It is gone already.
+            // The upload no longer exists.
             Ok(Err(error)) if StoreFault::of(&error) == StoreFault::Missing => break,
             Ok(Err(error)) => error.to_string(),
             Err(_) => "timed out".to_owned(),
         };
-        if began.elapsed() > ABORT_TRIES_FOR {
+
+        if started_at.elapsed() > ABORT_RETRY_DURATION {
             tracing::warn!(
                 %key,
-                error = why,
+                error = cause,
                 "cannot abort the upload; its parts remain in the bucket"
             );
             break;
         }
-        tracing::debug!(%key, error = why, "cannot abort the upload yet");
-        failed += 1;
-        tokio::time::sleep(ABORT_PAUSES.pause(failed, random())).await;
+        tracing::debug!(%key, error = cause, "cannot abort the upload yet");
+        failures += 1;
+        tokio::time::sleep(ABORT_BACKOFF.pause(failures, random_jitter())).await;
     }
-    let deleted = tokio::time::timeout(ABORT_TIMEOUT, store.delete(&key)).await;
+
+    let deleted = tokio::time::timeout(ABORT_REQUEST_TIMEOUT, store.delete(&key)).await;
     if deleted.is_err() {
         tracing::warn!(%key, "timed out while cleaning up an incomplete upload");
     }
 }
 
-// Sizes of the parts and ranges that uploads and reads are cut into, for local and remote stores.
+// Part sizes for uploads and range sizes for reads, for local and remote backends.
 
-/// Bytes of one request of a sequential read.
+/// The number of bytes that each request of a sequential read fetches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RangeSize(u64);
 
 impl RangeSize {
-    /// Each request costs a round trip, so it asks for more.
+    /// Remote ranges are larger, because each request costs a round trip.
     const REMOTE: Self = Self(2 << 20);
-    /// A local disk answers at once, and reading ahead takes memory.
+    /// Local ranges are smaller, because a disk responds quickly and reading ahead uses memory.
     const LOCAL: Self = Self(512 << 10);
 
-    /// The size for a store at this location.
+    /// Returns the range size for the backend at `location`.
     pub(crate) const fn of(location: &Location) -> Self {
         if location.is_local() { Self::LOCAL } else { Self::REMOTE }
     }
 
-    /// In bytes.
+    /// Returns the size in bytes.
     pub(crate) const fn bytes(self) -> u64 {
         self.0
     }
 }
 
-/// Size of a part, in bytes, while an upload is small. Small parts, so that small and large
-/// databases cost the same memory.
+/// The initial size of an upload's parts, in bytes. It is small, so that small and large databases
+/// use the same amount of memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PartSize(u64);
 
-/// Parts grow with what was uploaded, which keeps 5 TiB, the largest object of S3, within its limit
-/// of 10,000 parts: 1024 parts reach 5 GiB, and each further e-fold takes another 1024.
-const GROWTH: u64 = 1024;
+/// The ratio of the bytes uploaded so far to the size of the next part.
+///
+/// Growing parts keep a 5 TiB object, the largest that S3 allows, within S3's limit of 10,000
+/// parts. The first 1024 parts reach 5 GiB, and each further 1024 parts multiply the total by e.
+const PART_GROWTH_DIVISOR: u64 = 1024;
 
 impl PartSize {
-    /// The smallest part that S3 accepts.
+    /// The smallest part size that S3 accepts.
     pub(crate) const REMOTE: Self = Self(5 << 20);
-    /// Local stores take parts of any size.
+    /// The part size for local backends, which have no minimum.
     const LOCAL: Self = Self(1 << 20);
 
-    /// The size for a store at this location.
+    /// Returns the part size for the backend at `location`.
     pub(crate) const fn of(location: &Location) -> Self {
         if location.is_local() { Self::LOCAL } else { Self::REMOTE }
     }
 
-    /// Size of the next part after `sent` bytes.
-    pub(crate) fn after(self, sent: u64) -> usize {
-        let size = (sent / GROWTH).next_multiple_of(1 << 20).clamp(self.0, 5 << 30);
+    /// Returns the size of the next part after `sent_bytes` bytes have been uploaded.
+    pub(crate) fn next_part_bytes(self, sent_bytes: u64) -> usize {
+        let size =
+            (sent_bytes / PART_GROWTH_DIVISOR).next_multiple_of(1 << 20).clamp(self.0, 5 << 30);
         usize::try_from(size).unwrap_or(usize::MAX)
     }
 }
@@ -363,17 +404,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_thousand_parts_hold_the_largest_object() {
+    fn largest_s3_object_fits_in_ten_thousand_parts() {
         for size in [PartSize::REMOTE, PartSize::LOCAL] {
-            let (mut sent, mut parts) = (0u64, 0u32);
-            while sent < 5 << 40 {
-                sent += size.after(sent) as u64;
+            let mut sent_bytes = 0u64;
+            let mut parts = 0u32;
+            while sent_bytes < 5 << 40 {
+                sent_bytes += size.next_part_bytes(sent_bytes) as u64;
                 parts += 1;
             }
             assert!(parts < 10_000, "{size:?}: {parts}");
         }
-        assert_eq!(PartSize::REMOTE.after(0), 5 << 20);
-        assert_eq!(PartSize::REMOTE.after(5 << 30), 5 << 20);
-        assert_eq!(PartSize::REMOTE.after(80 << 30), 80 << 20);
+
+        assert_eq!(PartSize::REMOTE.next_part_bytes(0), 5 << 20);
+        assert_eq!(PartSize::REMOTE.next_part_bytes(5 << 30), 5 << 20);
+        assert_eq!(PartSize::REMOTE.next_part_bytes(80 << 30), 80 << 20);
     }
 }

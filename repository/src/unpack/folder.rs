@@ -1,4 +1,4 @@
-//! A folder or bucket of files that another program writes. Nothing here can change it.
+//! Read-only access to a directory or bucket of snapshot files that another tool writes.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -16,7 +16,7 @@ use object_store::ObjectStoreExt as _;
 use object_store::path::Path as Key;
 use tokio::runtime::Handle;
 
-use super::peek::{Content, Head, MAX_HEAD};
+use super::peek::{Content, Head, MAX_HEAD_BYTES};
 use crate::error::{Error, Result, StoreFault};
 use crate::store::fetch::Object;
 use crate::store::location::{Location, StoreKind, StoreOptions};
@@ -24,67 +24,68 @@ use crate::store::retry::{Patience, in_time, retried};
 use crate::store::upload::RangeSize;
 use crate::store::{self, Store, objects};
 
-/// Most objects that are listed.
-const MAX_LISTED: u64 = 4_000_000;
-/// Most objects that are kept of those that are named like a snapshot: the newest.
-const MAX_NAMED: usize = 200_000;
-/// Most of all others.
-const MAX_UNNAMED: usize = 1_000;
-/// Most of those that are too small to be a snapshot, but may be a failed backup: the newest.
-const MAX_TINY: usize = 10_000;
-/// No snapshot is smaller, however it is packed.
-const MIN_SIZE: u64 = 200;
-/// Deepest folder that is entered on a disk.
-const MAX_DEPTH: usize = 32;
-/// Bytes that are read first to see what a file is.
-const SHORT_HEAD: u64 = 2 << 10;
+/// The maximum number of objects that a listing examines.
+const MAX_LISTED_OBJECTS: u64 = 4_000_000;
+/// The maximum number of files with snapshot-like names in a listing. The newest are kept.
+const MAX_SNAPSHOT_NAMED_FILES: usize = 200_000;
+/// The maximum number of files with other names in a listing. The newest are kept.
+const MAX_OTHER_FILES: usize = 1_000;
+/// The maximum number of files in a listing that are too small to be snapshots, but may be failed
+/// backups. The newest are kept.
+const MAX_TINY_FILES: usize = 10_000;
+/// The smallest possible size of a snapshot in any compression format.
+const MIN_SNAPSHOT_BYTES: u64 = 200;
+/// The maximum depth to which local directories are searched.
+const MAX_DIRECTORY_DEPTH: usize = 32;
+/// The number of bytes that are read first to detect a file's format.
+const SHORT_HEAD_BYTES: u64 = 2 << 10;
 
-/// An opened folder or bucket.
+/// An open directory or bucket prefix that contains external snapshots.
 #[derive(Debug, Clone)]
 pub struct Folder {
     store: Store,
     location: Location,
-    patience: Patience,
+    retry_policy: Patience,
     skipped_keys: Arc<AtomicU64>,
 }
 
-/// A file, as a listing shows it. The greater one was written later.
+/// A file in a [`FolderListing`]. Files are ordered by modification time first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListedFile {
-    /// When it was last written.
+    /// The time of the last modification.
     pub modified: DateTime<Utc>,
-    /// Its path below the folder.
+    /// The path relative to the listed directory or prefix.
     pub name: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Where it is, if that is on this machine.
+    /// The local path, or `None` for an object in a bucket.
     pub path: Option<PathBuf>,
 }
 
-/// What a folder holds.
+/// The files found in a directory or under a bucket prefix.
 #[derive(Debug, Default)]
 pub struct FolderListing {
-    /// Objects that were seen.
+    /// The number of objects that were examined.
     pub objects: u64,
-    /// Objects and folders whose names cannot be used, or that may not be read.
+    /// The number of objects and directories that have invalid names or cannot be read.
     pub inaccessible: u64,
-    /// Objects that were left out because there are too many.
+    /// The number of objects that were omitted because a limit was exceeded.
     pub left_out: u64,
-    named: BinaryHeap<Reverse<ListedFile>>,
-    unnamed: BinaryHeap<Reverse<ListedFile>>,
+    snapshot_named: BinaryHeap<Reverse<ListedFile>>,
+    other: BinaryHeap<Reverse<ListedFile>>,
     tiny: BinaryHeap<Reverse<ListedFile>>,
 }
 
 impl FolderListing {
-    /// Whether the listing was ended before its last object.
+    /// Returns `true` if the listing reached the maximum number of objects and may be incomplete.
     #[must_use]
     pub const fn is_cut_short(&self) -> bool {
-        self.objects >= MAX_LISTED
+        self.objects >= MAX_LISTED_OBJECTS
     }
 
-    /// The files that may be snapshots, in any order.
+    /// Returns the files that may be snapshots, in no particular order.
     pub fn into_files(self) -> impl Iterator<Item = ListedFile> {
-        self.named.into_iter().chain(self.unnamed).map(|Reverse(file)| file)
+        self.snapshot_named.into_iter().chain(self.other).map(|Reverse(file)| file)
     }
 
     /// Removes and returns the other files: those that are too small to be snapshots and are not
@@ -93,45 +94,60 @@ impl FolderListing {
         self.tiny.drain().map(|Reverse(file)| file).collect()
     }
 
-    /// Separate heaps: however many other objects there are, they do not crowd snapshots out.
-    fn add(&mut self, file: ListedFile, is_named: fn(&str) -> bool) {
+    /// Adds `file` to the listing. Each category has its own limit, so that other files cannot
+    /// displace snapshots.
+    fn add(&mut self, file: ListedFile, is_snapshot_name: fn(&str) -> bool) {
         self.objects += 1;
-        // A failed download may be tiny, and its name need not say more than this.
-        let packed = [".zip", ".gz", ".zst"].iter().any(|ending| file.name.ends_with(ending));
-        let (heap, most) = match is_named(&file.name) {
-            true => (&mut self.named, MAX_NAMED),
-            false if file.size < MIN_SIZE && !packed => {
-                self.tiny.push(Reverse(file));
-                if self.tiny.len() > MAX_TINY {
-                    self.tiny.pop();
-                }
-                return;
+
+        // A failed download may be tiny, and have nothing but a compression suffix to identify it.
+        let is_compressed =
+            [".zip", ".gz", ".zst"].iter().any(|suffix| file.name.ends_with(suffix));
+        let (heap, max_files) = if is_snapshot_name(&file.name) {
+            (&mut self.snapshot_named, MAX_SNAPSHOT_NAMED_FILES)
+        } else if file.size < MIN_SNAPSHOT_BYTES && !is_compressed {
+            self.tiny.push(Reverse(file));
+            if self.tiny.len() > MAX_TINY_FILES {
+                self.tiny.pop();
             }
-            false => (&mut self.unnamed, MAX_UNNAMED),
+            return;
+        } else {
+            (&mut self.other, MAX_OTHER_FILES)
         };
+
         heap.push(Reverse(file));
-        if heap.len() > most {
+        if heap.len() > max_files {
             heap.pop();
             self.left_out += 1;
         }
     }
 
-    /// Adds a folder of a disk. object_store would fail at the first name that is no text.
-    fn walk(&mut self, root: &Path, below: &Path, is_named: fn(&str) -> bool) -> io::Result<()> {
-        for entry in fs::read_dir(root.join(below))? {
+    /// Adds a local directory recursively. object_store is not used, because it fails at the first
+    /// name that is not UTF-8.
+    fn add_directory(
+        &mut self,
+        root: &Path,
+        relative_path: &Path,
+        is_snapshot_name: fn(&str) -> bool,
+    ) -> io::Result<()> {
+        for entry in fs::read_dir(root.join(relative_path))? {
             if self.is_cut_short() {
                 break;
             }
             let entry = entry?;
-            let (name, path) = (below.join(entry.file_name()), entry.path());
-            // Links to folders are not followed: they may form a circle.
+            let name = relative_path.join(entry.file_name());
+            let path = entry.path();
+
+            // Symbolic links to directories are not followed, because they may form a cycle.
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                let deep = name.components().count() > MAX_DEPTH;
-                self.inaccessible += u64::from(deep || self.walk(root, &name, is_named).is_err());
-            } else if let Some(found) = fs::metadata(&path).ok().filter(fs::Metadata::is_file) {
-                let (name, modified) = (name.to_string_lossy().into_owned(), modified(&found));
-                let file = ListedFile { modified, name, size: found.len(), path: Some(path) };
-                self.add(file, is_named);
+                let is_too_deep = name.components().count() > MAX_DIRECTORY_DEPTH;
+                self.inaccessible += u64::from(
+                    is_too_deep || self.add_directory(root, &name, is_snapshot_name).is_err(),
+                );
+            } else if let Some(metadata) = fs::metadata(&path).ok().filter(fs::Metadata::is_file) {
+                let name = name.to_string_lossy().into_owned();
+                let modified = modification_time(&metadata);
+                let file = ListedFile { modified, name, size: metadata.len(), path: Some(path) };
+                self.add(file, is_snapshot_name);
             } else {
                 self.inaccessible += u64::from(may_hide_files(root, &path));
             }
@@ -140,8 +156,8 @@ impl FolderListing {
     }
 }
 
-/// Whether a path that is neither a file nor a folder is a broken link, or a link to a folder that
-/// the listing does not reach otherwise.
+/// Returns `true` if `path` is a broken link, or a link to a directory outside `root` that the
+/// listing does not otherwise reach.
 fn may_hide_files(root: &Path, path: &Path) -> bool {
     match (path.canonicalize(), root.canonicalize()) {
         (Ok(target), Ok(root)) => target.is_dir() && !target.starts_with(root),
@@ -151,39 +167,41 @@ fn may_hide_files(root: &Path, path: &Path) -> bool {
 }
 
 impl Folder {
-    /// Opens it; a bucket is not asked yet.
+    /// Opens the directory or bucket at `location`. No request is sent to a bucket yet.
     ///
     /// # Errors
-    /// [`Error::RepositoryMissing`] for a directory that is not there, and those of settings that
-    /// no store can use.
+    /// Returns [`Error::RepositoryMissing`] if the directory does not exist, and
+    /// [`Error::BadVariable`] or [`Error::BadStoreSettings`] if the storage settings are invalid.
     pub async fn open(location: &Location, options: &StoreOptions) -> Result<Self> {
         let skipped_keys = Arc::default();
         let options =
             StoreOptions { skipped_keys: Some(Arc::clone(&skipped_keys)), ..options.clone() };
         let store = store::reach(location, &options, false).await?.store;
-        let (location, patience) = (location.clone(), store::patience(&options));
-        Ok(Self { store, location, patience, skipped_keys })
+        let location = location.clone();
+        let retry_policy = store::patience(&options);
+        Ok(Self { store, location, retry_policy, skipped_keys })
     }
 
-    /// Where it is.
+    /// Returns the location of the directory or bucket.
     #[must_use]
     pub const fn location(&self) -> &Location {
         &self.location
     }
 
-    /// Lists it, with all folders below. `is_named` says whether a name is that of a snapshot.
+    /// Lists all files recursively. `is_snapshot_name` returns `true` for snapshot-like names.
     ///
     /// # Errors
-    /// [`Error::BucketMissing`], [`Error::Store`], [`Error::File`].
-    pub async fn list(&self, is_named: fn(&str) -> bool) -> Result<FolderListing> {
+    /// Returns [`Error::BucketMissing`], [`Error::Store`] or [`Error::File`] if the listing fails.
+    pub async fn list(&self, is_snapshot_name: fn(&str) -> bool) -> Result<FolderListing> {
         if let StoreKind::File(root) = self.location.kind() {
             let walk = move |root: &Path| {
                 let mut listing = FolderListing::default();
-                listing.walk(root, Path::new(""), is_named).map(|()| listing)
+                listing.add_directory(root, Path::new(""), is_snapshot_name).map(|()| listing)
             };
-            return self.on_disk(root, walk).await;
+            return self.run_file_operation(root, walk).await;
         }
-        let listed = retried(&self.patience, || self.list_bucket(is_named)).await;
+
+        let listed = retried(&self.retry_policy, || self.list_bucket(is_snapshot_name)).await;
         listed.map_err(|error| match error.store_fault() {
             Some(StoreFault::NoBucket) => {
                 Error::BucketMissing { location: self.location.to_string() }
@@ -192,103 +210,127 @@ impl Folder {
         })
     }
 
-    async fn list_bucket(&self, is_named: fn(&str) -> bool) -> Result<FolderListing> {
-        let (root, mut listing) = (Key::default(), FolderListing::default());
+    async fn list_bucket(&self, is_snapshot_name: fn(&str) -> bool) -> Result<FolderListing> {
+        let root = Key::default();
+        let mut listing = FolderListing::default();
         self.skipped_keys.store(0, Ordering::Relaxed);
-        let mut entries = objects::under(self.store.as_ref(), &root, &self.patience);
+
+        let mut entries = objects::under(self.store.as_ref(), &root, &self.retry_policy);
         while !listing.is_cut_short()
             && let Some(entry) = entries.next().await
         {
             let entry = entry?;
-            let (modified, name) = (entry.last_modified, entry.location.into());
-            listing.add(ListedFile { modified, name, size: entry.size, path: None }, is_named);
+            let modified = entry.last_modified;
+            let name = entry.location.into();
+            listing
+                .add(ListedFile { modified, name, size: entry.size, path: None }, is_snapshot_name);
         }
+
         listing.inaccessible = self.skipped_keys.load(Ordering::Relaxed);
         Ok(listing)
     }
 
-    /// What the first bytes of a file say.
+    /// Reads the first bytes of `file` and detects its format.
     ///
     /// # Errors
-    /// [`Error::Store`], [`Error::File`].
+    /// Returns [`Error::Store`] or [`Error::File`] if the file cannot be read.
     pub async fn head(&self, file: &ListedFile) -> Result<Head> {
-        let head = Head::of(&self.first_bytes(file, SHORT_HEAD).await?);
+        let head = Head::of(&self.read_first_bytes(file, SHORT_HEAD_BYTES).await?);
         if head.content == Content::Unknown && head.layers.last() == Some(&"zst") {
-            Ok(Head::of(&self.first_bytes(file, MAX_HEAD).await?))
+            Ok(Head::of(&self.read_first_bytes(file, MAX_HEAD_BYTES).await?))
         } else {
             Ok(head)
         }
     }
 
-    async fn first_bytes(&self, file: &ListedFile, count: u64) -> Result<Bytes> {
+    async fn read_first_bytes(&self, file: &ListedFile, count: u64) -> Result<Bytes> {
         if let Some(path) = &file.path {
             let read = move |path: &Path| {
                 let mut bytes = Vec::new();
                 File::open(path)?.take(count).read_to_end(&mut bytes).map(|_| bytes.into())
             };
-            return self.on_disk(path, read).await;
+            return self.run_file_operation(path, read).await;
         }
+
         if file.size == 0 {
-            // Stores refuse to read nothing.
+            // Backends reject a request for an empty range.
             return Ok(Bytes::new());
         }
-        let (key, end) = (key(file)?, count.min(file.size));
-        let read = || in_time(&self.patience, "read", &key, self.store.get_range(&key, 0..end));
-        retried(&self.patience, read).await
+        let key = object_key(file)?;
+        let end = count.min(file.size);
+        let read = || in_time(&self.retry_policy, "read", &key, self.store.get_range(&key, 0..end));
+        retried(&self.retry_policy, read).await
     }
 
-    /// All bytes of an object of a bucket.
+    /// Streams the contents of an object in a bucket.
     ///
     /// # Errors
-    /// [`Error::Store`], and others where it is not as it was listed.
+    /// Returns [`Error::Store`] if a request fails, and [`Error::ImageMissing`] or
+    /// [`Error::SizeMismatch`] if the object has changed since it was listed.
     pub async fn download(&self, file: &ListedFile) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let (store, range) = (Arc::clone(&self.store), RangeSize::of(&self.location));
-        let object = Object::open(store, key(file)?, file.size, self.patience.clone(), range);
+        let store = Arc::clone(&self.store);
+        let range_size = RangeSize::of(&self.location);
+        let object = Object::open(
+            store,
+            object_key(file)?,
+            file.size,
+            self.retry_policy.clone(),
+            range_size,
+        );
         Ok(object.await?.stream(&Handle::current()).boxed())
     }
 
-    /// Whether a file was written or deleted since it was listed; `false` when nobody can say.
+    /// Returns `true` if `file` was modified or deleted since it was listed, and `false` if it is
+    /// unchanged or cannot be checked.
     pub async fn has_changed(&self, file: &ListedFile) -> bool {
-        let found = async {
+        let stat = async {
             if let Some(path) = &file.path {
-                let found = self.on_disk(path, |path| fs::metadata(path)).await?;
-                return Ok((found.len(), modified(&found)));
+                let metadata = self.run_file_operation(path, |path| fs::metadata(path)).await?;
+                return Ok((metadata.len(), modification_time(&metadata)));
             }
-            let key = key(file)?;
-            let found = in_time(&self.patience, "stat", &key, self.store.head(&key)).await?;
-            Ok((found.size, found.last_modified))
+            let key = object_key(file)?;
+            let metadata = in_time(&self.retry_policy, "stat", &key, self.store.head(&key)).await?;
+            Ok((metadata.size, metadata.last_modified))
         };
-        match found.await {
-            // A listing has parts of a second, and the head of an object has none.
-            Ok((size, at)) => size != file.size || (at - file.modified).num_seconds() > 0,
+
+        match stat.await {
+            // Compare whole seconds, because a listing has subsecond precision and `HEAD` does not.
+            Ok((size, modified)) => {
+                size != file.size || (modified - file.modified).num_seconds() > 0
+            }
+
             Err(Error::File { source, .. }) => source.kind() == io::ErrorKind::NotFound,
             Err(error) => error.store_fault() == Some(StoreFault::Missing),
         }
     }
 
-    /// Within the deadline of a request: a file server may hang like any other store.
-    async fn on_disk<T: Send + 'static>(
+    /// Runs `work` on a blocking thread with the request timeout, because a file server can hang
+    /// like any other backend.
+    async fn run_file_operation<T: Send + 'static>(
         &self,
         path: &Path,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (own, path) = (path.to_owned(), path.display().to_string());
-        let done = tokio::task::spawn_blocking(move || work(&own));
-        let done = in_time(&self.patience, "read", &path, async { Ok(done.await) }).await?;
-        let done = done.map_err(|stopped| Error::Worker(stopped.to_string()))?;
-        done.map_err(|source| Error::File { path, source })
+        let owned_path = path.to_owned();
+        let path = path.display().to_string();
+
+        let task = tokio::task::spawn_blocking(move || work(&owned_path));
+        let joined = in_time(&self.retry_policy, "read", &path, async { Ok(task.await) }).await?;
+        let result = joined.map_err(|error| Error::Worker(error.to_string()))?;
+        result.map_err(|source| Error::File { path, source })
     }
 }
 
-fn key(file: &ListedFile) -> Result<Key> {
+fn object_key(file: &ListedFile) -> Result<Key> {
     Key::parse(&file.name).map_err(|error| Error::store("read", &file.name, error.into()))
 }
 
-/// A file may have any time; chrono's own conversion panics at some.
-fn modified(found: &fs::Metadata) -> DateTime<Utc> {
+/// Returns a file's modification time. chrono's own conversion is avoided, because it panics on
+/// out-of-range times.
+fn modification_time(metadata: &fs::Metadata) -> DateTime<Utc> {
     use std::os::unix::fs::MetadataExt as _;
-    let nanoseconds = found.mtime_nsec().try_into().unwrap_or(0);
-    DateTime::from_timestamp(found.mtime(), nanoseconds).unwrap_or_default()
+    let nanoseconds = metadata.mtime_nsec().try_into().unwrap_or(0);
+    DateTime::from_timestamp(metadata.mtime(), nanoseconds).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -296,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_newer_objects_do_not_crowd_a_snapshot_out() {
+    fn newer_unrelated_files_do_not_displace_snapshot() {
         let mut listing = FolderListing::default();
         for second in 0..100_000 {
             let name = if second == 0 { "a.db" } else { "log" }.to_owned();
@@ -304,6 +346,7 @@ mod tests {
             let file = ListedFile { modified, name, size: 4096, path: None };
             listing.add(file, |name| name == "a.db");
         }
+
         assert_eq!((listing.objects, listing.left_out), (100_000, 98_999));
         let old: Vec<_> =
             listing.into_files().filter(|file| file.modified.timestamp() < 99_000).collect();

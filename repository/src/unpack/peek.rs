@@ -1,69 +1,74 @@
-//! What the first bytes of a file say of it, without reading the rest.
+//! Extracts a file's format, timestamp and first entry from its first bytes, without reading the
+//! rest.
 
 use std::io::Read;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, Utc};
 use flate2::read::{DeflateDecoder, GzDecoder, ZlibDecoder};
 
-use super::layer::{self, Foreign, Layer};
-use super::{MAX_LAYERS, SNIFF, ZSTD_WINDOW};
+use super::layer::{self, Layer, UnsupportedFormat};
+use super::{DETECTION_BYTES, MAX_LAYERS, MAX_ZSTD_WINDOW_LOG};
 
-/// Most bytes that are unpacked of each layer: a block of zstd gives nothing before it is whole.
-pub(super) const MAX_HEAD: u64 = 160 << 10;
+/// The maximum output that is read from each layer. It exceeds a zstd block, which can only be
+/// decompressed whole.
+pub(super) const MAX_HEAD_BYTES: u64 = 160 << 10;
 
-/// What the first bytes of a file say.
+/// The information that can be read from the first bytes of a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Head {
-    /// Its layers, the outermost first: `gz`, `zlib`, `zst`, `zip`, `tar`, `age`.
+    /// The file's layers, outermost first. Each is `gz`, `zlib`, `zst`, `zip`, `tar` or `age`.
     pub layers: Vec<&'static str>,
-    /// The time that a layer records.
+    /// The modification time from the innermost layer that records one.
     pub time: Option<DateTime<Utc>>,
-    /// The time that a zip records without a zone, if it has no other.
+    /// A zip entry's modification time without a time zone, if the entry has no UTC timestamp.
     pub local_time: Option<NaiveDateTime>,
-    /// The name of the first entry of an archive.
+    /// The name of the first entry, if the file is an archive.
     pub entry: Option<String>,
-    /// What is below the layers; of an archive, in its first entry.
+    /// The content inside all layers. For an archive, this is the content of the first entry.
     pub content: Content,
 }
 
-/// What is below the layers of a file.
+/// The innermost content of a file, as far as its first bytes reveal it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Content {
-    /// It begins with these bytes.
+    /// The first bytes of the content.
     Bytes(Vec<u8>),
-    /// The first bytes do not tell: it is encrypted, or begins later.
+    /// The content is encrypted, or starts beyond the bytes that were read.
     #[default]
     Unknown,
-    /// A form that is not read here, and what to do about it. A snapshot in it may be sound.
+    /// An unsupported format that may contain an intact snapshot. Holds a message with advice.
     Unsupported(String),
-    /// Something else than a snapshot, and what.
+    /// The content is not a snapshot. Holds a message that describes it.
     Other(String),
 }
 
 impl Head {
-    /// Of the first bytes of a file.
+    /// Inspects `bytes`, which are the first bytes of a file.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
-        let (mut head, mut bytes) = (Self::default(), bytes.to_vec());
+        let mut head = Self::default();
+        let mut bytes = bytes.to_vec();
+
         for _ in 0..MAX_LAYERS {
             let (name, inner) = match layer::detect(&bytes) {
-                Layer::Gzip => ("gz", head.gzip(&bytes)),
-                Layer::Zlib => ("zlib", beginning(ZlibDecoder::new(&bytes[..]))),
-                Layer::Zstd => ("zst", zstd(&bytes).unwrap_or_default()),
-                Layer::Zip => ("zip", head.zip(&bytes).unwrap_or_default()),
-                Layer::Tar => ("tar", head.tar(&bytes).unwrap_or_default()),
+                Layer::Gzip => ("gz", head.peek_gzip(&bytes)),
+                Layer::Zlib => ("zlib", read_beginning(ZlibDecoder::new(&bytes[..]))),
+                Layer::Zstd => ("zst", peek_zstd(&bytes).unwrap_or_default()),
+                Layer::Zip => ("zip", head.peek_zip(&bytes).unwrap_or_default()),
+                Layer::Tar => ("tar", head.peek_tar(&bytes).unwrap_or_default()),
                 Layer::Age => ("age", Vec::new()),
-                Layer::Foreign(known @ Foreign::Packed(..)) => {
-                    return Self { content: Content::Unsupported(known.reason()), ..head };
+                Layer::Unsupported(format @ UnsupportedFormat::Container(..)) => {
+                    return Self { content: Content::Unsupported(format.reason()), ..head };
                 }
-                Layer::Foreign(known) => {
-                    return Self { content: Content::Other(known.reason()), ..head };
+                Layer::Unsupported(format) => {
+                    return Self { content: Content::Other(format.reason()), ..head };
                 }
                 Layer::None => {
-                    bytes.truncate(SNIFF);
+                    bytes.truncate(DETECTION_BYTES);
                     return Self { content: Content::Bytes(bytes), ..head };
                 }
             };
+
             head.layers.push(name);
             if inner.is_empty() {
                 break;
@@ -73,34 +78,39 @@ impl Head {
         head
     }
 
-    fn gzip(&mut self, bytes: &[u8]) -> Vec<u8> {
+    /// Records the time in a gzip header, and returns the first decompressed bytes.
+    fn peek_gzip(&mut self, bytes: &[u8]) -> Vec<u8> {
         let decoder = GzDecoder::new(bytes);
-        self.note_time(decoder.header().map(|header| header.mtime().into()));
-        beginning(decoder)
+        self.record_time(decoder.header().map(|header| header.mtime().into()));
+        read_beginning(decoder)
     }
 
-    /// The first entry, by its local header (APPNOTE 4.3.7).
-    fn zip(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
-        let field = |at: usize| Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        let (name, rest) = bytes.get(30..)?.split_at_checked(field(26)?.into())?;
-        let (extra, packed) = rest.split_at_checked(field(28)?.into())?;
+    /// Records the name and time in a zip's first local header (APPNOTE 4.3.7), and returns the
+    /// entry's first bytes.
+    fn peek_zip(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+        let u16_at = |offset: usize| Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
+        let (name, rest) = bytes.get(30..)?.split_at_checked(u16_at(26)?.into())?;
+        let (extra, packed) = rest.split_at_checked(u16_at(28)?.into())?;
+
         self.entry = Some(String::from_utf8_lossy(name).into_owned());
         match extended_timestamp(extra) {
-            Some(seconds) => self.note_time(Some(seconds.into())),
-            None => self.local_time = dos_time(field(12)?, field(10)?),
+            Some(seconds) => self.record_time(Some(seconds.into())),
+            None => self.local_time = parse_dos_time(u16_at(12)?, u16_at(10)?),
         }
-        match field(8)? {
+
+        match u16_at(8)? {
             _ if name.ends_with(b"/") => None,
             0 => Some(packed.to_vec()),
-            8 => Some(beginning(DeflateDecoder::new(packed))),
+            8 => Some(read_beginning(DeflateDecoder::new(packed))),
             _ => None,
         }
     }
 
-    /// The first entry, after PAX headers and the `./` of `tar -C DIR .`.
-    fn tar(&mut self, mut bytes: &[u8]) -> Option<Vec<u8>> {
+    /// Records the name and time of a tar's first entry, and returns its first bytes. Skips PAX
+    /// headers and the `./` entry of `tar -C DIR .`.
+    fn peek_tar(&mut self, mut bytes: &[u8]) -> Option<Vec<u8>> {
         let (header, rest) = loop {
-            let (header, rest) = bytes.split_at_checked(SNIFF)?;
+            let (header, rest) = bytes.split_at_checked(DETECTION_BYTES)?;
             let header = ::tar::Header::from_byte_slice(header);
             let kind = header.entry_type();
             let is_pax = kind.is_pax_local_extensions() || kind.is_pax_global_extensions();
@@ -108,37 +118,40 @@ impl Head {
                 break (header, rest);
             }
             let size = usize::try_from(header.entry_size().ok()?).ok()?;
-            bytes = rest.get(size.checked_next_multiple_of(SNIFF)?..)?;
+            bytes = rest.get(size.checked_next_multiple_of(DETECTION_BYTES)?..)?;
         };
+
         self.entry = Some(String::from_utf8_lossy(&header.path_bytes()).into_owned());
-        // The time of a folder does not say when the database in it was written.
+        // Ignore a directory's time, which does not show when the database in it was written.
         (header.entry_type().is_file() || header.entry_type().is_gnu_sparse()).then(|| {
-            self.note_time(header.mtime().ok().and_then(|time| time.try_into().ok()));
+            self.record_time(header.mtime().ok().and_then(|time| time.try_into().ok()));
             rest.to_vec()
         })
     }
 
-    /// An inner layer was made before the outer ones, so its time counts. 0 means none.
-    fn note_time(&mut self, seconds: Option<i64>) {
+    /// Records a Unix timestamp, where 0 means none. It overrides the time of an outer layer,
+    /// because inner layers were created first.
+    fn record_time(&mut self, seconds: Option<i64>) {
         let seconds = seconds.filter(|seconds| *seconds > 0);
         self.time = seconds.and_then(|seconds| DateTime::from_timestamp(seconds, 0)).or(self.time);
     }
 }
 
-fn zstd(bytes: &[u8]) -> Option<Vec<u8>> {
+fn peek_zstd(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut decoder = zstd::Decoder::new(bytes).ok()?;
-    decoder.window_log_max(ZSTD_WINDOW).ok()?;
-    Some(beginning(decoder))
+    decoder.window_log_max(MAX_ZSTD_WINDOW_LOG).ok()?;
+    Some(read_beginning(decoder))
 }
 
-fn beginning(decoder: impl Read) -> Vec<u8> {
+/// Reads up to [`MAX_HEAD_BYTES`] from `decoder`.
+fn read_beginning(decoder: impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // The input ends early, so an error is expected.
-    let _ = decoder.take(MAX_HEAD).read_to_end(&mut bytes);
+    // An error is expected, because the input is only the start of the file.
+    let _ = decoder.take(MAX_HEAD_BYTES).read_to_end(&mut bytes);
     bytes
 }
 
-/// The modification time in Unix seconds, from the extra field 0x5455 of Info-ZIP and Go.
+/// Returns the Unix modification time from the zip extra field 0x5455, which Info-ZIP and Go write.
 fn extended_timestamp(mut extra: &[u8]) -> Option<u32> {
     loop {
         let (&[id_low, id_high, size_low, size_high], rest) = extra.split_first_chunk()?;
@@ -152,8 +165,10 @@ fn extended_timestamp(mut extra: &[u8]) -> Option<u32> {
     }
 }
 
-fn dos_time(date: u16, time: u16) -> Option<NaiveDateTime> {
-    let (year, date, time) = (1980 + i32::from(date >> 9), u32::from(date), u32::from(time));
+fn parse_dos_time(date: u16, time: u16) -> Option<NaiveDateTime> {
+    let year = 1980 + i32::from(date >> 9);
+    let date = u32::from(date);
+    let time = u32::from(time);
     let day = NaiveDate::from_ymd_opt(year, date >> 5 & 15, date & 31)?;
     day.and_hms_opt(time >> 11, time >> 5 & 63, (time & 31) * 2)
 }

@@ -1,4 +1,4 @@
-//! Sparse files in a tar: only the extents with data are stored, and the holes read as zeroes.
+//! Expands sparse files in a tar, which stores only the extents with data. Holes read as zeros.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -11,7 +11,8 @@ pub(super) struct SparseMap {
 }
 
 impl SparseMap {
-    /// Checks a list of offsets and lengths against the `stored` bytes and the real `size`.
+    /// Builds a map from alternating offsets and lengths, and validates it against the `stored`
+    /// size and the real `size`.
     pub(super) fn new(numbers: Vec<u64>, stored: u64, size: u64) -> io::Result<Self> {
         let invalid =
             || io::Error::new(io::ErrorKind::InvalidData, "the tar file has a corrupt sparse map");
@@ -30,22 +31,23 @@ impl SparseMap {
         if covered == stored { Ok(Self { extents, size }) } else { Err(invalid()) }
     }
 
-    /// Returns the whole file, given its stored bytes.
+    /// Returns a reader for the whole file, given a reader for its stored extents.
     pub(super) fn expand(mut self, stored: impl Read) -> impl Read {
         self.extents.reverse();
-        Expanded { stored, remaining: self.extents, position: 0, size: self.size }
+        SparseReader { stored, remaining: self.extents, position: 0, size: self.size }
     }
 }
 
-struct Expanded<R> {
+/// A reader that fills the holes between the stored extents with zeros.
+struct SparseReader<R> {
     stored: R,
-    /// The next extent is last.
+    /// The extents that have not been fully read, in reverse order.
     remaining: Vec<Range<u64>>,
     position: u64,
     size: u64,
 }
 
-impl<R: Read> Read for Expanded<R> {
+impl<R: Read> Read for SparseReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         while self.remaining.last().is_some_and(|next| next.is_empty() || next.end <= self.position)
         {

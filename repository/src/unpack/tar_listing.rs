@@ -1,49 +1,49 @@
-//! Lists the files of a tar within bounds: the headers that carry long names and sparse maps are
-//! read into memory, and a hostile one may declare gigabytes.
+//! Lists the files in a tar with bounded memory. Long names and sparse maps must be read into
+//! memory, and a malicious header may declare gigabytes of them.
 
 use std::io::{self, Read};
 
 use ::tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header, PaxExtensions};
 
-use super::entry::{ArchiveEntry, MAX_ENTRIES, begins_as_database};
+use super::entry::{ArchiveEntry, MAX_ENTRIES, has_bolt_magic};
 use super::sparse::SparseMap;
 
-/// Unit of a tar: headers have one, and files fill whole ones.
-const BLOCK: u64 = 512;
+/// The tar block size. A header occupies one block, and file data is padded to whole blocks.
+const BLOCK_BYTES: u64 = 512;
 
-/// Most bytes of a header that carries a long name.
-const MAX_EXTENSION: u64 = 64 << 10;
+/// The maximum size of an extension header, such as one that carries a long name.
+const MAX_EXTENSION_BYTES: u64 = 64 << 10;
 
-/// Most offsets and lengths in the sparse maps of one archive: 16 MiB.
+/// The maximum number of offsets and lengths in all sparse maps of one archive, which is 16 MiB.
 const MAX_SPARSE_NUMBERS: usize = 2 << 20;
 
-/// Most digits of a number in a sparse map.
+/// The maximum number of digits of a number in a sparse map.
 const MAX_DIGITS: usize = 20;
 
-/// The attributes that extension headers give the entry that follows them.
+/// The attributes that extension headers set for the next entry.
 #[derive(Default)]
 struct Extensions {
     name: Option<Vec<u8>>,
     size: Option<u64>,
-    /// The real name of a sparse file, which is stored under a made-up one.
+    /// The real name of a sparse file, which is stored under a placeholder name.
     sparse_name: Option<Vec<u8>>,
-    /// The size of a sparse file with its holes.
+    /// The size of a sparse file in bytes, including its holes.
     sparse_size: Option<u64>,
-    /// Offsets and lengths in turn, in the PAX sparse formats 0.0 and 0.1.
+    /// Alternating offsets and lengths, in the PAX sparse formats 0.0 and 0.1.
     sparse_map: Vec<u64>,
     /// Whether the map precedes the data, as in the PAX sparse format 1.0.
     map_in_data: bool,
 }
 
-/// A tar that is being read, with the position in it.
+/// A reader for a tar stream that tracks its position.
 struct TarReader<R> {
     stream: R,
     position: u64,
     sparse_numbers_left: usize,
 }
 
-/// The regular and sparse files, in order.
-pub(super) fn tar_files(stream: impl Read) -> io::Result<Vec<ArchiveEntry>> {
+/// Lists the regular and sparse files in a tar, in order.
+pub(super) fn list_tar_entries(stream: impl Read) -> io::Result<Vec<ArchiveEntry>> {
     let mut tar = TarReader { stream, position: 0, sparse_numbers_left: MAX_SPARSE_NUMBERS };
     let mut files = Vec::new();
     let mut extensions = Extensions::default();
@@ -55,14 +55,18 @@ pub(super) fn tar_files(stream: impl Read) -> io::Result<Vec<ArchiveEntry>> {
                 extensions.add(kind, &tar.read_extension(header.entry_size()?)?)?;
                 tar.position
             }
-            EntryType::GNULongLink | EntryType::XGlobalHeader => tar.after(header.entry_size()?)?,
+            EntryType::GNULongLink | EntryType::XGlobalHeader => {
+                tar.position_after(header.entry_size()?)?
+            }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 let file = tar.read_file(&header, std::mem::take(&mut extensions))?;
-                let end = file.start.saturating_add(file.packed);
+                let end = file.offset.saturating_add(file.stored_size);
                 files.push(file);
                 end
             }
-            _ => tar.after(std::mem::take(&mut extensions).size.unwrap_or(header.entry_size()?))?,
+            _ => tar.position_after(
+                std::mem::take(&mut extensions).size.unwrap_or(header.entry_size()?),
+            )?,
         };
         tar.skip_to_block_after(end)?;
     }
@@ -80,15 +84,15 @@ impl Extensions {
             let value = record.value_bytes();
             match record.key_bytes() {
                 b"path" => self.name = Some(value.to_vec()),
-                b"size" => self.size = Some(decimal(value)?),
+                b"size" => self.size = Some(parse_decimal(value)?),
                 b"GNU.sparse.name" => self.sparse_name = Some(value.to_vec()),
                 b"GNU.sparse.size" | b"GNU.sparse.realsize" => {
-                    self.sparse_size = Some(decimal(value)?);
+                    self.sparse_size = Some(parse_decimal(value)?);
                 }
                 b"GNU.sparse.major" => self.map_in_data = value == b"1",
                 b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
                     for number in value.split(|byte| *byte == b',') {
-                        self.sparse_map.push(decimal(number)?);
+                        self.sparse_map.push(parse_decimal(number)?);
                     }
                 }
                 _ => {}
@@ -102,16 +106,16 @@ impl Extensions {
 }
 
 impl<R: Read> TarReader<R> {
-    /// The next header; `None` at the end of the tar: a block of zeroes, or the end of the stream.
+    /// Reads the next header. Returns `None` at a block of zeros or the end of the stream.
     fn next_header(&mut self) -> io::Result<Option<Header>> {
         let mut header = Header::new_old();
         let mut block = Vec::with_capacity(header.as_bytes().len());
-        self.take(BLOCK).read_to_end(&mut block)?;
-        let whole = block.len() as u64 == BLOCK;
-        if block.is_empty() || whole && block.iter().all(|byte| *byte == 0) {
+        self.take(BLOCK_BYTES).read_to_end(&mut block)?;
+        let is_complete = block.len() as u64 == BLOCK_BYTES;
+        if block.is_empty() || is_complete && block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        if !whole {
+        if !is_complete {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
@@ -121,13 +125,13 @@ impl<R: Read> TarReader<R> {
         if header.cksum()? == expected {
             Ok(Some(header))
         } else {
-            Err(invalid("a tar header does not match its checksum"))
+            Err(invalid_data("a tar header does not match its checksum"))
         }
     }
 
     fn read_extension(&mut self, size: u64) -> io::Result<Vec<u8>> {
-        if size > MAX_EXTENSION {
-            return Err(invalid("a name in the tar file is too long"));
+        if size > MAX_EXTENSION_BYTES {
+            return Err(invalid_data("a name in the tar file is too long"));
         }
         let mut text = Vec::new();
         self.take(size).read_to_end(&mut text)?;
@@ -145,30 +149,31 @@ impl<R: Read> TarReader<R> {
         if header.entry_type() == EntryType::GNUSparse {
             sparse_size = Some(self.read_gnu_map(header, &mut numbers)?);
         }
-        let end = self.after(size.map_or_else(|| header.entry_size(), Ok)?)?;
+        let end = self.position_after(size.map_or_else(|| header.entry_size(), Ok)?)?;
         if map_in_data {
             self.read_pax_map(&mut numbers)?;
         }
 
-        let start = self.position;
-        let packed = end.checked_sub(start).ok_or_else(map_too_long)?;
-        let sparse = sparse_size.map(|size| SparseMap::new(numbers, packed, size)).transpose()?;
+        let offset = self.position;
+        let stored_size = end.checked_sub(offset).ok_or_else(map_too_long)?;
+        let sparse =
+            sparse_size.map(|size| SparseMap::new(numbers, stored_size, size)).transpose()?;
         Ok(ArchiveEntry {
             name: String::from_utf8_lossy(&name).into_owned(),
-            start,
-            packed,
-            size: sparse_size.unwrap_or(packed),
+            offset,
+            stored_size,
+            size: sparse_size.unwrap_or(stored_size),
             zip: None,
             sparse,
-            is_database: begins_as_database(self.take(packed))?,
+            is_database: has_bolt_magic(self.take(stored_size))?,
         })
     }
 
     /// Reads the map in a GNU header and in the blocks that extend it. Returns the real size.
     fn read_gnu_map(&mut self, header: &Header, numbers: &mut Vec<u64>) -> io::Result<u64> {
-        let gnu = header
-            .as_gnu()
-            .ok_or_else(|| invalid("a sparse file in the tar file is missing its GNU header"))?;
+        let gnu = header.as_gnu().ok_or_else(|| {
+            invalid_data("a sparse file in the tar file is missing its GNU header")
+        })?;
         self.push_extents(numbers, &gnu.sparse)?;
 
         let mut extended = gnu.is_extended();
@@ -181,24 +186,29 @@ impl<R: Read> TarReader<R> {
         gnu.real_size()
     }
 
-    fn push_extents(&mut self, numbers: &mut Vec<u64>, all: &[GnuSparseHeader]) -> io::Result<()> {
-        for extent in all.iter().filter(|extent| !extent.is_empty()) {
+    fn push_extents(
+        &mut self,
+        numbers: &mut Vec<u64>,
+        extents: &[GnuSparseHeader],
+    ) -> io::Result<()> {
+        for extent in extents.iter().filter(|extent| !extent.is_empty()) {
             self.push_number(numbers, extent.offset()?)?;
             self.push_number(numbers, extent.length()?)?;
         }
         Ok(())
     }
 
-    /// Reads a count, and as many offsets and lengths, one number per line, padded to a block.
+    /// Reads a PAX 1.0 sparse map: the extent count, then each offset and length. Each number is on
+    /// its own line, and the map is padded to a block.
     fn read_pax_map(&mut self, numbers: &mut Vec<u64>) -> io::Result<()> {
-        for _ in 0..self.read_line_number()?.saturating_mul(2) {
-            let number = self.read_line_number()?;
+        for _ in 0..self.read_decimal_line()?.saturating_mul(2) {
+            let number = self.read_decimal_line()?;
             self.push_number(numbers, number)?;
         }
         self.skip_to_block_after(self.position)
     }
 
-    fn read_line_number(&mut self) -> io::Result<u64> {
+    fn read_decimal_line(&mut self) -> io::Result<u64> {
         let mut digits = Vec::new();
         while digits.len() <= MAX_DIGITS {
             let mut byte = [0];
@@ -208,7 +218,7 @@ impl<R: Read> TarReader<R> {
             }
             digits.extend(byte);
         }
-        decimal(&digits)
+        parse_decimal(&digits)
     }
 
     fn push_number(&mut self, numbers: &mut Vec<u64>, number: u64) -> io::Result<()> {
@@ -218,13 +228,14 @@ impl<R: Read> TarReader<R> {
         Ok(())
     }
 
-    /// The position after `size` more bytes.
-    fn after(&self, size: u64) -> io::Result<u64> {
+    /// Returns the position that is `size` bytes after the current one.
+    fn position_after(&self, size: u64) -> io::Result<u64> {
         self.position.checked_add(size).ok_or_else(file_too_long)
     }
 
+    /// Discards bytes up to the first block boundary at or after `end`.
     fn skip_to_block_after(&mut self, end: u64) -> io::Result<()> {
-        let end = end.checked_next_multiple_of(BLOCK).ok_or_else(file_too_long)?;
+        let end = end.checked_next_multiple_of(BLOCK_BYTES).ok_or_else(file_too_long)?;
         let count = end.saturating_sub(self.position);
         if io::copy(&mut self.take(count), &mut io::sink())? == count {
             Ok(())
@@ -242,19 +253,19 @@ impl<R: Read> Read for TarReader<R> {
     }
 }
 
-fn decimal(digits: &[u8]) -> io::Result<u64> {
+fn parse_decimal(digits: &[u8]) -> io::Result<u64> {
     let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
-    number.ok_or_else(|| invalid("a size or offset in the tar file is not a number"))
+    number.ok_or_else(|| invalid_data("a size or offset in the tar file is not a number"))
 }
 
 fn map_too_long() -> io::Error {
-    invalid("a sparse map in the tar file is too long")
+    invalid_data("a sparse map in the tar file is too long")
 }
 
 fn file_too_long() -> io::Error {
-    invalid("an entry in the tar file is too large")
+    invalid_data("an entry in the tar file is too large")
 }
 
-fn invalid(text: &'static str) -> io::Error {
+fn invalid_data(text: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
