@@ -1,10 +1,12 @@
-//! Manifests and signatures as they were read before, on the disk of whoever reads them: the next
-//! list asks the store for its pages and for what is new.
+//! Caches manifests and signatures on the local disk.
 //!
-//! Nothing is believed because it lies here. An object is used when its digest is right, and when
-//! the listing shows the tag, size and time that it had when it was read; with a public key, the
-//! signature is verified each time. What is broken, foreign or too much is as if it were not there,
-//! and no error.
+//! With the cache, listing snapshots needs requests only for the listing itself and for new
+//! objects.
+//!
+//! Cached data is not trusted. An entry is used only if its checksum is valid and the listing shows
+//! the same ETag, size and modification time as when the object was read. If a public key is
+//! configured, the signature is still verified every time. A corrupt, foreign or oversized entry is
+//! a cache miss rather than an error.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -18,114 +20,131 @@ use etcdr_schemas::Sha256Digest;
 use object_store::ObjectMeta;
 use object_store::path::Path as Key;
 
-/// Largest object that is kept; a manifest has some 3 KiB.
-const MAX_OBJECT: u64 = 64 << 10;
-/// Most bytes that are kept of one repository.
-const MAX_BYTES: u64 = 256 << 20;
-/// Most objects that are kept of one repository.
+/// The maximum size of a cached object. A manifest is about 3 KiB.
+const MAX_OBJECT_BYTES: u64 = 64 << 10;
+/// The maximum total size of the cache for one repository.
+const MAX_TOTAL_BYTES: u64 = 256 << 20;
+/// The maximum number of cached objects for one repository.
 const MAX_OBJECTS: u64 = 100_000;
-/// Most repositories that something is kept of.
+/// The maximum number of repositories that have a cache.
 const MAX_REPOSITORIES: usize = 16;
-/// The first line of a file.
+/// The first line of every cache file.
 const MAGIC: &[u8] = b"etcdr cache 1\n";
 
-/// What the listing shows of an object, in short: it changes when the object is written anew.
+/// A hash of an object's size, modification time and ETag, which changes when the object is
+/// rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp(Sha256Digest);
 
 impl Stamp {
     pub(crate) fn of(meta: &ObjectMeta) -> Self {
-        let tag = meta.e_tag.as_deref().unwrap_or_default();
+        let etag = meta.e_tag.as_deref().unwrap_or_default();
         let time = meta.last_modified.timestamp_micros();
-        Self(Sha256Digest::of(format!("{} {time} {tag}", meta.size).as_bytes()))
+        Self(Sha256Digest::of(format!("{} {time} {etag}", meta.size).as_bytes()))
     }
 }
 
-/// The directory of one repository. Cloning it is cheap.
+/// The local manifest cache for one repository. Cloning it is cheap.
 #[derive(Debug, Clone)]
 pub(crate) struct Cache {
     directory: Arc<Path>,
-    bytes: Arc<AtomicU64>,
-    objects: Arc<AtomicU64>,
+    total_bytes: Arc<AtomicU64>,
+    object_count: Arc<AtomicU64>,
 }
 
 impl Cache {
-    /// That of a repository, below `root`; `None` where there can be none.
+    /// Opens or creates the cache for `repository` under `root`. Returns `None` if the cache
+    /// directory is unusable.
     pub(crate) fn open(root: &Path, repository: &str) -> Option<Self> {
         let parent = root.join("manifests");
         let directory = parent.join(Sha256Digest::of(repository.as_bytes()).to_string());
         DirBuilder::new().recursive(true).mode(0o700).create(&directory).ok()?;
-        // Somebody else's, or one that others may write into, is not used.
-        let found = fs::symlink_metadata(&directory).ok()?;
-        if !found.is_dir() || found.mode() & 0o077 != 0 {
+        // Do not use a directory that other users can access.
+        let metadata = fs::symlink_metadata(&directory).ok()?;
+        if !metadata.is_dir() || metadata.mode() & 0o077 != 0 {
             return None;
         }
-        // The newest stay when there are too many.
-        let mark = directory.join("used");
-        let _ = fs::write(&mark, b"").and_then(|()| fs::remove_file(&mark));
-        forget_oldest(&parent);
-        let (mut bytes, mut objects) = (0, 0);
+
+        // Update the directory's modification time, which determines the order of eviction.
+        let marker = directory.join("used");
+        let _ = fs::write(&marker, b"").and_then(|()| fs::remove_file(&marker));
+        evict_least_recently_used(&parent);
+
+        let mut total_bytes = 0;
+        let mut object_count = 0;
         for entry in fs::read_dir(&directory).ok()?.flatten() {
-            bytes += entry.metadata().map_or(0, |found| found.len());
-            objects += 1;
+            total_bytes += entry.metadata().map_or(0, |metadata| metadata.len());
+            object_count += 1;
         }
-        if bytes > MAX_BYTES || objects > MAX_OBJECTS {
-            // What is of use comes back with the next list.
+        if total_bytes > MAX_TOTAL_BYTES || object_count > MAX_OBJECTS {
+            // Start over. The next listing caches the objects that are still needed.
             fs::remove_dir_all(&directory).ok()?;
             DirBuilder::new().mode(0o700).create(&directory).ok()?;
-            (bytes, objects) = (0, 0);
+            total_bytes = 0;
+            object_count = 0;
         }
-        let (bytes, objects) = (Arc::new(bytes.into()), Arc::new(objects.into()));
-        Some(Self { directory: directory.into(), bytes, objects })
+
+        Some(Self {
+            directory: directory.into(),
+            total_bytes: Arc::new(total_bytes.into()),
+            object_count: Arc::new(object_count.into()),
+        })
     }
 
-    fn file(&self, key: &Key) -> PathBuf {
+    fn entry_path(&self, key: &Key) -> PathBuf {
         self.directory.join(Sha256Digest::of(key.as_ref().as_bytes()).to_string())
     }
 
-    /// The object as it was read when it had this stamp.
+    /// Returns the cached object, or `None` if there is no intact entry with this stamp.
     pub(crate) fn get(&self, key: &Key, stamp: Stamp) -> Option<Bytes> {
-        let file = fs::File::open(self.file(key)).ok()?;
-        let mut all = Vec::new();
-        file.take(MAX_OBJECT + 1024).read_to_end(&mut all).ok()?;
-        let rest = all.strip_prefix(MAGIC)?.strip_prefix(stamp.0.as_bytes())?;
+        let file = fs::File::open(self.entry_path(key)).ok()?;
+        let mut contents = Vec::new();
+        file.take(MAX_OBJECT_BYTES + 1024).read_to_end(&mut contents).ok()?;
+
+        let rest = contents.strip_prefix(MAGIC)?.strip_prefix(stamp.0.as_bytes())?;
         let (digest, bytes) = rest.split_at_checked(stamp.0.as_bytes().len())?;
         (Sha256Digest::of(bytes).as_bytes() == digest).then(|| Bytes::copy_from_slice(bytes))
     }
 
-    /// Keeps an object that was read when it had this stamp.
+    /// Caches an object under the stamp that it had when it was read. Does nothing if the object is
+    /// too large or the cache is full.
     pub(crate) fn put(&self, key: &Key, stamp: Stamp, bytes: &[u8]) {
         let size = bytes.len() as u64;
-        let full = self.bytes.load(Ordering::Relaxed).saturating_add(size) > MAX_BYTES
-            || self.objects.load(Ordering::Relaxed) >= MAX_OBJECTS;
-        if size > MAX_OBJECT || full {
+        let is_full = self.total_bytes.load(Ordering::Relaxed).saturating_add(size)
+            > MAX_TOTAL_BYTES
+            || self.object_count.load(Ordering::Relaxed) >= MAX_OBJECTS;
+        if size > MAX_OBJECT_BYTES || is_full {
             return;
         }
-        self.bytes.fetch_add(size, Ordering::Relaxed);
-        self.objects.fetch_add(1, Ordering::Relaxed);
-        // Not written is not kept.
-        let _ = self.write(key, stamp, bytes);
+
+        self.total_bytes.fetch_add(size, Ordering::Relaxed);
+        self.object_count.fetch_add(1, Ordering::Relaxed);
+        // A failed write only causes a cache miss later.
+        let _ = self.write_entry(key, stamp, bytes);
     }
 
-    fn write(&self, key: &Key, stamp: Stamp, bytes: &[u8]) -> std::io::Result<()> {
-        let place = self.file(key);
-        let beside = place.with_extension(std::process::id().to_string());
+    fn write_entry(&self, key: &Key, stamp: Stamp, bytes: &[u8]) -> std::io::Result<()> {
+        let path = self.entry_path(key);
+        let temp_path = path.with_extension(std::process::id().to_string());
         let mut options = OpenOptions::new();
-        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
+        let mut file =
+            options.write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
+
         let digest = Sha256Digest::of(bytes);
         let parts: [&[u8]; 4] = [MAGIC, stamp.0.as_bytes(), digest.as_bytes(), bytes];
         file.write_all(&parts.concat())?;
-        fs::rename(&beside, &place).inspect_err(|_| drop(fs::remove_file(&beside)))
+        fs::rename(&temp_path, &path).inspect_err(|_| drop(fs::remove_file(&temp_path)))
     }
 }
 
-/// Of too many repositories, those that were used least lately are forgotten.
-fn forget_oldest(parent: &Path) {
+/// Deletes the caches of all but the [`MAX_REPOSITORIES`] most recently used repositories.
+fn evict_least_recently_used(parent: &Path) {
     let Ok(entries) = fs::read_dir(parent) else { return };
-    let used = |entry: fs::DirEntry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()));
-    let mut all: Vec<_> = entries.flatten().filter_map(used).collect();
-    all.sort_unstable_by(|a, b| b.cmp(a));
-    for (_, path) in all.into_iter().skip(MAX_REPOSITORIES) {
+    let last_used =
+        |entry: fs::DirEntry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()));
+    let mut caches: Vec<_> = entries.flatten().filter_map(last_used).collect();
+    caches.sort_unstable_by(|a, b| b.cmp(a));
+    for (_, path) in caches.into_iter().skip(MAX_REPOSITORIES) {
         let _ = fs::remove_dir_all(path);
     }
 }
@@ -147,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_comes_back_only_as_it_was() {
+    fn cache_returns_only_intact_entries_with_a_matching_stamp() {
         let dir = tempfile::tempdir().unwrap();
         let cache = Cache::open(dir.path(), "s3://b/p").unwrap();
         let key = Key::from("default/manifests/a.json");
@@ -158,38 +177,42 @@ mod tests {
         assert_eq!(cache.get(&Key::from("other"), stamp("1")), None);
         let other = Cache::open(dir.path(), "s3://b/other").unwrap();
         assert_eq!(other.get(&key, stamp("1")), None, "of another repository");
-        let file = cache.file(&key);
+
+        let file = cache.entry_path(&key);
         assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
         assert_eq!(cache.directory.metadata().unwrap().mode() & 0o777, 0o700);
-        let good = fs::read(&file).unwrap();
-        for at in 0..good.len() {
-            let mut bad = good.clone();
-            bad[at] ^= 1;
-            fs::write(&file, &bad).unwrap();
-            assert_eq!(cache.get(&key, stamp("1")), None, "byte {at}");
-            fs::write(&file, &good[..at]).unwrap();
-            assert_eq!(cache.get(&key, stamp("1")), None, "length {at}");
+
+        let intact = fs::read(&file).unwrap();
+        for offset in 0..intact.len() {
+            let mut corrupt = intact.clone();
+            corrupt[offset] ^= 1;
+            fs::write(&file, &corrupt).unwrap();
+            assert_eq!(cache.get(&key, stamp("1")), None, "byte {offset}");
+            fs::write(&file, &intact[..offset]).unwrap();
+            assert_eq!(cache.get(&key, stamp("1")), None, "length {offset}");
         }
         cache.put(&key, stamp("1"), b"one");
         assert!(cache.get(&key, stamp("1")).is_some(), "what is broken is replaced");
     }
 
     #[test]
-    fn it_is_bounded_and_never_in_anybodys_way() {
+    fn cache_is_bounded_and_skips_unusable_directories() {
         let dir = tempfile::tempdir().unwrap();
         let cache = Cache::open(dir.path(), "r").unwrap();
         let key = Key::from("k");
-        cache.put(&key, stamp("1"), &vec![0; usize::try_from(MAX_OBJECT).unwrap() + 1]);
+        cache.put(&key, stamp("1"), &vec![0; usize::try_from(MAX_OBJECT_BYTES).unwrap() + 1]);
         assert_eq!(cache.get(&key, stamp("1")), None, "too large");
+
         for n in 0..MAX_REPOSITORIES + 3 {
             Cache::open(dir.path(), &n.to_string()).unwrap();
         }
         let count = fs::read_dir(dir.path().join("manifests")).unwrap().count();
         assert_eq!(count, MAX_REPOSITORIES);
+
         assert!(Cache::open(Path::new("/proc/nowhere"), "r").is_none());
-        let open = cache.directory.to_path_buf();
-        let _ = fs::create_dir_all(&open);
-        fs::set_permissions(&open, fs::Permissions::from_mode(0o755)).unwrap();
+        let directory = cache.directory.to_path_buf();
+        let _ = fs::create_dir_all(&directory);
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o755)).unwrap();
         assert!(Cache::open(dir.path(), "r").is_none(), "others may look into it");
     }
 }

@@ -1,5 +1,6 @@
-//! Which snapshots there are. A listing is enough for ids, times and revisions; manifests are read
-//! when more is asked.
+//! Lists snapshots and loads their manifests.
+//!
+//! A listing alone provides IDs, times and revisions. Manifests are read only when more is needed.
 
 use std::collections::BTreeMap;
 
@@ -18,113 +19,120 @@ use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::MAX_TEXT;
 use crate::store::retry::retried;
 
-/// Manifests that are read at once.
-const AT_ONCE: usize = 8;
+/// The number of concurrent reads in [`Repository::manifests`].
+const MANIFEST_READ_CONCURRENCY: usize = 8;
 
-/// Most clusters that an error names.
-const MAX_NAMED: usize = 20;
+/// The maximum number of cluster names listed in an error.
+const MAX_CLUSTERS_IN_ERROR: usize = 20;
 
-/// What a listing of a cluster's manifests found.
+/// The result of listing a cluster's manifests.
 #[derive(Debug, Clone, Default)]
 pub struct Listing {
-    /// By the time in them, the latest first.
+    /// The snapshot IDs, sorted by their timestamps, newest first.
     pub ids: Vec<SnapshotId>,
-    /// When each manifest was written, by the store's clock.
+    /// The time at which each manifest was written, according to the storage backend's clock.
     pub stored_at: BTreeMap<SnapshotId, DateTime<Utc>>,
-    /// What it shows of each manifest and its signature; also of a signature alone.
+    /// The version stamps of each manifest and its signature, including signatures without a
+    /// manifest.
     pub shown: BTreeMap<SnapshotId, Shown>,
-    /// Keys that end in `.json` and are no id: at most 100 of them.
+    /// Up to 100 keys that end in `.json` but do not contain a valid snapshot ID.
     pub unknown_keys: Vec<String>,
 }
 
-/// What a listing shows of a manifest and its signature; nothing of what is not there.
+/// The version stamps of a manifest and its signature, as they appear in a listing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Shown {
-    /// The manifest as it was written last.
+    /// The stamp of the manifest, or `None` if the manifest is not listed.
     pub manifest: Option<Stamp>,
-    /// Its signature.
+    /// The stamp of the signature, or `None` if the signature is not listed.
     pub signature: Option<Stamp>,
 }
 
-/// A manifest that was read, checked against its key, and verified where a public key is
-/// configured.
+/// A manifest that has been read and checked against its object key. If a public key is configured,
+/// its signature has been verified too.
 #[derive(Debug, Clone)]
 pub struct LoadedManifest {
-    /// The manifest.
+    /// The parsed manifest.
     pub manifest: Manifest,
-    /// What is known of its signature.
+    /// The verification status of the manifest's signature.
     pub signature: SignatureState,
-    /// SHA-256 of its bytes: what the manifest after it refers to.
+    /// The SHA-256 of the stored manifest, by which the next manifest in the chain refers to it.
     pub sha256: Sha256Digest,
 }
 
 impl Repository {
-    /// Lists a cluster's snapshots, from keys alone.
+    /// Lists a cluster's snapshots without reading their manifests.
     ///
     /// # Errors
-    /// [`Error::TooManySnapshots`] and [`Error::Store`].
+    /// Returns [`Error::TooManySnapshots`] or [`Error::Store`].
     pub async fn list(&self, cluster: &ClusterName) -> Result<Listing> {
-        retried(&self.patience, || list(self, cluster)).await
+        retried(&self.patience, || list_manifests(self, cluster)).await
     }
 
-    /// The clusters that have something in this repository.
+    /// Returns the names of the clusters that have objects in this repository.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the listing fails.
     pub async fn clusters(&self) -> Result<Vec<ClusterName>> {
         let listed = self.folder(None).await?;
         let names = listed.common_prefixes.iter().filter_map(|prefix| prefix.as_ref().parse().ok());
         Ok(names.collect())
     }
 
-    /// Whether there is anything of a cluster. A repository that has no cluster yet knows every
-    /// name: nothing was saved so far.
+    /// Checks that the repository contains objects for `cluster`. A repository without any clusters
+    /// accepts every name, because nothing has been saved yet.
     ///
     /// # Errors
-    /// [`Error::UnknownCluster`] names those that there are; [`Error::Store`].
+    /// Returns [`Error::UnknownCluster`], which lists the existing clusters, or [`Error::Store`].
     pub async fn require_cluster(&self, cluster: &ClusterName) -> Result<()> {
-        let mut known = self.clusters().await?;
-        if known.is_empty() || known.contains(cluster) {
+        let mut existing = self.clusters().await?;
+        if existing.is_empty() || existing.contains(cluster) {
             return Ok(());
         }
-        known.truncate(MAX_NAMED);
-        Err(Error::UnknownCluster { cluster: cluster.clone(), known })
+        existing.truncate(MAX_CLUSTERS_IN_ERROR);
+        Err(Error::UnknownCluster { cluster: cluster.clone(), known: existing })
     }
 
-    /// Reads one manifest. Where a public key is configured, the signature is verified before
+    /// Reads a snapshot's manifest. If a public key is configured, the signature is verified before
     /// any field of the manifest is used.
     ///
     /// # Errors
-    /// [`Error::UnknownSnapshot`] when there is none; [`Error::Unsigned`], [`Error::BadSignature`],
-    /// [`Error::OtherRepository`], [`Error::Manifest`], [`Error::Damaged`], [`Error::Store`].
+    /// Returns [`Error::UnknownSnapshot`] if the manifest does not exist. Also returns
+    /// [`Error::Unsigned`], [`Error::BadSignature`], [`Error::OtherRepository`],
+    /// [`Error::Manifest`], [`Error::Damaged`] and [`Error::Store`].
     pub async fn manifest(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<LoadedManifest> {
         self.manifest_shown(cluster, id, None).await
     }
 
-    /// [`Repository::manifest`] of what a listing has shown: whether there is a signature need not
-    /// be asked again.
+    /// Reads a manifest like [`Repository::manifest`]. The `stamps` from a listing enable the
+    /// cache, and save the request that checks whether a signature exists.
     pub(crate) async fn manifest_shown(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
-        shown: Option<Shown>,
+        stamps: Option<Shown>,
     ) -> Result<LoadedManifest> {
-        let bytes = match self.manifest_bytes_shown(cluster, id, shown.unwrap_or_default()).await {
+        let bytes = match self.manifest_bytes_shown(cluster, id, stamps.unwrap_or_default()).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                let (cluster, name) = (cluster.clone(), id.to_string());
-                return Err(Error::UnknownSnapshot { cluster, name, nearest: Vec::new() });
+                return Err(Error::UnknownSnapshot {
+                    cluster: cluster.clone(),
+                    name: id.to_string(),
+                    nearest: Vec::new(),
+                });
             }
             other => other?,
         };
-        let signature = self.signature(cluster, id, &bytes, shown).await?;
-        let manifest = parse(cluster, id, &bytes)?;
+
+        let signature = self.signature(cluster, id, &bytes, stamps).await?;
+        let manifest = parse_manifest(cluster, id, &bytes)?;
         self.check_home(cluster, id, &manifest).await?;
         Ok(LoadedManifest { manifest, signature, sha256: Sha256Digest::of(&bytes) })
     }
 
-    /// Reads the manifests of many snapshots, a few at once, in the order of `ids`. One that cannot
-    /// be used is reported and does not hide the others; one that was deleted on purpose since it
-    /// was listed is left out.
+    /// Reads several manifests concurrently, and returns the usable and the unusable ones in the
+    /// order of `ids`.
+    ///
+    /// A snapshot that has been deliberately deleted since it was listed is omitted.
     pub async fn manifests(
         &self,
         cluster: &ClusterName,
@@ -132,11 +140,13 @@ impl Repository {
     ) -> (Vec<LoadedManifest>, Vec<Unusable>) {
         let mut results = stream::iter(ids.iter().copied())
             .map(|id| async move { (id, self.manifest(cluster, &id).await) })
-            .buffered(AT_ONCE);
-        let (mut good, mut unusable) = (Vec::new(), Vec::new());
+            .buffered(MANIFEST_READ_CONCURRENCY);
+
+        let mut usable = Vec::new();
+        let mut unusable = Vec::new();
         while let Some((id, result)) = results.next().await {
             match result {
-                Ok(loaded) => good.push(loaded),
+                Ok(loaded) => usable.push(loaded),
                 Err(Error::UnknownSnapshot { .. })
                     if self.is_gone_since(cluster, &id).await.unwrap_or(false) => {}
                 Err(error) => unusable.push(Unusable {
@@ -145,9 +155,10 @@ impl Repository {
                 }),
             }
         }
-        (good, unusable)
+        (usable, unusable)
     }
 
+    /// Reads the raw bytes of a manifest, without verifying them.
     pub(crate) async fn manifest_bytes(
         &self,
         cluster: &ClusterName,
@@ -156,32 +167,40 @@ impl Repository {
         self.manifest_bytes_shown(cluster, id, Shown::default()).await
     }
 
+    /// Reads the raw bytes of a manifest, from the cache if the cached copy matches `stamps`.
     pub(crate) async fn manifest_bytes_shown(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
-        shown: Shown,
+        stamps: Shown,
     ) -> Result<bytes::Bytes> {
         let key = layout::manifest(cluster, id);
-        self.read_cached(&key, MAX_MANIFEST_BYTES, shown.manifest).await
+        self.read_cached(&key, MAX_MANIFEST_BYTES, stamps.manifest).await
     }
 
+    /// Verifies the signature of `manifest`. Without a public key, only checks whether a signature
+    /// exists.
     pub(crate) async fn signature(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
         manifest: &[u8],
-        shown: Option<Shown>,
+        stamps: Option<Shown>,
     ) -> Result<SignatureState> {
         let key = layout::signature(cluster, id);
         let Some(public_key) = &self.public_key else {
-            let there = match shown {
-                Some(shown) => shown.signature.is_some(),
+            let has_signature = match stamps {
+                Some(stamps) => stamps.signature.is_some(),
                 None => self.head(&key).await?.is_some(),
             };
-            return Ok(if there { SignatureState::NotChecked } else { SignatureState::Unsigned });
+            return Ok(if has_signature {
+                SignatureState::NotChecked
+            } else {
+                SignatureState::Unsigned
+            });
         };
-        let stamp = shown.and_then(|shown| shown.signature);
+
+        let stamp = stamps.and_then(|stamps| stamps.signature);
         let read = self.read_cached(&key, MAX_TEXT, stamp).await;
         let signature = match read {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
@@ -194,22 +213,23 @@ impl Repository {
     }
 }
 
-async fn list(repository: &Repository, cluster: &ClusterName) -> Result<Listing> {
+async fn list_manifests(repository: &Repository, cluster: &ClusterName) -> Result<Listing> {
     let prefix = layout::manifests(cluster);
     let mut entries = repository.under(&prefix);
     let mut listing = Listing::default();
     while let Some(entry) = entries.next().await {
-        note(&mut listing, cluster, &entry?);
+        add_to_listing(&mut listing, cluster, &entry?);
         if listing.ids.len().max(listing.shown.len()) > MAX_SNAPSHOTS {
             let cluster = cluster.clone();
             return Err(Error::TooManySnapshots { cluster, limit: MAX_SNAPSHOTS });
         }
     }
+
     listing.ids.sort_unstable_by(|a, b| b.cmp(a));
     Ok(listing)
 }
 
-fn note(listing: &mut Listing, cluster: &ClusterName, entry: &ObjectMeta) {
+fn add_to_listing(listing: &mut Listing, cluster: &ClusterName, entry: &ObjectMeta) {
     let key = &entry.location;
     if let Some(id) = layout::parse_manifest(cluster, key) {
         listing.ids.push(id);
@@ -222,17 +242,20 @@ fn note(listing: &mut Listing, cluster: &ClusterName, entry: &ObjectMeta) {
     }
 }
 
-fn parse(cluster: &ClusterName, id: &SnapshotId, bytes: &[u8]) -> Result<Manifest> {
+/// Parses a manifest, and checks that it belongs to the given snapshot and references no object of
+/// another cluster and no other snapshot's chunk checksums.
+fn parse_manifest(cluster: &ClusterName, id: &SnapshotId, bytes: &[u8]) -> Result<Manifest> {
     let key = layout::manifest(cluster, id);
     let manifest = Manifest::from_json(bytes)
         .map_err(|source| Error::Manifest { key: key.to_string(), source })?;
     if manifest.id != *id || manifest.cluster != *cluster {
-        let whose = format!(
+        let reason = format!(
             "it contains the manifest of a different snapshot ({} in cluster {})",
             manifest.id, manifest.cluster
         );
-        return Err(Error::damaged(&key, whose));
+        return Err(Error::damaged(&key, reason));
     }
+
     if layout::parse_image(cluster, &manifest.image.key).is_none() {
         return Err(Error::damaged(
             &key,
@@ -245,40 +268,41 @@ fn parse(cluster: &ClusterName, id: &SnapshotId, bytes: &[u8]) -> Result<Manifes
     Ok(manifest)
 }
 
-// The newest snapshots of a cluster, read as far back as somebody needs to know whose they are.
+// Incremental loading of a cluster's most recent manifests.
 
-/// Manifests that are read at once.
-const MANIFESTS_AT_ONCE: usize = 16;
+/// The number of concurrent reads when a window of manifests is loaded.
+const WINDOW_READ_CONCURRENCY: usize = 16;
 
-/// Most windows that are read to find one manifest that can be used.
+/// The maximum number of windows to read in search of a usable manifest.
 const MAX_WINDOWS: usize = 64;
 
-/// Manifests that were read, newest first by their keys; more of them on demand.
+/// A cluster's most recent manifests, loaded on demand in the order of their IDs, newest first.
 pub struct Recent<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
     listing: &'a Listing,
     now: DateTime<Utc>,
-    /// All ids, the newest first; those that are dated ahead come last.
+    /// All snapshot IDs, newest first, except that those dated in the future come last.
     order: Vec<SnapshotId>,
-    read: Vec<RecentSnapshot>,
-    /// How many of `order` were read.
-    done: usize,
+    loaded_snapshots: Vec<RecentSnapshot>,
+    /// The number of IDs in `order` that have been processed.
+    read_count: usize,
 }
 
-/// A snapshot whose manifest was read.
+/// A snapshot that [`Recent`] has tried to load.
 #[derive(Debug, Clone)]
 pub struct RecentSnapshot {
-    /// What is known of it. Of a manifest that cannot be used: what its key says.
+    /// The snapshot's summary. If the manifest is unusable, it is based on the listing alone.
     pub candidate: Candidate,
-    /// Its manifest, where it can be used.
+    /// The manifest, or `None` if it is unusable.
     pub loaded: Option<LoadedManifest>,
-    /// Whether the configured public key does not vouch for it: then nothing of it counts.
+    /// Whether the manifest failed verification with the configured public key, and must be
+    /// ignored.
     pub distrusted: bool,
 }
 
 impl<'a> Recent<'a> {
-    /// Of a listing; nothing is read yet.
+    /// Creates a loader for the snapshots in `listing`, without reading any manifests yet.
     #[must_use]
     pub fn of(
         repository: &'a Repository,
@@ -286,53 +310,71 @@ impl<'a> Recent<'a> {
         listing: &'a Listing,
         now: DateTime<Utc>,
     ) -> Self {
-        let mut keys: Vec<_> = listing.ids.iter().map(|id| by_key(listing, id, now)).collect();
-        newest::sort(&mut keys);
-        let order = keys.into_iter().map(|one| one.id).collect();
-        Self { repository, cluster, listing, now, order, read: Vec::new(), done: 0 }
+        let mut candidates: Vec<_> =
+            listing.ids.iter().map(|id| candidate_from_listing(listing, id, now)).collect();
+        newest::sort(&mut candidates);
+        let order = candidates.into_iter().map(|candidate| candidate.id).collect();
+        Self {
+            repository,
+            cluster,
+            listing,
+            now,
+            order,
+            loaded_snapshots: Vec::new(),
+            read_count: 0,
+        }
     }
 
-    /// Reads manifests until one can be used, or no more are there: what somebody else wrote beside
-    /// them must not fill the window. Bounded by [`MAX_WINDOWS`].
+    /// Reads windows of manifests until one manifest is usable, all have been read, or
+    /// `MAX_WINDOWS` is reached.
+    ///
+    /// This keeps invalid objects from other writers from hiding the real snapshots.
     ///
     /// # Errors
-    /// As [`crate::catalog::Recent::more`].
+    /// Returns the same errors as [`Recent::more`].
     pub async fn until_usable(&mut self) -> Result<()> {
         for _ in 0..MAX_WINDOWS {
-            if !self.more().await? || self.read.iter().any(|one| one.loaded.is_some()) {
+            if !self.more().await?
+                || self.loaded_snapshots.iter().any(|snapshot| snapshot.loaded.is_some())
+            {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Reads the next [`WINDOW`] manifests; `false` when there are no more.
+    /// Reads the next [`WINDOW`] manifests. Returns `false` if none were left to read.
     ///
     /// # Errors
-    /// [`Error::Store`] when the store does not answer. A manifest that cannot be used is no error.
+    /// Returns [`Error::Store`] on a transient storage error. An unusable manifest is not an error.
     pub async fn more(&mut self) -> Result<bool> {
-        let next: Vec<_> = self.order.iter().skip(self.done).take(WINDOW).copied().collect();
+        let ids: Vec<_> = self.order.iter().skip(self.read_count).take(WINDOW).copied().collect();
         let this = &*self;
-        let reads = stream::iter(next.iter().copied()).map(|id| async move { this.one(&id).await });
-        let found: Vec<_> = reads.buffered(MANIFESTS_AT_ONCE).collect().await;
-        for one in found {
-            self.read.extend(one?);
+        let reads = stream::iter(ids.iter().copied()).map(|id| async move { this.one(&id).await });
+        let results: Vec<_> = reads.buffered(WINDOW_READ_CONCURRENCY).collect().await;
+
+        for result in results {
+            self.loaded_snapshots.extend(result?);
         }
-        self.done = self.done.saturating_add(next.len());
-        Ok(!next.is_empty())
+        self.read_count = self.read_count.saturating_add(ids.len());
+        Ok(!ids.is_empty())
     }
 
-    /// One snapshot; `None` when it is gone.
+    /// Returns one snapshot, reading its manifest if necessary. Returns `None` if the snapshot no
+    /// longer exists.
     ///
     /// # Errors
-    /// As [`crate::catalog::Recent::more`].
+    /// Returns the same errors as [`Recent::more`].
     pub async fn one(&self, id: &SnapshotId) -> Result<Option<RecentSnapshot>> {
-        if let Some(known) = self.read.iter().find(|one| one.candidate.id == *id) {
-            return Ok(Some(known.clone()));
+        if let Some(snapshot) =
+            self.loaded_snapshots.iter().find(|snapshot| snapshot.candidate.id == *id)
+        {
+            return Ok(Some(snapshot.clone()));
         }
+
         let stored_at = self.listing.stored_at.get(id).copied();
-        let shown = self.listing.shown.get(id).copied();
-        match self.repository.manifest_shown(self.cluster, id, shown).await {
+        let stamps = self.listing.shown.get(id).copied();
+        match self.repository.manifest_shown(self.cluster, id, stamps).await {
             Ok(loaded) => {
                 let candidate = Candidate::of(&loaded.manifest, stored_at, self.now);
                 Ok(Some(RecentSnapshot { candidate, loaded: Some(loaded), distrusted: false }))
@@ -340,50 +382,54 @@ impl<'a> Recent<'a> {
             Err(Error::UnknownSnapshot { .. }) => Ok(None),
             Err(error) if error.store_fault().is_some_and(StoreFault::passes) => Err(error),
             Err(error) => {
-                let candidate = by_key(self.listing, id, self.now);
-                // What is signed and cannot be read is of a later version, or of ours.
-                let signed = matches!(error, Error::Manifest { .. });
-                let unread = error.store_fault().is_some();
-                let distrusted = self.repository.checks_signatures() && !signed && !unread;
+                let candidate = candidate_from_listing(self.listing, id, self.now);
+                // Parsing happens after signature verification, so an unparsable manifest is still
+                // authentic. A newer version of etcdr may have written it.
+                let is_unparsable = matches!(error, Error::Manifest { .. });
+                let is_storage_error = error.store_fault().is_some();
+                let distrusted =
+                    self.repository.checks_signatures() && !is_unparsable && !is_storage_error;
                 Ok(Some(RecentSnapshot { candidate, loaded: None, distrusted }))
             }
         }
     }
 
-    /// What was read, newest first by the keys.
+    /// Returns the snapshots loaded so far, in the order of their IDs, newest first.
     #[must_use]
     pub fn snapshots(&self) -> &[RecentSnapshot] {
-        &self.read
+        &self.loaded_snapshots
     }
 
-    /// All ids, the newest first by the keys; those that are dated ahead come last.
+    /// Returns all snapshot IDs, newest first, except that those dated in the future come last.
     #[must_use]
     pub fn order(&self) -> &[SnapshotId] {
         &self.order
     }
 
-    /// Whether a snapshot was read, and the public key does not vouch for it.
+    /// Returns `true` if the snapshot has been loaded and failed verification with the public key.
     #[must_use]
     pub fn is_distrusted(&self, id: &SnapshotId) -> bool {
-        self.read.iter().any(|one| one.candidate.id == *id && one.distrusted)
+        self.loaded_snapshots
+            .iter()
+            .any(|snapshot| snapshot.candidate.id == *id && snapshot.distrusted)
     }
 
-    /// The clusters behind the name, by what was read and can be used.
+    /// Returns the etcd clusters that appear in the usable manifests loaded so far.
     #[must_use]
     pub fn clusters(&self) -> Clusters {
         Clusters::of(&self.candidates())
     }
 
-    /// What was read and can be used.
+    /// Returns the snapshots loaded so far whose manifests are usable.
     #[must_use]
     pub fn candidates(&self) -> Vec<Candidate> {
-        let usable = self.read.iter().filter(|one| one.loaded.is_some());
-        usable.map(|one| one.candidate).collect()
+        let usable = self.loaded_snapshots.iter().filter(|snapshot| snapshot.loaded.is_some());
+        usable.map(|snapshot| snapshot.candidate).collect()
     }
 }
 
-/// What the key of a manifest says.
-fn by_key(listing: &Listing, id: &SnapshotId, now: DateTime<Utc>) -> Candidate {
+/// Builds a candidate from the listing alone, for a snapshot without a loaded manifest.
+fn candidate_from_listing(listing: &Listing, id: &SnapshotId, now: DateTime<Utc>) -> Candidate {
     Candidate {
         id: *id,
         taken: Taken::captured(id, listing.stored_at.get(id).copied(), now),
@@ -394,46 +440,51 @@ fn by_key(listing: &Listing, id: &SnapshotId, now: DateTime<Utc>) -> Candidate {
     }
 }
 
-// The highest revision of a cluster that can be believed: a restored cluster begins above it.
+// Search for a cluster's highest trusted revision. A restored cluster must start above it.
 
-/// Most manifests that are read to find it: whoever can write to the store may list any number of
-/// revisions that no manifest of ours bears out.
-const MOST: usize = 512;
+/// The maximum number of manifests to read in search of the highest revision. An attacker with
+/// write access can create any number of keys with fake revisions.
+const MAX_REVISION_SEARCH_READS: usize = 512;
 
-/// Manifests that are read at once.
-const MANIFESTS_AT_ONCE_2: usize = 16;
+/// The number of concurrent manifest reads in the search for the highest revision.
+const REVISION_SEARCH_CONCURRENCY: usize = 16;
 
-/// What was found.
+/// The result of [`Repository::highest_revision`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Highest {
-    /// The highest revision whose manifest can be used, and with a public key is signed.
+    /// The highest revision of a snapshot whose manifest is usable, and signed if a public key is
+    /// configured. `None` if no such snapshot was found.
     pub revision: Option<Revision>,
-    /// Listed snapshots of higher revisions whose manifests cannot be used.
+    /// The number of snapshots with higher revisions that were skipped because their manifests are
+    /// unusable.
     pub passed_over: usize,
-    /// Whether the search ended before all of these were read.
+    /// Whether the search reached its read limit before it found a usable manifest.
     pub cut_short: bool,
 }
 
 impl Repository {
-    /// The highest revision of a listing that a manifest bears out. A key alone says nothing:
-    /// whoever can write to the store can write any.
+    /// Returns the highest revision in `listing` that a valid manifest confirms.
+    ///
+    /// An object key alone is not trusted, because an attacker with write access can create any
+    /// key.
     ///
     /// # Errors
-    /// [`Error::Store`] when the store does not answer.
+    /// Returns [`Error::Store`] on a transient storage error.
     pub async fn highest_revision(
         &self,
         cluster: &ClusterName,
         listing: &Listing,
     ) -> Result<Highest> {
         let mut highest = Highest::default();
-        let ids = by_revision(&listing.ids);
-        let rest = ids.len().saturating_sub(MOST);
-        let mut reads = stream::iter(ids.into_iter().take(MOST))
+        let ids = sorted_by_revision(&listing.ids);
+        let over_limit = ids.len().saturating_sub(MAX_REVISION_SEARCH_READS);
+        let mut reads = stream::iter(ids.into_iter().take(MAX_REVISION_SEARCH_READS))
             .map(|id| async move { (id, self.manifest(cluster, &id).await) })
-            .buffered(MANIFESTS_AT_ONCE_2);
+            .buffered(REVISION_SEARCH_CONCURRENCY);
+
         while let Some((id, read)) = reads.next().await {
             match read {
-                // Reading refuses a manifest whose revision is not that of its id.
+                // Loading has checked that the manifest's revision matches its ID.
                 Ok(_) => return Ok(Highest { revision: Some(id.revision()), ..highest }),
                 Err(Error::UnknownSnapshot { .. }) => {}
                 Err(error) if error.store_fault().is_some_and(StoreFault::passes) => {
@@ -442,11 +493,12 @@ impl Repository {
                 Err(_) => highest.passed_over = highest.passed_over.saturating_add(1),
             }
         }
-        Ok(Highest { cut_short: rest > 0, ..highest })
+        Ok(Highest { cut_short: over_limit > 0, ..highest })
     }
 }
 
-fn by_revision(ids: &[SnapshotId]) -> Vec<SnapshotId> {
+/// Returns a copy of `ids` sorted by revision, highest first.
+fn sorted_by_revision(ids: &[SnapshotId]) -> Vec<SnapshotId> {
     let mut ids = ids.to_vec();
     ids.sort_unstable_by_key(|id| std::cmp::Reverse(id.revision()));
     ids

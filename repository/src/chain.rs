@@ -1,4 +1,4 @@
-//! Whether a manifest follows the one that it says it follows, or one that was deleted on purpose.
+//! Checks that a manifest links to an existing manifest, or to one that was deliberately deleted.
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::manifest::ImageKind;
@@ -10,72 +10,84 @@ use crate::error::{Error, Result, StoreFault};
 use crate::newest::WINDOW;
 use crate::repository::Repository;
 
-/// How many manifests on each side are compared. What a snapshot follows was among the newest
-/// [`WINDOW`] when it was committed; since then, imported files of that time and the snapshots of
-/// another cluster may have come between. Without a limit, one broken link would read all
-/// manifests.
-const CHAIN_REACH: usize = 2 * WINDOW;
+/// The number of manifests to search on each side of a snapshot for its predecessor.
+///
+/// The predecessor was among the newest [`WINDOW`] snapshots at commit time, but imported snapshots
+/// and snapshots of another etcd cluster may have been added in between. Without a limit, one
+/// broken link would cause every manifest to be read.
+const MAX_SEARCH_DISTANCE: usize = 2 * WINDOW;
 
-/// Whether a manifest's link to the one before it holds.
+/// The status of the link from a manifest to its predecessor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Chain {
-    /// It claims to be the first.
+    /// The manifest has no link, which marks it as the first in its chain.
     First,
-    /// It follows this snapshot.
+    /// The manifest links to this existing snapshot.
     Follows(SnapshotId),
-    /// It follows this snapshot, which was deleted on purpose, as the ledger says.
+    /// The manifest links to this snapshot, which the deletion log lists as deliberately deleted.
     Pruned(SnapshotId),
-    /// The manifest that it follows is not there any more, or was changed.
+    /// The preceding manifest is missing or has been modified.
     Broken {
-        /// Pages of the ledger that cannot be read: they may say more.
+        /// The unreadable pages of the deletion log, which might explain the gap.
         unusable_pages: Vec<Unusable>,
     },
 }
 
 impl Repository {
-    /// Whether a manifest's link to the one before it holds.
+    /// Checks the link from a manifest to its predecessor.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request to the storage backend fails.
     pub async fn chain(&self, loaded: &LoadedManifest) -> Result<Chain> {
         let Some(expected) = loaded.manifest.previous_manifest_sha256 else {
             return Ok(Chain::First);
         };
-        let (cluster, id) = (&loaded.manifest.cluster, loaded.manifest.id);
+
+        let cluster = &loaded.manifest.cluster;
+        let id = loaded.manifest.id;
         let listing = self.list(cluster).await?;
-        // One that is dated ahead follows those that were there when it was stored.
-        let at = |id: &SnapshotId| match listing.stored_at.get(id) {
+        // A snapshot that is dated in the future links to one that existed when it was stored.
+        let effective_time = |id: &SnapshotId| match listing.stored_at.get(id) {
             Some(stored_at) => id.time().min(*stored_at),
             None => id.time(),
         };
-        let place = (at(&id), id);
-        if let Some(other) = self.near(cluster, &listing.ids, place, expected).await? {
-            return Ok(Chain::Follows(other));
+        let position = (effective_time(&id), id);
+        if let Some(previous) =
+            self.find_by_checksum(cluster, &listing.ids, position, expected).await?
+        {
+            return Ok(Chain::Follows(previous));
         }
+
         let ledger = self.ledger(cluster).await?;
-        // Listed again after the ledger was read: a snapshot that was deleted since the first
-        // listing must not count as existing.
+        // List again after reading the deletion log, so that a snapshot that was deleted since the
+        // first listing does not count as existing.
         let ids = self.list(cluster).await?.ids;
         let chains =
             ledger.deleted_chains(&|id| ids.binary_search_by(|other| id.cmp(other)).is_ok());
-        let oldest = self.oldest(cluster, &ids, loaded.manifest.cluster_id).await?;
-        let explained = match chains.get(&expected).map(|chain| (chain.last, chain.follows)) {
+        let oldest = self.oldest_snapshot_time(cluster, &ids, loaded.manifest.cluster_id).await?;
+
+        let is_explained = match chains.get(&expected).map(|chain| (chain.last, chain.follows)) {
             Some((last, Some(digest))) => {
                 chains.explains(&expected, |_| false, oldest)
-                    || self.near(cluster, &ids, (at(&last), last), digest).await?.is_some()
+                    || self
+                        .find_by_checksum(cluster, &ids, (effective_time(&last), last), digest)
+                        .await?
+                        .is_some()
             }
             Some((_, None)) => true,
             None => false,
         };
-        match ledger.snapshot(&expected).filter(|_| explained) {
+
+        match ledger.snapshot(&expected).filter(|_| is_explained) {
             Some(pruned) => Ok(Chain::Pruned(pruned)),
             None => Ok(Chain::Broken { unusable_pages: ledger.unusable_pages }),
         }
     }
 
-    /// The earliest capture of an etcd cluster. Imported files may be dated long before it; where
-    /// there are too many of them, nobody knows.
-    async fn oldest(
+    /// Returns the time of the oldest non-imported snapshot of an etcd cluster. Only the oldest
+    /// [`WINDOW`] snapshots are searched, so the result is `None` if too many imported ones precede
+    /// it.
+    async fn oldest_snapshot_time(
         &self,
         cluster: &ClusterName,
         ids: &[SnapshotId],
@@ -83,39 +95,41 @@ impl Repository {
     ) -> Result<Option<DateTime<Utc>>> {
         for id in ids.iter().rev().take(WINDOW) {
             match self.manifest(cluster, id).await {
-                Ok(one)
-                    if one.manifest.kind == ImageKind::Full
-                        && one.manifest.cluster_id == cluster_id =>
+                Ok(loaded)
+                    if loaded.manifest.kind == ImageKind::Full
+                        && loaded.manifest.cluster_id == cluster_id =>
                 {
                     return Ok(Some(id.time()));
                 }
                 Err(error) if error.store_fault().is_some_and(StoreFault::passes) => {
                     return Err(error);
                 }
-                // Another one's, gone, or not to be used.
+                // The snapshot is imported, from another cluster, deleted or unusable.
                 _ => {}
             }
         }
         Ok(None)
     }
 
-    /// The snapshot whose manifest has this digest, among those around a time, but for `id`.
-    async fn near(
+    /// Searches the snapshots around `time`, except `id`, for the manifest with the `expected`
+    /// checksum.
+    async fn find_by_checksum(
         &self,
         cluster: &ClusterName,
         ids: &[SnapshotId],
         (time, id): (DateTime<Utc>, SnapshotId),
         expected: Sha256Digest,
     ) -> Result<Option<SnapshotId>> {
-        // A saver that began earlier may have been committed later, so neighbours on both sides
-        // count. The nearest older ones come first.
-        let at = ids.partition_point(|other| (other.time(), *other) > (time, id));
-        let older = ids.iter().skip(at).take(CHAIN_REACH);
-        let newer = ids.iter().take(at).rev().take(CHAIN_REACH);
+        // Search both sides, because a save that started earlier may have been committed later. Try
+        // the nearest older snapshots first.
+        let position = ids.partition_point(|other| (other.time(), *other) > (time, id));
+        let older = ids.iter().skip(position).take(MAX_SEARCH_DISTANCE);
+        let newer = ids.iter().take(position).rev().take(MAX_SEARCH_DISTANCE);
+
         for other in older.chain(newer).filter(|other| **other != id) {
             match self.manifest_bytes(cluster, other).await {
                 Ok(bytes) if Sha256Digest::of(&bytes) == expected => return Ok(Some(*other)),
-                // A neighbour that was pruned meanwhile, or is no manifest, is not the one.
+                // Skip neighbors that do not match, are invalid, or were pruned after the listing.
                 Ok(_) | Err(Error::Damaged { .. }) => {}
                 Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
                 Err(error) => return Err(error),

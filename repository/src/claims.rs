@@ -1,4 +1,7 @@
-//! Claims: which agent takes a tick, decided by the store.
+//! Stores the locks that assign each scheduled run to one agent.
+//!
+//! A lock is a sequence of numbered records, called claims, that agents create with conditional
+//! writes. Cluster-wide pauses and the agents' recipient lists use the same key layout.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::claim::ClaimRecord;
@@ -14,99 +17,108 @@ use crate::newest::Lineage;
 use crate::records::{Record as _, is_first, optional};
 use crate::repository::Repository;
 
-/// Most claims of one tick: at three renewals a minute, two days.
+/// The highest lock record number for one scheduled run. At three renewals a minute, this lasts two
+/// days.
 pub const MAX_CLAIMS: u32 = 9_999;
 
-/// Most schedules of a cluster whose claims are read; more than anybody has.
+/// The maximum number of schedules whose locks are read, far more than any real cluster has.
 const MAX_SCHEDULES: usize = 1_000;
-/// Ticks whose claims are read at once.
-const AT_ONCE: usize = 8;
 
-/// One tick of one schedule of one etcd cluster.
+/// The number of scheduled runs whose locks are read concurrently.
+const LOCK_READ_CONCURRENCY: usize = 8;
+
+/// The identity of a scheduled run: an etcd cluster, a schedule and a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {
-    /// The name, and the etcd cluster: two that save under one name do not share their ticks.
+    /// The cluster name and etcd cluster. Two etcd clusters that share a name have separate locks.
     pub lineage: Lineage,
-    /// The schedule: letters, digits, `-` and `_`.
+    /// The schedule name, which consists of letters, digits, `-` and `_`.
     pub schedule: String,
-    /// The time that the schedule names.
+    /// The time for which the run is scheduled.
     pub tick: DateTime<Utc>,
 }
 
-/// The newest claim of a tick.
+/// The newest lock record of a scheduled run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
-    /// Its number.
+    /// The sequence number of the record, starting at 0.
     pub number: u32,
-    /// When it was written, by the store's clock.
+    /// The time at which the record was written, according to the storage backend's clock.
     pub stored_at: DateTime<Utc>,
-    /// What it says.
+    /// The contents of the record.
     pub record: ClaimRecord,
 }
 
 impl Repository {
-    /// The newest claim of a tick; `None` when nobody has claimed it.
+    /// Returns the newest lock record of a scheduled run, or `None` if no agent has locked the run.
     ///
     /// # Errors
-    /// [`Error::Store`]; [`Error::Damaged`] when the newest one is no claim.
+    /// Returns [`Error::Store`], or [`Error::Damaged`] if the newest record is invalid.
     pub async fn newest_claim(&self, slot: &Slot) -> Result<Option<Claim>> {
         let prefix = layout::claims(&slot.lineage, &slot.schedule, slot.tick);
         let newest = self.last_record(&prefix, |entry| {
             Some((layout::claim_number(&entry.location)?, entry.last_modified))
         });
         let Some((number, stored_at)) = newest.await? else { return Ok(None) };
+
         let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
-        // It may be swept between the two requests: old claims are nobody's.
+        // Garbage collection may delete the record between the two requests. Such an old lock has
+        // no holder.
         let record = optional(self.read_record(&key).await)?;
         Ok(record.map(|record| Claim { number, stored_at, record }))
     }
 
-    /// The schedules of a cluster of which a tick was ever claimed and not yet swept, each with its
-    /// lineage; duties of agents begin with `_`. Those that name no etcd cluster, as agents of 0.1
-    /// wrote them, count for every one.
+    /// Returns the schedules that have lock records for this lineage, each with its own lineage.
+    ///
+    /// The names of the agents' internal tasks start with `_`. Schedules without an etcd cluster
+    /// ID, which version 0.1 wrote, apply to every etcd cluster.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the listing fails.
     pub async fn claimed_schedules(&self, lineage: &Lineage) -> Result<Vec<(Lineage, String)>> {
         let prefix = layout::all_claims(&lineage.name);
-        let folders = self.folders(&prefix).await?;
-        let parsed = folders.iter().filter_map(|folder| {
-            let (schedule, cluster_id) = layout::parse_segment(folder.filename()?);
-            // While this one's id is not known, any may be its own.
-            let unknown = cluster_id.is_none() || lineage.cluster_id.is_none();
-            let own = unknown || cluster_id == lineage.cluster_id;
+        let directories = self.list_subdirectories(&prefix).await?;
+        let parsed = directories.iter().filter_map(|directory| {
+            let (schedule, cluster_id) = layout::parse_segment(directory.filename()?);
+            // If either cluster ID is unknown, the schedule may belong to this cluster.
+            let is_id_unknown = cluster_id.is_none() || lineage.cluster_id.is_none();
+            let applies = is_id_unknown || cluster_id == lineage.cluster_id;
             let lineage = Lineage { name: lineage.name.clone(), cluster_id };
-            own.then(|| (lineage, schedule.to_owned()))
+            applies.then(|| (lineage, schedule.to_owned()))
         });
         Ok(parsed.take(MAX_SCHEDULES).collect())
     }
 
-    /// Open claims of one schedule, of at most `newest` of its newest ticks. Open means that the
-    /// holder says it is still at work. An object that is no claim is skipped.
+    /// Returns the open locks among the newest `max_runs` runs of a schedule. A lock is open if its
+    /// holder reports that it is still working. Invalid records are skipped.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn open_claims(
         &self,
         lineage: &Lineage,
         schedule: &str,
-        newest: usize,
+        max_runs: usize,
     ) -> Result<Vec<(Slot, Claim)>> {
         let prefix = layout::schedule_claims(lineage, schedule);
-        let folders = self.folders(&prefix).await?;
-        let mut ticks: Vec<_> = folders.iter().filter_map(layout::claimed_tick).collect();
+        let directories = self.list_subdirectories(&prefix).await?;
+        let mut ticks: Vec<_> = directories.iter().filter_map(layout::claimed_tick).collect();
         ticks.sort_unstable_by(|a, b| b.cmp(a));
-        let slots = ticks.into_iter().take(newest).map(|tick| Slot {
+
+        let slots = ticks.into_iter().take(max_runs).map(|tick| Slot {
             lineage: lineage.clone(),
             schedule: schedule.to_owned(),
             tick,
         });
-        let reads: Vec<_> = slots.map(|slot| self.open_claim(slot)).collect();
-        let seen: Vec<_> = stream::iter(reads).buffered(AT_ONCE).try_collect().await?;
-        Ok(seen.into_iter().flatten().collect())
+
+        let reads: Vec<_> = slots.map(|slot| self.read_open_claim(slot)).collect();
+        let claims: Vec<_> =
+            stream::iter(reads).buffered(LOCK_READ_CONCURRENCY).try_collect().await?;
+        Ok(claims.into_iter().flatten().collect())
     }
 
-    async fn open_claim(&self, slot: Slot) -> Result<Option<(Slot, Claim)>> {
+    /// Returns the newest lock record of `slot` if it is valid and open.
+    async fn read_open_claim(&self, slot: Slot) -> Result<Option<(Slot, Claim)>> {
         match self.newest_claim(&slot).await {
             Ok(newest) => {
                 let open = newest.filter(|claim| claim.record.stage.is_open());
@@ -117,15 +129,16 @@ impl Repository {
         }
     }
 
-    /// The folders directly below a prefix.
-    async fn folders(&self, prefix: &Path) -> Result<Vec<Path>> {
+    /// Lists the directories directly under `prefix`.
+    async fn list_subdirectories(&self, prefix: &Path) -> Result<Vec<Path>> {
         Ok(self.folder(Some(prefix)).await?.common_prefixes)
     }
 
-    /// Writes the claim of this number. `false` when another agent has written it: it was quicker.
+    /// Writes the lock record with this sequence number. Returns `false` if another agent wrote it
+    /// first.
     ///
     /// # Errors
-    /// [`Error::Store`]; [`Error::Damaged`] when the numbers are used up.
+    /// Returns [`Error::Store`], or [`Error::Damaged`] if `number` exceeds [`MAX_CLAIMS`].
     pub async fn write_claim(
         &self,
         slot: &Slot,
@@ -133,16 +146,16 @@ impl Repository {
         record: &ClaimRecord,
     ) -> Result<bool> {
         let key = claim_key(slot, number)?;
-        // Create-if-absent is the whole protocol: the store lets exactly one writer of a number
-        // succeed, so no clocks are compared and no lock has to be released.
+        // The conditional write is the entire protocol. The backend lets exactly one writer of each
+        // number succeed, so no clocks are compared and nothing has to be released.
         self.create_record(&key, record).await
     }
 
-    /// [`Repository::write_claim`] that relies on the store alone, to find out whether it can be
-    /// relied on.
+    /// Writes a lock record like [`Repository::write_claim`], but without first checking whether it
+    /// exists. This tests whether the storage backend enforces conditional writes.
     ///
     /// # Errors
-    /// As [`Repository::write_claim`].
+    /// Returns the same errors as [`Repository::write_claim`].
     pub async fn write_claim_blindly(
         &self,
         slot: &Slot,
@@ -153,16 +166,17 @@ impl Repository {
         is_first(self.create_blindly(&key, &record.encode(&key)?).await)
     }
 
-    /// Deletes a claim, which only its writer may.
+    /// Deletes a lock record. Only the agent that wrote the record may call this.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn delete_claim(&self, slot: &Slot, number: u32) -> Result<()> {
         let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
         self.delete(&key).await.map(drop)
     }
 }
 
+/// Returns the key of a lock record, or an error if `number` exceeds [`MAX_CLAIMS`].
 fn claim_key(slot: &Slot, number: u32) -> Result<Path> {
     let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
     if number > MAX_CLAIMS {
@@ -171,32 +185,32 @@ fn claim_key(slot: &Slot, number: u32) -> Result<Path> {
     Ok(key)
 }
 
-// Pauses for all agents of an etcd cluster: read the newest record, write the next one.
+// Cluster-wide pauses. To change the pause, an agent reads the newest record and writes the next.
 
 impl Repository {
-    /// Number of the newest change of a pause; `None` when nobody ever paused for all agents. One
-    /// listing of a few keys: a sweep deletes the older ones.
+    /// Returns the number of the newest pause record, or `None` if the cluster has never been
+    /// paused. The listing is short, because garbage collection deletes older records.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the listing fails.
     pub async fn newest_pause(&self, lineage: &Lineage) -> Result<Option<u32>> {
         let prefix = layout::schedule_claims(lineage, layout::PAUSE);
         self.last_record(&prefix, |entry| layout::pause_number(&lineage.name, &entry.location))
             .await
     }
 
-    /// Reads the record of a change.
+    /// Reads the pause record with this number.
     ///
     /// # Errors
-    /// [`Error::Store`]; [`Error::Damaged`] when it is no such record.
+    /// Returns [`Error::Store`], or [`Error::Damaged`] if the record is invalid.
     pub async fn read_pause(&self, lineage: &Lineage, number: u32) -> Result<PauseRecord> {
         self.read_record(&layout::pause(lineage, number)).await
     }
 
-    /// Writes the change of this number. `false` when another agent has written it.
+    /// Writes the pause record with this number. Returns `false` if another agent wrote it first.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn write_pause(
         &self,
         lineage: &Lineage,
@@ -207,53 +221,57 @@ impl Repository {
     }
 }
 
-// Whom each agent encrypts to, as it says to the others: one small object for each, where claims
-// lie. A sweep deletes those of agents that are gone.
+// Recipient announcements. Each agent publishes its recipients in a small object among the lock
+// records. Garbage collection deletes the objects of agents that no longer run.
 
-/// The schedule under which they lie; no user's can be named so.
-const SCHEDULE: &str = "_recipients";
+/// The reserved schedule name for recipient announcements, which no user schedule can have.
+const RECIPIENTS_SCHEDULE: &str = "_recipients";
 
-/// Most agents whose recipients are read.
+/// The maximum number of agents whose recipient announcements are read.
 const MAX_AGENTS: usize = 64;
 
 impl Repository {
-    /// Writes whom an agent encrypts to, in the place of what it said before.
+    /// Publishes the recipients that an agent encrypts to, replacing its previous announcement.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn announce_recipients(
         &self,
         cluster: &ClusterName,
         announcement: &AgentRecipients,
     ) -> Result<()> {
-        self.put_record(&key(cluster, &announcement.agent), announcement).await
+        self.put_record(&announcement_key(cluster, &announcement.agent), announcement).await
     }
 
-    /// Whom the agents of a cluster encrypt to. Whoever can write to the store can write here: this
-    /// is a hint for people, and nothing is decided by it.
+    /// Returns the recipients that each agent of a cluster has announced.
+    ///
+    /// Announcements are unsigned, and an attacker with write access can forge them. Use them only
+    /// as a hint for the user, never for decisions.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the listing fails.
     pub async fn announced_recipients(
         &self,
         cluster: &ClusterName,
     ) -> Result<Vec<AgentRecipients>> {
         let lineage = Lineage { name: cluster.clone(), cluster_id: None };
-        let prefix = layout::schedule_claims(&lineage, SCHEDULE);
+        let prefix = layout::schedule_claims(&lineage, RECIPIENTS_SCHEDULE);
         let keys = self.list_records(&prefix, MAX_AGENTS, |entry| Some(entry.location));
-        let mut all = Vec::new();
+
+        let mut announcements = Vec::new();
         for key in keys.await? {
-            // One that is no such object, or is gone by now, says nothing.
-            all.extend(self.read_record::<AgentRecipients>(&key).await);
+            // Skip objects that are invalid or cannot be read.
+            announcements.extend(self.read_record::<AgentRecipients>(&key).await);
         }
-        Ok(all)
+        Ok(announcements)
     }
 }
 
-/// The key of an agent's object. A claim's key has a time: it is made of the agent's name here.
-fn key(cluster: &ClusterName, agent: &str) -> Path {
+/// Returns the key of an agent's recipient announcement. A lock key must contain a time, so one is
+/// derived from a hash of the agent's name.
+fn announcement_key(cluster: &ClusterName, agent: &str) -> Path {
     let [a, b, c, d, ..] = *Sha256Digest::of(agent.as_bytes()).as_bytes();
     let seconds = TimeDelta::seconds(u32::from_be_bytes([a, b, c, d]).into());
     let lineage = Lineage { name: cluster.clone(), cluster_id: None };
-    layout::claim(&lineage, SCHEDULE, DateTime::<Utc>::UNIX_EPOCH + seconds, 0)
+    layout::claim(&lineage, RECIPIENTS_SCHEDULE, DateTime::<Utc>::UNIX_EPOCH + seconds, 0)
 }

@@ -1,5 +1,7 @@
-//! Whose an object is: written into this repository, copied into it on purpose, or replayed from
-//! another one. Manifests, changes and the ledger say where they were written.
+//! Checks that an object was written to this repository, or deliberately copied into it.
+//!
+//! Manifests, segments and deletion log pages record the ID of the repository that they were
+//! written to. This prevents an attacker from replaying objects from another repository.
 
 use chrono::DateTime;
 use etcdr_schemas::manifest::Manifest;
@@ -14,46 +16,54 @@ use crate::repository::Repository;
 use crate::sign::{MAX_TEXT, SigningKey, Subject};
 
 impl Repository {
-    /// As [`Repository::check_written_here`], of a manifest.
+    /// Applies [`Repository::check_written_here`] to a manifest.
     ///
     /// # Errors
-    /// [`Error::OtherRepository`], [`Error::Store`].
+    /// Returns [`Error::OtherRepository`] or [`Error::Store`].
     pub(crate) async fn check_home(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
         manifest: &Manifest,
     ) -> Result<()> {
-        let home = manifest.repository_id.as_deref();
-        self.check_written_here(cluster, home, &|| format!("the manifest of snapshot {id}")).await
+        let origin_id = manifest.repository_id.as_deref();
+        self.check_written_here(cluster, origin_id, &|| format!("the manifest of snapshot {id}"))
+            .await
     }
 
-    /// Refuses what was written into another repository (`home`), unless a record that may be
-    /// believed says that it was copied from there. Earlier versions did not say where they wrote
+    /// Rejects an object that was written to another repository, unless a trusted copy record
+    /// exists for that repository.
+    ///
+    /// An `origin_id` of `None` is accepted, because earlier versions did not record it
     /// (docs/format.md, "Timelines").
     ///
     /// # Errors
-    /// [`Error::OtherRepository`], [`Error::Store`].
+    /// Returns [`Error::OtherRepository`] or [`Error::Store`].
     pub(crate) async fn check_written_here(
         &self,
         cluster: &ClusterName,
-        home: Option<&str>,
-        what: &(dyn Fn() -> String + Sync),
+        origin_id: Option<&str>,
+        describe_object: &(dyn Fn() -> String + Sync),
     ) -> Result<()> {
-        let Some(home) = home else { return Ok(()) };
-        if home == self.id() || self.is_copied(cluster, home).await? {
+        let Some(origin_id) = origin_id else { return Ok(()) };
+        if origin_id == self.id() || self.has_copy_record(cluster, origin_id).await? {
             return Ok(());
         }
-        let found: String = home.chars().take(64).collect();
-        Err(Error::OtherRepository { what: what(), found, expected: self.id().to_owned() })
+
+        let found: String = origin_id.chars().take(64).collect();
+        Err(Error::OtherRepository {
+            what: describe_object(),
+            found,
+            expected: self.id().to_owned(),
+        })
     }
 
-    /// Records that snapshots and changes of another repository are copied into this one, unless
-    /// that is recorded, and signs the record with the key that is there. Returns whether it is
+    /// Records that snapshots and changes from another repository are copied into this one, unless
+    /// such a record exists. Signs the record if `signer` is given, and returns whether it is
     /// signed.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for what is no id of a repository; [`Error::Store`].
+    /// Returns [`Error::Damaged`] if the source repository ID is invalid, or [`Error::Store`].
     pub async fn record_copy(
         &self,
         record: &CopyRecord,
@@ -62,23 +72,27 @@ impl Repository {
         let Some(key) = layout::copy_record(&record.cluster, &record.copy_of) else {
             return Err(Error::damaged("the copy record", "it contains an invalid repository ID"));
         };
+
         if !self.create_record(&key, record).await? {
-            // Written earlier, at another time.
-            if let Some(signed) = self.recorded(&key, record, signer).await? {
+            // A record already exists, typically with an earlier timestamp.
+            if let Some(signed) = self.check_existing_record(&key, record, signer).await? {
                 return Ok(signed);
             }
             self.put_record(&key, record).await?;
         }
+
         self.sign_record(&key, record, &Subject::copy_record(&record.copy_of), signer).await?;
-        // What was looked up before this counts no more.
+        // The new record invalidates the cached lookups.
         self.copies.lock().await.clear();
         Ok(signer.is_some())
     }
 
-    /// Whether the record that is there is signed; `None` when it must be written anew: it says
-    /// something else, or the key that is here has not signed it. That key signs what is written
-    /// here, and never what somebody else has put there.
-    async fn recorded(
+    /// Returns whether the existing copy record is signed, or `None` if it must be rewritten.
+    ///
+    /// A record must be rewritten if it differs from `record`, or if `signer` has not signed it.
+    /// The key signs only bytes that this process writes, never bytes that another writer has
+    /// stored.
+    async fn check_existing_record(
         &self,
         key: &Path,
         record: &CopyRecord,
@@ -92,46 +106,50 @@ impl Repository {
         };
         let Some(bytes) = read(key.clone(), CopyRecord::MAX_BYTES).await? else { return Ok(None) };
         let signature = read(layout::signature_of(key), MAX_TEXT).await?;
-        if !says(key, &bytes, record) {
+        if !matches_record(key, &bytes, record) {
             return Ok(None);
         }
+
         let Some(signer) = signer else { return Ok(Some(signature.is_some())) };
         let public = signer.public()?;
         let subject = Subject::copy_record(&record.copy_of);
-        let good = signature.is_some_and(|text| public.verify(&subject, &bytes, &text).is_ok());
-        Ok(good.then_some(true))
+        let is_valid = signature.is_some_and(|text| public.verify(&subject, &bytes, &text).is_ok());
+        Ok(is_valid.then_some(true))
     }
 
-    /// Whether a record says so that may be believed: with a public key, one that it has signed.
-    async fn is_copied(&self, cluster: &ClusterName, home: &str) -> Result<bool> {
-        let Some(key) = layout::copy_record(cluster, home) else { return Ok(false) };
-        let at = (cluster.clone(), home.to_owned());
-        let mut known = self.copies.lock().await;
-        if let Some(copied) = known.get(&at) {
+    /// Returns `true` if a trusted record shows that backups were copied from the repository
+    /// `origin_id`. If a public key is configured, the record must be signed.
+    async fn has_copy_record(&self, cluster: &ClusterName, origin_id: &str) -> Result<bool> {
+        let Some(key) = layout::copy_record(cluster, origin_id) else { return Ok(false) };
+        let cache_key = (cluster.clone(), origin_id.to_owned());
+        let mut cache = self.copies.lock().await;
+        if let Some(copied) = cache.get(&cache_key) {
             return Ok(*copied);
         }
-        let wanted = CopyRecord {
-            copy_of: home.to_owned(),
+
+        let expected = CopyRecord {
+            copy_of: origin_id.to_owned(),
             repository_id: self.id().to_owned(),
             cluster: cluster.clone(),
             written_at: DateTime::UNIX_EPOCH,
         };
-        let subject = Subject::copy_record(home);
+        let subject = Subject::copy_record(origin_id);
         let copied = match self.read_signed(&key, CopyRecord::MAX_BYTES, &subject).await {
-            Ok(bytes) => says(&key, &bytes, &wanted),
+            Ok(bytes) => matches_record(&key, &bytes, &expected),
             Err(error) if error.store_fault().is_some_and(StoreFault::passes) => return Err(error),
             Err(_) => false,
         };
-        // Bounded: who can write to the store may invent as many repositories as he likes.
-        if known.len() < 64 {
-            known.insert(at, copied);
+
+        // Limit the cache, because an attacker with write access can invent any number of IDs.
+        if cache.len() < 64 {
+            cache.insert(cache_key, copied);
         }
         Ok(copied)
     }
 }
 
-/// Whether these bytes are such a record, of whatever time.
-fn says(key: &Path, bytes: &[u8], wanted: &CopyRecord) -> bool {
+/// Returns `true` if `bytes` decode to the `expected` record, ignoring its timestamp.
+fn matches_record(key: &Path, bytes: &[u8], expected: &CopyRecord) -> bool {
     CopyRecord::decode(key, bytes)
-        .is_ok_and(|found| CopyRecord { written_at: wanted.written_at, ..found } == *wanted)
+        .is_ok_and(|stored| CopyRecord { written_at: expected.written_at, ..stored } == *expected)
 }

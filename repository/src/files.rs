@@ -1,4 +1,4 @@
-//! Small local files: keys and certificates, read whole with a limit.
+//! Reads small local files, such as keys and certificates, with a size limit.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,8 +8,8 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::error::{Error, Result};
 
-/// The contents of the pipes that were read so far.
-static PIPES: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+/// The contents of each pipe that has been read, by path.
+static PIPE_CONTENTS: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
 /// Reads the first `limit` bytes of a file that holds a key or another secret.
 ///
@@ -29,7 +29,7 @@ pub fn read_secret_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     }
 
     // The lock is held while reading, so that two readers cannot each get a part.
-    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut pipes = PIPE_CONTENTS.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(bytes) = pipes.get(path) {
         return Ok(bytes.clone());
     }
@@ -40,10 +40,10 @@ pub fn read_secret_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
 
 /// Reads a whole file of at most `limit` bytes.
 pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>> {
-    let fail = |source| Error::File { path: path.display().to_string(), source };
-    let bytes = read_secret_file(path, limit.saturating_add(1)).map_err(fail)?;
+    let file_error = |source| Error::File { path: path.display().to_string(), source };
+    let bytes = read_secret_file(path, limit.saturating_add(1)).map_err(file_error)?;
     if bytes.len() as u64 > limit {
-        return Err(fail(io::Error::other(format!("the file is larger than {limit} bytes"))));
+        return Err(file_error(io::Error::other(format!("the file is larger than {limit} bytes"))));
     }
     Ok(bytes)
 }

@@ -1,6 +1,6 @@
-//! Holds: who wants which snapshot kept, why, and until when.
+//! Stores holds, which protect snapshots from pruning for a given reason and time.
 //!
-//! A hold that cannot be read holds: whoever wrote it meant something.
+//! An unreadable hold still protects its snapshot, because it was presumably placed on purpose.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -20,94 +20,99 @@ use crate::records::Record as _;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::store::location::StoreKind;
 
-/// Holds that are read at once.
-const AT_ONCE: usize = 8;
+/// The number of concurrent hold reads.
+const HOLD_READ_CONCURRENCY: usize = 8;
 
-/// How often a folder is tried to be locked: for ten seconds.
-const LOCK_TRIES: usize = 500;
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+/// The maximum number of attempts to lock a local repository, which amounts to ten seconds.
+const MAX_LOCK_ATTEMPTS: usize = 500;
+/// The delay between attempts to lock a local repository.
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Writers of one hold that may come first, one after another.
-const MOST_TRIES: usize = 8;
+/// The maximum number of times to retry a hold update that conflicts with another writer.
+const MAX_CONFLICT_RETRIES: usize = 8;
 
 /// The reason shown for a snapshot that the change archive needs.
-const BASE_SNAPSHOT: &str = "base snapshot for point-in-time recovery";
+const BASE_SNAPSHOT_REASON: &str = "base snapshot for point-in-time recovery";
 
 /// The state of a hold at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HoldState {
-    /// It holds.
+    /// The hold is active.
     Holds(Hold),
-    /// It has expired: it does not hold any more.
+    /// The hold has expired, and no longer protects the snapshot.
     Expired(Hold),
-    /// It is there and cannot be read, for this reason: it holds.
+    /// The hold exists but is unreadable for the given reason. It still protects the snapshot.
     Unreadable(String),
-    /// It was there, and nobody is known to have ended it: it holds once more.
+    /// The hold has disappeared without a known release. It protects the snapshot for one more
+    /// prune.
     Vanished,
-    /// Nobody holds it, and archived changes are of no use without it.
+    /// The snapshot has no hold, but is protected because the change archive needs it as a base.
     Needed,
 }
 
 impl HoldState {
-    /// Why the snapshot is held, in words; `None` when it is not.
+    /// Returns a description of why the snapshot is held, or `None` if the hold has expired.
     #[must_use]
     pub fn holding(&self) -> Option<String> {
         match self {
             Self::Holds(hold) => {
                 let by = hold.by.as_deref().map(|by| format!(" by {by}")).unwrap_or_default();
-                let until = hold.expires_at.map(|end| format!(" until {}", seconds(end)));
+                let until = hold.expires_at.map(|end| format!(" until {}", format_time(end)));
                 let until = until.unwrap_or_default();
-                let moments = hold.stream.and_then(|stream| stream.moments);
-                let moments =
-                    moments.map(|one| format!(" (including recovery points up to @r{})", one.last));
-                let moments = moments.unwrap_or_default();
-                Some(format!("held{moments}{by}{until}: {}", display_reason(hold)))
+                let recovery_points = hold.stream.and_then(|stream| stream.moments);
+                let recovery_points = recovery_points
+                    .map(|range| format!(" (including recovery points up to @r{})", range.last));
+                let recovery_points = recovery_points.unwrap_or_default();
+                Some(format!("held{recovery_points}{by}{until}: {}", display_reason(hold)))
             }
-            Self::Unreadable(why) => Some(format!("held: the hold is unreadable ({why})")),
+            Self::Unreadable(reason) => Some(format!("held: the hold is unreadable ({reason})")),
             Self::Vanished => {
                 Some("held until the next prune: the hold has disappeared".to_owned())
             }
-            Self::Needed => Some(format!("held: {BASE_SNAPSHOT}")),
+            Self::Needed => Some(format!("held: {BASE_SNAPSHOT_REASON}")),
             Self::Expired(_) => None,
         }
     }
 
-    /// That it was held, in words, when the hold has expired.
+    /// Returns a description of the hold if it has expired, or `None` otherwise.
     #[must_use]
     pub fn expired(&self) -> Option<String> {
         let Self::Expired(hold) = self else { return None };
-        let end = hold.expires_at.map(seconds).unwrap_or_default();
+        let end = hold.expires_at.map(format_time).unwrap_or_default();
         Some(format!("the hold ended at {end}: {}", display_reason(hold)))
     }
 }
 
 /// Returns the reason to show. The change archive's own holds store a fixed identifier instead.
 fn display_reason(hold: &Hold) -> &str {
-    if hold.of_archive == Some(true) { BASE_SNAPSHOT } else { &hold.reason }
+    if hold.of_archive == Some(true) { BASE_SNAPSHOT_REASON } else { &hold.reason }
 }
 
-fn seconds(time: DateTime<Utc>) -> String {
+fn format_time(time: DateTime<Utc>) -> String {
     time.format("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 impl Repository {
-    /// Holds a snapshot, in the place of an earlier hold of it. Whether the snapshot exists is not
-    /// checked.
+    /// Places a hold on a snapshot, replacing any existing hold. Does not check that the snapshot
+    /// exists.
     ///
     /// # Errors
-    /// [`Error::Store`], and [`Error::Damaged`] for a hold that is too large to be read again.
+    /// Returns [`Error::Store`], or [`Error::Damaged`] if the hold is too large to read back.
     pub async fn hold(&self, cluster: &ClusterName, hold: &Hold) -> Result<()> {
         let key = layout::hold(cluster, &hold.snapshot);
         self.put_record(&key, hold).await
     }
 
-    /// Changes the hold of a snapshot: `change` gets its state, and gives the hold that takes its
-    /// place, or `None` where it stays as it is. What somebody else writes meanwhile is not lost:
-    /// `change` is asked again. It must be idempotent: a write that another one follows before it
-    /// is read back cannot be told from one that was lost.
+    /// Updates a snapshot's hold with a read-modify-write cycle.
+    ///
+    /// `change` receives the current state, and returns the new hold or `None` to leave it
+    /// unchanged. After a concurrent write, `change` is called again, so that no update is lost.
+    /// `change` must be idempotent, because a write that is overwritten before it is read back
+    /// looks like a lost write.
     ///
     /// # Errors
-    /// As [`Repository::hold`]; [`Error::AlreadyExists`] when others write it again and again.
+    /// Returns the same errors as [`Repository::hold`], and [`Error::AlreadyExists`] if conflicts
+    /// with other writers persist.
     pub async fn change_hold(
         &self,
         cluster: &ClusterName,
@@ -115,63 +120,71 @@ impl Repository {
         now: DateTime<Utc>,
         change: impl Fn(Option<HoldState>) -> Option<Hold>,
     ) -> Result<Option<Hold>> {
-        let (key, _alone) = (layout::hold(cluster, id), self.alone().await);
-        let (mut tries, mut refused) = (0, None);
+        let key = layout::hold(cluster, id);
+        let _lock = self.lock_local_repository().await;
+
+        let mut retries = 0;
+        let mut last_conflict = None;
         loop {
             let (state, version) = self.read_hold(cluster, id, now).await?;
-            // Nobody has written that: the store has kept something else than it was given.
-            if let (Some(HoldState::Unreadable(_)), Some(error)) = (&state, refused.take()) {
+            // No writer stores an unreadable hold, so the backend must have corrupted the last
+            // write.
+            if let (Some(HoldState::Unreadable(_)), Some(error)) = (&state, last_conflict.take()) {
                 return Err(error);
             }
+
             let Some(hold) = change(state) else { return Ok(None) };
             let json = hold.encode(&key)?;
             let written = match version {
-                Version::Known(version) => self.put_in_place_of(&key, &json, &version).await,
-                Version::Nothing => self.create(&key, &json).await,
-                Version::Unknown => self.put(&key, &json).await,
+                HoldVersion::Known(version) => self.put_in_place_of(&key, &json, &version).await,
+                HoldVersion::Absent => self.create(&key, &json).await,
+                HoldVersion::Unknown => self.put(&key, &json).await,
             };
+
             match written {
-                Err(error) if was_changed(&error) && tries < MOST_TRIES => {
-                    (tries, refused) = (tries + 1, Some(error));
+                Err(error) if is_write_conflict(&error) && retries < MAX_CONFLICT_RETRIES => {
+                    retries += 1;
+                    last_conflict = Some(error);
                 }
                 written => return written.map(|_| Some(hold)),
             }
         }
     }
 
-    /// Keeps other processes waiting where the store is a folder, which has no conditions for a
-    /// write. Where it cannot be locked, nobody waits.
-    async fn alone(&self) -> Option<File> {
-        let StoreKind::File(folder) = self.location.kind() else { return None };
-        let folder = File::open(folder).ok()?;
-        for _ in 0..LOCK_TRIES {
-            match folder.try_lock() {
-                Err(TryLockError::WouldBlock) => sleep(LOCK_PAUSE).await,
-                locked => return locked.is_ok().then_some(folder),
+    /// Locks the directory of a local repository against other processes, because a file system has
+    /// no conditional overwrite. Returns `None` for other backends and if locking fails, in which
+    /// case the caller proceeds without a lock.
+    async fn lock_local_repository(&self) -> Option<File> {
+        let StoreKind::File(path) = self.location.kind() else { return None };
+        let directory = File::open(path).ok()?;
+        for _ in 0..MAX_LOCK_ATTEMPTS {
+            match directory.try_lock() {
+                Err(TryLockError::WouldBlock) => sleep(LOCK_RETRY_INTERVAL).await,
+                locked => return locked.is_ok().then_some(directory),
             }
         }
         None
     }
 
-    /// Ends the hold of a snapshot. `false` when there was none.
+    /// Releases the hold on a snapshot. Returns `false` if there was no hold.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn release(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<bool> {
         let key = layout::hold(cluster, id);
-        // Asked first, because some stores report success when there was nothing to delete. What is
-        // listed holds, whatever the store says of the object itself.
-        if !self.exists(&key).await? && !self.held_ids(cluster).await?.contains(id) {
+        // Check first, because some backends report success for deleting a missing object. A listed
+        // hold counts as existing, even if the backend cannot find the object itself.
+        if !self.exists(&key).await? && !self.list_held_ids(cluster).await?.contains(id) {
             return Ok(false);
         }
         self.remove(&key).await
     }
 
-    /// State of the hold of one snapshot; `None` when there is none.
+    /// Returns the state of a snapshot's hold, or `None` if there is no hold.
     ///
     /// # Errors
-    /// [`Error::Store`] when the store does not answer. What cannot be read for another reason
-    /// holds.
+    /// Returns [`Error::Store`] if the storage backend is unavailable. A hold that is unreadable
+    /// for another reason is returned as [`HoldState::Unreadable`].
     pub async fn hold_of(
         &self,
         cluster: &ClusterName,
@@ -181,52 +194,56 @@ impl Repository {
         Ok(self.read_hold(cluster, id, now).await?.0)
     }
 
+    /// Reads the state of a hold, along with the object version for a conditional update.
     async fn read_hold(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
         now: DateTime<Utc>,
-    ) -> Result<(Option<HoldState>, Version)> {
+    ) -> Result<(Option<HoldState>, HoldVersion)> {
         let key = layout::hold(cluster, id);
         let is_missing = |error: &Error| error.store_fault() == Some(StoreFault::Missing);
         let mut read = self.read_version(&key, MAX_HOLD_BYTES).await;
         if read.as_ref().is_err_and(is_missing) {
-            if !self.held_ids(cluster).await?.contains(id) {
-                return Ok((None, Version::Nothing));
+            if !self.list_held_ids(cluster).await?.contains(id) {
+                return Ok((None, HoldVersion::Absent));
             }
-            // Written since then, or by a store that does not give what it lists.
+            // The hold was just written, or the backend lists an object that it cannot return.
             read = self.read_version(&key, MAX_HOLD_BYTES).await;
         }
-        let why = match read {
+
+        let reason = match read {
             Ok((bytes, version)) => {
                 return Ok((
-                    Some(state(id, Hold::decode(&key, &bytes), now)),
-                    Version::Known(version),
+                    Some(hold_state(id, Hold::decode(&key, &bytes), now)),
+                    HoldVersion::Known(version),
                 ));
             }
             Err(error) if is_missing(&error) => {
                 "the storage backend lists the object but cannot find it".to_owned()
             }
             Err(error) if !error.is_permanent() => return Err(error),
-            // Keeping a snapshot too long can be repaired; deleting one that was held cannot.
+            // Keeping a snapshot too long is recoverable, but deleting a held snapshot is not.
             Err(error) => error.to_string(),
         };
-        Ok((Some(HoldState::Unreadable(why)), Version::Unknown))
+        Ok((Some(HoldState::Unreadable(reason)), HoldVersion::Unknown))
     }
 
-    /// States of all holds of a cluster.
+    /// Returns the states of all of a cluster's holds.
     ///
     /// # Errors
-    /// [`Error::Store`], and [`Error::TooManySnapshots`] for more than are listed.
+    /// Returns [`Error::Store`], or [`Error::TooManySnapshots`] if there are too many holds to
+    /// list.
     pub async fn holds(
         &self,
         cluster: &ClusterName,
         now: DateTime<Utc>,
     ) -> Result<BTreeMap<SnapshotId, HoldState>> {
-        let ids = self.held_ids(cluster).await?;
+        let ids = self.list_held_ids(cluster).await?;
         let mut states = stream::iter(ids)
             .map(|id| async move { (id, self.hold_of(cluster, &id, now).await) })
-            .buffered(AT_ONCE);
+            .buffered(HOLD_READ_CONCURRENCY);
+
         let mut holds = BTreeMap::new();
         while let Some((id, state)) = states.next().await {
             if let Some(state) = state? {
@@ -236,7 +253,7 @@ impl Repository {
         Ok(holds)
     }
 
-    async fn held_ids(&self, cluster: &ClusterName) -> Result<Vec<SnapshotId>> {
+    async fn list_held_ids(&self, cluster: &ClusterName) -> Result<Vec<SnapshotId>> {
         let prefix = layout::holds(cluster);
         let ids = self.list_records(&prefix, MAX_SNAPSHOTS + 1, |entry| {
             layout::parse_hold(cluster, &entry.location)
@@ -253,23 +270,25 @@ impl Repository {
     }
 }
 
-/// The object that a hold was read from.
-enum Version {
+/// The version of a stored hold, which determines how an update is written.
+enum HoldVersion {
+    /// The hold exists with this version.
     Known(UpdateVersion),
-    /// There was none.
-    Nothing,
-    /// There is one, and nobody can say which.
+    /// The hold does not exist.
+    Absent,
+    /// The hold exists, but its version could not be read.
     Unknown,
 }
 
-/// Whether somebody else has written or deleted the object meanwhile.
-fn was_changed(error: &Error) -> bool {
+/// Returns `true` if the error shows that another process wrote or deleted the object concurrently.
+fn is_write_conflict(error: &Error) -> bool {
     let fault = error.store_fault();
     matches!(error, Error::AlreadyExists { .. })
         || matches!(fault, Some(StoreFault::NotAsWritten | StoreFault::Missing))
 }
 
-fn state(id: &SnapshotId, hold: Result<Hold>, now: DateTime<Utc>) -> HoldState {
+/// Classifies the decoded hold of snapshot `id` as active, expired or unreadable.
+fn hold_state(id: &SnapshotId, hold: Result<Hold>, now: DateTime<Utc>) -> HoldState {
     match hold {
         Ok(hold) if hold.snapshot != *id => HoldState::Unreadable(format!(
             "it contains the hold for a different snapshot ({})",

@@ -1,7 +1,8 @@
-//! Files of a host that are stored beside an image: one small tar archive, always encrypted.
+//! Stores the host files that accompany a snapshot, as one small encrypted tarball.
 //!
-//! A short token could be guessed from a digest or a compressed size. So the archive is not
-//! compressed, and its manifest has the digest of the encrypted bytes only.
+//! A checksum of the plaintext or a compressed size could help an attacker guess a short token. The
+//! tarball is therefore not compressed, and the manifest records only the checksum of the
+//! ciphertext.
 
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
@@ -20,25 +21,25 @@ use crate::keys::{Identities, Recipients};
 use crate::repository::Repository;
 use crate::{bridge, layout};
 
-/// Upper bound of a stored archive, in bytes.
-const MAX_ARCHIVE: u64 = 16 << 20;
+/// The maximum size of the encrypted tarball.
+const MAX_TARBALL_BYTES: u64 = 16 << 20;
 
-/// A file or a symbolic link of a host.
+/// A regular file or symbolic link from a host, with its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostFile {
-    /// Its absolute path, without `..`.
+    /// The absolute path, without `..` components.
     pub path: PathBuf,
-    /// Its permissions, without setuid, setgid and sticky bits.
+    /// The permission bits, without setuid, setgid and sticky.
     pub mode: u32,
-    /// Its owner.
+    /// The user ID of the owner.
     pub uid: u32,
-    /// Its group.
+    /// The ID of the owning group.
     pub gid: u32,
-    /// What it holds.
+    /// The file's contents or the link's target.
     pub content: FileContent,
 }
 
-/// What a [`HostFile`] holds.
+/// The contents of a [`HostFile`].
 #[derive(Clone, PartialEq, Eq)]
 pub enum FileContent {
     /// The bytes of a regular file.
@@ -47,7 +48,7 @@ pub enum FileContent {
     Link(PathBuf),
 }
 
-/// Never the bytes: most of these files are keys.
+/// Prints only the size of a file, because most host files are secret keys.
 impl fmt::Debug for FileContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -58,10 +59,11 @@ impl fmt::Debug for FileContent {
 }
 
 impl Repository {
-    /// Stores files for a snapshot whose manifest is still to be written, and reads them back.
+    /// Encrypts and stores the host files for a snapshot that is not committed yet, and reads them
+    /// back.
     ///
     /// # Errors
-    /// [`Error::Encrypt`], [`Error::Store`].
+    /// Returns [`Error::Encrypt`] or [`Error::Store`].
     pub async fn store_host_files(
         &self,
         cluster: &ClusterName,
@@ -69,35 +71,39 @@ impl Repository {
         files: Vec<HostFile>,
         recipients: &Recipients,
     ) -> Result<FilesArchive> {
-        let (key, recipients) = (layout::host_files(cluster, id), recipients.clone());
-        let sealing = bridge::blocking(&Handle::current(), move || {
-            let failed = |error| Error::from_io("the host files tarball", error);
-            let mut writer = recipients.encryptor()?.wrap_output(Vec::new()).map_err(failed)?;
-            writer.write_all(&pack(&files).map_err(failed)?).map_err(failed)?;
-            writer.finish().map_err(failed)
+        let key = layout::host_files(cluster, id);
+        let recipients = recipients.clone();
+        let encrypting = bridge::blocking(&Handle::current(), move || {
+            let io_error = |error| Error::from_io("the host files tarball", error);
+            let mut writer = recipients.encryptor()?.wrap_output(Vec::new()).map_err(io_error)?;
+            writer.write_all(&build_tarball(&files).map_err(io_error)?).map_err(io_error)?;
+            writer.finish().map_err(io_error)
         });
-        let sealed = Bytes::from(sealing.join().await?);
-        let size = sealed.len() as u64;
-        if size > MAX_ARCHIVE {
+        let ciphertext = Bytes::from(encrypting.join().await?);
+
+        let size = ciphertext.len() as u64;
+        if size > MAX_TARBALL_BYTES {
             return Err(Error::damaged(&key, "the tarball would exceed the size limit"));
         }
-        self.create(&key, &sealed).await?;
-        let sha256 = Sha256Digest::of(&sealed);
+        self.create(&key, &ciphertext).await?;
+        let sha256 = Sha256Digest::of(&ciphertext);
         Ok(FilesArchive { key: key.to_string(), size, sha256, host: None, fingerprint: None })
     }
 
-    /// Returns the encrypted archive of a snapshot, checked against its manifest; `None` where it
-    /// has none.
+    /// Returns a snapshot's encrypted host files tarball, verified against the manifest. Returns
+    /// `None` if the snapshot has no host files.
     ///
     /// # Errors
-    /// [`Error::Damaged`] when it is gone or was changed; [`Error::Store`].
+    /// Returns [`Error::Damaged`] if the tarball is missing or has been modified, or
+    /// [`Error::Store`].
     pub async fn sealed_host_files(&self, manifest: &Manifest) -> Result<Option<Bytes>> {
         let Some(archive) = &manifest.files else { return Ok(None) };
         let key = Path::from(archive.key.as_str());
         if layout::parse_host_files(&manifest.cluster, &key).is_none() {
             return Err(Error::damaged(&key, "the object key is not valid for host files"));
         }
-        match self.read_small(&key, MAX_ARCHIVE).await {
+
+        match self.read_small(&key, MAX_TARBALL_BYTES).await {
             Ok(bytes) if Sha256Digest::of(&bytes) == archive.sha256 => Ok(Some(bytes)),
             Ok(_) => Err(Error::damaged(&key, "its checksum does not match the snapshot manifest")),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
@@ -107,40 +113,43 @@ impl Repository {
         }
     }
 
-    /// Returns the files that were saved with a snapshot.
+    /// Decrypts and returns the host files that were saved with a snapshot.
     ///
     /// # Errors
-    /// As [`Repository::sealed_host_files`]; [`Error::NoIdentity`], [`Error::WrongIdentity`].
+    /// Returns the same errors as [`Repository::sealed_host_files`], and [`Error::NoIdentity`] or
+    /// [`Error::WrongIdentity`] if the tarball cannot be decrypted.
     pub async fn host_files(
         &self,
         manifest: &Manifest,
         identities: &Identities,
     ) -> Result<Vec<HostFile>> {
-        let (Some(sealed), Some(archive)) =
+        let (Some(ciphertext), Some(archive)) =
             (self.sealed_host_files(manifest).await?, &manifest.files)
         else {
             return Ok(Vec::new());
         };
-        let (key, identities) = (archive.key.clone(), identities.clone());
+
+        let key = archive.key.clone();
+        let identities = identities.clone();
         let recipients = match &manifest.image.codec.encryption {
             Some(Encryption::Age { recipients }) => recipients.clone(),
             None => Vec::new(),
         };
-        let opening = bridge::blocking(&Handle::current(), move || {
+        let decrypting = bridge::blocking(&Handle::current(), move || {
             let damaged = |error: io::Error| Error::damaged(&key, error.to_string());
-            let file = AgeFile::open(io::Cursor::new(sealed)).map_err(damaged)?;
-            let mut plain = Vec::new();
+            let file = AgeFile::open(io::Cursor::new(ciphertext)).map_err(damaged)?;
+            let mut tarball = Vec::new();
             identities
                 .decrypt(file, &key, &recipients)?
-                .read_to_end(&mut plain)
+                .read_to_end(&mut tarball)
                 .map_err(damaged)?;
-            unpack(&plain).map_err(damaged)
+            parse_tarball(&tarball).map_err(damaged)
         });
-        opening.join().await
+        decrypting.join().await
     }
 }
 
-fn pack(files: &[HostFile]) -> io::Result<Vec<u8>> {
+fn build_tarball(files: &[HostFile]) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for file in files {
         let path = file.path.strip_prefix("/").map_err(io::Error::other)?;
@@ -163,18 +172,20 @@ fn pack(files: &[HostFile]) -> io::Result<Vec<u8>> {
     archive.into_inner()
 }
 
-/// Returns the entries in the order of their paths. None leads out of the folder that they are
-/// written below, by `..` or through a link of the archive.
-fn unpack(plain: &[u8]) -> io::Result<Vec<HostFile>> {
-    let refused = |what| Err(io::Error::other(format!("the tarball contains {what}")));
+/// Parses a tarball, and returns its entries sorted by path. Rejects any entry that could escape
+/// the extraction directory, through `..` or through a symbolic link in the tarball.
+fn parse_tarball(tarball: &[u8]) -> io::Result<Vec<HostFile>> {
+    let reject = |what| Err(io::Error::other(format!("the tarball contains {what}")));
     let mut files = Vec::new();
-    for entry in tar::Archive::new(plain).entries()? {
+    for entry in tar::Archive::new(tarball).entries()? {
         let mut entry = entry?;
-        let (header, path) = (entry.header().clone(), entry.path()?.into_owned());
-        let is_name = |part| matches!(part, Component::Normal(_));
-        if path.file_name().is_none() || !path.components().all(is_name) {
-            return refused("a path that escapes the target directory");
+        let header = entry.header().clone();
+        let path = entry.path()?.into_owned();
+        let is_normal = |component| matches!(component, Component::Normal(_));
+        if path.file_name().is_none() || !path.components().all(is_normal) {
+            return reject("a path that escapes the target directory");
         }
+
         let content = match (header.entry_type(), entry.link_name()?.map(PathBuf::from)) {
             (EntryType::Symlink, Some(target)) => FileContent::Link(target),
             (EntryType::Regular, _) => {
@@ -182,7 +193,7 @@ fn unpack(plain: &[u8]) -> io::Result<Vec<HostFile>> {
                 entry.read_to_end(&mut bytes)?;
                 FileContent::Bytes(bytes)
             }
-            _ => return refused("an entry that is neither a regular file nor a symbolic link"),
+            _ => return reject("an entry that is neither a regular file nor a symbolic link"),
         };
         files.push(HostFile {
             path: PathBuf::from("/").join(path),
@@ -192,9 +203,11 @@ fn unpack(plain: &[u8]) -> io::Result<Vec<HostFile>> {
             content,
         });
     }
+
     files.sort_by(|a, b| a.path.cmp(&b.path));
-    if files.iter().zip(files.iter().skip(1)).any(|(one, next)| next.path.starts_with(&one.path)) {
-        return refused("an entry nested under a file or symbolic link");
+    if files.iter().zip(files.iter().skip(1)).any(|(file, next)| next.path.starts_with(&file.path))
+    {
+        return reject("an entry nested under a file or symbolic link");
     }
     Ok(files)
 }
@@ -203,8 +216,8 @@ fn unpack(plain: &[u8]) -> io::Result<Vec<HostFile>> {
 mod tests {
     use super::*;
 
-    /// An archive with names that no tar would write.
-    fn crafted(entries: &[(&str, EntryType)]) -> Vec<u8> {
+    /// Builds a tarball without validating the entry names, as an attacker would.
+    fn craft_tarball(entries: &[(&str, EntryType)]) -> Vec<u8> {
         let mut archive = tar::Builder::new(Vec::new());
         for (name, kind) in entries {
             let mut header = Header::new_gnu();
@@ -222,9 +235,9 @@ mod tests {
     }
 
     #[test]
-    fn no_entry_leads_outside_or_gives_rights() {
+    fn tarball_entries_cannot_escape_or_set_setuid() {
         use EntryType::{Char, Link, Regular, Symlink};
-        let rows: [(&[(&str, EntryType)], &str); 7] = [
+        let cases: [(&[(&str, EntryType)], &str); 7] = [
             (&[("../a", Regular)], "escapes"),
             (&[("a/../../b", Regular)], "escapes"),
             (&[("/a", Regular)], "escapes"),
@@ -233,12 +246,12 @@ mod tests {
             (&[("a", Link)], "neither"),
             (&[("a", Char)], "neither"),
         ];
-        for (entries, reason) in rows {
-            let error = unpack(&crafted(entries)).unwrap_err().to_string();
+        for (entries, reason) in cases {
+            let error = parse_tarball(&craft_tarball(entries)).unwrap_err().to_string();
             assert!(error.contains(reason), "{entries:?}: {error}");
         }
-        let files = unpack(&crafted(&[("a", Regular), ("b/c", Symlink)])).unwrap();
+        let files = parse_tarball(&craft_tarball(&[("a", Regular), ("b/c", Symlink)])).unwrap();
         assert_eq!(files[0].mode, 0o755);
-        assert_eq!(unpack(&pack(&files).unwrap()).unwrap(), files);
+        assert_eq!(parse_tarball(&build_tarball(&files).unwrap()).unwrap(), files);
     }
 }

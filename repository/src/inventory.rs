@@ -1,9 +1,7 @@
-//! Everything that lies under a cluster's prefix, and what its manifests say: audits, retentions
-//! and sweeps decide on it.
+//! Lists all objects and manifests of a cluster, for audits, retention and garbage collection.
 //!
-//! Unlike [`crate::catalog`], which finds snapshots to use, nothing is left out here and nothing is
-//! refused: what cannot be used is what an audit wants to hear of, and what a sweep has to leave
-//! alone.
+//! Unlike [`crate::catalog`], which finds usable snapshots, the inventory omits and rejects
+//! nothing. An audit must report unusable objects, and garbage collection must leave them alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,55 +23,59 @@ pub use listing::{
     StoredObject,
 };
 
-/// Manifests that are read at once.
-const AT_ONCE: usize = 16;
+/// The number of concurrent manifest reads.
+const MANIFEST_READ_CONCURRENCY: usize = 16;
 
-/// Everything under a cluster's prefix, and what its manifests say: some 300 bytes a snapshot.
+/// All objects under a cluster's prefix, with a summary of each manifest. Uses about 300 bytes per
+/// snapshot.
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
-    /// What the listing has.
+    /// The objects found by listing the cluster's prefix.
     pub objects: ClusterObjects,
-    /// Manifests that can be read, with what they name.
+    /// The summaries of the readable manifests.
     pub entries: BTreeMap<SnapshotId, ManifestEntry>,
-    /// Manifests that cannot be used, with the reason.
+    /// The unusable manifests, each with the reason.
     pub unusable: Vec<Unusable>,
-    /// Whether some manifest could not be read: it may name any image, so none is an orphan.
+    /// Whether any manifest could not be read or parsed. Such a manifest may reference any snapshot
+    /// data, so no data counts as orphaned.
     pub incomplete: bool,
-    /// Whether that is because the store did not give it.
+    /// Whether a storage error, rather than invalid contents, prevented reading a manifest.
     pub unread: bool,
 }
 
 impl Inventory {
-    /// Lists everything of a cluster and reads all its manifests. `each` sees every manifest as it
-    /// is, newest first, or why it cannot be read; one that is gone by the time that it is read is
-    /// none.
+    /// Lists all objects of a cluster, and reads all its manifests.
+    ///
+    /// Calls `on_manifest` with each manifest or its read error, newest first. Manifests that
+    /// disappear after the listing are skipped.
     ///
     /// # Errors
-    /// [`crate::Error::Store`] and [`crate::Error::TooManySnapshots`] of the listing. A manifest
-    /// that cannot be used is no error.
+    /// Returns [`crate::Error::Store`] or [`crate::Error::TooManySnapshots`] if the listing fails.
+    /// An unusable manifest is not an error.
     pub async fn read(
         repository: &Repository,
         cluster: &ClusterName,
-        each: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
+        on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
     ) -> Result<Self> {
         let objects = repository.list_objects(cluster).await?;
         let ids = objects.ids.clone();
         let mut inventory = Self { objects, ..Self::default() };
-        inventory.read_manifests(repository, cluster, &ids, each).await;
+        inventory.read_manifests(repository, cluster, &ids, on_manifest).await;
         Ok(inventory)
     }
 
-    /// The inventory as it is now. Manifests that were read before and are still there are not read
-    /// again: they never change.
+    /// Returns an up-to-date inventory. Only new manifests are read, because manifests never
+    /// change.
     ///
     /// # Errors
-    /// As [`Inventory::read`].
+    /// Returns the same errors as [`Inventory::read`].
     pub async fn read_again(&self, repository: &Repository, cluster: &ClusterName) -> Result<Self> {
         let objects = repository.list_objects(cluster).await?;
-        let there: BTreeSet<_> = objects.ids.iter().copied().collect();
-        let before: BTreeSet<_> = self.objects.ids.iter().copied().collect();
-        let new: Vec<_> = there.difference(&before).copied().collect();
-        let entries = self.entries.iter().filter(|(id, _)| there.contains(id));
+        let current_ids: BTreeSet<_> = objects.ids.iter().copied().collect();
+        let previous_ids: BTreeSet<_> = self.objects.ids.iter().copied().collect();
+        let new_ids: Vec<_> = current_ids.difference(&previous_ids).copied().collect();
+
+        let entries = self.entries.iter().filter(|(id, _)| current_ids.contains(id));
         let mut fresh = Self {
             objects,
             entries: entries.map(|(id, entry)| (*id, entry.clone())).collect(),
@@ -81,7 +83,7 @@ impl Inventory {
             incomplete: self.incomplete,
             unread: self.unread,
         };
-        fresh.read_manifests(repository, cluster, &new, |_, _| ()).await;
+        fresh.read_manifests(repository, cluster, &new_ids, |_, _| ()).await;
         Ok(fresh)
     }
 
@@ -90,19 +92,20 @@ impl Inventory {
         repository: &Repository,
         cluster: &ClusterName,
         ids: &[SnapshotId],
-        mut each: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
+        mut on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
     ) {
-        let shown = self.objects.shown.clone();
+        let stamps = self.objects.shown.clone();
         let mut examined = stream::iter(ids.iter().copied())
             .map(|id| {
-                let shown = shown.get(&id).copied().unwrap_or_default();
-                async move { (id, repository.examine(cluster, &id, shown).await) }
+                let stamps = stamps.get(&id).copied().unwrap_or_default();
+                async move { (id, repository.examine(cluster, &id, stamps).await) }
             })
-            .buffered(AT_ONCE);
+            .buffered(MANIFEST_READ_CONCURRENCY);
+
         while let Some((id, examined)) = examined.next().await {
             let Some(examined) = examined.transpose() else { continue };
-            each(&id, &examined);
-            let summary = listing::summarise(cluster, &id, &examined);
+            on_manifest(&id, &examined);
+            let summary = listing::summarize_manifest(cluster, &id, &examined);
             self.incomplete |= summary.incomplete;
             self.unread |= summary.unread;
             self.entries.extend(summary.entry.map(|entry| (id, entry)));
@@ -110,7 +113,8 @@ impl Inventory {
         }
     }
 
-    /// What can be used, as the retention and others decide about it, newest first.
+    /// Returns the trusted snapshots, newest first. `proofs` contains the results of earlier
+    /// audits.
     #[must_use]
     pub fn candidates(
         &self,
@@ -120,16 +124,16 @@ impl Inventory {
         let trusted = self.entries.iter().filter(|(_, entry)| entry.trusted);
         let mut candidates: Vec<_> = trusted
             .map(|(id, entry)| {
-                let own = if entry.suspect { Proof::Suspect } else { Proof::ReadBack };
-                let image = self.objects.images.get(&entry.image).map(|image| image.size);
+                let stored_size = self.objects.images.get(&entry.image).map(|image| image.size);
                 let proof = match proofs.get(id).copied() {
                     Some(Proof::Damaged) => Proof::Damaged,
-                    // The image is gone or has another size: nothing can be restored from it.
-                    _ if image != Some(entry.stored_size) => Proof::Damaged,
-                    // An audit proves that the bytes are those that were stored. Where the manifest
-                    // is suspect, these may have been wrong from the beginning.
-                    Some(Proof::Audited) if !entry.suspect => Proof::Audited,
-                    _ => own,
+                    // Snapshot data that is missing or has the wrong size cannot be restored.
+                    _ if stored_size != Some(entry.stored_size) => Proof::Damaged,
+                    // An audit only shows that the stored bytes are unchanged. The data of a
+                    // suspect snapshot may have been wrong from the start.
+                    _ if entry.suspect => Proof::Suspect,
+                    Some(Proof::Audited) => Proof::Audited,
+                    _ => Proof::ReadBack,
                 };
                 Candidate {
                     id: *id,
@@ -147,175 +151,194 @@ impl Inventory {
 }
 
 impl Inventory {
-    /// Takes the snapshots out of the candidates whose place another one has taken, with the same
-    /// content for other recipients: the old one, and the new one. An old one stays a candidate
-    /// while more is known to speak for it than for the new one.
+    /// Removes from `candidates` the snapshots that were replaced by a copy with the same content
+    /// and different recipients. Returns each removed snapshot with the ID of its replacement.
+    ///
+    /// A snapshot is not removed while its replacement is unhealthy or less thoroughly verified.
     pub fn take_replaced(&self, candidates: &mut Vec<Candidate>) -> Vec<(Candidate, SnapshotId)> {
         let by_id: BTreeMap<SnapshotId, Candidate> =
-            candidates.iter().map(|one| (one.id, *one)).collect();
-        let moment = |id: &SnapshotId| (id.time(), id.revision());
-        let pairs = by_id.values().filter_map(|new| {
+            candidates.iter().map(|snapshot| (snapshot.id, *snapshot)).collect();
+        let recovery_point = |id: &SnapshotId| (id.time(), id.revision());
+        let replacements = by_id.values().filter_map(|new| {
             let old = by_id.get(&self.entries.get(&new.id)?.replaces?)?;
-            let takes = new.proof.is_sound() && new.proof >= old.proof;
-            (takes && moment(&new.id) == moment(&old.id)).then_some((old.id, new.id))
+            let can_replace = new.proof.is_sound() && new.proof >= old.proof;
+            (can_replace && recovery_point(&new.id) == recovery_point(&old.id))
+                .then_some((old.id, new.id))
         });
-        let pairs: BTreeMap<SnapshotId, SnapshotId> = pairs.collect();
-        // One that is itself replaced takes nobody's place: manifests that name one another in a
-        // circle would delete all of them.
-        let successor = |old: &SnapshotId| pairs.get(old).filter(|new| !pairs.contains_key(*new));
-        candidates.retain(|one| successor(&one.id).is_none());
-        by_id.values().filter_map(|one| Some((*one, *successor(&one.id)?))).collect()
+        let replacements: BTreeMap<SnapshotId, SnapshotId> = replacements.collect();
+
+        // Ignore a replacement that has itself been replaced. Otherwise, manifests that replace
+        // each other in a cycle would all be deleted.
+        let successor =
+            |old: &SnapshotId| replacements.get(old).filter(|new| !replacements.contains_key(*new));
+        candidates.retain(|snapshot| successor(&snapshot.id).is_none());
+        by_id.values().filter_map(|snapshot| Some((*snapshot, *successor(&snapshot.id)?))).collect()
     }
 }
 
 impl Repository {
-    /// The inventory of a cluster.
+    /// Reads the inventory of a cluster.
     ///
     /// # Errors
-    /// As [`Inventory::read`].
+    /// Returns the same errors as [`Inventory::read`].
     pub async fn inventory(&self, cluster: &ClusterName) -> Result<Inventory> {
         Inventory::read(self, cluster, |_, _| ()).await
     }
 }
 
-// When something without a manifest is old enough not to belong to a save that is on its way.
+// The grace period for objects without a manifest.
 //
-// A save has an image and no manifest until its last step, just as an orphan has. Only the age
-// shows the difference, so ages are counted with care.
+// Until its last step, a running save has snapshot data but no manifest, just like an orphan. Only
+// the age distinguishes the two, so ages are computed conservatively.
 
-/// An age, and the time from which ages are counted.
+/// The grace period during which an unreferenced object must not be deleted.
 #[derive(Debug, Clone, Copy)]
 pub struct Grace {
-    /// The time, by the clock of whoever asks.
+    /// The current time, according to the caller's clock.
     pub now: DateTime<Utc>,
-    /// Age from which on something is old.
+    /// The length of the grace period.
     pub age: Duration,
 }
 
 impl Grace {
-    /// Whether an object that was written then is old. Ages are counted up to our time or that of
-    /// the newest object in the listing, whichever is earlier: a clock of ours that jumped ahead
-    /// makes nothing old.
+    /// Returns `true` if the grace period has passed for an object that was written at `modified`.
+    ///
+    /// The age is measured up to `now` or the time of the newest listed object, whichever is
+    /// earlier. A local clock that jumps ahead therefore cannot make objects expire.
     #[must_use]
     pub fn passed(self, objects: &ClusterObjects, modified: DateTime<Utc>) -> bool {
-        let newest = objects.newest.unwrap_or(self.now).min(self.now);
-        // An object that was written after our clock was read has a negative age: it is new.
-        newest.signed_duration_since(modified).max(Duration::zero()) >= self.age
+        let reference_time = objects.newest.unwrap_or(self.now).min(self.now);
+        // An object that was written after `now` has a negative age, which counts as zero.
+        reference_time.signed_duration_since(modified).max(Duration::zero()) >= self.age
     }
 }
 
-// Images, lists of their pieces and signatures that no manifest names: decided in this one place,
-// for audits and for sweeps. Pure.
+// Detection of orphaned objects. These functions are pure, and both audits and garbage collection
+// use them.
 
-/// What no manifest names.
+/// The objects that no manifest references.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Orphans {
-    /// Every image that no manifest names, old or not.
+    /// All unreferenced snapshot data, regardless of its age.
     pub images: Vec<OrphanImage>,
-    /// Signatures without their manifest, that are old enough.
+    /// The signatures without a manifest whose grace period has passed.
     pub signatures: Vec<(SnapshotId, StoredObject)>,
-    /// Lists of pieces without their manifest, that are old enough, also since it was deleted.
+    /// The chunk checksum lists without a manifest whose grace period has passed, both since they
+    /// were written and since their snapshot was deleted.
     pub pieces: Vec<(SnapshotId, StoredObject)>,
-    /// Archives of the files of hosts, likewise.
+    /// The host file tarballs without a manifest, under the same conditions as `pieces`.
     pub host_files: Vec<(SnapshotId, StoredObject)>,
 }
 
-/// An image that no manifest names.
+/// A snapshot data object that no manifest references.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrphanImage {
-    /// Its key.
+    /// The object key.
     pub key: Box<str>,
-    /// Bytes.
+    /// The size of the object, in bytes.
     pub size: u64,
-    /// The snapshot that it belonged to: by its name, or by what is noted of a deletion. `None` for
-    /// one that is staged.
+    /// The snapshot that the data belonged to, according to its key or a tombstone. `None` for data
+    /// under a staging key without a tombstone.
     pub snapshot: Option<SnapshotId>,
-    /// Whether the grace has passed since it was written, and since its manifest was deleted.
+    /// Whether the grace period has passed since the data was written and its manifest was deleted.
     pub old: bool,
-    /// How sure it is that no manifest names it.
+    /// The confidence that no manifest references the data.
     pub certainty: Certainty,
 }
 
-/// How sure it is that no manifest names an image.
+/// The confidence that snapshot data is orphaned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Certainty {
-    /// All manifests were read and understood.
+    /// All manifests were read and parsed.
     Certain,
-    /// Some other snapshot's manifest was read and not understood.
+    /// The manifest of another snapshot was read but is invalid.
     Likely,
-    /// Its own snapshot's manifest was not understood, or some manifest could not be read.
+    /// The data's own manifest is invalid, or a storage error prevented reading a manifest.
     Unknown,
 }
 
 impl Inventory {
-    /// What no manifest names. Which image belonged to a deleted snapshot is known by its name
-    /// only.
+    /// Returns the objects that no manifest references. Snapshot data is matched to deleted
+    /// snapshots by its key alone, without reading tombstones.
     #[must_use]
     pub fn orphans(&self, grace: Grace) -> Orphans {
         self.orphans_given(&self.deletions_by_name(), grace)
     }
 
-    /// What no manifest names, given when snapshots were deleted.
+    /// Returns the objects that no manifest references, using the deletion times in `deletions`.
     pub(crate) fn orphans_given(&self, deletions: &Deletions, grace: Grace) -> Orphans {
-        let there: BTreeSet<&SnapshotId> = self.objects.ids.iter().collect();
-        let named: BTreeSet<&str> =
+        let listed_ids: BTreeSet<&SnapshotId> = self.objects.ids.iter().collect();
+        let referenced_keys: BTreeSet<&str> =
             self.entries.values().map(|entry| entry.image.as_ref()).collect();
-        let image = |key: &str, stored: &StoredObject| {
+
+        let describe_orphan = |key: &str, stored: &StoredObject| {
             let deletion = deletions.get(key);
-            let since = deletion.map_or(stored.modified, |(_, at)| stored.modified.max(*at));
+            let since = deletion
+                .map_or(stored.modified, |(_, deleted_at)| stored.modified.max(*deleted_at));
             let snapshot = deletion.map(|(id, _)| *id).or_else(|| layout::image_of(key));
-            let own = |id| there.contains(&id) && !self.entries.contains_key(&id);
-            // It is listed, and was not there when it was read: somebody deleted it meanwhile, or
-            // the store was wrong. The next sweep knows which.
-            let part = layout::part_of(key);
-            let unsure = snapshot.is_some_and(own)
-                || part.is_some_and(|part| {
-                    let is_own = |id: &SnapshotId| AuditId::new(id.time(), id.nonce()) == part;
-                    self.objects.ids.iter().any(|id| is_own(id) && own(*id))
+
+            // A listed manifest may have been missing when it was read. Either it was deleted in
+            // the meantime, or the backend was inconsistent. The next garbage collection decides.
+            let is_unread = |id| listed_ids.contains(&id) && !self.entries.contains_key(&id);
+            let staging_id = layout::part_of(key);
+            let has_unread_manifest = snapshot.is_some_and(is_unread)
+                || staging_id.is_some_and(|staging_id| {
+                    let is_owner =
+                        |id: &SnapshotId| AuditId::new(id.time(), id.nonce()) == staging_id;
+                    self.objects.ids.iter().any(|id| is_owner(id) && is_unread(*id))
                 });
-            let certainty = match () {
-                () if !self.incomplete => Certainty::Certain,
-                () if self.unread || snapshot.is_some_and(own) => Certainty::Unknown,
-                () => Certainty::Likely,
+
+            let certainty = if !self.incomplete {
+                Certainty::Certain
+            } else if self.unread || snapshot.is_some_and(is_unread) {
+                Certainty::Unknown
+            } else {
+                Certainty::Likely
             };
-            let old = !unsure && grace.passed(&self.objects, since);
+            let old = !has_unread_manifest && grace.passed(&self.objects, since);
             OrphanImage { key: key.into(), size: stored.size, snapshot, old, certainty }
         };
-        let unnamed = self.objects.images.iter().filter(|(key, _)| !named.contains(key.as_ref()));
-        let deleted = |id: &SnapshotId| Some(self.objects.tombstones.get(id)?.modified);
-        let alone = |id: &SnapshotId, since: DateTime<Utc>| {
-            !there.contains(id) && grace.passed(&self.objects, since)
+        let unreferenced =
+            self.objects.images.iter().filter(|(key, _)| !referenced_keys.contains(key.as_ref()));
+
+        let is_expired = |id: &SnapshotId, since: DateTime<Utc>| {
+            !listed_ids.contains(id) && grace.passed(&self.objects, since)
         };
         let signatures = self.objects.signatures.iter();
-        let signatures = signatures.filter(|(id, stored)| alone(id, stored.modified));
-        // A deletion can be undone until the grace has passed since.
-        let beside_image = |objects: &BTreeMap<SnapshotId, StoredObject>| {
-            let due = objects.iter().filter(|(id, stored)| {
-                alone(id, deleted(id).map_or(stored.modified, |at| at.max(stored.modified)))
+        let signatures = signatures.filter(|(id, stored)| is_expired(id, stored.modified));
+
+        // A deletion can be undone during its grace period, so these objects must stay until then.
+        let deleted_at = |id: &SnapshotId| Some(self.objects.tombstones.get(id)?.modified);
+        let expired_companions = |objects: &BTreeMap<SnapshotId, StoredObject>| {
+            let expired = objects.iter().filter(|(id, stored)| {
+                let since =
+                    deleted_at(id).map_or(stored.modified, |time| time.max(stored.modified));
+                is_expired(id, since)
             });
-            due.map(|(id, stored)| (*id, *stored)).collect()
+            expired.map(|(id, stored)| (*id, *stored)).collect()
         };
+
         Orphans {
-            images: unnamed.map(|(key, stored)| image(key, stored)).collect(),
+            images: unreferenced.map(|(key, stored)| describe_orphan(key, stored)).collect(),
             signatures: signatures.map(|(id, stored)| (*id, *stored)).collect(),
-            pieces: beside_image(&self.objects.pieces),
-            host_files: beside_image(&self.objects.host_files),
+            pieces: expired_companions(&self.objects.pieces),
+            host_files: expired_companions(&self.objects.host_files),
         }
     }
 }
 
-// Since when images have no manifest any more, because it was deleted.
+// Matching of snapshot data to tombstones.
 
-/// Tombstones that are read at once.
-const DELETIONS_AT_ONCE: usize = 8;
+/// The number of concurrent tombstone reads.
+const TOMBSTONE_READ_CONCURRENCY: usize = 8;
 
-/// Of an image, by its key: the snapshot that it belonged to, and when that was deleted by the
-/// store's clock.
+/// A map from the key of snapshot data to its deleted snapshot and the time of deletion, according
+/// to the storage backend's clock.
 pub(crate) type Deletions = BTreeMap<Box<str>, (SnapshotId, DateTime<Utc>)>;
 
 impl Inventory {
-    /// The deletions that follow from the names of the images. Most images are named after their
-    /// snapshot; one that kept its staging key is not.
+    /// Matches snapshot data to tombstones by the snapshot ID in its key. This misses data that is
+    /// still under its staging key.
     pub(crate) fn deletions_by_name(&self) -> Deletions {
         let deletions = self.objects.images.keys().filter_map(|key| {
             let id = layout::image_of(key)?;
@@ -327,35 +350,39 @@ impl Inventory {
 }
 
 impl Repository {
-    /// All deletions. Where an image kept its staging key, the tombstones are read: only they say
-    /// which snapshot it belonged to.
+    /// Matches all snapshot data to tombstones. If any data is under a staging key, the tombstones
+    /// are read, because only they link that key to a snapshot.
     pub(crate) async fn deletions(
         &self,
         cluster: &ClusterName,
         inventory: &Inventory,
     ) -> Result<Deletions> {
-        let (images, tombstones) = (&inventory.objects.images, &inventory.objects.tombstones);
+        let images = &inventory.objects.images;
+        let tombstones = &inventory.objects.tombstones;
         let mut deletions = inventory.deletions_by_name();
         if !images.keys().any(|key| layout::is_staging(key)) {
             return Ok(deletions);
         }
-        let found: BTreeSet<SnapshotId> = deletions.values().map(|(id, _)| *id).collect();
-        let unread = tombstones.iter().filter(|(id, _)| !found.contains(id));
-        let unread: Vec<_> = unread.map(|(id, stored)| (*id, stored.modified)).collect();
-        let mut read = stream::iter(unread)
+
+        let matched: BTreeSet<SnapshotId> = deletions.values().map(|(id, _)| *id).collect();
+        let unmatched = tombstones.iter().filter(|(id, _)| !matched.contains(id));
+        let unmatched: Vec<_> = unmatched.map(|(id, stored)| (*id, stored.modified)).collect();
+        let mut reads = stream::iter(unmatched)
             .map(|(id, modified)| async move {
-                let key = self.noted_image(cluster, &id).await?;
+                let key = self.read_tombstone_image_key(cluster, &id).await?;
                 Ok::<_, Error>(key.map(|key| (key, (id, modified))))
             })
-            .buffer_unordered(DELETIONS_AT_ONCE);
-        while let Some(result) = read.next().await {
+            .buffer_unordered(TOMBSTONE_READ_CONCURRENCY);
+
+        while let Some(result) = reads.next().await {
             deletions.extend(result?.filter(|(key, _)| images.contains_key(key)));
         }
         Ok(deletions)
     }
 
-    /// Key of the image of a snapshot that was deleted; `None` where that cannot be read.
-    async fn noted_image(
+    /// Returns the snapshot data key from a snapshot's tombstone, or `None` if the tombstone is
+    /// invalid or permanently unreadable.
+    async fn read_tombstone_image_key(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
@@ -379,9 +406,10 @@ mod tests {
 
     use super::{ClusterObjects, *};
 
-    /// The listing has the manifest, and the store said that there is none when it was read.
+    /// The manifest appears in the listing, but the storage backend reports it as missing when it
+    /// is read.
     #[test]
-    fn the_image_of_a_manifest_that_is_listed_and_denied_waits() {
+    fn image_of_a_listed_but_missing_manifest_does_not_expire() {
         let time = DateTime::UNIX_EPOCH;
         let id = SnapshotId::new(time, Revision(1), 7);
         let stored = StoredObject { size: 1, modified: time };
@@ -392,8 +420,12 @@ mod tests {
                 let objects = ClusterObjects { ids, images, newest, ..ClusterObjects::default() };
                 let inventory = Inventory { objects, ..Inventory::default() };
                 let grace = Grace { now: time + Duration::days(9), age: Duration::days(1) };
-                let found = inventory.orphans(grace).images;
-                assert_eq!(found.iter().map(|one| one.old).collect::<Vec<_>>(), [old], "{key}");
+                let orphans = inventory.orphans(grace).images;
+                assert_eq!(
+                    orphans.iter().map(|orphan| orphan.old).collect::<Vec<_>>(),
+                    [old],
+                    "{key}"
+                );
             }
         }
     }

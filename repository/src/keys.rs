@@ -1,7 +1,7 @@
-//! age keys: who can open an image.
+//! Parses age recipients and identities, and encrypts and decrypts with them.
 //!
-//! The agent needs recipients, which are public; identities are needed to restore. Recipients
-//! travel as text, so that the manifest can say who is able to open an image.
+//! The agent needs only recipients, which are public keys. A restore needs an identity, which is
+//! the matching decryption key. Recipients are kept as text, so that a manifest can list them.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -14,7 +14,7 @@ use etcdr_schemas::escape::shortened;
 
 use crate::error::{Error, Result};
 use crate::files;
-use file_key::Finder;
+use file_key::FileKeyRecorder;
 
 mod file_key;
 mod ssh;
@@ -24,77 +24,83 @@ pub(crate) use file_key::FileKey;
 type AnyRecipient = Box<dyn age::Recipient + Send>;
 type AnyIdentity = Box<dyn Identity + Send + Sync>;
 
-/// Upper bound of an identity file, in bytes.
-const MAX_IDENTITY_FILE: u64 = 1 << 20;
+/// The maximum size of an identity file or a recipients file.
+const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 
-/// Upper bound of the number of recipients of one image.
+/// The maximum number of recipients that a snapshot can be encrypted to.
 pub const MAX_RECIPIENTS: usize = 64;
 
-/// A fresh age key pair, as text.
+/// A newly generated age key pair, in text form.
 pub struct AgePair {
-    /// Content of an identity file as age-keygen writes it: comment lines and the secret key.
+    /// The contents of the identity file, in the format of age-keygen: comments and the secret key.
     pub identity_file: String,
-    /// The recipient: `age1…`.
+    /// The public key, which starts with `age1`.
     pub recipient: String,
 }
 
 impl AgePair {
-    fn of(recipient: String, secret: &SecretString) -> Self {
+    fn new(recipient: String, secret: &SecretString) -> Self {
         let identity_file = format!("# public key: {recipient}\n{}\n", secret.expose_secret());
         Self { identity_file, recipient }
     }
 }
 
-/// Makes an X25519 pair from the system's randomness: every version of age can use it.
+/// Generates an X25519 key pair, which every version of age supports.
 #[must_use]
 #[expect(deprecated, reason = "the age of Debian 13 and older opens no file for the new kind")]
 pub fn generate() -> AgePair {
     let identity = age::x25519::Identity::generate();
-    AgePair::of(identity.to_public().to_string(), &identity.to_string())
+    AgePair::new(identity.to_public().to_string(), &identity.to_string())
 }
 
-/// Makes a pair that withstands quantum computers, for age 1.3 and later.
+/// Generates a post-quantum key pair, which requires age 1.3 or later.
 #[must_use]
 pub fn generate_post_quantum() -> AgePair {
     let identity = age::pq::Identity::generate();
-    AgePair::of(identity.to_public().to_string(), &identity.to_string())
+    AgePair::new(identity.to_public().to_string(), &identity.to_string())
 }
 
-/// Recipients that were checked to be usable, together; at least one.
+/// A non-empty list of validated age recipients (public keys).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recipients(Vec<String>);
 
 impl Recipients {
-    /// Checks texts: `age1…`, `age1pq1…`, `ssh-ed25519 …`, `ssh-rsa …`, or `age1<plugin>1…`.
+    /// Parses recipients of the forms `age1…`, `age1pq1…`, `ssh-ed25519 …`, `ssh-rsa …` and
+    /// `age1<plugin>1…`.
     ///
     /// # Errors
-    /// [`Error::NoRecipients`] for an empty list, [`Error::BadRecipient`] for a bad or surplus one,
-    /// [`Error::Encrypt`] for some that cannot share a file.
+    /// Returns [`Error::NoRecipients`] if the list is empty, [`Error::BadRecipient`] if a recipient
+    /// is invalid or there are too many, and [`Error::Encrypt`] if the list mixes post-quantum and
+    /// classic recipients.
     pub fn parse<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
-        let all = Self::parse_each(texts)?;
-        let (mut classic, mut post_quantum) = (None, None);
-        for text in &all.0 {
+        let recipients = Self::parse_each(texts)?;
+
+        let mut classic = None;
+        let mut post_quantum = None;
+        for text in &recipients.0 {
             match ParsedRecipient::from_str(text)? {
                 ParsedRecipient::Classic(_) => classic = Some(shortened(text)),
                 ParsedRecipient::PostQuantum(_) => post_quantum = Some(shortened(text)),
-                // It says so when something is encrypted.
+                // A plugin reveals its kind only during encryption.
                 ParsedRecipient::Plugin(_) => {}
             }
         }
+
         match (post_quantum, classic) {
-            (Some(one), Some(other)) => {
-                Err(Error::Encrypt { reason: format!("{MIXED}: {one} and {other}") })
-            }
-            _ => Ok(all),
+            (Some(post_quantum), Some(classic)) => Err(Error::Encrypt {
+                reason: format!("{MIXED_RECIPIENTS_REASON}: {post_quantum} and {classic}"),
+            }),
+            _ => Ok(recipients),
         }
     }
 
-    /// The same for a list that may hold some that cannot share a file: earlier versions took such
-    /// lists, and whoever mends one must be able to read it.
+    /// Parses recipients without checking that they can be combined. Earlier versions accepted
+    /// mixed lists, which must stay readable so that they can be fixed.
     pub(crate) fn parse_each<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
         if texts.is_empty() {
             return Err(Error::NoRecipients);
         }
+
         let mut checked: Vec<String> = Vec::new();
         for text in texts {
             let text = without_comment(text.as_ref());
@@ -110,57 +116,62 @@ impl Recipients {
         Ok(Self(checked))
     }
 
-    /// Checks recipients as people write them: each text is one recipient, or a file with one on
-    /// each line.
+    /// Parses recipients from user input. Each text is either a recipient or the path of a file
+    /// with one recipient per line.
     ///
     /// # Errors
-    /// As [`Recipients::parse`]; [`Error::BadRecipient`] for a text that is neither.
+    /// Returns the same errors as [`Recipients::parse`], and [`Error::BadRecipient`] if a text is
+    /// neither a recipient nor a readable file.
     pub fn parse_or_read<S: AsRef<str>>(texts: &[S]) -> Result<Self> {
-        let mut all = Vec::new();
+        let mut recipients = Vec::new();
         for text in texts.iter().map(AsRef::as_ref) {
             if text.starts_with("age1") || text.starts_with("ssh-") {
-                all.push(text.to_owned());
+                recipients.push(text.to_owned());
                 continue;
             }
             if Identities::is_one(text) {
-                // It is refused by what it is.
+                // This is a secret key. Parsing it fails with an error that explains the mistake.
                 text.parse::<ParsedRecipient>()?;
             }
+
             let content =
-                files::read_text(Path::new(text), MAX_IDENTITY_FILE).map_err(|error| {
+                files::read_text(Path::new(text), MAX_KEY_FILE_BYTES).map_err(|error| {
                     let reason =
                         format!("not an age recipient or a readable recipients file: {error}");
                     Error::BadRecipient { text: text.chars().take(120).collect(), reason }
                 })?;
             let lines = content.lines().map(str::trim);
             let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-            all.extend(lines.map(str::to_owned));
+            recipients.extend(lines.map(str::to_owned));
         }
-        Self::parse(&all)
+        Self::parse(&recipients)
     }
 
-    /// The texts, as they are recorded in a manifest.
+    /// Returns the recipients in the text form that manifests record.
     #[must_use]
     pub fn texts(&self) -> &[String] {
         &self.0
     }
 
-    /// Starts an age file. Runs plugins, so it may block.
+    /// Creates an encryptor for a new age file. May block, because it runs plugins.
     pub(crate) fn encryptor(&self) -> Result<Encryptor> {
-        let recipients = self.all()?;
+        let recipients = self.to_age_recipients()?;
         let recipients = recipients.iter().map(|recipient| recipient.as_ref() as _);
-        Encryptor::with_recipients(recipients).map_err(unencrypted)
+        Encryptor::with_recipients(recipients).map_err(encrypt_error)
     }
 
-    /// Starts an age file in whose header each recipient finds `key`. The last line of the header,
-    /// and all that follows, are of another key. Runs plugins, so it may block.
+    /// Creates an encryptor whose header wraps `key` for each recipient. The header MAC and the
+    /// payload still use a different, random key. May block, because it runs plugins.
     pub(crate) fn encryptor_of(&self, key: &FileKey) -> Result<Encryptor> {
-        let recipients = self.all()?;
-        let given: Vec<_> = recipients.iter().map(|one| key.given_to(one.as_ref())).collect();
-        Encryptor::with_recipients(given.iter().map(|one| one as _)).map_err(unencrypted)
+        let recipients = self.to_age_recipients()?;
+        let wrappers: Vec<_> =
+            recipients.iter().map(|recipient| key.wrap_for(recipient.as_ref())).collect();
+        Encryptor::with_recipients(wrappers.iter().map(|wrapper| wrapper as _))
+            .map_err(encrypt_error)
     }
 
-    fn all(&self) -> Result<Vec<AnyRecipient>> {
+    /// Converts the texts into age recipients, with one combined recipient per plugin.
+    fn to_age_recipients(&self) -> Result<Vec<AnyRecipient>> {
         let mut recipients: Vec<AnyRecipient> = Vec::new();
         let mut plugins = Vec::new();
         for text in &self.0 {
@@ -171,89 +182,94 @@ impl Recipients {
                 ParsedRecipient::Plugin(recipient) => plugins.push(recipient),
             }
         }
+
         let mut names: Vec<&str> = plugins.iter().map(age::plugin::Recipient::plugin).collect();
         names.sort_unstable();
         names.dedup();
         for name in names {
             let plugin = age::plugin::RecipientPluginV1::new(name, &plugins, &[], NoCallbacks);
-            let plugin = plugin.map_err(|error| unencrypted(EncryptError::PluginResolve(error)))?;
+            let plugin =
+                plugin.map_err(|error| encrypt_error(EncryptError::PluginResolve(error)))?;
             recipients.push(Box::new(plugin));
         }
         Ok(recipients)
     }
 }
 
-/// Whoever breaks the older key would have the file, so age refuses it.
-const MIXED: &str = "post-quantum recipients (age1pq1…) cannot be combined with classic recipients";
+/// The error text for mixed recipients. age rejects them, because breaking the classic key would be
+/// enough to decrypt the file.
+const MIXED_RECIPIENTS_REASON: &str =
+    "post-quantum recipients (age1pq1…) cannot be combined with classic recipients";
 
-fn unencrypted(error: EncryptError) -> Error {
+fn encrypt_error(error: EncryptError) -> Error {
     let reason = match error {
-        EncryptError::IncompatibleRecipients { .. } => MIXED.to_owned(),
+        EncryptError::IncompatibleRecipients { .. } => MIXED_RECIPIENTS_REASON.to_owned(),
         error => error.to_string(),
     };
     Error::Encrypt { reason }
 }
 
-/// Identities that open images. Cloning shares them.
+/// A set of age identities (decryption keys). Clones share the same keys.
 #[derive(Clone, Default)]
 pub struct Identities(Arc<Vec<AnyIdentity>>);
 
 impl Identities {
-    /// No identity at all: enough for images that are not encrypted.
+    /// Returns an empty set, which is sufficient for unencrypted snapshots.
     #[must_use]
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// Reads identity files: age's (native and plugin keys) and unencrypted OpenSSH private keys.
-    /// An identity itself is taken as well, as from a variable of the environment.
+    /// Reads age identity files, with native or plugin keys, and unencrypted OpenSSH private keys.
+    /// A path may also be the key itself, as when it comes from an environment variable.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::BadKey`]; the content of a file is never part of the text.
+    /// Returns [`Error::File`] or [`Error::BadKey`]. Errors never include the contents of a file.
     pub fn read<P: AsRef<Path>>(paths: &[P]) -> Result<Self> {
-        let mut all = Vec::new();
+        let mut identities = Vec::new();
         for path in paths {
             let path = path.as_ref();
             if let Some(text) = path.to_str().filter(|text| Self::is_one(text)) {
-                all.extend(parse(text, "the inline decryption key")?);
+                identities.extend(parse_identities(text, "the inline decryption key")?);
                 continue;
             }
-            let text = files::read_text(path, MAX_IDENTITY_FILE)?;
-            all.extend(parse(&text, &path.display().to_string())?);
+            let text = files::read_text(path, MAX_KEY_FILE_BYTES)?;
+            identities.extend(parse_identities(&text, &path.display().to_string())?);
         }
-        Ok(Self(Arc::new(all)))
+        Ok(Self(Arc::new(identities)))
     }
 
-    /// Whether a text is an identity itself, or several, and not the name of their file.
+    /// Returns `true` if `text` contains one or more identities, rather than the path of a file.
     #[must_use]
     pub fn is_one(text: &str) -> bool {
-        let begins = |line: &str| {
-            ["AGE-SECRET-KEY-", "AGE-PLUGIN-"].iter().any(|begin| line.starts_with(begin))
+        let is_key_line = |line: &str| {
+            ["AGE-SECRET-KEY-", "AGE-PLUGIN-"].iter().any(|prefix| line.starts_with(prefix))
         };
-        text.trim_start().starts_with("-----BEGIN") || text.lines().map(str::trim).any(begins)
+        text.trim_start().starts_with("-----BEGIN") || text.lines().map(str::trim).any(is_key_line)
     }
 
-    /// Parses the content of one identity file; `origin` names it in errors.
+    /// Parses the contents of an identity file. `origin` identifies the file in errors.
     ///
     /// # Errors
-    /// [`Error::BadKey`].
+    /// Returns [`Error::BadKey`] if the text is not a valid, unencrypted identity file.
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
-        Ok(Self(Arc::new(parse(text, origin)?)))
+        Ok(Self(Arc::new(parse_identities(text, origin)?)))
     }
 
-    /// Whether there is none.
+    /// Returns `true` if the set contains no identities.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether an image that is encrypted to these recipients now could be opened. Runs plugins, so
-    /// it may block.
+    /// Checks that these identities can decrypt data that is encrypted to `recipients`. May block,
+    /// because it runs plugins.
     ///
     /// # Errors
-    /// [`Error::NoIdentity`], [`Error::WrongIdentity`], and what keeps the probe from being made.
+    /// Returns [`Error::NoIdentity`] or [`Error::WrongIdentity`] if no identity matches, or the
+    /// error from encrypting the test message.
     pub fn check_can_open(&self, recipients: &Recipients) -> Result<()> {
-        match self.open_probe(recipients) {
+        match self.test_round_trip(recipients) {
             Err(Error::WrongIdentity { key, .. }) => {
                 Err(Error::WrongIdentity { key, recipients: recipients.texts().to_vec() })
             }
@@ -265,37 +281,37 @@ impl Identities {
     }
 
     /// Encrypts a few bytes to the recipients and decrypts them again.
-    fn open_probe(&self, recipients: &Recipients) -> Result<()> {
+    fn test_round_trip(&self, recipients: &Recipients) -> Result<()> {
         const PROBE: &[u8] = b"etcdr";
-        let failed = |error| Error::from_io("the test message", error);
+        let io_error = |error| Error::from_io("the test message", error);
 
-        let mut sealed = Vec::new();
-        let mut writer = recipients.encryptor()?.wrap_output(&mut sealed).map_err(failed)?;
-        io::Write::write_all(&mut writer, PROBE).map_err(failed)?;
-        writer.finish().map_err(failed)?;
+        let mut ciphertext = Vec::new();
+        let mut writer = recipients.encryptor()?.wrap_output(&mut ciphertext).map_err(io_error)?;
+        io::Write::write_all(&mut writer, PROBE).map_err(io_error)?;
+        writer.finish().map_err(io_error)?;
 
-        let mut reader = self.decrypt(sealed.as_slice(), "the test message", &[])?;
-        let mut opened = Vec::new();
-        io::Read::read_to_end(&mut reader, &mut opened).map_err(failed)?;
-        if opened == PROBE {
+        let mut reader = self.decrypt(ciphertext.as_slice(), "the test message", &[])?;
+        let mut plaintext = Vec::new();
+        io::Read::read_to_end(&mut reader, &mut plaintext).map_err(io_error)?;
+        if plaintext == PROBE {
             Ok(())
         } else {
             Err(Error::damaged("the test message", "the decrypted data differs from the original"))
         }
     }
 
-    /// Returns the error for data that no identity decrypts. If one of the identities belongs to a
-    /// recipient that the data names, the key is right and the data is corrupt.
-    fn undecryptable(&self, key: &str, recipients: &[String]) -> Error {
-        let is_ours = |text: &&String| {
+    /// Returns the error for data that no identity decrypts. If an identity matches one of the
+    /// data's `recipients`, the key is correct and the data is reported as corrupt.
+    fn decryption_error(&self, key: &str, recipients: &[String]) -> Error {
+        let has_identity = |text: &&String| {
             // The list comes from the repository, and must not be able to start a plugin.
             let is_native = matches!(
                 text.parse(),
                 Ok(ParsedRecipient::Classic(_) | ParsedRecipient::PostQuantum(_))
             );
-            is_native && self.open_probe(&Recipients(vec![(*text).clone()])).is_ok()
+            is_native && self.test_round_trip(&Recipients(vec![(*text).clone()])).is_ok()
         };
-        match recipients.iter().take(MAX_RECIPIENTS).find(is_ours) {
+        match recipients.iter().take(MAX_RECIPIENTS).find(has_identity) {
             Some(recipient) => {
                 let recipient = shortened(recipient);
                 Error::damaged(
@@ -310,7 +326,7 @@ impl Identities {
         }
     }
 
-    /// Opens an age file for reading; `key` and `recipients` explain a failure.
+    /// Opens an age file for reading. The object `key` and the `recipients` appear in errors.
     pub(crate) fn decrypt<R: io::BufRead>(
         &self,
         input: R,
@@ -321,21 +337,31 @@ impl Identities {
         self.open(input, identities, key, recipients)
     }
 
-    /// The key of an age file, of which `input` has the header and 16 bytes more.
+    /// Decrypts the file key of an age file. `input` must contain the header and the next 16 bytes.
     pub(crate) fn file_key<R: io::BufRead>(
         &self,
         input: R,
         key: &str,
         recipients: &[String],
     ) -> Result<FileKey> {
-        let finder = Finder::default();
-        let finding: Vec<_> = self.0.iter().map(|one| finder.with(one.as_ref())).collect();
-        // This checks the last line of the header, too: it is the right key.
-        self.open(input, finding.iter().map(|one| one as &dyn Identity), key, recipients)?;
-        drop(finding);
-        finder.found().ok_or_else(|| Error::damaged(key, "its age header contains no file key"))
+        let recorder = FileKeyRecorder::default();
+        let identities: Vec<_> =
+            self.0.iter().map(|identity| recorder.wrap(identity.as_ref())).collect();
+
+        // Opening also verifies the header MAC, which confirms that the file key is correct.
+        self.open(
+            input,
+            identities.iter().map(|identity| identity as &dyn Identity),
+            key,
+            recipients,
+        )?;
+        drop(identities);
+        recorder
+            .into_key()
+            .ok_or_else(|| Error::damaged(key, "its age header contains no file key"))
     }
 
+    /// Opens an age file with `identities`, and converts age's errors.
     fn open<'a, R: io::BufRead>(
         &self,
         input: R,
@@ -346,11 +372,12 @@ impl Identities {
         if self.is_empty() {
             return Err(Error::NoIdentity { key: key.to_owned(), recipients: recipients.to_vec() });
         }
-        let fail = |error: age::DecryptError| match error {
+
+        let convert_error = |error: age::DecryptError| match error {
             age::DecryptError::Io(error) => Error::from_io(key, error),
             age::DecryptError::NoMatchingKeys
             | age::DecryptError::DecryptionFailed
-            | age::DecryptError::KeyDecryptionFailed => self.undecryptable(key, recipients),
+            | age::DecryptError::KeyDecryptionFailed => self.decryption_error(key, recipients),
             age::DecryptError::PluginResolve(error) => Error::BadKey {
                 origin: "the age identity plugin".into(),
                 reason: error.to_string(),
@@ -361,7 +388,10 @@ impl Identities {
             },
             other => Error::damaged(key, format!("not a valid age file: {other}")),
         };
-        Decryptor::new_buffered(input).map_err(fail)?.decrypt(identities).map_err(fail)
+        Decryptor::new_buffered(input)
+            .map_err(convert_error)?
+            .decrypt(identities)
+            .map_err(convert_error)
     }
 }
 
@@ -371,43 +401,47 @@ impl fmt::Debug for Identities {
     }
 }
 
-fn parse(text: &str, origin: &str) -> Result<Vec<AnyIdentity>> {
-    let bad = |reason: String| Error::BadKey { origin: origin.to_owned(), reason };
+fn parse_identities(text: &str, origin: &str) -> Result<Vec<AnyIdentity>> {
+    let bad_key = |reason: String| Error::BadKey { origin: origin.to_owned(), reason };
     if text.trim_start().starts_with("-----BEGIN") {
         return Ok(vec![ssh::identity(text.trim_start(), origin)?]);
     }
     if text.starts_with("age-encryption.org/") || text.starts_with("-----") {
-        return Err(bad("the identity file is encrypted; decrypt it first".to_owned()));
+        return Err(bad_key("the identity file is encrypted; decrypt it first".to_owned()));
     }
+
     let trimmed: String = text.lines().map(|line| format!("{}\n", line.trim())).collect();
     let file = IdentityFile::from_buffer(trimmed.as_bytes()).map_err(|_| {
-        bad("the file contains a line that is not an age identity (AGE-SECRET-KEY-…)".to_owned())
+        bad_key(
+            "the file contains a line that is not an age identity (AGE-SECRET-KEY-…)".to_owned(),
+        )
     })?;
-    let identities = file.into_identities().map_err(|error| bad(error.to_string()))?;
+    let identities = file.into_identities().map_err(|error| bad_key(error.to_string()))?;
     if identities.is_empty() {
-        return Err(bad("the file contains no age identity".to_owned()));
+        return Err(bad_key("the file contains no age identity".to_owned()));
     }
     Ok(identities)
 }
 
-// Files that people carry from one machine to another.
+// Encryption of standalone files that users move between hosts.
 
-/// scrypt takes 2 to this power KiB of memory: 64 MiB.
-const WORK_FACTOR: u8 = 16;
+/// The base-2 logarithm of scrypt's memory use in KiB. This value amounts to 64 MiB.
+const SCRYPT_WORK_FACTOR: u8 = 16;
 
-/// Who can open a file.
+/// The recipients or the passphrase that a file is encrypted to.
 pub enum EncryptTo {
-    /// Whoever has one of their identities.
+    /// The file can be decrypted with the identity of any of these recipients.
     Recipients(Recipients),
-    /// Whoever knows this passphrase.
+    /// The file can be decrypted with this passphrase.
     Passphrase(String),
 }
 
 impl EncryptTo {
-    /// Encrypts what `write` writes into `out`; `name` is for errors. Blocks.
+    /// Encrypts the output of `write` into `out`. `name` identifies the file in errors. This call
+    /// blocks.
     ///
     /// # Errors
-    /// [`Error::Encrypt`], also when `out` fails.
+    /// Returns [`Error::Encrypt`] if encryption or writing to `out` fails.
     pub fn encrypt<W: io::Write>(
         &self,
         out: W,
@@ -418,10 +452,12 @@ impl EncryptTo {
             Self::Recipients(recipients) => recipients.encryptor()?,
             Self::Passphrase(passphrase) => {
                 let mut recipient = age::scrypt::Recipient::new(passphrase.clone().into());
-                recipient.set_work_factor(WORK_FACTOR);
-                Encryptor::with_recipients(std::iter::once(&recipient as _)).map_err(unencrypted)?
+                recipient.set_work_factor(SCRYPT_WORK_FACTOR);
+                Encryptor::with_recipients(std::iter::once(&recipient as _))
+                    .map_err(encrypt_error)?
             }
         };
+
         let written = encryptor.wrap_output(out).and_then(|mut writer| {
             write(&mut writer)?;
             writer.finish()
@@ -431,18 +467,20 @@ impl EncryptTo {
 }
 
 impl Identities {
-    /// What opens a file of [`EncryptTo::Passphrase`].
+    /// Returns the identity that decrypts a file encrypted with [`EncryptTo::Passphrase`].
     #[must_use]
     pub fn of_passphrase(passphrase: String) -> Self {
         let mut identity = age::scrypt::Identity::new(passphrase.into());
-        identity.set_max_work_factor(WORK_FACTOR);
+        identity.set_max_work_factor(SCRYPT_WORK_FACTOR);
         Self(Arc::new(vec![Box::new(identity)]))
     }
 
-    /// The content of an age file; `name` is for errors. Blocks.
+    /// Returns a reader for the plaintext of an age file. `name` identifies the file in errors.
+    /// This call blocks.
     ///
     /// # Errors
-    /// [`Error::NoIdentity`], [`Error::WrongIdentity`], and [`Error::Damaged`] for another file.
+    /// Returns [`Error::NoIdentity`] or [`Error::WrongIdentity`] if no identity matches, and
+    /// [`Error::Damaged`] if the input is not an age file.
     pub fn decrypt_file<R: io::BufRead>(
         &self,
         input: R,
@@ -452,12 +490,11 @@ impl Identities {
     }
 }
 
-// One recipient, as people write it.
+// Parsing of a single recipient.
 
-/// One recipient, parsed.
+/// A parsed age recipient, classified by its kind of key.
 enum ParsedRecipient {
     Classic(AnyRecipient),
-    /// One that withstands quantum computers.
     PostQuantum(AnyRecipient),
     Plugin(age::plugin::Recipient),
 }
@@ -473,7 +510,7 @@ impl FromStr for ParsedRecipient {
         if let Ok(recipient) = text.parse::<age::pq::Recipient>() {
             return Ok(Self::PostQuantum(Box::new(recipient)));
         }
-        // Keys in hardware: a plugin opens what is encrypted to them. To encrypt needs none.
+        // Tagged recipients are hardware keys, which need a plugin to decrypt but not to encrypt.
         if let Ok(recipient) = text.parse::<age::tag::Recipient>() {
             return Ok(Self::Classic(Box::new(recipient)));
         }
@@ -486,10 +523,11 @@ impl FromStr for ParsedRecipient {
         if let Ok(recipient) = text.parse::<age::plugin::Recipient>() {
             return Ok(Self::Plugin(recipient));
         }
-        let secret = Identities::is_one(&text.to_ascii_uppercase());
+
+        let is_secret_key = Identities::is_one(&text.to_ascii_uppercase());
         Err(Error::BadRecipient {
-            text: if secret { "…" } else { text }.chars().take(120).collect(),
-            reason: if secret {
+            text: if is_secret_key { "…" } else { text }.chars().take(120).collect(),
+            reason: if is_secret_key {
                 "this is a secret key; specify the public key, which starts with age1"
             } else {
                 "expected an age recipient, or an ssh-ed25519 or ssh-rsa public key"
@@ -499,10 +537,11 @@ impl FromStr for ParsedRecipient {
     }
 }
 
-/// The comment of an ssh key is often `user@host`, which a manifest has no reason to record.
+/// Normalizes whitespace and removes the comment from an SSH key. The comment is often `user@host`,
+/// which does not belong in a manifest.
 fn without_comment(text: &str) -> String {
-    let words = if text.trim_start().starts_with("ssh-") { 2 } else { usize::MAX };
-    text.split_whitespace().take(words).collect::<Vec<_>>().join(" ")
+    let max_words = if text.trim_start().starts_with("ssh-") { 2 } else { usize::MAX };
+    text.split_whitespace().take(max_words).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -510,11 +549,11 @@ mod tests {
     use super::*;
 
     #[cfg(feature = "ssh")]
-    const SSH: &str =
+    const SSH_PUBLIC_KEY: &str =
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHsKLqeplhpW+uObz5dvMgjz1OxfM/XXUB+VHtZ6isGN";
 
     #[test]
-    fn a_generated_pair_parses() {
+    fn generated_key_pair_parses() {
         let pair = generate();
         assert!(Identities::parse(&pair.identity_file, "x").is_ok());
         let recipients = Recipients::parse(&[pair.recipient.as_str(), &pair.recipient]).unwrap();
@@ -523,14 +562,14 @@ mod tests {
 
     #[cfg(feature = "ssh")]
     #[test]
-    fn ssh_keys_lose_their_comment() {
-        let recipients = Recipients::parse(&[format!(" {SSH}  user@host")]).unwrap();
-        assert_eq!(recipients.texts(), [SSH]);
+    fn ssh_key_comment_is_removed() {
+        let recipients = Recipients::parse(&[format!(" {SSH_PUBLIC_KEY}  user@host")]).unwrap();
+        assert_eq!(recipients.texts(), [SSH_PUBLIC_KEY]);
         assert!(recipients.encryptor().is_ok());
     }
 
     #[test]
-    fn bad_recipients_are_refused_and_secrets_not_repeated() {
+    fn invalid_recipients_are_rejected_without_leaking_secrets() {
         let pair = generate();
         let secret = pair.identity_file.lines().last().unwrap();
         for text in ["", "age1", "ssh-dss AAAA", secret] {
@@ -542,41 +581,59 @@ mod tests {
     }
 
     #[test]
-    fn recipients_that_cannot_share_a_file_are_refused_before_anything_is_encrypted() {
-        let (old, new) = (generate(), generate_post_quantum());
-        let (other, another) = (generate_post_quantum(), generate());
-        let alone = Recipients::parse(&[&new.recipient, &other.recipient]).unwrap();
-        for pair in [&new, &other] {
-            Identities::parse(&pair.identity_file, "x").unwrap().check_can_open(&alone).unwrap();
+    fn mixed_classic_and_post_quantum_recipients_are_rejected() {
+        let classic = generate();
+        let post_quantum = generate_post_quantum();
+        let other_post_quantum = generate_post_quantum();
+        let other_classic = generate();
+
+        let post_quantum_only =
+            Recipients::parse(&[&post_quantum.recipient, &other_post_quantum.recipient]).unwrap();
+        for pair in [&post_quantum, &other_post_quantum] {
+            Identities::parse(&pair.identity_file, "x")
+                .unwrap()
+                .check_can_open(&post_quantum_only)
+                .unwrap();
         }
-        let older = Identities::parse(&old.identity_file, "x").unwrap();
-        assert!(matches!(older.check_can_open(&alone), Err(Error::WrongIdentity { .. })));
-        for mixed in [[&old, &new, &other], [&new, &another, &old]] {
+        let classic_identity = Identities::parse(&classic.identity_file, "x").unwrap();
+        assert!(matches!(
+            classic_identity.check_can_open(&post_quantum_only),
+            Err(Error::WrongIdentity { .. })
+        ));
+
+        for mixed in [
+            [&classic, &post_quantum, &other_post_quantum],
+            [&post_quantum, &other_classic, &classic],
+        ] {
             let error = Recipients::parse(&mixed.map(|pair| &pair.recipient)).unwrap_err();
             assert!(matches!(error, Error::Encrypt { .. }), "{error}");
-            let said = error.to_string();
-            assert!(said.contains("cannot be combined") && said.len() < 300, "{said}");
+            let message = error.to_string();
+            assert!(message.contains("cannot be combined") && message.len() < 300, "{message}");
             assert!(Recipients::parse_each(&mixed.map(|pair| &pair.recipient)).is_ok());
         }
     }
 
     #[test]
-    fn an_identity_is_taken_in_the_place_of_its_file() {
+    fn inline_identity_is_accepted_instead_of_a_path() {
         let pair = generate();
         let line = pair.identity_file.lines().last().unwrap();
         let recipients = Recipients::parse(&[&pair.recipient]).unwrap();
         for text in [line.to_owned(), format!(" {line}\n"), pair.identity_file.clone()] {
             Identities::read(&[&text]).unwrap().check_can_open(&recipients).unwrap();
         }
-        let cut = Identities::read(&[&line[..40]]).unwrap_err().to_string();
-        assert!(!cut.contains(&line[20..40]), "{cut}");
-        let public = Recipients::parse_or_read(&[line]).unwrap_err().to_string();
-        assert!(public.contains("secret key") && !public.contains(&line[20..]), "{public}");
+
+        let truncated_error = Identities::read(&[&line[..40]]).unwrap_err().to_string();
+        assert!(!truncated_error.contains(&line[20..40]), "{truncated_error}");
+        let recipient_error = Recipients::parse_or_read(&[line]).unwrap_err().to_string();
+        assert!(
+            recipient_error.contains("secret key") && !recipient_error.contains(&line[20..]),
+            "{recipient_error}"
+        );
         assert!(!Identities::is_one("keys/identity.txt") && !Identities::is_one(&pair.recipient));
     }
 
     #[test]
-    fn bad_identity_files_are_refused_and_not_repeated() {
+    fn invalid_identity_files_are_rejected_without_leaking_contents() {
         for text in ["", "# nothing", "hunter2", "-----BEGIN OPENSSH PRIVATE KEY-----\nhunter2"] {
             let error = Identities::parse(text, "id.txt").unwrap_err();
             assert!(matches!(error, Error::BadKey { .. }));
@@ -585,20 +642,22 @@ mod tests {
     }
 
     #[test]
-    fn the_wrong_identity_learns_who_can_open_it() {
+    fn wrong_identity_error_lists_the_recipients() {
         use std::io::Write as _;
-        let (mine, other) = (generate(), generate());
-        let recipients = Recipients::parse(&[&mine.recipient]).unwrap();
+        let matching = generate();
+        let other = generate();
+        let recipients = Recipients::parse(&[&matching.recipient]).unwrap();
         let mut writer = recipients.encryptor().unwrap().wrap_output(Vec::new()).unwrap();
         writer.write_all(b"x").unwrap();
-        let sealed = writer.finish().unwrap();
+        let ciphertext = writer.finish().unwrap();
+
         let open = |identities: &Identities| {
-            identities.decrypt(sealed.as_slice(), "k", recipients.texts()).map(drop)
+            identities.decrypt(ciphertext.as_slice(), "k", recipients.texts()).map(drop)
         };
-        assert!(open(&Identities::parse(&mine.identity_file, "x").unwrap()).is_ok());
-        let wrong = open(&Identities::parse(&other.identity_file, "x").unwrap()).unwrap_err();
-        assert!(matches!(&wrong, Error::WrongIdentity { .. }));
-        assert!(wrong.to_string().contains(&mine.recipient));
+        assert!(open(&Identities::parse(&matching.identity_file, "x").unwrap()).is_ok());
+        let error = open(&Identities::parse(&other.identity_file, "x").unwrap()).unwrap_err();
+        assert!(matches!(&error, Error::WrongIdentity { .. }));
+        assert!(error.to_string().contains(&matching.recipient));
         assert!(matches!(open(&Identities::none()), Err(Error::NoIdentity { .. })));
     }
 }

@@ -1,7 +1,7 @@
-//! Every key of a repository is built and parsed here, and nowhere else.
+//! Builds and parses every object key of a repository.
 //!
-//! Keys are relative to the repository's root. A cluster's name is one harmless path segment and an
-//! id is fixed text, so that no key can leave the root.
+//! Keys are relative to the repository root. A key cannot escape the root, because a cluster name
+//! is a single validated path segment and IDs have a fixed format.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -14,49 +14,51 @@ use object_store::path::Path;
 
 use crate::newest::Lineage;
 
-/// The object that makes a prefix a repository.
+/// The key of the metadata file that marks a directory or prefix as a repository.
 pub const REPOSITORY: &str = "etcdr.json";
 
-/// Key of a snapshot's manifest: the commit point.
+/// Returns the key of a snapshot's manifest. Writing this object commits the snapshot.
 #[must_use]
 pub fn manifest(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/manifests/{id}.json"))
 }
 
-/// Key of the signature of a snapshot's manifest.
+/// Returns the key of the signature of a snapshot's manifest.
 #[must_use]
 pub fn signature(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/manifests/{id}.json.minisig"))
 }
 
-/// Prefix under which all manifests of a cluster are.
+/// Returns the prefix that contains all of a cluster's manifests.
 #[must_use]
 pub fn manifests(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/manifests"))
 }
 
-/// Key of an image that is complete; its suffixes say how it is packed.
+/// Returns the final key of a snapshot's data. The extension shows its compression and encryption.
 #[must_use]
 pub fn image(cluster: &ClusterName, id: &SnapshotId, codec: &Codec) -> Path {
-    Path::from(format!("{cluster}/images/{id}{}", suffix(codec)))
+    Path::from(format!("{cluster}/images/{id}{}", image_extension(codec)))
 }
 
-/// Key of an image that is still being written. Its final key needs the revision, which is known
-/// only after the last byte.
+/// Returns the staging key under which snapshot data is uploaded.
+///
+/// The final key contains the revision, which is not known until the last byte has been read.
 #[must_use]
 pub fn staging(cluster: &ClusterName, started_at: DateTime<Utc>, nonce: u32) -> Path {
     let time = started_at.format("%Y%m%dT%H%M%SZ");
     Path::from(format!("{cluster}/images/{time}-{nonce:08x}.part"))
 }
 
-/// A key beside an image that is being written, of an object that never exists: whoever may delete
-/// it may delete the image.
+/// Returns a key next to `staging` that is never written.
+///
+/// Deleting this key tests whether the caller has permission to delete the snapshot data.
 #[must_use]
 pub fn delete_probe(staging: &Path) -> Path {
     Path::from(format!("{staging}.never"))
 }
 
-fn suffix(codec: &Codec) -> &'static str {
+fn image_extension(codec: &Codec) -> &'static str {
     match (codec.compression.is_some(), codec.encryption.is_some()) {
         (false, false) => ".db",
         (true, false) => ".db.zst",
@@ -65,63 +67,66 @@ fn suffix(codec: &Codec) -> &'static str {
     }
 }
 
-/// The id in a manifest's key; `None` for signatures and for whatever else lies there.
+/// Parses the snapshot ID from a manifest key. Returns `None` for signatures and other keys.
 #[must_use]
 pub fn parse_manifest(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/manifests/")?.strip_suffix(".json")?.parse().ok()
 }
 
-/// The id in the key of a manifest's signature.
+/// Parses the snapshot ID from the key of a manifest signature.
 #[must_use]
 pub fn parse_signature(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/manifests/")?.strip_suffix(".json.minisig")?.parse().ok()
 }
 
-/// The key that a manifest names, refused unless it is one of this cluster's images: a manifest
-/// must not make a reader or a deleter touch anything else.
+/// Validates a snapshot data key from a manifest.
+///
+/// Returns `None` unless the key is directly under the cluster's `images/` prefix, so that a
+/// manifest cannot cause any other object to be read or deleted.
 #[must_use]
 pub fn parse_image(cluster: &ClusterName, key: &str) -> Option<Path> {
-    let rest = key.strip_prefix(cluster.as_str())?.strip_prefix("/images/")?;
-    let harmless = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    let plain = !rest.is_empty() && rest.len() <= 200 && rest.chars().all(harmless);
-    (plain && rest != "." && rest != "..").then(|| Path::from(key))
+    let file_name = key.strip_prefix(cluster.as_str())?.strip_prefix("/images/")?;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    let is_valid =
+        !file_name.is_empty() && file_name.len() <= 200 && file_name.chars().all(is_allowed);
+    (is_valid && file_name != "." && file_name != "..").then(|| Path::from(key))
 }
 
-/// Prefix of everything that belongs to a cluster.
+/// Returns the prefix that contains all of a cluster's objects.
 #[must_use]
 pub fn cluster(cluster: &ClusterName) -> Path {
     Path::from(cluster.as_str())
 }
 
-/// Key of what is noted of a snapshot when it is deleted: its manifest, until its image is gone
-/// too.
+/// Returns the key of a tombstone, which is a copy of a deleted snapshot's manifest. The tombstone
+/// is kept until the snapshot data has been deleted too.
 #[must_use]
 pub fn tombstone(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/deleted/{id}.json"))
 }
 
-/// Key of the signature of a manifest that was deleted.
+/// Returns the key under which the signature of a deleted manifest is kept.
 #[must_use]
 pub fn tombstone_signature(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/deleted/{id}.json.minisig"))
 }
 
-/// Prefix of the ledger of deleted snapshots.
+/// Returns the prefix of a cluster's deletion log.
 #[must_use]
 pub fn ledger(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/pruned"))
 }
 
-/// Key of one page of the ledger. `nonce` distinguishes pages of the same second.
+/// Returns the key of a deletion log page. `nonce` distinguishes pages written in the same second.
 #[must_use]
 pub fn ledger_page(cluster: &ClusterName, written_at: DateTime<Utc>, nonce: u32) -> Path {
-    let time = written_at.format(TICK);
+    let time = written_at.format(TIME_FORMAT);
     Path::from(format!("{cluster}/pruned/{time}-{nonce:08x}.json"))
 }
 
-/// Whether a key is that of a page of the ledger: what [`ledger_page`] builds.
+/// Returns `true` if `key` is a deletion log page key, as built by [`ledger_page`].
 #[must_use]
 pub fn is_ledger_page(cluster: &ClusterName, key: &Path) -> bool {
     let rest = key.as_ref().strip_prefix(cluster.as_str());
@@ -129,258 +134,271 @@ pub fn is_ledger_page(cluster: &ClusterName, key: &Path) -> bool {
     name.is_some_and(|name| name.parse::<AuditId>().is_ok())
 }
 
-/// The page that a signature under the ledger is of.
+/// Returns the key of the deletion log page that `key` signs, or `None` if `key` is not the
+/// signature of a page.
 #[must_use]
 pub fn signed_ledger_page(cluster: &ClusterName, key: &Path) -> Option<Path> {
     let page = Path::from(key.as_ref().strip_suffix(".minisig")?);
     is_ledger_page(cluster, &page).then_some(page)
 }
 
-/// Prefix of all claims of a cluster.
+/// Returns the prefix that contains all of a cluster's lock records.
 #[must_use]
 pub fn all_claims(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/claims"))
 }
 
-/// The segment of a schedule in the keys of its claims: its name, and the id of the etcd cluster
-/// where that is known.
-fn segment(lineage: &Lineage, schedule: &str) -> String {
+/// Returns the path segment that identifies a schedule in lock keys: the schedule name, followed by
+/// the etcd cluster ID if it is known.
+fn schedule_segment(lineage: &Lineage, schedule: &str) -> String {
     match lineage.cluster_id {
         Some(id) => format!("{schedule}.{id}"),
         None => schedule.to_owned(),
     }
 }
 
-/// Schedule and etcd cluster in the segment of a schedule. Names of schedules have no dots.
+/// Splits a path segment of a lock key into the schedule name and the optional etcd cluster ID.
+/// Schedule names cannot contain dots.
 #[must_use]
 pub fn parse_segment(segment: &str) -> (&str, Option<ClusterId>) {
-    let parsed = segment.rsplit_once('.').and_then(|(schedule, id)| {
-        let parsed: ClusterId = id.parse().ok()?;
-        (parsed.to_string() == id).then_some((schedule, parsed))
-    });
-    parsed.map_or((segment, None), |(schedule, id)| (schedule, Some(id)))
+    if let Some((schedule, id_text)) = segment.rsplit_once('.')
+        && let Ok(cluster_id) = id_text.parse::<ClusterId>()
+        && cluster_id.to_string() == id_text
+    {
+        return (schedule, Some(cluster_id));
+    }
+    (segment, None)
 }
 
-/// Prefix of all claims of one schedule.
+/// Returns the prefix that contains all lock records of one schedule.
 #[must_use]
 pub fn schedule_claims(lineage: &Lineage, schedule: &str) -> Path {
-    Path::from(format!("{}/claims/{}", lineage.name, segment(lineage, schedule)))
+    Path::from(format!("{}/claims/{}", lineage.name, schedule_segment(lineage, schedule)))
 }
 
-/// Prefix of the claims of one tick of a schedule. The schedule's name is one harmless segment.
+/// Returns the prefix of the lock records for the run scheduled at `tick`. `schedule` must be a
+/// single safe path segment.
 #[must_use]
 pub fn claims(lineage: &Lineage, schedule: &str, tick: DateTime<Utc>) -> Path {
     let schedule = schedule_claims(lineage, schedule);
-    Path::from(format!("{schedule}/{}", tick.format(TICK)))
+    Path::from(format!("{schedule}/{}", tick.format(TIME_FORMAT)))
 }
 
-/// Key of one claim, by its number from 0.
+/// Returns the key of a lock record. The records of a scheduled run are numbered from 0.
 #[must_use]
 pub fn claim(lineage: &Lineage, schedule: &str, tick: DateTime<Utc>, number: u32) -> Path {
-    let claims = claims(lineage, schedule, tick);
-    Path::from(format!("{claims}/{number:04}.json"))
+    let prefix = claims(lineage, schedule, tick);
+    Path::from(format!("{prefix}/{number:04}.json"))
 }
 
-/// The number in the key of a claim.
+/// Parses the sequence number from the key of a lock record.
 #[must_use]
 pub fn claim_number(key: &Path) -> Option<u32> {
     let digits = key.filename()?.strip_suffix(".json")?;
-    let plain = digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    plain.then(|| digits.parse().ok()).flatten()
+    let is_valid = digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    is_valid.then(|| digits.parse().ok()).flatten()
 }
 
-/// Segment of the schedule in the keys of pauses for all agents: they lie where claims lie, and a
-/// sweep keeps the newest.
+/// The reserved schedule name for cluster-wide pauses. Pause records are stored like lock records,
+/// so garbage collection keeps the newest one.
 pub const PAUSE: &str = "_pause";
 
-/// Key of one change of a pause, by its number from 0. The number takes the place of the tick, in
-/// seconds since 1970: each change is a tick of its own, and the newest one is the last.
+/// Returns the key of a pause record. Pause records are numbered from 0.
+///
+/// The number is encoded as the time of a scheduled run, in seconds since the Unix epoch. Each
+/// record therefore has its own run, and the newest record sorts last.
 #[must_use]
 pub fn pause(lineage: &Lineage, number: u32) -> Path {
     let tick = DateTime::UNIX_EPOCH + TimeDelta::seconds(number.into());
     claim(lineage, PAUSE, tick, 0)
 }
 
-/// The number in the key of a change of a pause.
+/// Parses the sequence number from the key of a pause record.
 #[must_use]
 pub fn pause_number(cluster: &ClusterName, key: &Path) -> Option<u32> {
     let (segment, tick) = parse_claim(cluster, key)?;
-    let of_a_pause = parse_segment(segment).0 == PAUSE && claim_number(key) == Some(0);
-    of_a_pause.then(|| u32::try_from(tick.timestamp()).ok()).flatten()
+    let is_pause = parse_segment(segment).0 == PAUSE && claim_number(key) == Some(0);
+    is_pause.then(|| u32::try_from(tick.timestamp()).ok()).flatten()
 }
 
-/// How the time of a tick is written in a key.
-const TICK: &str = "%Y%m%dT%H%M%SZ";
+/// The format of timestamps in the keys of lock records and deletion log pages.
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
-/// The tick in the prefix of its claims.
+/// Parses the time of a scheduled run from the prefix of its lock records.
 #[must_use]
-pub fn claimed_tick(claims: &Path) -> Option<DateTime<Utc>> {
-    NaiveDateTime::parse_from_str(claims.filename()?, TICK).ok().map(|time| time.and_utc())
+pub fn claimed_tick(prefix: &Path) -> Option<DateTime<Utc>> {
+    NaiveDateTime::parse_from_str(prefix.filename()?, TIME_FORMAT).ok().map(|time| time.and_utc())
 }
 
-/// Segment of the schedule, and tick, in the key of a claim.
+/// Parses the key of a lock record into the schedule's path segment and the time of the run.
 #[must_use]
 pub fn parse_claim<'a>(cluster: &ClusterName, key: &'a Path) -> Option<(&'a str, DateTime<Utc>)> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?.strip_prefix("/claims/")?;
     let mut parts = rest.split('/');
-    let (schedule, tick, name) = (parts.next()?, parts.next()?, parts.next()?);
-    let number = name.strip_suffix(".json")?;
-    let numbered = number.len() == 4 && number.bytes().all(|byte| byte.is_ascii_digit());
-    if parts.next().is_some() || schedule.is_empty() || !numbered {
+    let schedule = parts.next()?;
+    let tick = parts.next()?;
+    let number = parts.next()?.strip_suffix(".json")?;
+
+    let is_numbered = number.len() == 4 && number.bytes().all(|byte| byte.is_ascii_digit());
+    if parts.next().is_some() || schedule.is_empty() || !is_numbered {
         return None;
     }
-    let time = NaiveDateTime::parse_from_str(tick, TICK).ok()?.and_utc();
+
+    let time = NaiveDateTime::parse_from_str(tick, TIME_FORMAT).ok()?.and_utc();
     Some((schedule, time))
 }
 
-/// The id in the key of a hold.
+/// Parses the snapshot ID from the key of a hold.
 #[must_use]
 pub fn parse_hold(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/holds/")?.strip_suffix(".json")?.parse().ok()
 }
 
-/// Whether an image is in flight by its key: what [`staging`] builds.
+/// Returns `true` if `key` is a staging key, as built by [`staging`].
 #[must_use]
 pub fn is_staging(key: &str) -> bool {
     part_of(key).is_some()
 }
 
-/// Time and nonce in the first key of an image, written as in the id of an audit.
+/// Parses the time and nonce from a staging key. They have the same format as an [`AuditId`].
 #[must_use]
 pub fn part_of(key: &str) -> Option<AuditId> {
     key.strip_suffix(".part")?.rsplit('/').next()?.parse().ok()
 }
 
-/// The snapshot that a complete image belongs to, by its key.
+/// Parses the snapshot ID from the final key of snapshot data.
 #[must_use]
 pub fn image_of(key: &str) -> Option<SnapshotId> {
-    let (id, suffixes) = key.rsplit('/').next()?.split_once('.')?;
-    let known = matches!(suffixes, "db" | "db.zst" | "db.age" | "db.zst.age");
-    known.then(|| id.parse().ok()).flatten()
+    let (id, extension) = key.rsplit('/').next()?.split_once('.')?;
+    let is_image = matches!(extension, "db" | "db.zst" | "db.age" | "db.zst.age");
+    is_image.then(|| id.parse().ok()).flatten()
 }
 
-// Keys of what lies beside snapshots: digests of pieces, signatures, holds, records of copies.
+// Keys of objects that accompany snapshots: chunk checksums, signatures, holds and copy records.
 
-/// The signature of `etcdr.json`.
+/// The key of the signature of `etcdr.json`.
 pub const REPOSITORY_SIGNATURE: &str = "etcdr.json.minisig";
 
-/// Prefix of the holds of a cluster.
+/// Returns the prefix that contains all of a cluster's holds.
 #[must_use]
 pub fn holds(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/holds"))
 }
 
-/// Key of the hold of a snapshot.
+/// Returns the key of a snapshot's hold.
 #[must_use]
 pub fn hold(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/holds/{id}.json"))
 }
 
-/// Key of the record that manifests of another repository were copied; `None` for what cannot be
-/// the id of one.
+/// Returns the key of the record that marks backups from another repository as deliberate copies.
+/// Returns `None` if `repository_id` is not a valid repository ID.
 #[must_use]
 pub fn copy_record(cluster: &ClusterName, repository_id: &str) -> Option<Path> {
-    let plain = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
-    let fits = repository_id.len() == 32 && repository_id.chars().all(plain);
-    fits.then(|| Path::from(format!("{cluster}/copies/{repository_id}.json")))
+    let is_lowercase_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
+    let is_valid = repository_id.len() == 32 && repository_id.chars().all(is_lowercase_hex);
+    is_valid.then(|| Path::from(format!("{cluster}/copies/{repository_id}.json")))
 }
 
-/// Key of the digests of the pieces of a snapshot's image.
+/// Returns the key of a snapshot's chunk checksums.
 #[must_use]
 pub fn pieces(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/pieces/{id}.sha256"))
 }
 
-/// The snapshot that the digests of pieces belong to, by their key.
+/// Parses the snapshot ID from the key of a chunk checksum list.
 #[must_use]
 pub fn parse_pieces(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/pieces/")?.strip_suffix(".sha256")?.parse().ok()
 }
 
-/// Key of the files of the host that are saved with a snapshot.
+/// Returns the key of the host files that are saved with a snapshot.
 #[must_use]
 pub fn host_files(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/files/{id}.tar.age"))
 }
 
-/// The snapshot that files of a host belong to, by their key.
+/// Parses the snapshot ID from the key of a host files tarball.
 #[must_use]
 pub fn parse_host_files(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/files/")?.strip_suffix(".tar.age")?.parse().ok()
 }
 
-/// Whether the list of pieces that a manifest names, if any, is that of its own image: others are
-/// deleted with other snapshots.
+/// Returns `true` if a manifest references its own chunk checksums, or none at all.
+///
+/// Another snapshot's checksums would be deleted together with that snapshot.
 #[must_use]
 pub fn names_own_pieces(manifest: &Manifest) -> bool {
-    let own = pieces(&manifest.cluster, &manifest.id);
-    manifest.image.pieces.as_ref().is_none_or(|list| list.key == own.as_ref())
+    let own_key = pieces(&manifest.cluster, &manifest.id);
+    manifest.image.pieces.as_ref().is_none_or(|list| list.key == own_key.as_ref())
 }
 
-/// Whether a key is that of a record of a copy: what [`copy_record`] builds.
+/// Returns `true` if `key` is a copy record key, as built by [`copy_record`].
 fn is_copy_record(cluster: &ClusterName, key: &Path) -> bool {
     let name = key.filename().and_then(|name| name.strip_suffix(".json"));
     name.is_some_and(|id| copy_record(cluster, id).as_ref() == Some(key))
 }
 
-/// Key of the signature of an object.
+/// Returns the key of the signature of the object at `key`.
 #[must_use]
 pub fn signature_of(key: &Path) -> Path {
     Path::from(format!("{key}.minisig"))
 }
 
-// What a key under a cluster's prefix is.
+// Classification of keys.
 
-/// What a key under a cluster's prefix is.
+/// The kind of object that a key under a cluster's prefix refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyKind {
-    /// A manifest.
+    /// A snapshot manifest.
     Manifest(SnapshotId),
     /// The signature of a manifest.
     Signature(SnapshotId),
-    /// An image, in flight or complete.
+    /// Snapshot data, under either its staging key or its final key.
     Image,
-    /// Digests of the pieces of an image.
+    /// The chunk checksums of a snapshot.
     Pieces(SnapshotId),
-    /// Files of the host that saved a snapshot.
+    /// The host files that were saved with a snapshot.
     HostFiles(SnapshotId),
-    /// A report of an audit.
+    /// An audit report.
     AuditReport(AuditReportName),
-    /// A report of a drill.
+    /// A drill report.
     DrillReport(DrillId),
-    /// The signature of a report.
+    /// The signature of an audit or drill report.
     ReportSignature,
-    /// The hold of a snapshot.
+    /// A hold on a snapshot.
     Hold(SnapshotId),
-    /// A claim of a tick.
+    /// A lock record for a scheduled run.
     Claim,
-    /// What is noted of a snapshot that was deleted.
+    /// The retained copy of a deleted snapshot's manifest.
     Tombstone(SnapshotId),
-    /// The signature of a manifest that was deleted.
+    /// The signature of a deleted snapshot's manifest.
     TombstoneSignature(SnapshotId),
-    /// A page of the ledger of deleted snapshots, or its signature.
+    /// A page of the deletion log, or the signature of a page.
     LedgerPage,
-    /// That manifests of another repository were copied.
+    /// A record that backups were copied from another repository.
     CopyRecord,
-    /// What other parts of the format keep there.
+    /// Any other key under a prefix that the repository format reserves, such as `deltas/`.
     Reserved,
-    /// Nothing of this format.
+    /// A key that is not part of the repository format.
     Unknown,
 }
 
-/// Folders of a cluster that belong to the format and whose keys are not parsed here.
-const RESERVED: [&str; 5] = ["copies/", "deltas/", "claims/", "holds/", "recovery/"];
+/// Prefixes within a cluster that belong to the repository format, even for keys that [`classify`]
+/// cannot parse.
+const RESERVED_PREFIXES: [&str; 5] = ["copies/", "deltas/", "claims/", "holds/", "recovery/"];
 
-/// What a key under a cluster's prefix is.
+/// Determines the kind of object that a key under a cluster's prefix refers to.
 #[must_use]
 pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
-    let within = key.as_ref().strip_prefix(cluster.as_str());
-    let Some(rest) = within.and_then(|rest| rest.strip_prefix('/')) else {
+    let after_cluster = key.as_ref().strip_prefix(cluster.as_str());
+    let Some(rest) = after_cluster.and_then(|rest| rest.strip_prefix('/')) else {
         return KeyKind::Unknown;
     };
+
     if let Some(id) = parse_manifest(cluster, key) {
         return KeyKind::Manifest(id);
     }
@@ -400,8 +418,8 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
     if let Some(id) = parse_host_files(cluster, key) {
         return KeyKind::HostFiles(id);
     }
-    if let Some(within) = rest.strip_prefix("reports/") {
-        return classify_report(within);
+    if let Some(report_path) = rest.strip_prefix("reports/") {
+        return classify_report(report_path);
     }
     if let Some(name) = rest.strip_prefix("deleted/") {
         let manifest = name.strip_suffix(".json").and_then(|name| name.parse().ok());
@@ -423,78 +441,90 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
     if is_copy_record(cluster, key) {
         return KeyKind::CopyRecord;
     }
-    if RESERVED.iter().any(|folder| rest.starts_with(folder)) {
+
+    if RESERVED_PREFIXES.iter().any(|prefix| rest.starts_with(prefix)) {
         KeyKind::Reserved
     } else {
         KeyKind::Unknown
     }
 }
 
-/// What a key is after the folder of all reports.
-fn classify_report(within: &str) -> KeyKind {
-    const SIGNATURE: &str = ".json.minisig";
-    let report = report_in(within, ".json").map(KeyKind::AuditReport);
-    let report = report.or_else(|| report_in(within, ".json").map(KeyKind::DrillReport));
-    let signs = report_in::<AuditReportName>(within, SIGNATURE).is_some()
-        || report_in::<DrillId>(within, SIGNATURE).is_some();
-    report.unwrap_or(if signs { KeyKind::ReportSignature } else { KeyKind::Unknown })
+/// Classifies a key by its path relative to the cluster's `reports/` prefix.
+fn classify_report(report_path: &str) -> KeyKind {
+    const SIGNATURE_SUFFIX: &str = ".json.minisig";
+
+    if let Some(name) = parse_report_path(report_path, ".json") {
+        return KeyKind::AuditReport(name);
+    }
+    if let Some(id) = parse_report_path(report_path, ".json") {
+        return KeyKind::DrillReport(id);
+    }
+
+    let is_signature = parse_report_path::<AuditReportName>(report_path, SIGNATURE_SUFFIX)
+        .is_some()
+        || parse_report_path::<DrillId>(report_path, SIGNATURE_SUFFIX).is_some();
+    if is_signature { KeyKind::ReportSignature } else { KeyKind::Unknown }
 }
 
-// Keys of what nodes agree on when their cluster is lost.
+// Keys of the records through which supervisors recover a lost cluster.
 
-/// Longest name of a member in a key, in bytes.
-const MAX_NAME: usize = 100;
+/// The maximum length of a member name in a key, before hex encoding.
+const MAX_MEMBER_NAME_BYTES: usize = 100;
 
-/// Prefix of the declarations of a lost cluster.
+/// Returns the prefix of the data loss declarations for the etcd cluster `lost`.
 #[must_use]
 pub fn losses(cluster: &ClusterName, lost: ClusterId) -> Path {
     Path::from(format!("{cluster}/recovery/{lost}/lost"))
 }
 
-/// Key of the declaration that a member's data are lost.
+/// Returns the key of a member's declaration that its data is lost.
 #[must_use]
 pub fn loss(cluster: &ClusterName, lost: ClusterId, member: MemberId) -> Path {
     Path::from(format!("{cluster}/recovery/{lost}/lost/{member}.json"))
 }
 
-/// Key of the plan by which a lost cluster is recovered.
+/// Returns the key of the recovery plan for the etcd cluster `lost`.
 #[must_use]
 pub fn recovery_plan(cluster: &ClusterName, lost: ClusterId) -> Path {
     Path::from(format!("{cluster}/recovery/{lost}/plan.json"))
 }
 
-/// Key of the note that a member may have started by the plan. A name may hold anything: its bytes
-/// stand in the key as hex digits. `None` for one that is too long.
+/// Returns the key of the marker that a member may have started from the recovery plan.
+///
+/// The member name is hex-encoded, because it can contain any character. Returns `None` if the
+/// name is empty or too long.
 #[must_use]
 pub fn started(cluster: &ClusterName, lost: ClusterId, member: &str) -> Option<Path> {
-    let name: String = member.bytes().map(|byte| format!("{byte:02x}")).collect();
-    let fits = (1..=MAX_NAME).contains(&member.len());
-    fits.then(|| Path::from(format!("{cluster}/recovery/{lost}/started/{name}.json")))
+    let hex_name: String = member.bytes().map(|byte| format!("{byte:02x}")).collect();
+    let has_valid_length = (1..=MAX_MEMBER_NAME_BYTES).contains(&member.len());
+    has_valid_length
+        .then(|| Path::from(format!("{cluster}/recovery/{lost}/started/{hex_name}.json")))
 }
 
-// Keys of reports: what audits and drills found.
+// Keys of audit and drill reports.
 
-/// What names a report: each kind has a folder of its own under the cluster's reports.
+/// The name of a report. Each kind of report has its own directory under `reports/`.
 pub trait ReportName: Copy + Ord + Display + FromStr + Send + Sync {
-    /// The folder.
+    /// The directory under `reports/` that contains this kind of report.
     const FOLDER: &'static str;
-    /// What wrote it, as the signature's trusted comment says.
+    /// The command that writes this kind of report, as given in the signature's trusted comment.
     const WRITTEN_BY: &'static str;
-    /// Upper bound of a report in bytes: a larger one is neither written nor read.
+    /// The maximum size of a report. Larger reports are neither written nor read.
     const MAX_BYTES: u64;
 }
 
-/// Which report of which audit. Sorting sorts by the start of the audit, then by number.
+/// The name of one of an audit's reports. Names sort by the audit's start time, then by sequence
+/// number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AuditReportName {
-    /// The audit.
+    /// The ID of the audit that wrote the report.
     pub audit: AuditId,
-    /// The number of the report, from 1.
+    /// The sequence number of the report within the audit, starting at 1.
     pub sequence: u32,
 }
 
 impl AuditReportName {
-    /// Most reports of one audit.
+    /// The maximum number of reports that one audit can write.
     pub const MOST: u32 = 9_999;
 }
 
@@ -513,86 +543,87 @@ impl FromStr for AuditReportName {
             audit: audit.parse().map_err(|_| ())?,
             sequence: sequence.parse().map_err(|_| ())?,
         };
-        // Only the canonical spelling: one report, one key.
-        (name.to_string() == text && (1..=Self::MOST).contains(&name.sequence))
-            .then_some(name)
-            .ok_or(())
+
+        // Accept only the canonical spelling, so that each report has exactly one key.
+        let is_valid = name.to_string() == text && (1..=Self::MOST).contains(&name.sequence);
+        if is_valid { Ok(name) } else { Err(()) }
     }
 }
 
 impl ReportName for AuditReportName {
     const FOLDER: &'static str = "audits";
     const WRITTEN_BY: &'static str = "etcdr audit";
-    /// Results of 200,000 snapshots fit.
+    /// Large enough for the results of 200,000 snapshots.
     const MAX_BYTES: u64 = 64 << 20;
 }
 
 impl ReportName for DrillId {
     const FOLDER: &'static str = "drills";
     const WRITTEN_BY: &'static str = "etcdr drill";
-    /// All scenarios fit, each with the output of a command of the user's.
+    /// Large enough for all scenarios, each with the output of a user-defined command.
     const MAX_BYTES: u64 = 4 << 20;
 }
 
-/// Prefix of all reports of a kind.
+/// Returns the prefix that contains all of a cluster's reports of kind `N`.
 #[must_use]
 pub fn reports<N: ReportName>(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/reports/{}", N::FOLDER))
 }
 
-/// Key of a report.
+/// Returns the key of an audit or drill report.
 #[must_use]
 pub fn report<N: ReportName>(cluster: &ClusterName, name: N) -> Path {
     Path::from(format!("{cluster}/reports/{}/{name}.json", N::FOLDER))
 }
 
-/// Key of the signature of a report.
+/// Returns the key of a report's signature.
 #[must_use]
 pub fn report_signature<N: ReportName>(cluster: &ClusterName, name: N) -> Path {
     signature_of(&report(cluster, name))
 }
 
-/// The name in the key of a report.
+/// Parses the report name from the key of a report.
 #[must_use]
 pub fn parse_report<N: ReportName>(cluster: &ClusterName, key: &Path) -> Option<N> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?.strip_prefix("/reports/")?;
-    report_in(rest, ".json")
+    parse_report_path(rest, ".json")
 }
 
-/// `within` is the key after the folder of all reports.
-fn report_in<N: ReportName>(within: &str, suffix: &str) -> Option<N> {
-    let name = within.strip_prefix(N::FOLDER)?.strip_prefix('/')?;
+/// Parses a report name from a path that is relative to the cluster's `reports/` prefix.
+fn parse_report_path<N: ReportName>(report_path: &str, suffix: &str) -> Option<N> {
+    let name = report_path.strip_prefix(N::FOLDER)?.strip_prefix('/')?;
     name.strip_suffix(suffix)?.parse().ok()
 }
 
-// Keys of the archive.
+// Keys of the change archive.
 
-/// Prefix of the records of histories.
+/// Returns the prefix that contains a cluster's timeline records.
 #[must_use]
 pub fn histories(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/deltas/histories"))
 }
 
-/// Key of the record of a history.
+/// Returns the key of a timeline's record.
 #[must_use]
 pub fn history(cluster: &ClusterName, id: HistoryId) -> Path {
     Path::from(format!("{cluster}/deltas/histories/{id}.json"))
 }
 
-/// The history in the key of its record.
+/// Parses the timeline ID from the key of a timeline record.
 #[must_use]
 pub fn parse_history(key: &Path) -> Option<HistoryId> {
     key.filename()?.strip_suffix(".json")?.parse().ok()
 }
 
-/// Prefix of the segments of a history. The kind comes first, so that a lifecycle rule of a bucket
-/// can name the short ones.
+/// Returns the prefix that contains a timeline's segments of one kind.
+///
+/// The kind precedes the timeline ID, so that a bucket lifecycle rule can select the live segments.
 #[must_use]
 pub fn stream_segments(cluster: &ClusterName, id: HistoryId, kind: SegmentKind) -> Path {
     histories_of(cluster, kind).join(id.to_string())
 }
 
-/// Prefix of all segments of a kind: below it, there is a folder for each history.
+/// Returns the prefix that contains all segments of one kind, in one directory per timeline.
 #[must_use]
 pub fn histories_of(cluster: &ClusterName, kind: SegmentKind) -> Path {
     let kind = match kind {
@@ -602,8 +633,10 @@ pub fn histories_of(cluster: &ClusterName, kind: SegmentKind) -> Path {
     Path::from(format!("{cluster}/deltas/{kind}"))
 }
 
-/// Key of a segment. It holds the first revision and nothing else: for each revision there is one
-/// object, whoever comes first.
+/// Returns the key of a change archive segment.
+///
+/// The file name contains only the first revision. Writers that start at the same revision
+/// therefore use the same key, and the first write wins.
 #[must_use]
 pub fn stream_segment(
     cluster: &ClusterName,
@@ -612,17 +645,17 @@ pub fn stream_segment(
     first: Revision,
     encrypted: bool,
 ) -> Path {
-    let end = if encrypted { ".seg.zst.age" } else { ".seg.zst" };
-    Path::from(format!("{}/{:020}{end}", stream_segments(cluster, id, kind), first.0))
+    let extension = if encrypted { ".seg.zst.age" } else { ".seg.zst" };
+    Path::from(format!("{}/{:020}{extension}", stream_segments(cluster, id, kind), first.0))
 }
 
-/// The first revision in the key of a segment.
+/// Parses a segment's first revision from its key.
 #[must_use]
 pub fn parse_stream_segment(key: &Path) -> Option<Revision> {
     let name = key.filename()?;
     let digits = name.strip_suffix(".seg.zst.age").or_else(|| name.strip_suffix(".seg.zst"))?;
-    let plain = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    plain.then(|| digits.parse().ok().map(Revision)).flatten()
+    let is_valid = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    is_valid.then(|| digits.parse().ok().map(Revision)).flatten()
 }
 
 #[cfg(test)]
@@ -637,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_those_of_the_design() {
+    fn keys_match_the_repository_format() {
         let cluster = ClusterName::default();
         let codec = Codec {
             compression: Some(Compression::Zstd { level: 3, frame_size: 4 << 20 }),
@@ -659,8 +692,9 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_parsed_as_they_are_built() {
-        let (cluster, tick) = (ClusterName::default(), id().time());
+    fn claim_keys_round_trip() {
+        let cluster = ClusterName::default();
+        let tick = id().time();
         for (cluster_id, segment) in
             [(None, "hourly"), (Some(ClusterId(0xcdf8_1819)), "hourly.cdf81819")]
         {
@@ -674,21 +708,23 @@ mod tests {
             assert_eq!(claimed_tick(&claims(&lineage, "hourly", tick)), Some(tick));
             assert_eq!(claimed_tick(&schedule_claims(&lineage, "hourly")), None);
         }
+
         for other in ["hourly", "_defragment", "hourly.", "hourly.x", "hourly.0cdf", "hourly.CDF"] {
             assert_eq!(parse_segment(other), (other, None));
         }
-        for stranger in [
+
+        for invalid_key in [
             "default/claims/hourly/20261122T070000Z/x.json",
             "default/claims/hourly/20261122/0001.json",
             "default/claims/a/b/20261122T070000Z/0001.json",
             "other/claims/hourly/20261122T070000Z/0001.json",
         ] {
-            assert_eq!(parse_claim(&cluster, &Path::from(stranger)), None, "{stranger}");
+            assert_eq!(parse_claim(&cluster, &Path::from(invalid_key)), None, "{invalid_key}");
         }
     }
 
     #[test]
-    fn changes_of_a_pause_are_claims_to_a_sweep_and_sort_by_their_number() {
+    fn pause_keys_classify_as_claims_and_sort_by_number() {
         let cluster = ClusterName::default();
         let lineage = Lineage { name: cluster.clone(), cluster_id: Some(ClusterId(7)) };
         let keys = [0, 1, 59, 60, 86_400, u32::MAX].map(|number| pause(&lineage, number));
@@ -698,17 +734,18 @@ mod tests {
         for key in &keys {
             assert_eq!(classify(&cluster, key), KeyKind::Claim, "{key}");
         }
-        for stranger in [
+
+        for invalid_key in [
             "default/claims/_pause.7/19700101T000001Z/0001.json",
             "default/claims/hourly.7/19700101T000001Z/0000.json",
             "default/claims/_pause.7/99991231T000001Z/0000.json",
         ] {
-            assert_eq!(pause_number(&cluster, &Path::from(stranger)), None, "{stranger}");
+            assert_eq!(pause_number(&cluster, &Path::from(invalid_key)), None, "{invalid_key}");
         }
     }
 
     #[test]
-    fn manifests_round_trip_and_strangers_do_not_parse() {
+    fn manifest_keys_round_trip_and_other_keys_are_rejected() {
         let cluster: ClusterName = "prod-eu".parse().unwrap();
         let id = SnapshotId::new(id().time(), Revision(9), 1);
         assert_eq!(parse_manifest(&cluster, &manifest(&cluster, &id)), Some(id));
@@ -718,7 +755,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_key_cannot_leave_its_cluster() {
+    fn image_key_cannot_escape_its_cluster() {
         let cluster = ClusterName::default();
         assert!(parse_image(&cluster, "default/images/a.db.zst").is_some());
         let hostile = [
@@ -736,25 +773,26 @@ mod tests {
     }
 
     #[test]
-    fn every_key_that_is_built_is_recognised_as_its_kind() {
+    fn classify_recognizes_every_kind_of_key() {
         let cluster: ClusterName = "prod-eu".parse().unwrap();
-        let audited = AuditReportName { audit: AuditId::new(id().time(), 7), sequence: 12 };
-        let audits = "prod-eu/reports/audits/20261122T070000Z-00000007-0012.json";
-        assert_eq!(report(&cluster, audited).as_ref(), audits);
-        let drilled = DrillId::new(id().time(), 7);
-        let drills = "prod-eu/reports/drills/20261122T070000Z-00000007.json";
-        assert_eq!(report(&cluster, drilled).as_ref(), drills);
+        let audit_name = AuditReportName { audit: AuditId::new(id().time(), 7), sequence: 12 };
+        let audit_key = "prod-eu/reports/audits/20261122T070000Z-00000007-0012.json";
+        assert_eq!(report(&cluster, audit_name).as_ref(), audit_key);
+        let drill_id = DrillId::new(id().time(), 7);
+        let drill_key = "prod-eu/reports/drills/20261122T070000Z-00000007.json";
+        assert_eq!(report(&cluster, drill_id).as_ref(), drill_key);
         let lineage = Lineage { name: cluster.clone(), cluster_id: Some(ClusterId(7)) };
-        let built = [
+
+        let cases = [
             (manifest(&cluster, &id()), KeyKind::Manifest(id())),
             (signature(&cluster, &id()), KeyKind::Signature(id())),
             (image(&cluster, &id(), &Codec::default()), KeyKind::Image),
             (staging(&cluster, id().time(), 7), KeyKind::Image),
             (pieces(&cluster, &id()), KeyKind::Pieces(id())),
-            (report(&cluster, audited), KeyKind::AuditReport(audited)),
-            (report_signature(&cluster, audited), KeyKind::ReportSignature),
-            (report(&cluster, drilled), KeyKind::DrillReport(drilled)),
-            (report_signature(&cluster, drilled), KeyKind::ReportSignature),
+            (report(&cluster, audit_name), KeyKind::AuditReport(audit_name)),
+            (report_signature(&cluster, audit_name), KeyKind::ReportSignature),
+            (report(&cluster, drill_id), KeyKind::DrillReport(drill_id)),
+            (report_signature(&cluster, drill_id), KeyKind::ReportSignature),
             (hold(&cluster, &id()), KeyKind::Hold(id())),
             (claim(&lineage, "hourly", id().time(), 1), KeyKind::Claim),
             (tombstone(&cluster, &id()), KeyKind::Tombstone(id())),
@@ -766,10 +804,12 @@ mod tests {
             (Path::from("prod-eu/holds/x"), KeyKind::Reserved),
             (Path::from("prod-eu/claims/hourly/20261122T070000Z/1.json"), KeyKind::Reserved),
         ];
-        for (key, expected) in built {
+
+        for (key, expected) in cases {
             assert_eq!(classify(&cluster, &key), expected, "{key}");
             assert_eq!(classify(&ClusterName::default(), &key), KeyKind::Unknown, "{key}");
         }
+
         let unknown_keys = [
             "prod-eu/README",
             "prod-eu/images/ransom.txt",
@@ -791,14 +831,15 @@ mod tests {
         for key in unknown_keys {
             assert_eq!(classify(&cluster, &Path::from(key)), KeyKind::Unknown, "{key}");
         }
-        let own = image(&cluster, &id(), &Codec::default());
-        assert_eq!(image_of(own.as_ref()), Some(id()));
+
+        let image_key = image(&cluster, &id(), &Codec::default());
+        assert_eq!(image_of(image_key.as_ref()), Some(id()));
         assert!(is_staging(staging(&cluster, id().time(), 7).as_ref()));
-        assert!(!is_staging(own.as_ref()));
+        assert!(!is_staging(image_key.as_ref()));
     }
 
     #[test]
-    fn only_the_id_of_a_repository_makes_a_key() {
+    fn copy_record_key_requires_a_valid_repository_id() {
         let cluster = ClusterName::default();
         let id = "0123456789abcdef0123456789abcdef";
         let key = copy_record(&cluster, id).unwrap();

@@ -1,9 +1,10 @@
-//! The ledger: written before manifests or changes are deleted, read where they are missed.
+//! Reads the deletion log, which distinguishes deliberate deletions from data loss.
 //!
-//! Manifests are chained by digest, and a retention breaks that chain on purpose. Each run that
-//! deletes notes first what it is about to delete, in pages that are written once. A gap is no loss
-//! when the ledger lists its digest and the chain goes on behind it. An entry whose manifest exists
-//! explains nothing: either it was not deleted after all, or it was brought back.
+//! Each manifest links to its predecessor by checksum, and pruning breaks that chain on purpose.
+//! Before a run deletes manifests or archived changes, it lists them in immutable log pages. A gap
+//! in the chain is not data loss if the log lists the missing checksum and the chain continues from
+//! there. An entry whose manifest still exists is ignored, because the deletion either never
+//! happened or was undone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,160 +27,185 @@ mod record;
 
 pub use record::{Origin, RecordedDeletions};
 
-/// Pages that are read at once.
-const AT_ONCE: usize = 8;
+/// The number of concurrent page reads.
+const PAGE_READ_CONCURRENCY: usize = 8;
 
-/// How often the ledger is read when pages vanish meanwhile.
-const READINGS: u32 = 3;
+/// The maximum number of times to read the log if pages disappear during a read.
+const MAX_READ_ATTEMPTS: u32 = 3;
 
-/// Most pages that are read, newest first; older ones explain nothing.
+/// The maximum number of pages to read, newest first. Older pages are ignored.
 const MAX_PAGES: usize = 20_000;
 
-/// Most entries of all pages together that are held in memory: some 150 bytes each.
+/// The maximum number of log entries held in memory, at about 150 bytes each.
 const MAX_TOTAL_ENTRIES: usize = MAX_SNAPSHOTS;
 
-/// What the ledger of a cluster says.
+/// A cluster's deletion log, which lists deliberately deleted snapshots and changes.
 #[derive(Debug, Clone, Default)]
 pub struct Ledger {
-    entries: BTreeMap<Sha256Digest, Deleted>,
+    /// The deleted snapshots, by manifest checksum.
+    entries: BTreeMap<Sha256Digest, DeletionEntry>,
     pub(crate) changes: DeletedChanges,
     pub(crate) pages: Vec<Page>,
-    /// Signatures without a page.
+    /// The signatures whose page does not exist.
     pub(crate) lone_signatures: Vec<(Path, StoredObject)>,
-    /// Pages that cannot be used, and that there are more than are read.
+    /// The pages that are unusable, or were skipped because the log exceeds a limit.
     pub unusable_pages: Vec<Unusable>,
 }
 
+/// The in-memory form of the log entry for one deleted snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Deleted {
+struct DeletionEntry {
     id: SnapshotId,
+    /// The checksum of the previous manifest in the chain.
     previous: Option<Sha256Digest>,
     cluster_id: Option<ClusterId>,
     imported: bool,
+    /// Whether the snapshot existed only in the repository that this one receives copies from.
     never_here: bool,
     noted_at: DateTime<Utc>,
 }
 
-/// What reading a page gave.
+/// The result of reading one page of the deletion log.
 pub(crate) enum PageRead {
     Usable(LedgerPage),
-    /// Why it cannot be used.
+    /// The page is invalid or untrusted, for the given reason.
     Unusable(String),
+    /// The page was deleted after it was listed.
     Gone,
 }
 
-/// A snapshot that was deleted on purpose.
+/// A snapshot that the deletion log lists as deliberately deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeletedSnapshot {
-    /// Its id.
+    /// The snapshot ID.
     pub id: SnapshotId,
-    /// The etcd cluster that it was of, where the ledger says so.
+    /// The ID of the etcd cluster that the snapshot came from, if the log records it.
     pub cluster_id: Option<ClusterId>,
 }
 
-/// A page that was read.
+/// A summary of a deletion log page that has been read.
 #[derive(Debug, Clone)]
 pub(crate) struct Page {
     pub(crate) key: Path,
     pub(crate) stored: StoredObject,
-    /// Its signature, where it has one.
+    /// The metadata of the page's signature, if it has one.
     pub(crate) signature: Option<StoredObject>,
+    /// The manifest checksums of the snapshots on this page.
     pub(crate) digests: Vec<Sha256Digest>,
-    /// Histories, and up to where their changes were deleted.
+    /// The timelines on this page, each with the revision up to which its changes were deleted.
     pub(crate) changes: Vec<(HistoryId, Revision)>,
 }
 
-/// A page as a listing shows it.
+/// The metadata of a deletion log page and its signature, from a listing.
 #[derive(Debug, Clone, Copy)]
-struct ShownPage {
+struct ListedPage {
     stored: StoredObject,
     signature: Option<StoredObject>,
 }
 
-/// What a listing has of the ledger.
+/// The result of listing the deletion log's prefix.
 #[derive(Debug, Default)]
-struct ShownLedger {
-    /// Newest first: at most one more than are read.
-    pages: Vec<(Path, ShownPage)>,
+struct LedgerListing {
+    /// The pages, newest first. Contains at most one more than [`MAX_PAGES`], to detect an
+    /// overflow.
+    pages: Vec<(Path, ListedPage)>,
     lone_signatures: Vec<(Path, StoredObject)>,
 }
 
 impl Page {
-    /// Whether it says any of this.
+    /// Returns `true` if the page lists any of `digests`, or has the latest entry for a timeline in
+    /// `changes`.
     pub(crate) fn has_any(
         &self,
         digests: &BTreeSet<Sha256Digest>,
         changes: &DeletedChanges,
     ) -> bool {
         self.digests.iter().any(|digest| digests.contains(digest))
-            || self.changes.iter().any(|one| changes.ends_with(one))
+            || self.changes.iter().any(|entry| changes.ends_by(entry))
     }
 }
 
 impl Ledger {
-    /// The deleted snapshot whose manifest had this digest.
+    /// Returns the ID of the deleted snapshot whose manifest had this checksum.
     #[must_use]
     pub fn snapshot(&self, digest: &Sha256Digest) -> Option<SnapshotId> {
         self.entries.get(digest).map(|deleted| deleted.id)
     }
 
-    /// Captured snapshots that were deleted here on purpose, the latest first; those that are
-    /// `there` are left out.
+    /// Returns the non-imported snapshots that were deliberately deleted from this repository,
+    /// newest first. Omits snapshots for which `exists` returns `true`.
     #[must_use]
-    pub fn deleted(&self, there: &dyn Fn(&SnapshotId) -> bool) -> Vec<DeletedSnapshot> {
-        let captured = self.deleted_here().filter(|one| !one.imported && !there(&one.id));
+    pub fn deleted(&self, exists: &dyn Fn(&SnapshotId) -> bool) -> Vec<DeletedSnapshot> {
+        let captured = self.deleted_here().filter(|entry| !entry.imported && !exists(&entry.id));
         let mut deleted: Vec<_> = captured
-            .map(|one| DeletedSnapshot { id: one.id, cluster_id: one.cluster_id })
+            .map(|entry| DeletedSnapshot { id: entry.id, cluster_id: entry.cluster_id })
             .collect();
-        deleted.sort_unstable_by_key(|one| std::cmp::Reverse(one.id));
+        deleted.sort_unstable_by_key(|snapshot| std::cmp::Reverse(snapshot.id));
         deleted
     }
 
-    fn deleted_here(&self) -> impl Iterator<Item = &Deleted> {
-        self.entries.values().filter(|one| !one.never_here)
+    /// Returns the entries for snapshots that once existed in this repository.
+    fn deleted_here(&self) -> impl Iterator<Item = &DeletionEntry> {
+        self.entries.values().filter(|entry| !entry.never_here)
     }
 
-    /// Snapshots that were deleted here on purpose, whatever is there by now.
+    /// Returns the IDs of all snapshots logged as deleted from this repository, even if they exist.
     #[must_use]
     pub fn deleted_ids(&self) -> BTreeSet<SnapshotId> {
-        self.deleted_here().map(|one| one.id).collect()
+        self.deleted_here().map(|entry| entry.id).collect()
     }
 
-    /// What was deleted here since a time: copies of it would come again if that were forgotten.
+    /// Returns the manifest checksums of the snapshots deleted from this repository since `time`.
+    /// Without their entries, these snapshots would be copied from the source again.
     pub(crate) fn deleted_since(&self, time: DateTime<Utc>) -> BTreeSet<Sha256Digest> {
-        let recent = |one: &Deleted| !one.never_here && one.noted_at >= time;
-        self.entries.iter().filter(|(_, one)| recent(one)).map(|(digest, _)| *digest).collect()
+        let is_recent = |entry: &DeletionEntry| !entry.never_here && entry.noted_at >= time;
+        self.entries
+            .iter()
+            .filter(|(_, entry)| is_recent(entry))
+            .map(|(digest, _)| *digest)
+            .collect()
     }
 
-    /// Whether a snapshot was deleted on purpose.
+    /// Returns `true` if the log has an entry for the snapshot.
     #[must_use]
     pub fn names(&self, id: &SnapshotId) -> bool {
         self.entries.values().any(|deleted| deleted.id == *id)
     }
 
-    /// Follows every deleted snapshot back as far as the ledger reaches; those that are `there` are
-    /// skipped. Takes one step for each entry, even where hostile pages form a circle.
+    /// Follows the links from every deleted snapshot back as far as the log reaches. Skips
+    /// snapshots for which `exists` returns `true`.
+    ///
+    /// Takes one step per entry, even if malicious pages form a cycle.
     #[must_use]
-    pub fn deleted_chains(&self, there: &dyn Fn(&SnapshotId) -> bool) -> DeletedChains {
+    pub fn deleted_chains(&self, exists: &dyn Fn(&SnapshotId) -> bool) -> DeletedChains {
         let mut chains: BTreeMap<Sha256Digest, DeletedChain> = BTreeMap::new();
         for (start, first) in &self.entries {
-            let (mut path, mut met) = (Vec::new(), BTreeSet::new());
-            let (mut at, mut last) = (Some(*start), first.id);
-            let end = loop {
-                let Some(digest) = at else { break None };
+            let mut path = Vec::new();
+            let mut visited = BTreeSet::new();
+            let mut cursor = Some(*start);
+            let mut last = first.id;
+
+            // Walk back until the links leave the log or reach a chain that is already computed.
+            let known_chain = loop {
+                let Some(digest) = cursor else { break None };
                 if let Some(chain) = chains.get(&digest) {
                     break Some(*chain);
                 }
                 match self.entries.get(&digest) {
-                    Some(deleted) if !there(&deleted.id) && met.insert(digest) => {
+                    Some(deleted) if !exists(&deleted.id) && visited.insert(digest) => {
                         path.push((digest, deleted.id));
-                        (at, last) = (deleted.previous, deleted.id);
+                        cursor = deleted.previous;
+                        last = deleted.id;
                     }
                     _ => break None,
                 }
             };
-            let mut chain =
-                end.unwrap_or(DeletedChain { last, earliest: last.time(), follows: at });
+
+            let mut chain = known_chain.unwrap_or(DeletedChain {
+                last,
+                earliest: last.time(),
+                follows: cursor,
+            });
             for (digest, id) in path.into_iter().rev() {
                 chain.earliest = chain.earliest.min(id.time());
                 chains.insert(digest, chain);
@@ -188,8 +214,8 @@ impl Ledger {
         DeletedChains(chains)
     }
 
-    /// Deleted snapshots that a manifest leads to which is there. `oldest` as for
-    /// [`crate::ledger::DeletedChains::explains`].
+    /// Returns the checksums of the entries that are needed to explain the links of existing
+    /// manifests. `oldest` has the same meaning as in [`DeletedChains::explains`].
     pub(crate) fn needed(
         &self,
         inventory: &Inventory,
@@ -198,28 +224,30 @@ impl Ledger {
         let digests: BTreeSet<_> = inventory.entries.values().map(|entry| entry.sha256).collect();
         let ids: BTreeSet<_> = inventory.objects.ids.iter().collect();
         let chains = self.deleted_chains(&|id| ids.contains(id));
+
         let mut needed = BTreeSet::new();
         for entry in inventory.entries.values() {
-            let mut at = entry.previous;
-            while let Some(digest) = at
+            let mut cursor = entry.previous;
+            while let Some(digest) = cursor
                 && let Some(chain) = chains.get(&digest)
                 && let Some(deleted) = self.entries.get(&digest)
                 && needed.insert(digest)
             {
-                // Where the chain leads to one that is there, all of it is needed; else up to one
-                // before the oldest, since that one is asked what it follows, too.
-                let whole = chain.follows.is_some_and(|digest| digests.contains(&digest));
-                let old = oldest.is_some_and(|oldest| deleted.id.time() < oldest);
-                at = if old && !whole { None } else { deleted.previous };
+                // A chain that leads to an existing manifest is needed in full. Otherwise, stop at
+                // the first entry before the oldest snapshot, whose own link is checked too.
+                let reaches_existing =
+                    chain.follows.is_some_and(|digest| digests.contains(&digest));
+                let predates_oldest = oldest.is_some_and(|oldest| deleted.id.time() < oldest);
+                cursor = if predates_oldest && !reaches_existing { None } else { deleted.previous };
             }
         }
         needed
     }
 
-    /// Of two that say different things of one manifest, the newer page is believed; and one that
-    /// was deleted here was here, whatever another page says.
-    fn note(&mut self, entry: &LedgerEntry) {
-        let deleted = Deleted {
+    /// Adds an entry. Pages are read newest first, so the first entry for a manifest wins. However,
+    /// an entry for a deletion from this repository always replaces a `never_here` entry.
+    fn add_entry(&mut self, entry: &LedgerEntry) {
+        let deleted = DeletionEntry {
             id: entry.id,
             previous: entry.previous_manifest_sha256,
             cluster_id: entry.cluster_id,
@@ -227,15 +255,17 @@ impl Ledger {
             never_here: entry.never_here,
             noted_at: entry.noted_at,
         };
-        let known = self.entries.entry(entry.manifest_sha256).or_insert(deleted);
-        if known.never_here {
-            *known = deleted;
+
+        let existing = self.entries.entry(entry.manifest_sha256).or_insert(deleted);
+        if existing.never_here {
+            *existing = deleted;
         }
     }
 
-    fn add(&mut self, key: Path, shown: ShownPage, page: &LedgerPage) {
-        let room = MAX_TOTAL_ENTRIES.saturating_sub(self.entries.len());
-        if page.snapshots.len() + page.changes.len() > room {
+    /// Adds all entries of a page, or marks the page as unusable if the log would grow too large.
+    fn add_page(&mut self, key: Path, listed: ListedPage, page: &LedgerPage) {
+        let remaining = MAX_TOTAL_ENTRIES.saturating_sub(self.entries.len());
+        if page.snapshots.len() + page.changes.len() > remaining {
             let reason = format!(
                 "this page was skipped because the deletion log has more than {MAX_TOTAL_ENTRIES} \
                  entries"
@@ -243,11 +273,12 @@ impl Ledger {
             self.unusable_pages.push(Unusable { key: key.to_string(), reason });
             return;
         }
+
         let digests = page.snapshots.iter().map(|entry| entry.manifest_sha256).collect();
-        page.snapshots.iter().for_each(|entry| self.note(entry));
-        page.changes.iter().for_each(|changes| self.changes.note(changes));
-        let changes = page.changes.iter().map(|one| (one.history, one.until)).collect();
-        let ShownPage { stored, signature } = shown;
+        page.snapshots.iter().for_each(|entry| self.add_entry(entry));
+        page.changes.iter().for_each(|changes| self.changes.record(changes));
+        let changes = page.changes.iter().map(|entry| (entry.history, entry.until)).collect();
+        let ListedPage { stored, signature } = listed;
         self.pages.push(Page { key, stored, signature, digests, changes });
     }
 }
@@ -255,48 +286,50 @@ impl Ledger {
 impl<'a> FromIterator<&'a LedgerEntry> for Ledger {
     fn from_iter<I: IntoIterator<Item = &'a LedgerEntry>>(entries: I) -> Self {
         let mut ledger = Self::default();
-        entries.into_iter().for_each(|entry| ledger.note(entry));
+        entries.into_iter().for_each(|entry| ledger.add_entry(entry));
         ledger
     }
 }
 
 impl Repository {
-    /// Whether a snapshot that was listed has been deleted on purpose since: its manifest is gone,
-    /// and the ledger says so.
+    /// Returns `true` if a previously listed snapshot has been deliberately deleted, meaning that
+    /// its manifest is gone and the deletion log lists it.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`](crate::Error::Store) if a request fails.
     pub async fn is_gone_since(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<bool> {
         Ok(!self.has_manifest(cluster, id).await? && self.ledger(cluster).await?.names(id))
     }
 
-    /// Reads the ledger of a cluster. A page that cannot be used is a doubt and no error.
+    /// Reads a cluster's deletion log. Unusable pages are reported in [`Ledger::unusable_pages`].
     ///
     /// # Errors
-    /// [`Error::Store`] when the store does not answer.
+    /// Returns [`Error::Store`](crate::Error::Store) if the storage backend is unavailable.
     pub async fn ledger(&self, cluster: &ClusterName) -> Result<Ledger> {
-        // Pages that vanish while they are read may have become one that was not listed.
-        for _ in 1..READINGS {
-            let (ledger, vanished) = self.read_ledger(cluster).await?;
+        // A page that disappears during the read may have been merged into an unlisted new page.
+        for _ in 1..MAX_READ_ATTEMPTS {
+            let (ledger, vanished) = self.read_ledger_once(cluster).await?;
             if !vanished {
                 return Ok(ledger);
             }
         }
-        Ok(self.read_ledger(cluster).await?.0)
+        Ok(self.read_ledger_once(cluster).await?.0)
     }
 
-    /// The ledger, and whether a page went away while it was read.
-    async fn read_ledger(&self, cluster: &ClusterName) -> Result<(Ledger, bool)> {
-        let (mut ledger, mut vanished) = (Ledger::default(), false);
-        let shown = match retried(&self.patience, || self.ledger_pages(cluster)).await {
+    /// Reads the deletion log, and also returns whether a page disappeared during the read.
+    async fn read_ledger_once(&self, cluster: &ClusterName) -> Result<(Ledger, bool)> {
+        let mut ledger = Ledger::default();
+        let listing = match retried(&self.patience, || self.list_ledger_pages(cluster)).await {
             Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => {
-                let (key, reason) = (layout::ledger(cluster).to_string(), error.to_string());
+                let key = layout::ledger(cluster).to_string();
+                let reason = error.to_string();
                 ledger.unusable_pages.push(Unusable { key, reason });
                 return Ok((ledger, false));
             }
             other => other?,
         };
-        let ShownLedger { pages, lone_signatures } = shown;
+
+        let LedgerListing { pages, lone_signatures } = listing;
         ledger.lone_signatures = lone_signatures;
         if let Some((key, _)) = pages.get(MAX_PAGES) {
             let reason = format!(
@@ -304,15 +337,17 @@ impl Repository {
             );
             ledger.unusable_pages.push(Unusable { key: key.to_string(), reason });
         }
-        let mut read = stream::iter(pages.into_iter().take(MAX_PAGES))
-            .map(|(key, shown)| async move {
+
+        let mut reads = stream::iter(pages.into_iter().take(MAX_PAGES))
+            .map(|(key, listed)| async move {
                 let page = self.ledger_page(cluster, &key).await;
-                (key, shown, page)
+                (key, listed, page)
             })
-            .buffered(AT_ONCE);
-        while let Some((key, shown, page)) = read.next().await {
+            .buffered(PAGE_READ_CONCURRENCY);
+        let mut vanished = false;
+        while let Some((key, listed, page)) = reads.next().await {
             match page? {
-                PageRead::Usable(page) => ledger.add(key, shown, &page),
+                PageRead::Usable(page) => ledger.add_page(key, listed, &page),
                 PageRead::Unusable(reason) => {
                     ledger.unusable_pages.push(Unusable { key: key.to_string(), reason });
                 }
@@ -322,8 +357,8 @@ impl Repository {
         Ok((ledger, vanished))
     }
 
-    /// One page. With a public key, one that it does not vouch for cannot be used: whoever deletes
-    /// a manifest could write one.
+    /// Reads one page of the deletion log. If a public key is configured, a page without a valid
+    /// signature is unusable, because an attacker who deletes a manifest could also write a page.
     pub(crate) async fn ledger_page(&self, cluster: &ClusterName, key: &Path) -> Result<PageRead> {
         let read = async {
             let bytes = self.read_signed(key, MAX_PAGE_BYTES, &Subject::ledger_page(key)).await?;
@@ -331,10 +366,11 @@ impl Repository {
                 Ok(page) => page,
                 Err(error) => return Ok(PageRead::Unusable(error.to_string())),
             };
-            let home = page.repository_id.as_deref();
-            self.check_written_here(cluster, home, &|| "it".to_owned()).await?;
+            let origin_id = page.repository_id.as_deref();
+            self.check_written_here(cluster, origin_id, &|| "it".to_owned()).await?;
             Ok::<_, crate::Error>(PageRead::Usable(page))
         };
+
         match read.await {
             Ok(read) => Ok(read),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(PageRead::Gone),
@@ -343,11 +379,13 @@ impl Repository {
         }
     }
 
-    async fn ledger_pages(&self, cluster: &ClusterName) -> Result<ShownLedger> {
+    /// Lists the newest pages of the deletion log, and pairs them with their signatures.
+    async fn list_ledger_pages(&self, cluster: &ClusterName) -> Result<LedgerListing> {
         let prefix = layout::ledger(cluster);
         let mut entries = self.under(&prefix);
         let mut pages: BTreeMap<Path, StoredObject> = BTreeMap::new();
         let mut signatures: BTreeMap<Path, StoredObject> = BTreeMap::new();
+
         while let Some(entry) = entries.next().await {
             let entry = entry?;
             let stored = StoredObject { size: entry.size, modified: entry.last_modified };
@@ -356,98 +394,104 @@ impl Repository {
             } else if let Some(page) = layout::signed_ledger_page(cluster, &entry.location) {
                 signatures.insert(page, stored);
             }
-            for shown in [&mut pages, &mut signatures] {
-                if shown.len() > MAX_PAGES.saturating_add(1) {
-                    shown.pop_first();
+            for listed in [&mut pages, &mut signatures] {
+                if listed.len() > MAX_PAGES.saturating_add(1) {
+                    listed.pop_first();
                 }
             }
         }
+
         let newest_first = pages.into_iter().rev();
         let pages = newest_first
             .map(|(key, stored)| {
                 let signature = signatures.remove(&key);
-                (key, ShownPage { stored, signature })
+                (key, ListedPage { stored, signature })
             })
             .collect();
         let lone_signatures = signatures
             .into_iter()
             .map(|(page, stored)| (layout::signature_of(&page), stored))
             .collect();
-        Ok(ShownLedger { pages, lone_signatures })
+        Ok(LedgerListing { pages, lone_signatures })
     }
 }
 
-// Deleted snapshots that followed one another.
+// Chains of deleted snapshots.
 
-/// Deleted snapshots in a row: each followed the next one, going back in time.
+/// A sequence of deleted snapshots in which each one links to the next older one.
 #[derive(Debug, Clone, Copy)]
 pub struct DeletedChain {
-    /// The last of them, going back.
+    /// The last snapshot reached by following the links back.
     pub last: SnapshotId,
-    /// The earliest capture among them.
+    /// The earliest snapshot time in the chain.
     pub earliest: DateTime<Utc>,
-    /// What the last one followed; `None` when it was the first snapshot.
+    /// The checksum of the manifest that `last` links to, or `None` if `last` was the first
+    /// snapshot.
     pub follows: Option<Sha256Digest>,
 }
 
-/// The chains that begin with each deleted snapshot, by the digest of its manifest.
+/// The chain that starts at each deleted snapshot, by manifest checksum.
 #[derive(Debug, Clone, Default)]
 pub struct DeletedChains(BTreeMap<Sha256Digest, DeletedChain>);
 
 impl DeletedChains {
-    /// The chain that begins with the manifest of this digest.
+    /// Returns the chain that starts at the manifest with this checksum.
     #[must_use]
-    pub fn get(&self, missed: &Sha256Digest) -> Option<&DeletedChain> {
-        self.0.get(missed)
+    pub fn get(&self, missing: &Sha256Digest) -> Option<&DeletedChain> {
+        self.0.get(missing)
     }
 
-    /// Whether a missing manifest was deleted on purpose, and so was everything between it and one
-    /// that is there (`known`) or one that is no younger than the `oldest`: what was before that,
-    /// pruning has taken.
+    /// Returns `true` if the deletion log accounts for the `missing` manifest.
+    ///
+    /// The chain of deleted snapshots from `missing` must reach the first snapshot, a manifest for
+    /// which `exists` returns `true`, or a snapshot no newer than `oldest`, the time of the oldest
+    /// remaining snapshot. Everything before that time has been pruned.
     #[must_use]
     pub fn explains(
         &self,
-        missed: &Sha256Digest,
-        known: impl Fn(&Sha256Digest) -> bool,
+        missing: &Sha256Digest,
+        exists: impl Fn(&Sha256Digest) -> bool,
         oldest: Option<DateTime<Utc>>,
     ) -> bool {
-        self.get(missed).is_some_and(|chain| {
-            chain.follows.is_none_or(|digest| known(&digest))
+        self.get(missing).is_some_and(|chain| {
+            chain.follows.is_none_or(|digest| exists(&digest))
                 || oldest.is_some_and(|oldest| chain.earliest <= oldest)
         })
     }
 
-    /// How many snapshots were deleted on purpose and are not there.
+    /// Returns the number of snapshots that were deliberately deleted and do not exist.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.len() as u64
     }
 }
 
-// Changes of the archive that were deleted for their age.
+// Archived changes that were pruned because of their age.
 
-/// Up to where the changes of each history were deleted.
+/// The revision up to which each timeline's changes have been pruned.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DeletedChanges(BTreeMap<HistoryId, LedgerChanges>);
 
 impl DeletedChanges {
-    pub(crate) fn note(&mut self, changes: &LedgerChanges) {
-        let known = self.0.entry(changes.history).or_insert_with(|| changes.clone());
-        if known.until < changes.until {
-            *known = changes.clone();
+    /// Adds an entry, keeping only the one with the highest revision for each timeline.
+    fn record(&mut self, changes: &LedgerChanges) {
+        let latest = self.0.entry(changes.history).or_insert_with(|| changes.clone());
+        if latest.until < changes.until {
+            *latest = changes.clone();
         }
     }
 
-    /// Whether nothing that is known goes farther than this.
-    pub(crate) fn ends_with(&self, (history, until): &(HistoryId, Revision)) -> bool {
-        self.0.get(history).is_some_and(|known| known.until <= *until)
+    /// Returns `true` if the timeline has an entry, and its pruned changes do not extend past
+    /// `until`.
+    pub(crate) fn ends_by(&self, (history, until): &(HistoryId, Revision)) -> bool {
+        self.0.get(history).is_some_and(|latest| latest.until <= *until)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Leaves out all but these histories.
+    /// Removes the entries of all timelines except `histories`.
     pub(crate) fn retain(&mut self, histories: &[HistoryId]) {
         self.0.retain(|history, _| histories.contains(history));
     }
@@ -458,13 +502,13 @@ impl DeletedChanges {
 }
 
 impl Ledger {
-    /// What was deleted of a history for its age.
+    /// Returns the latest log entry for the changes pruned from a timeline, if any.
     #[must_use]
     pub fn changes_of(&self, history: HistoryId) -> Option<&LedgerChanges> {
         self.changes.0.get(&history)
     }
 
-    /// What is missing of a history up to this revision was deleted for its age.
+    /// Returns the revision up to which a timeline's changes were deliberately pruned, if any.
     #[must_use]
     pub fn changes_until(&self, history: HistoryId) -> Option<Revision> {
         self.changes_of(history).map(|changes| changes.until)
@@ -472,11 +516,13 @@ impl Ledger {
 }
 
 impl Repository {
-    /// Writes down that changes of a history are about to be deleted, or were elsewhere. `false`
-    /// where that is not allowed: then they must stay.
+    /// Logs that changes of a timeline are about to be pruned, or were pruned in another
+    /// repository.
+    ///
+    /// Returns `false` if the storage backend refuses the write. The changes must then be kept.
     ///
     /// # Errors
-    /// [`crate::Error::Store`].
+    /// Returns [`crate::Error::Store`] if the storage backend fails.
     pub async fn record_old_changes(
         &self,
         cluster: &ClusterName,

@@ -1,10 +1,12 @@
-//! The repository: where snapshots live, and what makes one exist.
+//! Stores etcd snapshots in a repository, which is a directory or a bucket.
 //!
-//! A snapshot is two objects: an image, which is an age file of zstd frames of exactly the file
-//! that `etcdctl snapshot save` writes, and a manifest, which says what the image must be. The
-//! manifest is the commit point. It is written last, where there is none, and only a
-//! [`ProvenImage`], whose stored bytes were read back and matched, can be described in one; so a
-//! stream that was cut, a full disk or a lost part leaves no snapshot behind.
+//! A snapshot has two main objects. The snapshot data, called the *image* in the code, is the exact
+//! file that `etcdctl snapshot save` writes, compressed into zstd frames and encrypted with age.
+//! The manifest describes the snapshot data.
+//!
+//! The manifest is the commit point. It is written last, with a conditional write, and it can only
+//! describe a [`ProvenImage`], which is snapshot data that has been read back and verified. A
+//! truncated stream, a full disk or a lost upload part therefore never leaves a snapshot behind.
 //!
 //! ```text
 //! write   begin_image -> ImageUpload -> StagedImage -> publish_image -> StoredImage
@@ -15,40 +17,40 @@
 //!
 //! The layers, in reading order:
 //!
-//! - [`layout`] builds and parses every key, and nothing else does. The store below it (private)
-//!   turns a [`Location`] into an object store with explicit deadlines and limits. It checks the
-//!   variables of a store, and is the one layer that tries requests again ([`Patience`]).
-//! - [`image`] writes and reads images. [`Tap`] lets a save see the plain bytes on their way,
-//!   [`Spool`] is a local file for a store that is slower than etcd.
-//! - `publish` makes an image a snapshot; `open` gives its bytes back, checked before they are
-//!   parsed. [`newest`] decides which one is newest, restorable, sound and how old, and [`lineage`]
-//!   which etcd clusters are behind a name (both pure); [`catalog`], [`recent`], [`names`] and
-//!   [`chain`] find snapshots and check how they follow one another.
-//! - [`inventory`] is everything under a cluster's prefix, usable or not: audits and deletions
-//!   decide on it. [`retention`] decides (pure), [`holds`] forbids, [`ledger`] notes what is
-//!   deleted on purpose, and [`sweep`] deletes.
-//! - [`claims`] lets the store decide which agent takes a tick, and `recipients` shows agents whom
-//!   the others encrypt to; [`reports`] keeps what audits and drills found, and `recovery` how
-//!   nodes agree on a new cluster. `histories` and `segments` are the stream of changes between
-//!   snapshots.
-//! - [`keys`] (age) and [`sign`] (minisign) are who may read and whom to trust. [`unpack`] opens
-//!   the snapshot files that people bring.
+//! - [`layout`] builds and parses every object key. Below it, the private `store` module turns a
+//!   [`Location`] into a storage backend with explicit timeouts and limits. That module validates
+//!   the backend's variables, and is the only layer that retries requests ([`Patience`]).
+//! - [`image`] writes and reads snapshot data. A [`Tap`] observes the plaintext during an upload,
+//!   and a [`Spool`] buffers data in a local file when the backend is slower than etcd.
+//! - `publish` commits uploaded data as a snapshot. `open` reads the data, and verifies it before
+//!   it is parsed. [`newest`] has pure functions that determine the order, health and age of
+//!   snapshots, and which etcd clusters share a cluster name. [`catalog`] and [`names`] find
+//!   snapshots, and [`chain`] checks the links between their manifests.
+//! - [`inventory`] lists everything under a cluster's prefix, usable or not, for audits and
+//!   deletions. [`retention`] decides what to delete, without side effects. [`holds`] protects
+//!   snapshots, [`ledger`] is the deletion log, and [`sweep`] deletes objects.
+//! - [`claims`] has the locks that assign a scheduled run to one agent, and the recipient lists
+//!   that agents publish. [`reports`] stores audit and drill reports, and `recovery` stores the
+//!   records through which supervisors agree on a new cluster. `segments` is the change archive.
+//! - [`keys`] (age) handles encryption, and [`sign`] (minisign) handles signatures. [`unpack`]
+//!   opens external snapshot files.
 //!
-//! What always holds:
+//! Invariants:
 //!
-//! - Manifests, claims, reports and pages of the ledger are created only where there is none, and
-//!   never changed: no locks are needed, and no clocks that agree.
-//! - What is read is hostile. Sizes and digests are compared before anything is parsed, the seek
-//!   table bounds what an image may unpack to, and the last chunk comes out only after the digest
-//!   of the content matched.
-//! - Queues, parts, listings and retries have limits: memory does not grow with the database.
-//! - Deleting is careful. A retention never takes what is held, nor the newest sound snapshot; a
-//!   sweep takes nothing that is younger than the grace, and no image that a manifest names or,
-//!   because it cannot be read, may name.
-//! - Only this crate names object_store, zstd, age and minisign. It knows keys, manifests and
-//!   bytes; what is in an etcd database is the restore engine's business.
+//! - Manifests, lock records, reports and deletion log pages are created with conditional writes
+//!   and never modified. Writers therefore need neither mutual exclusion nor synchronized clocks.
+//! - All stored data is untrusted. Sizes and checksums are verified before anything is parsed, the
+//!   seek table limits the decompressed size, and the last chunk is returned only after the
+//!   checksum of the content has matched.
+//! - Queues, upload parts, listings and retries have limits, so memory use does not grow with the
+//!   database.
+//! - Retention never deletes a held snapshot or the newest healthy snapshot. Garbage collection
+//!   never deletes an object within the grace period, or snapshot data that a manifest references.
+//!   An unreadable manifest is assumed to reference any snapshot data.
+//! - Only this crate uses object_store, zstd, age and minisign. It handles object keys, manifests
+//!   and bytes, and leaves the contents of an etcd database to the restore engine.
 //!
-//! Begin with [`Repository`] and its methods in `publish.rs`.
+//! Start with [`Repository`] and its methods in `publish.rs`.
 //!
 //! ```
 //! use chrono::DateTime;
@@ -79,7 +81,7 @@
 //! let stored = repository.publish_image(staged, &SnapshotId::new(now, Revision(12), 7)).await?;
 //! let proven = repository.read_back(&stored).await?;
 //!
-//! // The image is whole and proven. It is no snapshot yet, because no manifest names it.
+//! // The data is verified, but the snapshot does not exist until it has a manifest.
 //! assert!(repository.list(&cluster).await?.ids.is_empty());
 //! repository.discard(proven).await?;
 //! # Ok(())

@@ -1,4 +1,4 @@
-//! How people name snapshots, and which one they mean.
+//! Parses snapshot names such as `latest~2`, and resolves them to snapshot IDs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,126 +13,127 @@ use crate::error::{Error, Result};
 use crate::newest::{self, Candidate};
 use crate::repository::Repository;
 
-/// How many ids an error lists.
-const NEAREST: usize = 5;
+/// The maximum number of snapshot IDs listed in an error.
+const MAX_IDS_IN_ERROR: usize = 5;
 
-/// Most bytes of the name of a file: the limit of an S3 key.
-const MAX_FILE_NAME: usize = 1024;
+/// The maximum length of a file name, which is the limit for an S3 key.
+const MAX_FILE_NAME_BYTES: usize = 1024;
 
-/// A name as a person types it.
+/// A user's reference to a snapshot or recovery point, such as `latest`, `@r42` or a partial ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotName {
-    which: Which,
-    /// The etcd cluster that is meant, where two save under one name.
+    selector: Selector,
+    /// The etcd cluster to select, for when several clusters share a cluster name.
     cluster_id: Option<ClusterId>,
 }
 
+/// The part of a [`SnapshotName`] that selects a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Which {
-    /// `latest` (0) or `latest~N`: N before the newest.
+enum Selector {
+    /// `latest~N`: the Nth snapshot before the newest. `latest` is the same as `latest~0`.
     Latest(usize),
-    /// `@<time>`: the newest that was begun at or before then.
+    /// `@<time>`: the newest snapshot that started at or before this time.
     At(DateTime<Utc>),
-    /// `@r<revision>`: the newest whose revision is not above it.
+    /// `@r<revision>`: the newest snapshot at or below this revision.
     Revision(Revision),
-    /// `now`: the newest moment of the stream, which no snapshot is.
+    /// `now`: the most recent recovery point in the change archive, rather than a snapshot.
     Now,
-    /// An id, a part of one, or the name of a file in a `files+` repository.
+    /// A full or partial snapshot ID, or the name of a file in a `files+` repository.
     Part(String),
 }
 
 impl SnapshotName {
-    /// The newest snapshot.
+    /// Returns `latest`, the name of the newest snapshot.
     #[must_use]
     pub const fn latest() -> Self {
-        Self { which: Which::Latest(0), cluster_id: None }
+        Self { selector: Selector::Latest(0), cluster_id: None }
     }
 
-    /// The newest of one etcd cluster.
+    /// Returns `latest@ID`, the name of the newest snapshot of one etcd cluster.
     #[must_use]
     pub const fn latest_of(cluster_id: ClusterId) -> Self {
-        Self { which: Which::Latest(0), cluster_id: Some(cluster_id) }
+        Self { selector: Selector::Latest(0), cluster_id: Some(cluster_id) }
     }
 
     /// Returns `now`, the newest archived revision.
     #[must_use]
     pub const fn now() -> Self {
-        Self { which: Which::Now, cluster_id: None }
+        Self { selector: Selector::Now, cluster_id: None }
     }
 
     /// Returns `now@ID`, the newest archived revision of one etcd cluster.
     #[must_use]
     pub const fn now_of(cluster_id: ClusterId) -> Self {
-        Self { which: Which::Now, cluster_id: Some(cluster_id) }
+        Self { selector: Selector::Now, cluster_id: Some(cluster_id) }
     }
 
-    /// The newest that was begun at or before a time.
+    /// Returns `@TIME`, the name of the newest snapshot that started at or before `time`.
     #[must_use]
     pub const fn at(time: DateTime<Utc>) -> Self {
-        Self { which: Which::At(time), cluster_id: None }
+        Self { selector: Selector::At(time), cluster_id: None }
     }
 
-    /// The time that it names, where it names one.
+    /// Returns the time of an `@TIME` name, or `None` for other names.
     #[must_use]
     pub const fn time(&self) -> Option<DateTime<Utc>> {
-        if let Which::At(time) = &self.which { Some(*time) } else { None }
+        if let Selector::At(time) = &self.selector { Some(*time) } else { None }
     }
 
-    /// The revision that it names, where it names one.
+    /// Returns the revision of an `@rREVISION` name, or `None` for other names.
     #[must_use]
     pub const fn revision(&self) -> Option<Revision> {
-        if let Which::Revision(revision) = &self.which { Some(*revision) } else { None }
+        if let Selector::Revision(revision) = &self.selector { Some(*revision) } else { None }
     }
 
-    /// Whether it is the newest moment of the stream.
+    /// Returns `true` if the name is `now`, the most recent recovery point.
     #[must_use]
     pub const fn is_now(&self) -> bool {
-        matches!(self.which, Which::Now)
+        matches!(self.selector, Selector::Now)
     }
 
-    /// Whether it is the newest snapshot.
+    /// Returns `true` if the name is `latest`, the newest snapshot.
     #[must_use]
     pub const fn is_latest(&self) -> bool {
-        matches!(self.which, Which::Latest(0))
+        matches!(self.selector, Selector::Latest(0))
     }
 
-    /// Returns whether the name depends on which snapshots exist, unlike an ID.
+    /// Returns `true` if the name's meaning depends on which snapshots exist, unlike an ID.
     #[must_use]
     pub const fn is_relative(&self) -> bool {
         self.part().is_none()
     }
 
-    /// The etcd cluster that it names, where it names one.
+    /// Returns the etcd cluster ID from the name's `@ID` suffix, if it has one.
     #[must_use]
     pub const fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id
     }
 
-    /// The N of `latest~N`; 0 for every other name.
+    /// Returns the N of `latest~N`, or 0 for other names.
     #[must_use]
     pub const fn before_latest(&self) -> usize {
-        if let Which::Latest(back) = self.which { back } else { 0 }
+        if let Selector::Latest(offset) = self.selector { offset } else { 0 }
     }
 
-    /// Whether it can only be the name of a file in a `files+` repository.
+    /// Returns `true` if the name can only refer to a file in a `files+` repository.
     #[must_use]
     pub fn is_file_name(&self) -> bool {
         self.part().is_some_and(|part| !is_id_part(part))
     }
 
-    /// The text of a name that is a part of an id, or the name of a file.
+    /// Returns the text of a full or partial snapshot ID or a file name, or `None` for other names.
     #[must_use]
     pub const fn part(&self) -> Option<&String> {
-        match &self.which {
-            Which::Part(part) => Some(part),
-            Which::Latest(_) | Which::At(_) | Which::Revision(_) | Which::Now => None,
+        match &self.selector {
+            Selector::Part(part) => Some(part),
+            Selector::Latest(_) | Selector::At(_) | Selector::Revision(_) | Selector::Now => None,
         }
     }
 }
 
 impl From<SnapshotId> for SnapshotName {
     fn from(id: SnapshotId) -> Self {
-        Self { which: Which::Part(id.to_string()), cluster_id: None }
+        Self { selector: Selector::Part(id.to_string()), cluster_id: None }
     }
 }
 
@@ -140,116 +141,125 @@ impl FromStr for SnapshotName {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let wants =
+        let expected =
             "expected a time after @, such as 2026-11-22T07:00:00Z or \"2026-11-22 07:00\" (UTC)";
-        Self::parse_with(text, |time| time_of(time).ok_or_else(|| wants.to_owned()))
+        Self::parse_with(text, |time| time_of(time).ok_or_else(|| expected.to_owned()))
     }
 }
 
 impl SnapshotName {
-    /// Reads a name; `time` reads its time, for whoever has a clock and a zone.
+    /// Parses a snapshot name. `parse_time` parses the time in `@TIME`, so that the caller can
+    /// apply its own clock and time zone.
     ///
     /// # Errors
-    /// [`Error::BadName`], with the reason that `time` gives.
+    /// Returns [`Error::BadName`] if the name is invalid, including when `parse_time` fails.
     pub fn parse_with(
         text: &str,
-        time: impl FnOnce(&str) -> std::result::Result<DateTime<Utc>, String>,
+        parse_time: impl FnOnce(&str) -> std::result::Result<DateTime<Utc>, String>,
     ) -> Result<Self> {
-        let bad = |reason: &str| Error::BadName {
+        let invalid = |reason: &str| Error::BadName {
             text: text.chars().take(120).collect(),
             reason: reason.to_owned(),
         };
-        let id_of =
-            |id: &str| id.parse().map_err(|_| bad("the cluster ID must be a hexadecimal number"));
-        let back_of = |n: &str| n.parse().map_err(|_| bad("expected a number after latest~"));
+        let parse_cluster_id = |id: &str| {
+            id.parse().map_err(|_| invalid("the cluster ID must be a hexadecimal number"))
+        };
+        let parse_offset =
+            |n: &str| n.parse().map_err(|_| invalid("expected a number after latest~"));
+
         if let Some(id) = text.strip_prefix("now").filter(|id| id.is_empty() || id.starts_with('@'))
         {
-            let id = id.strip_prefix('@').map(id_of).transpose()?;
-            return Ok(Self { which: Which::Now, cluster_id: id });
+            let id = id.strip_prefix('@').map(parse_cluster_id).transpose()?;
+            return Ok(Self { selector: Selector::Now, cluster_id: id });
         }
+
         if let Some(rest) = text.strip_prefix("latest") {
             // `latest~2@ID` and `latest@ID~2` mean the same.
-            let (back, id) = match (rest.strip_prefix('~'), rest.strip_prefix('@')) {
+            let (offset, id) = match (rest.strip_prefix('~'), rest.strip_prefix('@')) {
                 (Some(rest), _) => match rest.split_once('@') {
-                    Some((back, id)) => (Some(back), Some(id)),
+                    Some((offset, id)) => (Some(offset), Some(id)),
                     None => (Some(rest), None),
                 },
                 (None, Some(rest)) => match rest.split_once('~') {
-                    Some((id, back)) => (Some(back), Some(id)),
+                    Some((id, offset)) => (Some(offset), Some(id)),
                     None => (None, Some(rest)),
                 },
                 (None, None) if rest.is_empty() => (None, None),
-                (None, None) => return Err(bad(NO_NAME)),
+                (None, None) => return Err(invalid(INVALID_NAME_REASON)),
             };
-            let which = Which::Latest(back.map(back_of).transpose()?.unwrap_or(0));
-            return Ok(Self { which, cluster_id: id.map(id_of).transpose()? });
+            let selector = Selector::Latest(offset.map(parse_offset).transpose()?.unwrap_or(0));
+            return Ok(Self { selector, cluster_id: id.map(parse_cluster_id).transpose()? });
         }
+
         if let Some(rest) = text.strip_prefix('@') {
             let (point, id) = match rest.split_once('@') {
-                Some((point, id)) => (point, Some(id_of(id)?)),
+                Some((point, id)) => (point, Some(parse_cluster_id(id)?)),
                 None => (rest, None),
             };
-            let which = match point.strip_prefix('r') {
+            let selector = match point.strip_prefix('r') {
                 Some(revision) => {
-                    let wants = |_| bad("expected a revision number after @r");
-                    Which::Revision(revision.parse().map_err(wants)?)
+                    let invalid_revision = |_| invalid("expected a revision number after @r");
+                    Selector::Revision(revision.parse().map_err(invalid_revision)?)
                 }
-                None => Which::At(time(point).map_err(|reason| bad(&reason))?),
+                None => Selector::At(parse_time(point).map_err(|reason| invalid(&reason))?),
             };
-            return Ok(Self { which, cluster_id: id });
+            return Ok(Self { selector, cluster_id: id });
         }
+
         if !is_id_part(text) {
-            return Err(bad(NO_NAME));
+            return Err(invalid(INVALID_NAME_REASON));
         }
-        Ok(Self { which: Which::Part(text.to_owned()), cluster_id: None })
+        Ok(Self { selector: Selector::Part(text.to_owned()), cluster_id: None })
     }
 
     /// Parses a name like [`Self::parse_with`], and also accepts the name or relative path of a
     /// file in a `files+` repository. [`Repository::resolve`] rejects such a name.
     ///
     /// # Errors
-    /// [`Error::BadName`] for text that is neither.
+    /// Returns [`Error::BadName`] if the text is neither a snapshot name nor a valid file name.
     pub fn parse_with_file_names(
         text: &str,
-        time: impl FnOnce(&str) -> std::result::Result<DateTime<Utc>, String>,
+        parse_time: impl FnOnce(&str) -> std::result::Result<DateTime<Utc>, String>,
     ) -> Result<Self> {
-        match Self::parse_with(text, time) {
+        match Self::parse_with(text, parse_time) {
             Err(_) if is_relative_file_name(text) => {
-                Ok(Self { which: Which::Part(text.to_owned()), cluster_id: None })
+                Ok(Self { selector: Selector::Part(text.to_owned()), cluster_id: None })
             }
             parsed => parsed,
         }
     }
 }
 
+/// Returns `true` if `text` could be a full or partial snapshot ID.
 fn is_id_part(text: &str) -> bool {
-    let of_an_id = |c: char| c.is_ascii_hexdigit() || matches!(c, '-' | 'r' | 'T' | 'Z');
-    !text.is_empty() && text.len() <= SnapshotId::LEN && text.chars().all(of_an_id)
+    let is_id_char = |c: char| c.is_ascii_hexdigit() || matches!(c, '-' | 'r' | 'T' | 'Z');
+    !text.is_empty() && text.len() <= SnapshotId::LEN && text.chars().all(is_id_char)
 }
 
-/// Excludes mistyped relative names, so that they keep their specific error.
+/// Returns `true` if `text` is a valid relative file path. Mistyped names such as `latest~x` are
+/// excluded, so that they keep their specific error.
 fn is_relative_file_name(text: &str) -> bool {
     let mistyped = ["@", "now@", "latest@", "latest~"].iter().any(|start| text.starts_with(start));
     !mistyped
         && !text.ends_with('~')
-        && text.len() <= MAX_FILE_NAME
+        && text.len() <= MAX_FILE_NAME_BYTES
         && !text.contains(char::is_control)
         && text.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
-/// What is wrong with a name that is none.
-const NO_NAME: &str =
+/// The error text for input that matches no form of snapshot name.
+const INVALID_NAME_REASON: &str =
     "expected latest, latest~N, now, @TIME, @rREVISION, or a full or partial snapshot ID";
 
 impl fmt::Display for SnapshotName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.which {
-            Which::Latest(0) => f.write_str("latest")?,
-            Which::Latest(back) => write!(f, "latest~{back}")?,
-            Which::At(time) => write!(f, "@{}", time.format("%Y-%m-%dT%H:%M:%S%.fZ"))?,
-            Which::Revision(revision) => write!(f, "@r{revision}")?,
-            Which::Now => f.write_str("now")?,
-            Which::Part(text) => f.write_str(text)?,
+        match &self.selector {
+            Selector::Latest(0) => f.write_str("latest")?,
+            Selector::Latest(offset) => write!(f, "latest~{offset}")?,
+            Selector::At(time) => write!(f, "@{}", time.format("%Y-%m-%dT%H:%M:%S%.fZ"))?,
+            Selector::Revision(revision) => write!(f, "@r{revision}")?,
+            Selector::Now => f.write_str("now")?,
+            Selector::Part(text) => f.write_str(text)?,
         }
         match self.cluster_id {
             Some(id) => write!(f, "@{id}"),
@@ -275,11 +285,12 @@ pub fn time_of(text: &str) -> Option<DateTime<Utc>> {
 }
 
 impl Repository {
-    /// The snapshot that a name means.
+    /// Resolves a name to a snapshot ID.
     ///
     /// # Errors
-    /// [`Error::UnknownSnapshot`] and [`Error::AmbiguousSnapshot`] list the nearest;
-    /// [`Error::TwoClusters`] where two clusters save under one name and none was named,
+    /// Returns [`Error::UnknownSnapshot`] or [`Error::AmbiguousSnapshot`], which list the closest
+    /// matches, unless exactly one snapshot matches. Returns [`Error::TwoClusters`] if two etcd
+    /// clusters share the cluster name and `name` selects neither. Also returns
     /// [`Error::UnknownCluster`], [`Error::TooManySnapshots`] and [`Error::Store`].
     pub async fn resolve(
         &self,
@@ -290,10 +301,10 @@ impl Repository {
         Ok(self.resolve_in(cluster, &self.list(cluster).await?, name, now).await?.id)
     }
 
-    /// The snapshot that a name means, of a listing of the cluster.
+    /// Resolves a name like [`Repository::resolve`], using an existing listing of the cluster.
     ///
     /// # Errors
-    /// As [`Repository::resolve`].
+    /// Returns the same errors as [`Repository::resolve`].
     pub async fn resolve_in(
         &self,
         cluster: &ClusterName,
@@ -303,46 +314,52 @@ impl Repository {
     ) -> Result<Resolved> {
         if name.is_file_name() {
             let text = name.to_string().chars().take(120).collect();
-            return Err(Error::BadName { text, reason: NO_NAME.to_owned() });
+            return Err(Error::BadName { text, reason: INVALID_NAME_REASON.to_owned() });
         }
         if listing.ids.is_empty() {
             self.require_cluster(cluster).await?;
         }
-        let unknown = || Error::UnknownSnapshot {
+
+        let unknown_snapshot = || Error::UnknownSnapshot {
             cluster: cluster.clone(),
             name: name.to_string(),
-            nearest: nearest(&listing.ids, &name.which),
+            nearest: nearest_ids(&listing.ids, &name.selector),
         };
         if let Some(part) = name.part() {
-            let found = by_part(cluster, &listing.ids, part)?.ok_or_else(unknown)?;
-            return Ok(Resolved { id: found, passed_over: Vec::new() });
+            let id =
+                find_by_partial_id(cluster, &listing.ids, part)?.ok_or_else(unknown_snapshot)?;
+            return Ok(Resolved { id, passed_over: Vec::new() });
         }
+
         let mut recent = Recent::of(self, cluster, listing, now);
         recent.until_usable().await?;
-        let wanted = wanted(cluster, name, &recent)?;
-        let found = match name.which {
-            Which::Latest(back) => latest(&mut recent, back, wanted).await?,
-            // Newest by time, also of revisions: after a restore the same ones can come again.
-            Which::At(_) | Which::Revision(_) => first_of(&recent, name, wanted).await?,
-            // Where no changes are archived.
-            Which::Now => latest(&mut recent, 0, wanted).await?,
-            Which::Part(_) => None,
+        let cluster_id = select_cluster_id(cluster, name, &recent)?;
+        let selected = match name.selector {
+            Selector::Latest(offset) => find_latest(&mut recent, offset, cluster_id).await?,
+            // Search by time even for a revision, because revisions can repeat after a restore.
+            Selector::At(_) | Selector::Revision(_) => {
+                find_first_match(&recent, name, cluster_id).await?
+            }
+            // Without a change archive, `now` means `latest`.
+            Selector::Now => find_latest(&mut recent, 0, cluster_id).await?,
+            Selector::Part(_) => None,
         };
-        let Some(id) = found else {
-            // Those that are there, and that the public key does not vouch for, are the reason.
-            let mut fitting = recent.order().iter().filter(|id| fits(&name.which, id));
-            if let Some(id) = fitting.find(|id| recent.is_distrusted(id)) {
+
+        let Some(id) = selected else {
+            // If a matching snapshot was skipped as untrusted, load it again to report that error.
+            let mut matching = recent.order().iter().filter(|id| matches_id(&name.selector, id));
+            if let Some(id) = matching.find(|id| recent.is_distrusted(id)) {
                 self.manifest(cluster, id).await?;
             }
-            return Err(unknown());
+            return Err(unknown_snapshot());
         };
-        Ok(Resolved { id, passed_over: passed_over(&recent, &id) })
+        Ok(Resolved { id, passed_over: newer_untrusted_ids(&recent, &id) })
     }
 
     /// Returns the snapshots from `latest` to the `latest~N` of `name`, or as many as exist.
     ///
     /// # Errors
-    /// As [`Repository::resolve`].
+    /// Returns the same errors as [`Repository::resolve`].
     pub async fn latest_in(
         &self,
         cluster: &ClusterName,
@@ -352,32 +369,32 @@ impl Repository {
     ) -> Result<Vec<Candidate>> {
         let mut recent = Recent::of(self, cluster, listing, now);
         recent.until_usable().await?;
-        let cluster_id = wanted(cluster, name, &recent)?;
+        let cluster_id = select_cluster_id(cluster, name, &recent)?;
         newest_first(&mut recent, name.before_latest(), cluster_id).await
     }
 }
 
-/// Whether a name could mean an id, by what the id says.
-fn fits(which: &Which, id: &SnapshotId) -> bool {
-    match which {
-        Which::Latest(_) | Which::Now => true,
-        Which::At(time) => id.time() <= *time,
-        Which::Revision(revision) => id.revision() <= *revision,
-        Which::Part(part) => id.to_string().contains(part),
+/// Returns `true` if `selector` could select the snapshot, judging by its ID alone.
+fn matches_id(selector: &Selector, id: &SnapshotId) -> bool {
+    match selector {
+        Selector::Latest(_) | Selector::Now => true,
+        Selector::At(time) => id.time() <= *time,
+        Selector::Revision(revision) => id.revision() <= *revision,
+        Selector::Part(part) => id.to_string().contains(part),
     }
 }
 
-/// A snapshot that a name means, and what was found on the way to it.
+/// The result of resolving a [`SnapshotName`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
-    /// The snapshot.
+    /// The ID of the selected snapshot.
     pub id: SnapshotId,
-    /// Listed snapshots that come before it and whose manifests the public key does not vouch for.
+    /// Newer snapshots that were skipped because they failed verification with the public key.
     pub passed_over: Vec<SnapshotId>,
 }
 
 impl Resolved {
-    /// What a person must know of how it was found.
+    /// Returns a warning for the user if newer, untrusted snapshots were skipped.
     #[must_use]
     pub fn notice(&self) -> Option<Notice> {
         let first = self.passed_over.first()?;
@@ -402,14 +419,15 @@ impl Resolved {
     }
 }
 
-/// Those that come before a snapshot and cannot be believed, as far as they were read.
-fn passed_over(recent: &Recent<'_>, id: &SnapshotId) -> Vec<SnapshotId> {
-    let before = recent.order().iter().take_while(|other| *other != id);
-    before.filter(|other| recent.is_distrusted(other)).copied().collect()
+/// Returns the loaded snapshots that are newer than `id` but failed verification.
+fn newer_untrusted_ids(recent: &Recent<'_>, id: &SnapshotId) -> Vec<SnapshotId> {
+    let newer = recent.order().iter().take_while(|other| *other != id);
+    newer.filter(|other| recent.is_distrusted(other)).copied().collect()
 }
 
-/// The etcd cluster that a name means: the one that it says, else that of the newest snapshot.
-fn wanted(
+/// Returns the etcd cluster to search: the one given in `name`, or else the cluster of the newest
+/// snapshot. Fails if several live clusters make that choice ambiguous.
+fn select_cluster_id(
     cluster: &ClusterName,
     name: &SnapshotName,
     recent: &Recent<'_>,
@@ -417,111 +435,133 @@ fn wanted(
     if name.cluster_id.is_some() {
         return Ok(name.cluster_id);
     }
+
     let clusters = recent.clusters();
-    let Some(several) = clusters.ambiguous() else { return Ok(clusters.current) };
-    let all = recent.candidates();
-    let newest = |id: &ClusterId| newest::newest(&all, |one| one.cluster_id == Some(*id));
-    let clusters = several.iter().filter_map(|id| Some((*id, newest(id)?.id))).collect();
-    let (cluster, name) = (cluster.clone(), name.to_string());
-    Err(Error::TwoClusters { cluster, name, clusters })
+    let Some(live_clusters) = clusters.ambiguous() else { return Ok(clusters.current) };
+
+    let candidates = recent.candidates();
+    let newest_in =
+        |id: &ClusterId| newest::newest(&candidates, |snapshot| snapshot.cluster_id == Some(*id));
+    let clusters = live_clusters.iter().filter_map(|id| Some((*id, newest_in(id)?.id))).collect();
+    Err(Error::TwoClusters { cluster: cluster.clone(), name: name.to_string(), clusters })
 }
 
-/// Whether a snapshot may be meant. A manifest that cannot be used may: to pass over it in silence
-/// would give an older snapshot than was asked for. One that the public key does not vouch for may
-/// not, and is said: anybody can write one that is newer than all others.
-fn is_of(one: &RecentSnapshot, cluster_id: Option<ClusterId>) -> bool {
-    match (&one.loaded, one.distrusted) {
+/// Returns `true` if a name that selects `cluster_id` may resolve to `snapshot`.
+///
+/// A snapshot with an unusable manifest is eligible, because skipping it silently would return an
+/// older snapshot than the user asked for. An untrusted snapshot is not eligible, and is reported
+/// instead, because an attacker can write one that is newer than all others.
+fn is_eligible(snapshot: &RecentSnapshot, cluster_id: Option<ClusterId>) -> bool {
+    match (&snapshot.loaded, snapshot.distrusted) {
         (_, true) => false,
         (None, false) => true,
-        (Some(_), false) => one.candidate.cluster_id == cluster_id,
+        (Some(_), false) => snapshot.candidate.cluster_id == cluster_id,
     }
 }
 
-/// The newest snapshot of one cluster, or the one so many before it.
-async fn latest(
+/// Returns the snapshot that is `offset` places before the newest snapshot of an etcd cluster.
+async fn find_latest(
     recent: &mut Recent<'_>,
-    back: usize,
+    offset: usize,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>> {
-    Ok(newest_first(recent, back, cluster_id).await?.get(back).map(|snapshot| snapshot.id))
+    Ok(newest_first(recent, offset, cluster_id).await?.get(offset).map(|snapshot| snapshot.id))
 }
 
-/// Returns the newest snapshot of one cluster and up to `back` before it.
+/// Returns the newest snapshot of an etcd cluster, followed by up to `offset` older ones.
 async fn newest_first(
     recent: &mut Recent<'_>,
-    back: usize,
+    offset: usize,
     cluster_id: Option<ClusterId>,
 ) -> Result<Vec<Candidate>> {
     loop {
-        let fitting = recent.snapshots().iter().filter(|one| is_of(one, cluster_id));
-        let mut all: Vec<Candidate> = fitting.map(|one| one.candidate).collect();
-        newest::sort(&mut all);
-        all.truncate(back.saturating_add(1));
+        let eligible =
+            recent.snapshots().iter().filter(|snapshot| is_eligible(snapshot, cluster_id));
+        let mut candidates: Vec<Candidate> = eligible.map(|snapshot| snapshot.candidate).collect();
+        newest::sort(&mut candidates);
+        candidates.truncate(offset.saturating_add(1));
 
         // Manifests are read newest first, so only an undated snapshot can still be displaced.
-        let is_final = all.get(back).is_some_and(|snapshot| snapshot.taken.time().is_some());
+        let is_final =
+            candidates.get(offset).is_some_and(|snapshot| snapshot.taken.time().is_some());
         if is_final || !recent.more().await? {
-            return Ok(all);
+            return Ok(candidates);
         }
     }
 }
 
-/// The first in the order of keys that fits. Without a cluster that was named, captured ones of all
-/// clusters count, because a restore changes the id; files that were imported count where they are
-/// of this cluster and their time is known.
-async fn first_of(
+/// Returns the newest snapshot that matches an `@TIME` or `@rREVISION` name.
+///
+/// Unless the name specifies an etcd cluster, non-imported snapshots of every cluster are eligible,
+/// because a restore changes the cluster ID. An imported snapshot is eligible only if it belongs to
+/// `cluster_id` and its time is known.
+async fn find_first_match(
     recent: &Recent<'_>,
     name: &SnapshotName,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<SnapshotId>> {
-    let (named, by_time) = (name.cluster_id.is_some(), matches!(name.which, Which::At(_)));
-    for id in recent.order().iter().filter(|id| fits(&name.which, id)) {
-        let Some(one) = recent.one(id).await? else { continue };
-        let candidate = &one.candidate;
-        let any = !named && !candidate.imported && !one.distrusted;
-        let own = is_of(&one, cluster_id) || any;
-        let dated = candidate.taken.time().is_some();
-        if own && (dated || !(by_time || candidate.imported)) {
+    let names_cluster = name.cluster_id.is_some();
+    let selects_by_time = matches!(name.selector, Selector::At(_));
+
+    for id in recent.order().iter().filter(|id| matches_id(&name.selector, id)) {
+        let Some(snapshot) = recent.one(id).await? else { continue };
+        let candidate = &snapshot.candidate;
+
+        let any_cluster_allowed = !names_cluster && !candidate.imported && !snapshot.distrusted;
+        let cluster_matches = is_eligible(&snapshot, cluster_id) || any_cluster_allowed;
+        let needs_time = selects_by_time || candidate.imported;
+        let has_time = candidate.taken.time().is_some();
+        if cluster_matches && (has_time || !needs_time) {
             return Ok(Some(*id));
         }
     }
     Ok(None)
 }
 
-fn by_part(cluster: &ClusterName, ids: &[SnapshotId], part: &str) -> Result<Option<SnapshotId>> {
-    let mut fitting = ids.iter().copied().filter(|id| id.to_string().contains(part));
-    let first: Vec<SnapshotId> = fitting.by_ref().take(NEAREST).collect();
-    let count = first.len() + fitting.count();
+/// Returns the snapshot whose ID contains `part`, if any. Fails if several IDs contain it.
+fn find_by_partial_id(
+    cluster: &ClusterName,
+    ids: &[SnapshotId],
+    part: &str,
+) -> Result<Option<SnapshotId>> {
+    let mut matching = ids.iter().copied().filter(|id| id.to_string().contains(part));
+    let first: Vec<SnapshotId> = matching.by_ref().take(MAX_IDS_IN_ERROR).collect();
+    let count = first.len() + matching.count();
     match first.as_slice() {
         [] => Ok(None),
-        [one] => Ok(Some(*one)),
-        _ => {
-            let (cluster, name) = (cluster.clone(), part.to_owned());
-            Err(Error::AmbiguousSnapshot { cluster, name, count, first })
-        }
+        [id] => Ok(Some(*id)),
+        _ => Err(Error::AmbiguousSnapshot {
+            cluster: cluster.clone(),
+            name: part.to_owned(),
+            count,
+            first,
+        }),
     }
 }
 
-/// At most five ids that come closest to what was asked for.
-fn nearest(ids: &[SnapshotId], which: &Which) -> Vec<SnapshotId> {
+/// Returns up to [`MAX_IDS_IN_ERROR`] IDs that come closest to matching `selector`.
+fn nearest_ids(ids: &[SnapshotId], selector: &Selector) -> Vec<SnapshotId> {
     let mut ids = ids.to_vec();
-    match which {
-        Which::Latest(_) | Which::Now => ids.reverse(),
-        Which::At(time) => ids.sort_by_key(|id| (id.time() - *time).abs()),
-        Which::Revision(revision) => {
+    match selector {
+        Selector::Latest(_) | Selector::Now => ids.reverse(),
+        Selector::At(time) => ids.sort_by_key(|id| (id.time() - *time).abs()),
+        Selector::Revision(revision) => {
             ids.sort_by_key(|id| id.revision().0.abs_diff(revision.0));
         }
-        // Stable: of ids that share as much, the newest come first.
-        Which::Part(part) => ids.sort_by_key(|id| std::cmp::Reverse(shared(id, part))),
+        // The sort is stable, so equally close IDs stay in order, newest first.
+        Selector::Part(part) => {
+            ids.sort_by_key(|id| std::cmp::Reverse(longest_matching_prefix(id, part)));
+        }
     }
-    ids.truncate(NEAREST);
+    ids.truncate(MAX_IDS_IN_ERROR);
     ids
 }
 
-/// Length of the longest beginning of `part` that the id contains.
-fn shared(id: &SnapshotId, part: &str) -> usize {
+/// Returns the length of the longest prefix of `part` that occurs in `id`.
+fn longest_matching_prefix(id: &SnapshotId, part: &str) -> usize {
     let id = id.to_string();
-    (1..=part.len()).rev().find(|&len| part.get(..len).is_some_and(|p| id.contains(p))).unwrap_or(0)
+    let occurs_in_id = |len: &usize| part.get(..*len).is_some_and(|prefix| id.contains(prefix));
+    (1..=part.len()).rev().find(occurs_in_id).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -529,7 +569,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_and_printed() {
+    fn names_parse_and_display_in_canonical_form() {
         let cases = [
             ("latest", "latest"),
             ("latest~0", "latest"),
@@ -573,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_a_usage_error() {
+    fn invalid_names_are_rejected() {
         let names = [
             "",
             "latest~",

@@ -1,9 +1,10 @@
-//! Which snapshot is the newest, which can be restored, which is sound, and how old each is.
+//! Determines the order, health and age of snapshots.
 //!
-//! Pure, and the only place that decides it: names, the agent, its page and metrics, retention and
-//! audits ask here. A snapshot counts by the time of its capture. One that is dated ahead comes
-//! after all others, because nobody knows how old its data is; so does a file that was imported
-//! without a time.
+//! These functions are pure. Name resolution, the agent, its status page and metrics, retention and
+//! audits all use them, so that they agree with each other.
+//!
+//! Snapshots are ordered by the time at which they were taken. A snapshot that is dated in the
+//! future, or was imported without a time, ranks below all others because its age is unknown.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -12,43 +13,45 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
-/// Clocks differ: a time that is ahead of ours by no more than this counts as now.
+/// The tolerated clock skew between hosts. A time up to this far in the future is treated as now.
 pub const SKEW: Duration = Duration::minutes(5);
 
-/// The store's clock differs, too. A snapshot that is dated later than this after it was stored had
-/// a wrong clock, also when its date has come by now.
+/// The tolerated clock skew between a host and the storage backend.
+///
+/// A snapshot that is dated more than this long after it was stored was taken with a wrong clock,
+/// even if its date has since passed.
 pub const STORE_SKEW: Duration = Duration::hours(1);
 
-/// Newest manifests of a name that are read to find out which etcd clusters are behind it. Nothing
-/// is known of what is older: to read all of them would cost each save more than it is worth.
+/// The number of recent manifests that are read to find the etcd clusters that share a cluster
+/// name. Older manifests are ignored, because reading them all would slow down every save.
 pub const WINDOW: usize = 32;
 
-/// When a snapshot was taken, as far as that is known.
+/// The time at which a snapshot was taken, if it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Taken {
-    /// Then.
+    /// The snapshot was taken at this time.
     At(DateTime<Utc>),
-    /// It is dated in the future: a clock was wrong, and nobody knows when it was taken.
+    /// The snapshot is dated in the future because a clock was wrong, so its real time is unknown.
     Ahead {
-        /// When it was stored, where known: it was taken before that.
+        /// The time at which the snapshot was stored, if known. The snapshot was taken before then.
         stored_at: Option<DateTime<Utc>>,
     },
-    /// A file that was imported, and nobody said when it was taken.
+    /// The snapshot was imported from a file without a time.
     Unknown,
 }
 
 impl Taken {
-    /// When the snapshot of this id was captured. `stored_at` is when its manifest was written, by
-    /// the store's clock.
+    /// Determines when a non-imported snapshot was taken from its ID. `stored_at` is the time at
+    /// which its manifest was written, according to the storage backend's clock.
     #[must_use]
     pub fn captured(id: &SnapshotId, stored_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
-        let limit = |time: DateTime<Utc>, skew| time.checked_add_signed(skew).unwrap_or(time);
-        let ahead = id.time() > limit(now, SKEW)
-            || stored_at.is_some_and(|stored_at| id.time() > limit(stored_at, STORE_SKEW));
-        if ahead { Self::Ahead { stored_at } } else { Self::At(id.time().min(now)) }
+        let add_skew = |time: DateTime<Utc>, skew| time.checked_add_signed(skew).unwrap_or(time);
+        let is_ahead = id.time() > add_skew(now, SKEW)
+            || stored_at.is_some_and(|stored_at| id.time() > add_skew(stored_at, STORE_SKEW));
+        if is_ahead { Self::Ahead { stored_at } } else { Self::At(id.time().min(now)) }
     }
 
-    /// When an imported file was taken, by what its manifest says.
+    /// Determines when an imported snapshot was taken from the `taken_at` field of its manifest.
     #[must_use]
     pub fn imported(taken_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
         let limit = now.checked_add_signed(SKEW).unwrap_or(now);
@@ -59,7 +62,7 @@ impl Taken {
         }
     }
 
-    /// When the snapshot of this manifest was taken.
+    /// Determines when a snapshot was taken from its manifest.
     #[must_use]
     pub fn of(manifest: &Manifest, stored_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
         match manifest.kind {
@@ -68,7 +71,7 @@ impl Taken {
         }
     }
 
-    /// The time, where it is known.
+    /// Returns the time at which the snapshot was taken, or `None` if it is unknown.
     #[must_use]
     pub const fn time(self) -> Option<DateTime<Utc>> {
         match self {
@@ -77,8 +80,9 @@ impl Taken {
         }
     }
 
-    /// Where it belongs among others: one that is dated ahead at the time when it was stored.
-    pub(crate) const fn place(self) -> Option<DateTime<Utc>> {
+    /// Returns the time by which to order the snapshot among others. For a snapshot that is dated
+    /// in the future, this is the time at which it was stored.
+    pub(crate) const fn ordering_time(self) -> Option<DateTime<Utc>> {
         match self {
             Self::At(time) => Some(time),
             Self::Ahead { stored_at } => stored_at,
@@ -86,14 +90,14 @@ impl Taken {
         }
     }
 
-    /// The age, where it is known; never less than nothing.
+    /// Returns the snapshot's age, or `None` if its time is unknown. The age is never negative.
     #[must_use]
     pub fn age(self, now: DateTime<Utc>) -> Option<Duration> {
         self.time().map(|time| (now - time).max(Duration::zero()))
     }
 
-    /// Greater is newer.
-    const fn rank(self) -> (u8, Option<DateTime<Utc>>) {
+    /// Returns a sort key that is greater for newer snapshots.
+    const fn sort_key(self) -> (u8, Option<DateTime<Utc>>) {
         match self {
             Self::At(time) => (2, Some(time)),
             Self::Ahead { stored_at } => (1, stored_at),
@@ -102,208 +106,229 @@ impl Taken {
     }
 }
 
-/// What is known of whether a snapshot can be restored.
+/// The verification status of a snapshot, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Proof {
-    /// The last audit of it found damage.
+    /// The most recent audit of the snapshot found corruption.
     Damaged,
-    /// Its manifest lists reasons not to trust it.
+    /// The manifest lists reasons why the snapshot may be outdated or inconsistent.
     Suspect,
-    /// It was read back when it was taken: level `object`, at that time.
+    /// The snapshot was read back when it was saved, which equals verification level `object`.
     ReadBack,
-    /// An audit found it good at level `object` or deeper.
+    /// The snapshot passed an audit at level `object` or higher.
     Audited,
 }
 
 impl Proof {
-    /// Whether nothing speaks against it.
+    /// Returns `true` if the snapshot is healthy, meaning neither corrupt nor suspect.
     #[must_use]
     pub const fn is_sound(self) -> bool {
         matches!(self, Self::ReadBack | Self::Audited)
     }
 }
 
-/// A snapshot as decisions need it.
+/// A summary of a snapshot, with the facts needed to select it for a restore or for retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its id.
+    /// The snapshot ID.
     pub id: SnapshotId,
-    /// When it was taken.
+    /// The time at which the snapshot was taken.
     pub taken: Taken,
-    /// The etcd cluster that it is of, where known.
+    /// The ID of the etcd cluster that the snapshot came from, if known.
     pub cluster_id: Option<ClusterId>,
-    /// Whether it was brought in from a file.
+    /// Whether the snapshot was imported from a file.
     pub imported: bool,
-    /// Bytes of its image as stored.
+    /// The stored size of the snapshot data, in bytes.
     pub stored_size: u64,
-    /// What is known of it.
+    /// The verification status of the snapshot.
     pub proof: Proof,
 }
 
 impl Candidate {
-    /// Of a manifest, as far as it says. `stored_at` is when it was written, by the store's clock.
+    /// Summarizes a manifest. `stored_at` is the time at which the manifest was written, according
+    /// to the storage backend's clock.
     #[must_use]
     pub fn of(manifest: &Manifest, stored_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
-        let sound = manifest.suspect.is_empty();
+        let is_healthy = manifest.suspect.is_empty();
         Self {
             id: manifest.id,
             taken: Taken::of(manifest, stored_at, now),
             cluster_id: manifest.cluster_id,
             imported: manifest.kind == ImageKind::Imported,
             stored_size: manifest.image.stored_size,
-            proof: if sound { Proof::ReadBack } else { Proof::Suspect },
+            proof: if is_healthy { Proof::ReadBack } else { Proof::Suspect },
         }
     }
 }
 
-/// Which of two is newer: the greater.
+/// Compares two snapshots by age. The newer snapshot is greater.
 #[must_use]
 pub fn order(a: &Candidate, b: &Candidate) -> Ordering {
-    (a.taken.rank(), a.id).cmp(&(b.taken.rank(), b.id))
+    (a.taken.sort_key(), a.id).cmp(&(b.taken.sort_key(), b.id))
 }
 
-/// Sorts snapshots, the newest first.
-pub fn sort(all: &mut [Candidate]) {
-    all.sort_unstable_by(|a, b| order(b, a));
+/// Sorts snapshots from newest to oldest.
+pub fn sort(snapshots: &mut [Candidate]) {
+    snapshots.sort_unstable_by(|a, b| order(b, a));
 }
 
-/// The newest of a list that is sorted: as many as are read to find out whose they are.
+/// Returns the first [`WINDOW`] snapshots of a list that is sorted newest first.
 #[must_use]
 pub fn window(sorted: &[Candidate]) -> &[Candidate] {
     sorted.get(..WINDOW).unwrap_or(sorted)
 }
 
-/// The newest that fits, in any order of `all`.
+/// Returns the newest snapshot that satisfies `predicate`. `snapshots` may be in any order.
 #[must_use]
-pub fn newest(all: &[Candidate], fits: impl Fn(&Candidate) -> bool) -> Option<&Candidate> {
-    all.iter().filter(|one| fits(one)).max_by(|a, b| order(a, b))
+pub fn newest(
+    snapshots: &[Candidate],
+    predicate: impl Fn(&Candidate) -> bool,
+) -> Option<&Candidate> {
+    snapshots.iter().filter(|snapshot| predicate(snapshot)).max_by(|a, b| order(a, b))
 }
 
-/// The newest of one etcd cluster that is sound: what a restore should take.
+/// Returns the newest healthy snapshot of an etcd cluster, which is the one that a restore should
+/// use.
 #[must_use]
-pub fn restorable(all: &[Candidate], cluster_id: Option<ClusterId>) -> Option<&Candidate> {
-    newest(all, |one| one.cluster_id == cluster_id && one.proof.is_sound())
+pub fn restorable(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Option<&Candidate> {
+    newest(snapshots, |snapshot| snapshot.cluster_id == cluster_id && snapshot.proof.is_sound())
 }
 
-/// The snapshot that shows that an etcd cluster went back: it was taken before `one`, is sound, and
-/// holds a higher revision. Without it, the newest snapshot would hide that data is lost. `sorted`
-/// has the newest first, as [`sort`] leaves them.
+/// Detects whether the etcd cluster was rolled back before `snapshot` was taken.
 ///
-/// Among the [`WINDOW`] snapshots before `one`, so that a cluster that was restored on purpose
-/// under its old id is not held against its snapshots for ever. Captures whose beginnings are less
-/// than [`SKEW`] apart say nothing: they may have read etcd in the other order.
+/// Returns an earlier healthy snapshot with a higher revision, if there is one. Without this check,
+/// the newest snapshot would hide the data loss. `sorted` must be ordered newest first, as by
+/// [`sort`].
+///
+/// Only the [`WINDOW`] snapshots before `snapshot` are compared, so that a deliberate restore under
+/// the same cluster ID is not reported forever. Snapshots that started less than [`SKEW`] apart are
+/// no evidence of a rollback, because they may have read etcd in the opposite order.
 #[must_use]
-pub fn went_back<'a>(sorted: &'a [Candidate], one: &Candidate) -> Option<&'a Candidate> {
-    let (cluster, taken) = (one.cluster_id?, one.taken.time()?);
-    let before = taken.checked_sub_signed(SKEW)?;
-    if one.imported {
+pub fn went_back<'a>(sorted: &'a [Candidate], snapshot: &Candidate) -> Option<&'a Candidate> {
+    let cluster_id = snapshot.cluster_id?;
+    let taken_at = snapshot.taken.time()?;
+    let skew_cutoff = taken_at.checked_sub_signed(SKEW)?;
+    if snapshot.imported {
         return None;
     }
-    let until = |time: DateTime<Utc>| {
+
+    let find_higher_before = |cutoff: DateTime<Utc>| {
         let earlier = sorted.iter().filter(move |other| {
-            let own = other.cluster_id == Some(cluster) && !other.imported;
-            own && other.taken.time().is_some_and(|taken| taken < time)
+            let is_comparable = other.cluster_id == Some(cluster_id) && !other.imported;
+            is_comparable && other.taken.time().is_some_and(|time| time < cutoff)
         });
-        let above =
-            |other: &&Candidate| other.proof.is_sound() && other.id.revision() > one.id.revision();
-        earlier.take(WINDOW).filter(above).max_by_key(|other| other.id.revision())
+        let is_higher = |other: &&Candidate| {
+            other.proof.is_sound() && other.id.revision() > snapshot.id.revision()
+        };
+        earlier.take(WINDOW).filter(is_higher).max_by_key(|other| other.id.revision())
     };
-    // Once that is clear, the last one before it has most of what is lost.
-    until(before).and_then(|_| until(taken))
+
+    // Once the rollback is certain, search again without the margin, because the last snapshot
+    // before the rollback contains most of the lost data.
+    find_higher_before(skew_cutoff).and_then(|_| find_higher_before(taken_at))
 }
 
-/// The snapshot that shows that an etcd cluster went back which is at `revision` now: the highest
-/// of the newest [`WINDOW`], if it holds more. `sorted` as for [`went_back`].
+/// Detects whether an etcd cluster that is currently at `revision` has been rolled back.
+///
+/// Returns the healthy snapshot with the highest revision among the cluster's newest [`WINDOW`], if
+/// that revision is above `revision`. `sorted` must be ordered newest first.
 #[must_use]
 pub fn beyond(
     sorted: &[Candidate],
     cluster_id: ClusterId,
     revision: Revision,
 ) -> Option<&Candidate> {
-    let own = sorted.iter().filter(|one| one.cluster_id == Some(cluster_id) && !one.imported);
-    let sound = own.take(WINDOW).filter(|one| one.proof.is_sound());
-    sound.max_by_key(|one| one.id.revision()).filter(|one| one.id.revision() > revision)
+    let of_cluster = sorted
+        .iter()
+        .filter(|snapshot| snapshot.cluster_id == Some(cluster_id) && !snapshot.imported);
+    let healthy = of_cluster.take(WINDOW).filter(|snapshot| snapshot.proof.is_sound());
+    healthy
+        .max_by_key(|snapshot| snapshot.id.revision())
+        .filter(|snapshot| snapshot.id.revision() > revision)
 }
 
-/// The snapshots that a restore would use, of each etcd cluster: the newest sound one, and the
-/// newest that an audit found good. Where none is sound, the newest that is not known to be
-/// damaged, else the newest.
+/// Returns the snapshots that retention must keep because a restore would use them, with reasons.
+///
+/// For each etcd cluster, these are the newest healthy snapshot and the newest one that passed an
+/// audit. If no snapshot is healthy, the newest one that is not known to be corrupt is protected
+/// instead, or failing that, the newest of all.
 #[must_use]
-pub fn protected(all: &[Candidate]) -> Vec<(SnapshotId, &'static str)> {
-    let clusters: BTreeSet<_> = all.iter().map(|one| one.cluster_id).collect();
-    clusters.into_iter().flat_map(|cluster| protected_of(all, cluster)).collect()
+pub fn protected(snapshots: &[Candidate]) -> Vec<(SnapshotId, &'static str)> {
+    let clusters: BTreeSet<_> = snapshots.iter().map(|snapshot| snapshot.cluster_id).collect();
+    clusters.into_iter().flat_map(|cluster| protected_in_cluster(snapshots, cluster)).collect()
 }
 
-fn protected_of(
-    all: &[Candidate],
+fn protected_in_cluster(
+    snapshots: &[Candidate],
     cluster: Option<ClusterId>,
 ) -> impl Iterator<Item = (SnapshotId, &'static str)> {
-    let newest = |fits: &dyn Fn(Proof) -> bool| {
-        newest(all, |one| one.cluster_id == cluster && fits(one.proof)).map(|one| one.id)
+    let newest_id = |accepts: &dyn Fn(Proof) -> bool| {
+        newest(snapshots, |snapshot| snapshot.cluster_id == cluster && accepts(snapshot.proof))
+            .map(|snapshot| snapshot.id)
     };
-    let audited = newest(&|proof| proof == Proof::Audited)
+
+    let audited = newest_id(&|proof| proof == Proof::Audited)
         .map(|id| (id, "newest snapshot that passed an audit"));
-    let sound = newest(&Proof::is_sound).map(|id| (id, "newest healthy snapshot"));
-    let any = || newest(&|proof| proof != Proof::Damaged).or_else(|| newest(&|_| true));
-    let sound =
-        sound.or_else(|| any().map(|id| (id, "newest snapshot (none is known to be good)")));
-    audited.into_iter().chain(sound)
+    let healthy = newest_id(&Proof::is_sound).map(|id| (id, "newest healthy snapshot"));
+    let fallback = || newest_id(&|proof| proof != Proof::Damaged).or_else(|| newest_id(&|_| true));
+    let best =
+        healthy.or_else(|| fallback().map(|id| (id, "newest snapshot (none is known to be good)")));
+    audited.into_iter().chain(best)
 }
 
-// Lineages: which etcd clusters were saved under one name, and whether two of them are alive.
+// Detection of several etcd clusters under one cluster name.
 //
-// A restored cluster has a new id, and its snapshots follow those of the old one: a clean switch.
-// Two ids that take turns are two live clusters, whose snapshots must not be taken for one
-// another's.
+// A restored cluster has a new ID, and all its snapshots come after those of the old cluster. Two
+// IDs that alternate indicate two live clusters, whose snapshots must not be confused.
 
-/// A name in the repository, and the etcd cluster that is saved under it.
+/// A cluster name in the repository, together with the etcd cluster that is backed up under it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lineage {
-    /// The name.
+    /// The cluster name under which the backups are stored.
     pub name: ClusterName,
-    /// The id that etcd gives the cluster; absent while nobody knows it.
+    /// The cluster ID assigned by etcd, or `None` if it is not known yet.
     pub cluster_id: Option<ClusterId>,
 }
 
-/// The clusters behind a name, by its newest snapshots.
+/// The etcd clusters that appear in the recent snapshots under one cluster name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Clusters {
-    /// That of the newest snapshot.
+    /// The etcd cluster of the newest snapshot.
     pub current: Option<ClusterId>,
-    /// Those whose snapshots interleave: none, or two and more.
+    /// The etcd clusters whose snapshots alternate. The set is empty or has at least two members.
     pub interleaved: BTreeSet<ClusterId>,
 }
 
-/// How a snapshot that is saved now follows those that are there.
+/// The relation of a new snapshot's etcd cluster to the existing snapshots under its cluster name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Succession {
-    /// It is of the cluster that the newest one is of, or there is none.
+    /// The snapshot is the first one, or comes from the same etcd cluster as the previous one.
     Same,
-    /// The cluster is new under this name.
+    /// The snapshot comes from an etcd cluster that is new under this cluster name.
     Switched {
-        /// The cluster that was saved until now.
+        /// The etcd cluster of the previous snapshot.
         from: ClusterId,
     },
-    /// Other clusters save under this name, too.
+    /// Other live etcd clusters also save snapshots under this cluster name.
     Interleaved {
-        /// All of them.
+        /// All etcd clusters whose snapshots alternate.
         clusters: BTreeSet<ClusterId>,
     },
 }
 
 impl Clusters {
-    /// Of the newest snapshots, in any order. Imported files say nothing of who is alive, unless
-    /// there is nothing else.
+    /// Finds the etcd clusters in the given recent snapshots, which may be in any order. Imported
+    /// snapshots do not show which cluster is live, so they are used only as a fallback.
     #[must_use]
-    pub fn of(all: &[Candidate]) -> Self {
-        let known = |one: &Candidate| one.cluster_id.is_some();
-        let captured = newest(all, |one| !one.imported && known(one));
-        let newest = captured.or_else(|| newest(all, known));
-        let current = newest.and_then(|one| one.cluster_id);
-        Self { current, interleaved: interleaved(&sequence(all)) }
+    pub fn of(snapshots: &[Candidate]) -> Self {
+        let has_cluster_id = |snapshot: &Candidate| snapshot.cluster_id.is_some();
+        let captured = newest(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
+        let newest = captured.or_else(|| newest(snapshots, has_cluster_id));
+        let current = newest.and_then(|snapshot| snapshot.cluster_id);
+        Self { current, interleaved: find_interleaved(&recent_cluster_ids(snapshots)) }
     }
 
-    /// The clusters among which a name such as `latest` does not choose.
+    /// Returns the interleaved etcd clusters if they make a name such as `latest` ambiguous.
     #[must_use]
     pub fn ambiguous(&self) -> Option<&BTreeSet<ClusterId>> {
         let current = self.current.as_ref()?;
@@ -311,41 +336,45 @@ impl Clusters {
     }
 }
 
-/// How a snapshot of this cluster follows the newest ones, which are in any order and without it.
+/// Determines how a new snapshot of `cluster_id` relates to the existing `snapshots`, which may be
+/// in any order and must not include the new one.
 #[must_use]
-pub fn succession(all: &[Candidate], own: Option<ClusterId>) -> Succession {
-    // Whatever they are dated, they were there before the one that is saved now.
-    let ids: Vec<_> = own.into_iter().chain(sequence(all)).collect();
-    let found = interleaved(&ids);
-    match (own, ids.get(1)) {
-        (Some(own), _) if found.contains(&own) => Succession::Interleaved { clusters: found },
-        (Some(own), Some(from)) if *from != own => Succession::Switched { from: *from },
+pub fn succession(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Succession {
+    // The new snapshot is the most recent, regardless of the dates on the existing ones.
+    let ids: Vec<_> = cluster_id.into_iter().chain(recent_cluster_ids(snapshots)).collect();
+    let clusters = find_interleaved(&ids);
+    match (cluster_id, ids.get(1)) {
+        (Some(id), _) if clusters.contains(&id) => Succession::Interleaved { clusters },
+        (Some(id), Some(from)) if *from != id => Succession::Switched { from: *from },
         _ => Succession::Same,
     }
 }
 
-/// Clusters of the newest captured ones, newest first.
-fn sequence(all: &[Candidate]) -> Vec<ClusterId> {
-    let captured = all.iter().filter(|one| !one.imported);
-    let mut placed: Vec<_> =
-        captured.filter_map(|one| Some((one.taken.place()?, one.id, one.cluster_id?))).collect();
-    placed.sort_unstable_by(|a, b| b.cmp(a));
-    placed.into_iter().take(WINDOW).map(|(.., cluster_id)| cluster_id).collect()
+/// Returns the etcd cluster IDs of the newest [`WINDOW`] non-imported snapshots, newest first.
+fn recent_cluster_ids(snapshots: &[Candidate]) -> Vec<ClusterId> {
+    let captured = snapshots.iter().filter(|snapshot| !snapshot.imported);
+    let mut by_time: Vec<_> = captured
+        .filter_map(|snapshot| {
+            Some((snapshot.taken.ordering_time()?, snapshot.id, snapshot.cluster_id?))
+        })
+        .collect();
+    by_time.sort_unstable_by(|a, b| b.cmp(a));
+    by_time.into_iter().take(WINDOW).map(|(.., cluster_id)| cluster_id).collect()
 }
 
-/// Ids that come back after another one, and those in between.
-fn interleaved(ids: &[ClusterId]) -> BTreeSet<ClusterId> {
-    let mut found = BTreeSet::new();
-    for (at, id) in ids.iter().enumerate() {
-        let rest = ids.get(at + 1..).unwrap_or_default();
-        let Some(back) = rest.iter().rposition(|other| other == id) else { continue };
-        let between = rest.get(..back).unwrap_or_default();
+/// Returns the cluster IDs that reappear after a different ID, along with the IDs in between.
+fn find_interleaved(ids: &[ClusterId]) -> BTreeSet<ClusterId> {
+    let mut alternating = BTreeSet::new();
+    for (index, id) in ids.iter().enumerate() {
+        let rest = ids.get(index + 1..).unwrap_or_default();
+        let Some(last_occurrence) = rest.iter().rposition(|other| other == id) else { continue };
+        let between = rest.get(..last_occurrence).unwrap_or_default();
         if between.iter().any(|other| other != id) {
-            found.insert(*id);
-            found.extend(between);
+            alternating.insert(*id);
+            alternating.extend(between);
         }
     }
-    found
+    alternating
 }
 
 #[cfg(test)]
@@ -358,88 +387,97 @@ mod tests {
     const NOW: i64 = 1_795_000_000;
     const DAY: i64 = 86_400;
 
-    fn at(seconds: i64) -> DateTime<Utc> {
+    /// Returns the time that is `seconds` after [`NOW`].
+    fn time_at(seconds: i64) -> DateTime<Utc> {
         DateTime::from_timestamp(NOW + seconds, 0).unwrap()
     }
 
     fn id(seconds: i64) -> SnapshotId {
-        SnapshotId::new(at(seconds), Revision(1), 0)
+        SnapshotId::new(time_at(seconds), Revision(1), 0)
     }
 
     #[test]
-    fn a_cluster_that_went_back_is_seen_for_a_while() {
-        let of = |minutes: i64, revision: i64, cluster: u64| {
-            let id = SnapshotId::new(at(60 * minutes), Revision(revision), 0);
+    fn rollback_is_detected_within_the_window() {
+        let snapshot_at = |minutes: i64, revision: i64, cluster: u64| {
+            let id = SnapshotId::new(time_at(60 * minutes), Revision(revision), 0);
             Candidate {
                 id,
-                taken: Taken::At(at(60 * minutes)),
+                taken: Taken::At(time_at(60 * minutes)),
                 cluster_id: Some(ClusterId(cluster)),
                 imported: false,
                 stored_size: 1,
                 proof: Proof::ReadBack,
             }
         };
-        let plain = of(-60, 100, 7);
-        // What was there before a snapshot of revision 90, and whether it shows that.
+        let higher = snapshot_at(-60, 100, 7);
+        // Each case has another snapshot, and whether it shows that a snapshot at revision 90
+        // follows a rollback.
         let cases = [
-            ("an hour before, higher", plain, true),
-            ("lower", of(-60, 80, 7), false),
-            ("the same", of(-60, 90, 7), false),
-            ("another cluster", of(-60, 100, 8), false),
-            ("captures that overlapped", of(-4, 100, 7), false),
-            ("later", of(60, 100, 7), false),
-            ("imported", Candidate { imported: true, ..plain }, false),
-            ("suspect", Candidate { proof: Proof::Suspect, ..plain }, false),
-            ("damaged", Candidate { proof: Proof::Damaged, ..plain }, false),
-            ("dated ahead", Candidate { taken: Taken::Ahead { stored_at: None }, ..plain }, false),
+            ("an hour before, higher", higher, true),
+            ("lower", snapshot_at(-60, 80, 7), false),
+            ("the same", snapshot_at(-60, 90, 7), false),
+            ("another cluster", snapshot_at(-60, 100, 8), false),
+            ("captures that overlapped", snapshot_at(-4, 100, 7), false),
+            ("later", snapshot_at(60, 100, 7), false),
+            ("imported", Candidate { imported: true, ..higher }, false),
+            ("suspect", Candidate { proof: Proof::Suspect, ..higher }, false),
+            ("damaged", Candidate { proof: Proof::Damaged, ..higher }, false),
+            ("dated ahead", Candidate { taken: Taken::Ahead { stored_at: None }, ..higher }, false),
         ];
         for (name, earlier, expected) in cases {
-            let one = of(0, 90, 7);
-            let all = [one, earlier];
-            let found = went_back(&all, &one).map(|found| found.id);
-            assert_eq!(found, expected.then_some(earlier.id), "{name}");
-            let file = Candidate { imported: true, ..one };
-            assert_eq!(went_back(&all, &file), None, "{name}: files are of any time");
+            let snapshot = snapshot_at(0, 90, 7);
+            let snapshots = [snapshot, earlier];
+            let evidence = went_back(&snapshots, &snapshot).map(|evidence| evidence.id);
+            assert_eq!(evidence, expected.then_some(earlier.id), "{name}");
+            let imported = Candidate { imported: true, ..snapshot };
+            assert_eq!(went_back(&snapshots, &imported), None, "{name}: files are of any time");
         }
-        let later = |count: i64| -> Vec<_> { (0..count).map(|n| of(10 * n, n, 7)).collect() };
+
+        let later =
+            |count: i64| -> Vec<_> { (0..count).map(|n| snapshot_at(10 * n, n, 7)).collect() };
         for (count, expected) in [(32, true), (33, false)] {
-            let mut all = [vec![of(-600, 100, 7)], later(count)].concat();
-            sort(&mut all);
-            let newest = all[0];
-            assert_eq!(went_back(&all, &newest).is_some(), expected, "{count} snapshots since");
+            let mut snapshots = [vec![snapshot_at(-600, 100, 7)], later(count)].concat();
+            sort(&mut snapshots);
+            let newest = snapshots[0];
+            assert_eq!(
+                went_back(&snapshots, &newest).is_some(),
+                expected,
+                "{count} snapshots since"
+            );
         }
     }
 
     #[test]
-    fn a_snapshot_counts_by_its_capture_and_never_by_a_wrong_clock() {
+    fn snapshot_time_ignores_dates_from_a_wrong_clock() {
         use Taken::At;
-        let ahead = |stored: i64| Taken::Ahead { stored_at: Some(at(stored)) };
-        // Dated, stored, expected; seconds from now.
+        let ahead = |stored: i64| Taken::Ahead { stored_at: Some(time_at(stored)) };
+        // The time in the ID and the time of storage, in seconds from now, and the expected result.
         let cases = [
-            ("taken and stored just now", 0, Some(1), At(at(0))),
-            ("ten days old", -10 * DAY, Some(-10 * DAY), At(at(-10 * DAY))),
-            ("a clock that is a little ahead counts as now", 300, Some(0), At(at(0))),
+            ("taken and stored just now", 0, Some(1), At(time_at(0))),
+            ("ten days old", -10 * DAY, Some(-10 * DAY), At(time_at(-10 * DAY))),
+            ("a clock that is a little ahead counts as now", 300, Some(0), At(time_at(0))),
             ("a clock that is further ahead", 301, Some(0), ahead(0)),
             ("a month ahead", 30 * DAY, Some(0), ahead(0)),
             ("a month ahead, and its date has come", -DAY, Some(-31 * DAY), ahead(-31 * DAY)),
-            ("stored by a store whose clock is behind", -60, Some(-3_660), At(at(-60))),
-            ("copied to another store later", -30 * DAY, Some(0), At(at(-30 * DAY))),
-            ("nobody knows when it was stored", -DAY, None, At(at(-DAY))),
+            ("stored by a store whose clock is behind", -60, Some(-3_660), At(time_at(-60))),
+            ("copied to another store later", -30 * DAY, Some(0), At(time_at(-30 * DAY))),
+            ("nobody knows when it was stored", -DAY, None, At(time_at(-DAY))),
         ];
         for (name, dated, stored, expected) in cases {
-            let taken = Taken::captured(&id(dated), stored.map(at), at(0));
+            let taken = Taken::captured(&id(dated), stored.map(time_at), time_at(0));
             assert_eq!(taken, expected, "{name}");
-            assert!(taken.age(at(0)).is_none_or(|age| age >= Duration::zero()), "{name}");
+            assert!(taken.age(time_at(0)).is_none_or(|age| age >= Duration::zero()), "{name}");
         }
+
         let imports = [
-            ("an old file", Some(-DAY), At(at(-DAY))),
+            ("an old file", Some(-DAY), At(time_at(-DAY))),
             ("no time at all is not now", None, Taken::Unknown),
             ("a file from the future", Some(DAY), Taken::Ahead { stored_at: None }),
         ];
-        for (name, said, expected) in imports {
-            assert_eq!(Taken::imported(said.map(at), at(0)), expected, "{name}");
+        for (name, taken_at, expected) in imports {
+            assert_eq!(Taken::imported(taken_at.map(time_at), time_at(0)), expected, "{name}");
         }
-        assert_eq!(ahead(0).age(at(0)), None, "a month ahead is no age of 0");
+        assert_eq!(ahead(0).age(time_at(0)), None, "a month ahead is no age of 0");
     }
 
     fn candidate(seconds: i64, taken: Taken, cluster: u64, proof: Proof) -> Candidate {
@@ -448,43 +486,44 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_is_an_honest_one_while_there_is_one() {
-        let honest = |seconds, proof| candidate(seconds, Taken::At(at(seconds)), 7, proof);
+    fn restorable_prefers_healthy_snapshots_with_a_known_time() {
+        let dated = |seconds, proof| candidate(seconds, Taken::At(time_at(seconds)), 7, proof);
         let ahead =
             |seconds| candidate(seconds, Taken::Ahead { stored_at: None }, 7, Proof::ReadBack);
         let unknown = |seconds| candidate(seconds, Taken::Unknown, 7, Proof::ReadBack);
-        let sound = honest(-20, Proof::ReadBack);
+        let healthy = dated(-20, Proof::ReadBack);
         let cases: [(&str, Vec<Candidate>, i64); 5] = [
-            ("the later one", vec![sound, honest(-30, Proof::Audited)], -20),
-            ("not the one from the future", vec![ahead(99), sound, unknown(-1)], -20),
-            ("not a suspect one", vec![honest(-1, Proof::Suspect), sound], -20),
-            ("not a damaged one", vec![sound, honest(-1, Proof::Damaged)], -20),
+            ("the later one", vec![healthy, dated(-30, Proof::Audited)], -20),
+            ("not the one from the future", vec![ahead(99), healthy, unknown(-1)], -20),
+            ("not a suspect one", vec![dated(-1, Proof::Suspect), healthy], -20),
+            ("not a damaged one", vec![healthy, dated(-1, Proof::Damaged)], -20),
             ("one from the future before one without a time", vec![unknown(-1), ahead(99)], 99),
         ];
-        for (name, all, expected) in cases {
-            let found = restorable(&all, Some(ClusterId(7))).map(|one| one.id);
-            assert_eq!(found, Some(id(expected)), "{name}");
+        for (name, snapshots, expected) in cases {
+            let selected = restorable(&snapshots, Some(ClusterId(7))).map(|snapshot| snapshot.id);
+            assert_eq!(selected, Some(id(expected)), "{name}");
         }
-        assert_eq!(restorable(&[sound], Some(ClusterId(8))), None, "another cluster's");
-        let mut all = vec![unknown(-1), ahead(99), honest(-30, Proof::ReadBack), sound];
-        sort(&mut all);
-        let ids: Vec<_> = all.iter().map(|one| one.id).collect();
+        assert_eq!(restorable(&[healthy], Some(ClusterId(8))), None, "another cluster's");
+        let mut snapshots = vec![unknown(-1), ahead(99), dated(-30, Proof::ReadBack), healthy];
+        sort(&mut snapshots);
+        let ids: Vec<_> = snapshots.iter().map(|snapshot| snapshot.id).collect();
         assert_eq!(ids, [id(-20), id(-30), id(99), id(-1)]);
     }
 
-    /// Snapshots of clusters, oldest first: `a` is captured, `A` is the same cluster's imported
-    /// file, `!a` is dated ahead.
-    fn line(text: &str) -> Vec<Candidate> {
-        let (mut all, mut ahead) = (Vec::new(), false);
-        for (n, letter) in text.chars().enumerate() {
+    /// Builds snapshots from a pattern, oldest first. `a` is a snapshot of cluster a, `A` is an
+    /// imported snapshot of that cluster, and `!a` is dated in the future.
+    fn snapshots_from_pattern(pattern: &str) -> Vec<Candidate> {
+        let mut snapshots = Vec::new();
+        let mut is_ahead = false;
+        for (n, letter) in pattern.chars().enumerate() {
             if letter == '!' {
-                ahead = true;
+                is_ahead = true;
                 continue;
             }
             let time = DateTime::from_timestamp(1_795_000_000 + n as i64 * 60, 0).unwrap();
-            let ahead_of = Taken::Ahead { stored_at: Some(time) };
-            let taken = if ahead { ahead_of } else { Taken::At(time) };
-            all.push(Candidate {
+            let future = Taken::Ahead { stored_at: Some(time) };
+            let taken = if is_ahead { future } else { Taken::At(time) };
+            snapshots.push(Candidate {
                 id: SnapshotId::new(time, Revision(1), 0),
                 taken,
                 cluster_id: Some(ClusterId(u64::from(letter.to_ascii_lowercase()))),
@@ -492,18 +531,19 @@ mod tests {
                 stored_size: 1,
                 proof: Proof::ReadBack,
             });
-            ahead = false;
+            is_ahead = false;
         }
-        all
+        snapshots
     }
 
-    fn names<'a>(ids: impl IntoIterator<Item = &'a ClusterId>) -> String {
+    fn cluster_letters<'a>(ids: impl IntoIterator<Item = &'a ClusterId>) -> String {
         ids.into_iter().map(|id| char::from(id.0.to_le_bytes()[0])).collect()
     }
 
     #[test]
-    fn two_ids_that_take_turns_are_two_live_clusters() {
-        // Oldest first; the current one; those that interleave; whether `latest` is ambiguous.
+    fn alternating_cluster_ids_are_reported_as_interleaved() {
+        // The pattern, the current cluster, the interleaved clusters, and whether `latest` is
+        // ambiguous.
         let cases = [
             ("", "", "", false),
             ("aaa", "a", "", false),
@@ -521,25 +561,30 @@ mod tests {
             ("aaa!ba", "a", "ab", true),
             ("!baa", "a", "", false),
         ];
-        for (text, current, interleaved, ambiguous) in cases {
-            let found = Clusters::of(&line(text));
-            assert_eq!(names(&found.current), current, "{text}");
-            assert_eq!(names(&found.interleaved), interleaved, "{text}");
-            assert_eq!(found.ambiguous().is_some(), ambiguous, "{text}");
+        for (pattern, current, interleaved, ambiguous) in cases {
+            let clusters = Clusters::of(&snapshots_from_pattern(pattern));
+            assert_eq!(cluster_letters(&clusters.current), current, "{pattern}");
+            assert_eq!(cluster_letters(&clusters.interleaved), interleaved, "{pattern}");
+            assert_eq!(clusters.ambiguous().is_some(), ambiguous, "{pattern}");
         }
         let long = format!("ab{}", "a".repeat(WINDOW));
-        assert!(Clusters::of(&line(&long)).interleaved.is_empty(), "beyond the window");
+        assert!(
+            Clusters::of(&snapshots_from_pattern(&long)).interleaved.is_empty(),
+            "beyond the window"
+        );
     }
 
     #[test]
-    fn a_switch_is_said_once_and_an_interleaving_each_time() {
-        let said = |text: &str, own: char| match succession(
-            &line(text),
-            Some(ClusterId(u64::from(own))),
+    fn switch_is_reported_once_and_interleaving_every_time() {
+        let describe_succession = |pattern: &str, new_cluster: char| match succession(
+            &snapshots_from_pattern(pattern),
+            Some(ClusterId(u64::from(new_cluster))),
         ) {
             Succession::Same => "same".to_owned(),
-            Succession::Switched { from } => format!("from {}", names(&[from])),
-            Succession::Interleaved { clusters } => format!("beside {}", names(&clusters)),
+            Succession::Switched { from } => format!("from {}", cluster_letters(&[from])),
+            Succession::Interleaved { clusters } => {
+                format!("beside {}", cluster_letters(&clusters))
+            }
         };
         let cases = [
             ("", 'a', "same"),
@@ -554,8 +599,12 @@ mod tests {
             ("a!b", 'a', "beside ab"),
             ("ab!a", 'b', "beside ab"),
         ];
-        for (text, own, expected) in cases {
-            assert_eq!(said(text, own), expected, "{own} after {text}");
+        for (pattern, new_cluster, expected) in cases {
+            assert_eq!(
+                describe_succession(pattern, new_cluster),
+                expected,
+                "{new_cluster} after {pattern}"
+            );
         }
     }
 }

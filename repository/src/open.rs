@@ -1,5 +1,7 @@
-//! From a manifest to bytes that may be used, in this order: the size of the object, the digests of
-//! its pieces, the size of its header. Only then age and zstd see it.
+//! Opens and verifies the snapshot data that a manifest describes.
+//!
+//! The object size, the chunk checksums and the header size are checked in that order, before any
+//! data reaches age or zstd.
 
 use bytes::Bytes;
 use etcdr_schemas::manifest::Image;
@@ -19,173 +21,193 @@ use crate::repository::Repository;
 use crate::store::fetch::Object;
 use crate::store::upload::RangeSize;
 
-/// The digests of an image's pieces, as they were found.
-enum Listed {
-    /// They are there, and are those that the manifest names.
-    Whole(Pieces),
-    /// The manifest names none: 0.1 wrote it.
-    Unnamed,
-    /// They are gone, or others are there.
-    Lost(Error),
+/// The result of loading a snapshot's chunk checksums.
+enum ChunkChecksums {
+    /// The checksum list exists and matches the manifest.
+    Valid(Pieces),
+    /// The manifest does not reference a checksum list, because version 0.1 wrote it.
+    NotRecorded,
+    /// The checksum list is missing or does not match the manifest.
+    Unusable(Error),
 }
 
 impl Repository {
-    /// Opens an image for reading: checks its size and the list of its pieces, opens its header
-    /// with the identities, and checks its seek table against the manifest.
+    /// Opens snapshot data for reading.
     ///
-    /// Where the list is gone or was changed, the whole image is read and checked first.
+    /// Checks the size and the chunk checksum list, decrypts the header with `identities`, and
+    /// checks the seek table against the manifest. If the checksum list is missing or corrupt, the
+    /// whole object is read and verified first.
     ///
     /// # Errors
-    /// [`Error::NoIdentity`] and [`Error::WrongIdentity`] with the recipients that the manifest
-    /// lists; [`Error::ImageMissing`], [`Error::SizeMismatch`], [`Error::DigestMismatch`],
-    /// [`Error::Damaged`], [`Error::Store`].
+    /// Returns [`Error::NoIdentity`] or [`Error::WrongIdentity`], with the manifest's recipients,
+    /// if the data cannot be decrypted. Also returns [`Error::ImageMissing`],
+    /// [`Error::SizeMismatch`], [`Error::DigestMismatch`], [`Error::Damaged`] and [`Error::Store`].
     pub async fn open_image(&self, image: &Image, identities: &Identities) -> Result<SealedImage> {
-        let object = self.object(image_path(image)?, image.stored_size).await?;
-        let listed = self.pieces(image).await?;
-        let unnamed = matches!(listed, Listed::Unnamed);
-        let pieces = match listed {
-            Listed::Whole(pieces) => Some(pieces),
-            Listed::Unnamed => None,
-            Listed::Lost(error) => {
+        let object = self.object(parse_image_key(image)?, image.stored_size).await?;
+        let checksums = self.load_pieces(image).await?;
+        let lacks_checksums = matches!(checksums, ChunkChecksums::NotRecorded);
+        let pieces = match checksums {
+            ChunkChecksums::Valid(pieces) => Some(pieces),
+            ChunkChecksums::NotRecorded => None,
+            ChunkChecksums::Unusable(error) => {
                 tracing::warn!(
                     %error,
                     "the chunk checksums are unusable, so etcdr is verifying the whole snapshot \
                      first; this takes longer"
                 );
-                Some(pieces_anew(image, &object).await?)
+                Some(recompute_pieces(image, &object).await?)
             }
         };
+
         let stored = StoredBytes::new(object.clone(), &image.key, pieces);
         let opened = SealedImage::open(stored, image.clone(), identities.clone()).await;
-        if unnamed && matches!(opened, Err(Error::WrongIdentity { .. })) {
-            // Nothing was checked yet: it may be another object, for another key.
-            pieces_anew(image, &object).await?;
+        if lacks_checksums && matches!(opened, Err(Error::WrongIdentity { .. })) {
+            // Nothing has been verified yet, so the object may have been replaced by one that is
+            // encrypted to another key.
+            recompute_pieces(image, &object).await?;
         }
         opened
     }
 
-    /// The stored bytes of an image, none of which comes out unchecked, and its pieces. Where its
-    /// manifest names none, or their list is lost, the whole image is read first.
+    /// Returns a reader that verifies the stored bytes before yielding them, along with the chunk
+    /// checksums. If there is no usable checksum list, the whole object is read first to recompute
+    /// it.
     pub(crate) async fn checked_bytes(&self, image: &Image) -> Result<(StoredBytes, Pieces)> {
-        let object = self.object(image_path(image)?, image.stored_size).await?;
-        let pieces = match self.pieces(image).await? {
-            Listed::Whole(pieces) => pieces,
-            Listed::Unnamed | Listed::Lost(_) => pieces_anew(image, &object).await?,
+        let object = self.object(parse_image_key(image)?, image.stored_size).await?;
+        let pieces = match self.load_pieces(image).await? {
+            ChunkChecksums::Valid(pieces) => pieces,
+            ChunkChecksums::NotRecorded | ChunkChecksums::Unusable(_) => {
+                recompute_pieces(image, &object).await?
+            }
         };
         Ok((StoredBytes::new(object, &image.key, Some(pieces.clone())), pieces))
     }
 
-    /// Reads all stored bytes of a manifest's image and compares size, pieces and SHA-256 with the
-    /// manifest: verification level `object`. Needs no key. Returns why the list of the pieces
-    /// cannot be used, where it cannot: the image is whole without it.
+    /// Reads all stored snapshot data, and checks its size, chunk checksums and SHA-256 against the
+    /// manifest. This is verification level `object`, and needs no decryption key.
+    ///
+    /// Returns `Ok(Some(error))` if the data is intact but its chunk checksum list is unusable.
     ///
     /// # Errors
-    /// As [`Repository::read_back`].
+    /// Returns the same errors as [`Repository::read_back`].
     pub async fn verify_object(
         &self,
         image: &Image,
         progress: &dyn Progress,
     ) -> Result<Option<Error>> {
-        let object = self.object(image_path(image)?, image.stored_size).await?;
-        let (pieces, lost) = match self.pieces(image).await? {
-            Listed::Whole(pieces) => (Some(pieces), None),
-            Listed::Unnamed => (None, None),
-            Listed::Lost(error) => (None, Some(error)),
+        let object = self.object(parse_image_key(image)?, image.stored_size).await?;
+        let (pieces, checksum_list_error) = match self.load_pieces(image).await? {
+            ChunkChecksums::Valid(pieces) => (Some(pieces), None),
+            ChunkChecksums::NotRecorded => (None, None),
+            ChunkChecksums::Unusable(error) => (None, Some(error)),
         };
+
         let stored = StoredBytes::new(object, &image.key, pieces);
         let stream = stored.stream(&Handle::current()).inspect(|chunk| {
             let bytes = chunk.as_ref().map_or(0, Bytes::len);
             progress.advance(bytes as u64);
         });
-        let (_, found) = bridge::digest(stream).await?;
-        matching(image, found)?;
-        Ok(lost)
+        let (_, actual) = bridge::digest(stream).await?;
+        check_stored_checksum(image, actual)?;
+        Ok(checksum_list_error)
     }
 
-    /// Returns why the list of an image's pieces cannot be used, where it cannot.
+    /// Returns the reason that a snapshot's chunk checksum list is unusable, or `None` if the list
+    /// is valid or the manifest references no list.
     ///
     /// # Errors
-    /// [`Error::Damaged`], [`Error::Store`].
+    /// Returns [`Error::Damaged`] or [`Error::Store`].
     pub async fn lost_pieces(&self, image: &Image) -> Result<Option<Error>> {
-        Ok(match self.pieces(image).await? {
-            Listed::Lost(error) => Some(error),
-            Listed::Whole(_) | Listed::Unnamed => None,
+        Ok(match self.load_pieces(image).await? {
+            ChunkChecksums::Unusable(error) => Some(error),
+            ChunkChecksums::Valid(_) | ChunkChecksums::NotRecorded => None,
         })
     }
 
-    /// An object that must have this size.
+    /// Opens an object for reading, and checks that it has the expected size.
     pub(crate) async fn object(&self, key: Path, size: u64) -> Result<Object> {
-        let step = RangeSize::of(&self.location);
-        let damaged = self.damaged_image.as_deref() == Some(key.as_ref());
-        let object = Object::open(self.store.clone(), key, size, self.patience.clone(), step);
-        Ok(if damaged { object.await?.damaged() } else { object.await? })
+        let range_size = RangeSize::of(&self.location);
+        let simulate_corruption = self.damaged_image.as_deref() == Some(key.as_ref());
+        let object = Object::open(self.store.clone(), key, size, self.patience.clone(), range_size);
+        Ok(if simulate_corruption { object.await?.damaged() } else { object.await? })
     }
 
-    /// The digests that the manifest names. Nothing of the list is used before its own digest
-    /// matched.
-    async fn pieces(&self, image: &Image) -> Result<Listed> {
-        let Some(list) = &image.pieces else { return Ok(Listed::Unnamed) };
+    /// Loads the chunk checksums that the manifest references. The list is parsed only after its
+    /// own checksum has matched.
+    async fn load_pieces(&self, image: &Image) -> Result<ChunkChecksums> {
+        let Some(list) = &image.pieces else { return Ok(ChunkChecksums::NotRecorded) };
         Division::of(image, list)?;
+
         let key = Path::from(list.key.as_str());
-        let cluster = cluster_of(image);
+        let cluster = parse_cluster_name(image);
         if cluster.and_then(|cluster| layout::parse_pieces(&cluster, &key)).is_none() {
             return Err(Error::damaged(
                 &list.key,
                 "the object key is not valid for chunk checksums",
             ));
         }
+
         let read = self.read_small(&key, list.size).await;
         match read.and_then(|text| Pieces::parse(image, list, &text)) {
-            Ok(pieces) => Ok(Listed::Whole(pieces)),
+            Ok(pieces) => Ok(ChunkChecksums::Valid(pieces)),
             Err(error @ (Error::DigestMismatch { .. } | Error::Damaged { .. })) => {
-                Ok(Listed::Lost(error))
+                Ok(ChunkChecksums::Unusable(error))
             }
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                Ok(Listed::Lost(error))
+                Ok(ChunkChecksums::Unusable(error))
             }
             Err(error) => Err(error),
         }
     }
 }
 
-/// Makes the digests of the pieces once more, from an image whose digest is that of the manifest.
-async fn pieces_anew(image: &Image, object: &Object) -> Result<Pieces> {
+/// Recomputes the chunk checksums by reading the whole object, which must match the SHA-256 in the
+/// manifest.
+async fn recompute_pieces(image: &Image, object: &Object) -> Result<Pieces> {
     let handle = Handle::current();
-    let endless = |error| Error::damaged(&image.key, format!("{error}"));
+    let header_error = |error| Error::damaged(&image.key, format!("{error}"));
+
     let mut chunks = std::pin::pin!(object.stream(&handle));
     let mut hashers = (RunningSha256::new(), PieceHasher::new(image.codec.encryption.is_some()));
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         let hashing = bridge::blocking(&handle, move || {
-            let (mut whole, mut pieces) = hashers;
-            whole.update(&chunk);
-            let divided = pieces.update(&chunk);
-            Ok((divided, (whole, pieces)))
+            let (mut object_hasher, mut piece_hasher) = hashers;
+            object_hasher.update(&chunk);
+            let update_result = piece_hasher.update(&chunk);
+            Ok((update_result, (object_hasher, piece_hasher)))
         });
-        let (divided, next) = hashing.join().await?;
-        divided.map_err(endless)?;
-        hashers = next;
+        let (update_result, updated_hashers) = hashing.join().await?;
+        update_result.map_err(header_error)?;
+        hashers = updated_hashers;
     }
-    let (whole, pieces) = hashers;
-    matching(image, whole.finish())?;
-    pieces.finish().map_err(endless)
+
+    let (object_hasher, piece_hasher) = hashers;
+    check_stored_checksum(image, object_hasher.finish())?;
+    piece_hasher.finish().map_err(header_error)
 }
 
-fn matching(image: &Image, found: Sha256Digest) -> Result<()> {
-    if found == image.stored_sha256 {
+/// Checks the SHA-256 of the stored bytes against the manifest.
+fn check_stored_checksum(image: &Image, actual: Sha256Digest) -> Result<()> {
+    if actual == image.stored_sha256 {
         return Ok(());
     }
-    let (key, what, expected) = (image.key.clone(), "the stored bytes", image.stored_sha256);
-    Err(Error::DigestMismatch { key, what, expected, found })
+    Err(Error::DigestMismatch {
+        key: image.key.clone(),
+        what: "the stored bytes",
+        expected: image.stored_sha256,
+        found: actual,
+    })
 }
 
-fn cluster_of(image: &Image) -> Option<ClusterName> {
+fn parse_cluster_name(image: &Image) -> Option<ClusterName> {
     image.key.split_once('/')?.0.parse().ok()
 }
 
-/// The key of a manifest's image, which must be an image of some cluster.
-fn image_path(image: &Image) -> Result<Path> {
-    cluster_of(image)
+/// Returns the key of the snapshot data, after checking that it is under a cluster's `images/`
+/// prefix.
+fn parse_image_key(image: &Image) -> Result<Path> {
+    parse_cluster_name(image)
         .and_then(|cluster| layout::parse_image(&cluster, &image.key))
         .ok_or_else(|| Error::damaged(&image.key, "the object key is not valid for snapshot data"))
 }

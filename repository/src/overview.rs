@@ -1,5 +1,7 @@
-//! The newest of everything that a cluster has, from one listing: for whoever looks at a thousand
-//! clusters. Memory does not grow with the number of objects.
+//! Summarizes a cluster's newest objects from a single listing.
+//!
+//! This is cheap enough to monitor a thousand clusters. Memory use does not grow with the number of
+//! objects.
 
 use std::collections::BTreeMap;
 
@@ -18,92 +20,98 @@ use crate::repository::Repository;
 use crate::segments::ListedSegment;
 use crate::store::retry::retried;
 
-/// Most objects of each kind that are kept.
-const KEPT: usize = 4 * WINDOW;
+/// The maximum number of objects of each kind that an overview retains.
+const MAX_OBJECTS_PER_KIND: usize = 4 * WINDOW;
 
-/// The newest of everything that a cluster has.
+/// The totals and the newest objects of each kind for one cluster.
 #[derive(Debug, Default)]
 pub struct Overview {
-    /// Number of all manifests.
+    /// The total number of snapshots.
     pub snapshots: u64,
-    /// Bytes of all objects.
+    /// The total size of all objects, in bytes.
     pub bytes: u64,
-    /// The newest manifests.
+    /// A listing of the newest manifests.
     pub listing: Listing,
-    /// Bytes of the newest images, by their keys.
+    /// The sizes in bytes of the newest snapshot data objects, by key.
     pub images: BTreeMap<String, u64>,
-    /// The newest reports of drills, and when each was written.
+    /// The newest drill reports, with the time at which each was written.
     pub drills: BTreeMap<DrillId, DateTime<Utc>>,
-    /// The newest reports of audits, and when each was written.
+    /// The newest audit reports, with the time at which each was written.
     pub audits: BTreeMap<AuditReportName, DateTime<Utc>>,
-    /// Of each kind of segment, the one that was written last.
+    /// The most recently written change archive segment of each kind.
     pub segments: Vec<ListedSegment>,
 }
 
 impl Repository {
-    /// Lists everything of a cluster, once.
+    /// Builds an overview of a cluster from a single listing of its objects.
     ///
     /// # Errors
-    /// [`crate::Error::Store`].
+    /// Returns [`crate::Error::Store`] if the listing fails.
     pub async fn overview(&self, cluster: &ClusterName) -> Result<Overview> {
         let prefix = layout::cluster(cluster);
         retried(&self.patience, || async {
-            let (mut entries, mut found) = (self.under(&prefix), Overview::default());
+            let mut entries = self.under(&prefix);
+            let mut overview = Overview::default();
             while let Some(entry) = entries.next().await {
-                found.note(cluster, entry?);
+                overview.add_object(cluster, entry?);
             }
-            found.listing.ids = found.listing.stored_at.keys().rev().copied().collect();
-            Ok(found)
+            overview.listing.ids = overview.listing.stored_at.keys().rev().copied().collect();
+            Ok(overview)
         })
         .await
     }
 }
 
 impl Overview {
-    fn note(&mut self, cluster: &ClusterName, entry: ObjectMeta) {
+    fn add_object(&mut self, cluster: &ClusterName, entry: ObjectMeta) {
         self.bytes = self.bytes.saturating_add(entry.size);
-        let at = entry.last_modified;
+        let modified = entry.last_modified;
         match layout::classify(cluster, &entry.location) {
             KeyKind::Manifest(id) => {
                 self.snapshots += 1;
-                keep(&mut self.listing.stored_at, id, at);
-                self.show(id, |shown| shown.manifest = Some(Stamp::of(&entry)));
+                insert_bounded(&mut self.listing.stored_at, id, modified);
+                self.update_stamps(id, |stamps| stamps.manifest = Some(Stamp::of(&entry)));
             }
             KeyKind::Signature(id) => {
-                self.show(id, |shown| shown.signature = Some(Stamp::of(&entry)));
+                self.update_stamps(id, |stamps| stamps.signature = Some(Stamp::of(&entry)));
             }
-            KeyKind::Image => keep(&mut self.images, entry.location.into(), entry.size),
-            KeyKind::DrillReport(id) => keep(&mut self.drills, id, at),
-            KeyKind::AuditReport(name) => keep(&mut self.audits, name, at),
-            KeyKind::Reserved => self.note_segment(cluster, entry),
+            KeyKind::Image => insert_bounded(&mut self.images, entry.location.into(), entry.size),
+            KeyKind::DrillReport(id) => insert_bounded(&mut self.drills, id, modified),
+            KeyKind::AuditReport(name) => insert_bounded(&mut self.audits, name, modified),
+            KeyKind::Reserved => self.add_segment(cluster, entry),
             _ => {}
         }
     }
 
-    fn show(&mut self, id: SnapshotId, change: impl FnOnce(&mut Shown)) {
-        let mut shown = self.listing.shown.get(&id).copied().unwrap_or_default();
-        change(&mut shown);
-        keep(&mut self.listing.shown, id, shown);
+    fn update_stamps(&mut self, id: SnapshotId, update: impl FnOnce(&mut Shown)) {
+        let mut stamps = self.listing.shown.get(&id).copied().unwrap_or_default();
+        update(&mut stamps);
+        insert_bounded(&mut self.listing.shown, id, stamps);
     }
 
-    fn note_segment(&mut self, cluster: &ClusterName, entry: ObjectMeta) {
+    fn add_segment(&mut self, cluster: &ClusterName, entry: ObjectMeta) {
         let ObjectMeta { location: key, last_modified: modified, size, .. } = entry;
         let Some(first) = layout::parse_stream_segment(&key) else { return };
-        let packed = key.prefix_matches(&layout::histories_of(cluster, SegmentKind::Pack));
-        let kind = if packed { SegmentKind::Pack } else { SegmentKind::Live };
+
+        let is_pack = key.prefix_matches(&layout::histories_of(cluster, SegmentKind::Pack));
+        let kind = if is_pack { SegmentKind::Pack } else { SegmentKind::Live };
         let segment = ListedSegment { kind, first, size, modified, key };
-        match self.segments.iter_mut().find(|known| known.kind == kind) {
-            Some(known) if (known.modified, known.first) < (modified, first) => *known = segment,
+
+        match self.segments.iter_mut().find(|newest| newest.kind == kind) {
+            Some(newest) if (newest.modified, newest.first) < (modified, first) => {
+                *newest = segment;
+            }
             Some(_) => {}
             None => self.segments.push(segment),
         }
     }
 }
 
-/// Keys begin with a time, so the greatest are the newest.
-fn keep<K: Ord, V>(newest: &mut BTreeMap<K, V>, key: K, value: V) {
+/// Inserts an entry, and evicts the smallest key if the map is over its limit. Keys start with a
+/// time, so the smallest key is the oldest.
+fn insert_bounded<K: Ord, V>(newest: &mut BTreeMap<K, V>, key: K, value: V) {
     newest.insert(key, value);
-    if newest.len() > KEPT {
+    if newest.len() > MAX_OBJECTS_PER_KIND {
         newest.pop_first();
     }
 }

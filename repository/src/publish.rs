@@ -1,4 +1,4 @@
-//! From bytes to a snapshot that exists: upload, rename, read back, sign, commit.
+//! Turns uploaded data into a snapshot: upload, rename, read back, sign and commit.
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
@@ -20,16 +20,16 @@ use crate::repository::Repository;
 use crate::sign::{SigningKey, Subject};
 use crate::store::upload::PartSize;
 
-/// A snapshot that exists from now on.
+/// The result of committing a snapshot.
 #[derive(Debug)]
 pub struct Committed {
-    /// Its manifest, as it was written.
+    /// The manifest, exactly as it was written.
     pub manifest: Manifest,
-    /// How it follows the snapshots of its name.
+    /// The relation of the snapshot's etcd cluster to the earlier snapshots under its cluster name.
     pub succession: Succession,
 }
 
-/// Keys of an image that is given up.
+/// The object keys of uncommitted snapshot data, for [`Repository::discard`] to delete.
 pub struct Discard(Vec<Path>);
 
 impl From<StagedImage> for Discard {
@@ -51,11 +51,13 @@ impl From<ProvenImage> for Discard {
 }
 
 impl Repository {
-    /// Begins to write an image. `started_at` and the random `nonce` name it while it is in flight;
-    /// the same nonce belongs into its id. `tap` sees the plain bytes.
+    /// Starts uploading snapshot data.
+    ///
+    /// `started_at` and the random `nonce` form the staging key. The snapshot ID must use the same
+    /// nonce. `tap` observes the plaintext.
     ///
     /// # Errors
-    /// [`Error::Encrypt`] when the recipients cannot be used.
+    /// Returns [`Error::Encrypt`] if the recipients cannot be used.
     pub async fn begin_image<T: Tap>(
         &self,
         cluster: &ClusterName,
@@ -65,31 +67,36 @@ impl Repository {
         tap: T,
     ) -> Result<ImageUpload<T>> {
         let key = layout::staging(cluster, started_at, nonce);
-        let size = PartSize::of(&self.location);
+        let part_size = PartSize::of(&self.location);
         ImageUpload::begin(
             self.store.clone(),
             cluster.clone(),
             key,
             options,
             tap,
-            size,
+            part_size,
             self.patience.clone(),
         )
         .await
     }
 
-    /// Gives an image its final key. Where the store refuses the copy (S3 does above 5 GiB), lets
-    /// nothing be deleted, or keeps what was deleted, it stays under its staging key, which then
-    /// goes into the manifest.
+    /// Moves uploaded snapshot data to its final key.
+    ///
+    /// The data stays under its staging key if the storage backend rejects the copy (as S3 does
+    /// above 5 GiB), forbids deletes, or retains deleted objects. The manifest then references the
+    /// staging key.
     ///
     /// # Errors
-    /// [`Error::AlreadyExists`] when there is an image of that id.
+    /// Returns [`Error::AlreadyExists`] if snapshot data with this ID already exists.
     pub async fn publish_image(&self, image: StagedImage, id: &SnapshotId) -> Result<StoredImage> {
-        let (described, id) = (image.0, *id);
+        let described = image.0;
+        let id = *id;
         let target = layout::image(&described.cluster, &id, &described.codec);
         let from = &described.key;
-        // Object stores have no rename, so it is a copy and a delete. Where a deleted object stays
-        // or nothing may be deleted, the image would be stored twice: its first key is as good.
+
+        // Object stores cannot rename, so this is a copy followed by a delete. If the delete is
+        // forbidden or frees no space, the data would be stored twice. The staging key works just
+        // as well.
         if !self.may_delete(from).await || self.keeps_deleted(from).await {
             tracing::debug!(
                 key = %from,
@@ -97,13 +104,14 @@ impl Repository {
             );
             return Ok(StoredImage { image: described, id });
         }
+
         match self.copy_new(from, &target, described.sealed.stored_size).await {
             Err(error) if error.store_fault() == Some(StoreFault::Exists) => {
                 Err(Error::AlreadyExists { key: target.to_string() })
             }
             Err(error @ Error::AlreadyExists { .. }) => Err(error),
             Err(error) => {
-                // A file system without hard links refuses it each time.
+                // On a file system without hard links, this happens on every save, so do not warn.
                 if error.store_fault().is_some_and(StoreFault::lacks_condition) {
                     tracing::debug!(
                         %error,
@@ -132,136 +140,158 @@ impl Repository {
         }
     }
 
-    /// Reads all stored bytes of an image back and compares each piece with what was written. A
-    /// store can acknowledge an upload and still have lost or changed a part of it; only bytes that
-    /// were read again prove that a restore can get them. Then it stores the digests of the pieces.
+    /// Reads the uploaded snapshot data back, verifies every chunk, and stores the chunk checksums.
+    ///
+    /// A storage backend can acknowledge an upload and still lose or corrupt part of it. Only
+    /// reading the data back shows that a restore can retrieve it.
     ///
     /// # Errors
-    /// [`Error::ImageMissing`], [`Error::SizeMismatch`], [`Error::DigestMismatch`],
+    /// Returns [`Error::ImageMissing`], [`Error::SizeMismatch`], [`Error::DigestMismatch`] or
     /// [`Error::Store`].
     pub async fn read_back(&self, stored: &StoredImage) -> Result<ProvenImage> {
-        let (image, id) = (stored.image.clone(), &stored.id);
+        let image = stored.image.clone();
         let pieces = &image.sealed.pieces;
+
         let object = self.object(image.key.clone(), image.sealed.stored_size).await?;
         let object = StoredBytes::new(object, image.key.as_ref(), Some(pieces.clone()));
         let mut stream = object.stream(&Handle::current());
         while let Some(piece) = stream.next().await {
             piece?;
         }
-        let (key, text) = (layout::pieces(&image.cluster, id), Bytes::from(pieces.to_text()));
+
+        let key = layout::pieces(&image.cluster, &stored.id);
+        let text = Bytes::from(pieces.to_text());
         self.create(&key, &text).await?;
         let pieces = pieces.listed(key.to_string(), &text);
         Ok(ProvenImage { image, pieces })
     }
 
-    /// Makes the snapshot exist: links it to the manifest before it of the same etcd cluster,
-    /// writes the signature, then the manifest, each only where there is none. An imported file is
-    /// no link of that chain: it was taken at another time than the saves around it.
+    /// Commits a snapshot by writing its signature and then its manifest, each with a conditional
+    /// write.
+    ///
+    /// The manifest is linked to the previous manifest of the same etcd cluster. An imported
+    /// snapshot is not part of that chain, because it was taken at a different time than the saves
+    /// around it.
     ///
     /// # Errors
-    /// [`Error::AlreadyExists`] when another process has written that manifest; [`Error::Store`].
-    /// After these there is no snapshot. [`Error::CommitUnsure`] when nobody can say.
+    /// Returns [`Error::AlreadyExists`] if another process has written the manifest, or
+    /// [`Error::Store`]. In both cases, this snapshot was not committed. Returns
+    /// [`Error::CommitUnsure`] if the outcome is unknown.
     pub async fn commit(
         &self,
         mut manifest: Manifest,
-        key: Option<&SigningKey>,
+        signing_key: Option<&SigningKey>,
     ) -> Result<Committed> {
         let mut succession = Succession::Same;
         if manifest.kind == ImageKind::Full {
-            let (previous, found) = self.predecessor(&manifest).await?;
-            succession = found;
+            let (previous, relation) = self.find_predecessor(&manifest).await?;
+            succession = relation;
             manifest.previous_manifest_sha256 = manifest.previous_manifest_sha256.or(previous);
         }
-        Ok(Committed { manifest: self.commit_as_it_is(manifest, key).await?, succession })
+        Ok(Committed { manifest: self.commit_as_it_is(manifest, signing_key).await?, succession })
     }
 
-    /// The same for a snapshot that has its place in the chain already.
+    /// Commits a snapshot like [`Repository::commit`], but leaves its link to the previous manifest
+    /// unchanged.
     ///
     /// # Errors
-    /// As [`Repository::commit`].
+    /// Returns the same errors as [`Repository::commit`].
     pub async fn commit_as_it_is(
         &self,
         mut manifest: Manifest,
-        key: Option<&SigningKey>,
+        signing_key: Option<&SigningKey>,
     ) -> Result<Manifest> {
-        let (cluster, id) = (manifest.cluster.clone(), manifest.id);
+        let cluster = manifest.cluster.clone();
+        let id = manifest.id;
         if layout::parse_image(&cluster, &manifest.image.key).is_none() {
             return Err(Error::damaged(
                 &manifest.image.key,
                 "the object key is outside the cluster's data prefix",
             ));
         }
+
         manifest.repository_id = Some(self.id().to_owned());
-        let place = layout::manifest(&cluster, &id);
+        let manifest_key = layout::manifest(&cluster, &id);
         let json = manifest.to_json();
         let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
         if json.len() as u64 > MAX_MANIFEST_BYTES {
-            return Err(Error::damaged(&place, "the manifest would exceed the size limit"));
+            return Err(Error::damaged(&manifest_key, "the manifest would exceed the size limit"));
         }
-        let signature = layout::signature(&cluster, &id);
-        // The signature first: a reader with a public key refuses a manifest that has none, and the
-        // snapshot must be usable from the moment that it exists.
-        if let Some(key) = key {
-            let text = Bytes::from(key.sign(&Subject::manifest(&id), &json)?);
-            self.create(&signature, &text).await?;
+
+        let signature_key = layout::signature(&cluster, &id);
+        // Write the signature first. A reader with a public key rejects an unsigned manifest, and
+        // the snapshot must be usable as soon as it exists.
+        if let Some(signing_key) = signing_key {
+            let text = Bytes::from(signing_key.sign(&Subject::manifest(&id), &json)?);
+            self.create(&signature_key, &text).await?;
         }
-        // The commit point, and the last write: until here nothing lists the snapshot.
-        // Create-if-absent, so that neither a second writer nor a repeated request replaces it.
-        match self.create(&place, &Bytes::from(json)).await {
+
+        // This last write is the commit point, which makes the snapshot appear in listings. It is
+        // conditional, so that neither a second writer nor a retry can replace the manifest.
+        match self.create(&manifest_key, &Bytes::from(json)).await {
             Ok(_) => Ok(manifest),
             Err(error) => {
-                let error = self.taken_back(&place, id, error).await;
-                if key.is_some() && !matches!(error, Error::CommitUnsure { .. }) {
-                    // Nobody needs a signature of nothing; without the right to delete, it does no
-                    // harm.
-                    let _ = self.delete(&signature).await;
+                let error = self.roll_back_commit(&manifest_key, id, error).await;
+                if signing_key.is_some() && !matches!(error, Error::CommitUnsure { .. }) {
+                    // An orphaned signature is harmless, so ignore a failure to delete it.
+                    let _ = self.delete(&signature_key).await;
                 }
                 Err(error)
             }
         }
     }
 
-    /// The error of a commit that failed. What may be there of the manifest is deleted, because its
-    /// save has failed: the id has a random part, so it is nobody else's. Where that fails, too,
-    /// the error is another one.
-    async fn taken_back(&self, place: &Path, id: SnapshotId, error: Error) -> Error {
-        let refused = match &error {
+    /// Deletes any manifest that a failed commit may have written, and returns the error to report.
+    ///
+    /// The snapshot ID has a random part, so the manifest cannot belong to another writer. If the
+    /// delete also fails, `error` is wrapped in [`Error::CommitUnsure`].
+    async fn roll_back_commit(&self, manifest_key: &Path, id: SnapshotId, error: Error) -> Error {
+        let was_rejected = match &error {
             Error::Store { operation, .. } => *operation == WRITE && error.is_permanent(),
             _ => matches!(error, Error::AlreadyExists { .. }),
         };
-        if refused {
+        if was_rejected {
             return error;
         }
-        match self.remove(place).await {
+
+        match self.remove(manifest_key).await {
             Ok(_) => error,
             Err(_) => Error::CommitUnsure { id, cause: Box::new(error) },
         }
     }
 
-    /// What a snapshot follows: the newest captured one of its etcd cluster among the newest
-    /// [`WINDOW`](crate::newest::WINDOW) of its name.
-    async fn predecessor(&self, manifest: &Manifest) -> Result<(Option<Sha256Digest>, Succession)> {
+    /// Finds the newest non-imported snapshot of the same etcd cluster among the last
+    /// [`WINDOW`](crate::newest::WINDOW) snapshots. Returns the checksum of its manifest, and how
+    /// the new snapshot relates to the existing ones.
+    async fn find_predecessor(
+        &self,
+        manifest: &Manifest,
+    ) -> Result<(Option<Sha256Digest>, Succession)> {
         let mut listing = self.list(&manifest.cluster).await?;
         listing.ids.retain(|id| *id != manifest.id);
         let mut recent = Recent::of(self, &manifest.cluster, &listing, manifest.finished_at);
         recent.until_usable().await?;
-        let all = recent.candidates();
-        // What is dated ahead is followed by nobody: every later snapshot would follow it, too.
-        let own = |one: &Candidate| {
-            !one.imported && one.cluster_id == manifest.cluster_id && one.taken.time().is_some()
+
+        let candidates = recent.candidates();
+        // Skip snapshots that are dated in the future, or every later snapshot would link to them.
+        let can_precede = |snapshot: &Candidate| {
+            !snapshot.imported
+                && snapshot.cluster_id == manifest.cluster_id
+                && snapshot.taken.time().is_some()
         };
-        let before = newest::newest(&all, own).map(|one| one.id);
-        let digest = recent.snapshots().iter().find_map(|one| {
-            let loaded = one.loaded.as_ref()?;
-            (Some(loaded.manifest.id) == before).then_some(loaded.sha256)
+        let previous_id = newest::newest(&candidates, can_precede).map(|snapshot| snapshot.id);
+
+        let digest = recent.snapshots().iter().find_map(|snapshot| {
+            let loaded = snapshot.loaded.as_ref()?;
+            (Some(loaded.manifest.id) == previous_id).then_some(loaded.sha256)
         });
-        Ok((digest, newest::succession(&all, manifest.cluster_id)))
+        Ok((digest, newest::succession(&candidates, manifest.cluster_id)))
     }
 
-    /// Deletes an image that no manifest names.
+    /// Deletes snapshot data that was uploaded but not committed.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a delete fails.
     pub async fn discard(&self, image: impl Into<Discard>) -> Result<()> {
         let Discard(keys) = image.into();
         for key in &keys {

@@ -1,6 +1,8 @@
-//! Small JSON records: claims, pauses, holds, histories, plans, copies, pages of the ledger. How
-//! one is encoded, written, signed, read and listed. Its module says what it means, and in which
-//! order it and its signature are written.
+//! Encodes, writes, signs, reads and lists small JSON records.
+//!
+//! Records include locks, pauses, holds, timelines, recovery plans, copy records and deletion log
+//! pages. Each record's own module defines its meaning, and whether the record or its signature is
+//! written first.
 
 use bytes::Bytes;
 use etcdr_schemas::claim::{ClaimRecord, MAX_CLAIM_BYTES};
@@ -22,20 +24,21 @@ use crate::sign::{MAX_TEXT, SigningKey, Subject};
 use crate::store::objects::Proven;
 use crate::store::retry::retried;
 
-/// A kind of record.
+/// A type that is stored in the repository as a small JSON object.
 pub(crate) trait Record: Serialize + DeserializeOwned {
-    /// What errors call it.
+    /// The name of the record type in error messages.
     const NAME: &str;
-    /// Upper bound of its JSON, in bytes.
+    /// The maximum size of the encoded record.
     const MAX_BYTES: u64 = 64 << 10;
-    /// Whether people read it.
+    /// Whether to pretty-print the JSON for human readers.
     const PRETTY: bool = true;
 
-    /// Refuses what could not be read again.
+    /// Encodes the record as JSON. Fails if the result would be too large to read back.
     fn encode(&self, key: &Path) -> Result<Bytes> {
         let json =
             if Self::PRETTY { serde_json::to_vec_pretty(self) } else { serde_json::to_vec(self) };
         let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
+
         if json.len() as u64 > Self::MAX_BYTES {
             let reason = format!("the {} would exceed the size limit", Self::NAME);
             return Err(Error::damaged(key, reason));
@@ -43,6 +46,7 @@ pub(crate) trait Record: Serialize + DeserializeOwned {
         Ok(json.into())
     }
 
+    /// Decodes a record from JSON. `key` identifies the object in errors.
     fn decode(key: &Path, json: &[u8]) -> Result<Self> {
         serde_json::from_slice(json)
             .map_err(|error| Error::damaged(key, format!("not a valid {}: {error}", Self::NAME)))
@@ -90,12 +94,12 @@ impl Record for RecoveryPlan {
 }
 
 impl Repository {
-    /// Reads a record that has no signature.
+    /// Reads and decodes an unsigned record.
     pub(crate) async fn read_record<T: Record>(&self, key: &Path) -> Result<T> {
         T::decode(key, &self.read_small(key, T::MAX_BYTES).await?)
     }
 
-    /// Reads an object that the public key must vouch for, where there is one.
+    /// Reads an object, and verifies its signature if a public key is configured.
     pub(crate) async fn read_signed(
         &self,
         key: &Path,
@@ -107,7 +111,8 @@ impl Repository {
         Ok(bytes)
     }
 
-    /// [`Error::Damaged`] where there is a public key, and it does not vouch for these bytes.
+    /// Verifies the signature of the object at `key` if a public key is configured. Fails with
+    /// [`Error::Damaged`] if the signature is missing or does not match `bytes`.
     pub(crate) async fn check_signed(
         &self,
         key: &Path,
@@ -115,23 +120,25 @@ impl Repository {
         bytes: &[u8],
     ) -> Result<()> {
         let Some(public_key) = &self.public_key else { return Ok(()) };
+
         let signature = optional(self.read_small(&layout::signature_of(key), MAX_TEXT).await)?;
         let signature = signature.ok_or_else(|| Error::damaged(key, "it is not signed"))?;
-        let signed = public_key.verify(subject, bytes, &signature);
-        signed.map_err(|error| Error::damaged(key, format!("invalid signature: {error}")))
+        let verified = public_key.verify(subject, bytes, &signature);
+        verified.map_err(|error| Error::damaged(key, format!("invalid signature: {error}")))
     }
 
-    /// Writes a record where there is none. `false` when another writer was first.
+    /// Creates a record with a conditional write. Returns `false` if another writer created it
+    /// first.
     pub(crate) async fn create_record(&self, key: &Path, record: &impl Record) -> Result<bool> {
         is_first(self.create(key, &record.encode(key)?).await)
     }
 
-    /// Writes a record in the place of what is there.
+    /// Writes a record, overwriting any existing object.
     pub(crate) async fn put_record(&self, key: &Path, record: &impl Record) -> Result<()> {
         self.put(key, &record.encode(key)?).await.map(drop)
     }
 
-    /// Writes the signature of a record, where there is a key, in the place of what is there.
+    /// Writes or overwrites the signature of a record. Does nothing if `signer` is `None`.
     pub(crate) async fn sign_record(
         &self,
         key: &Path,
@@ -144,33 +151,35 @@ impl Repository {
         self.put(&layout::signature_of(key), &Bytes::from(text)).await.map(drop)
     }
 
-    /// Lists what `parse` knows below a prefix, until there are `most`.
+    /// Lists the objects under `prefix`, and returns the first `limit` values that `parse` accepts.
     pub(crate) async fn list_records<T>(
         &self,
         prefix: &Path,
-        most: usize,
+        limit: usize,
         parse: impl Fn(ObjectMeta) -> Option<T>,
     ) -> Result<Vec<T>> {
         retried(&self.patience, || async {
-            let (mut entries, mut found) = (self.under(prefix), Vec::new());
-            while found.len() < most
+            let mut entries = self.under(prefix);
+            let mut records = Vec::new();
+            while records.len() < limit
                 && let Some(entry) = entries.next().await
             {
-                found.extend(parse(entry?));
+                records.extend(parse(entry?));
             }
-            Ok(found)
+            Ok(records)
         })
         .await
     }
 
-    /// The highest of all that `parse` knows below a prefix.
+    /// Lists the objects under `prefix`, and returns the greatest value that `parse` accepts.
     pub(crate) async fn last_record<T: Ord>(
         &self,
         prefix: &Path,
         parse: impl Fn(ObjectMeta) -> Option<T>,
     ) -> Result<Option<T>> {
         retried(&self.patience, || async {
-            let (mut entries, mut last) = (self.under(prefix), None);
+            let mut entries = self.under(prefix);
+            let mut last = None;
             while let Some(entry) = entries.next().await {
                 last = last.max(parse(entry?));
             }
@@ -180,15 +189,16 @@ impl Repository {
     }
 }
 
-/// `None` where there is no such object.
-pub(crate) fn optional<T>(read: Result<T>) -> Result<Option<T>> {
-    match read {
+/// Converts a "not found" error into `Ok(None)`.
+pub(crate) fn optional<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
         Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
-        read => read.map(Some),
+        result => result.map(Some),
     }
 }
 
-/// Whether this writer was the first: another one's object is no error.
+/// Converts the result of a conditional write into `true` if it created the object, or `false` if
+/// the object already existed.
 pub(crate) fn is_first(created: Result<Proven>) -> Result<bool> {
     match created {
         Ok(_) => Ok(true),

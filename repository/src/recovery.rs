@@ -1,5 +1,7 @@
-//! Declarations and plans of clusters that are recovered. Each is written once, signed where there
-//! is a key, and believed only with its signature where a public key is configured.
+//! Stores the data loss declarations and the plan through which supervisors recover a cluster.
+//!
+//! Each record is written once, and signed if a signing key is given. If a public key is
+//! configured, only records with a valid signature are trusted.
 
 use bytes::Bytes;
 use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT, RecoveryPlan};
@@ -13,64 +15,66 @@ use crate::records::{Record, optional};
 use crate::repository::Repository;
 use crate::sign::{SigningKey, Subject};
 
-/// Where an object was written.
+/// The field of a recovery record that identifies the repository it was written to.
 #[derive(Deserialize)]
-struct Home {
+struct RecordOrigin {
     repository_id: Option<String>,
 }
 
-/// Most declarations that are read.
-const MAX_LOSSES: usize = 256;
+/// The maximum number of data loss declarations that are read.
+const MAX_LOSS_DECLARATIONS: usize = 256;
 
 impl Repository {
-    /// Declares that a member's data are lost. What it declared before stays.
+    /// Declares that a member's data is lost. An existing declaration by the member is kept.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn declare_loss(
         &self,
         cluster: &ClusterName,
         loss: &LossDeclaration,
-        key: Option<&SigningKey>,
+        signing_key: Option<&SigningKey>,
     ) -> Result<()> {
-        let place = layout::loss(cluster, loss.cluster_id, loss.member_id);
+        let key = layout::loss(cluster, loss.cluster_id, loss.member_id);
         let loss = LossDeclaration { repository_id: Some(self.id().to_owned()), ..loss.clone() };
-        self.write_once(&place, &loss, key).await.map(drop)
+        self.create_recovery_record(&key, &loss, signing_key).await.map(drop)
     }
 
-    /// Deletes the declaration of a member, where there is one.
+    /// Deletes a member's data loss declaration, if it exists.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn withdraw_loss(
         &self,
         cluster: &ClusterName,
         lost: ClusterId,
         member: MemberId,
     ) -> Result<()> {
-        let place = layout::loss(cluster, lost, member);
-        if self.head(&place).await?.is_some() {
-            self.remove(&place).await?;
+        let key = layout::loss(cluster, lost, member);
+        if self.head(&key).await?.is_some() {
+            self.remove(&key).await?;
         }
         Ok(())
     }
 
-    /// What members of a cluster have declared. Those that are not signed as they must be do not
-    /// count, and are left out.
+    /// Returns the data loss declarations of the members of the etcd cluster `lost`. Skips
+    /// declarations that are invalid or lack a required signature.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn losses(
         &self,
         cluster: &ClusterName,
         lost: ClusterId,
     ) -> Result<Vec<LossDeclaration>> {
         let prefix = layout::losses(cluster, lost);
-        // Each may have a signature.
-        let keys = self.list_records(&prefix, MAX_LOSSES * 2, |entry| Some(entry.location));
+        // Double the limit, because each declaration may have a signature.
+        let keys =
+            self.list_records(&prefix, MAX_LOSS_DECLARATIONS * 2, |entry| Some(entry.location));
+
         let mut losses = Vec::new();
         for key in keys.await?.iter().filter(|key| key.as_ref().ends_with(".json")) {
-            match self.read_once::<LossDeclaration>(key).await {
+            match self.read_recovery_record::<LossDeclaration>(key).await {
                 Ok(Some(loss)) if *key == layout::loss(cluster, lost, loss.member_id) => {
                     losses.push(loss);
                 }
@@ -86,31 +90,34 @@ impl Repository {
         Ok(losses)
     }
 
-    /// Writes the plan of a recovery. `false` when there is one already, which counts.
+    /// Writes a recovery plan. Returns `false` if a plan already exists, in which case that plan
+    /// applies.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn propose_recovery(
         &self,
         cluster: &ClusterName,
         plan: &RecoveryPlan,
-        key: Option<&SigningKey>,
+        signing_key: Option<&SigningKey>,
     ) -> Result<bool> {
         let plan = RecoveryPlan { repository_id: Some(self.id().to_owned()), ..plan.clone() };
-        self.write_once(&layout::recovery_plan(cluster, plan.lost), &plan, key).await
+        self.create_recovery_record(&layout::recovery_plan(cluster, plan.lost), &plan, signing_key)
+            .await
     }
 
-    /// The plan by which a lost cluster is recovered; `None` when there is none.
+    /// Returns the recovery plan for the etcd cluster `lost`, or `None` if there is no plan.
     ///
     /// # Errors
-    /// [`Error::Store`]; [`Error::Damaged`] when it cannot be read or is not signed as it must be.
+    /// Returns [`Error::Store`], or [`Error::Damaged`] if the plan is invalid or lacks a required
+    /// signature.
     pub async fn recovery_plan(
         &self,
         cluster: &ClusterName,
         lost: ClusterId,
     ) -> Result<Option<RecoveryPlan>> {
         let key = layout::recovery_plan(cluster, lost);
-        let plan = self.read_once::<RecoveryPlan>(&key).await?;
+        let plan = self.read_recovery_record::<RecoveryPlan>(&key).await?;
         match plan {
             Some(plan) if plan.format != RECOVERY_FORMAT || plan.lost != lost => {
                 Err(Error::damaged(&key, "it is not a valid recovery plan for this cluster"))
@@ -119,11 +126,12 @@ impl Repository {
         }
     }
 
-    /// Notes that a member may have started by a plan. `false` when that was noted before: should
-    /// its data be lost now, it must not begin from the plan again.
+    /// Records that a member may have started from a recovery plan. Returns `false` if a different
+    /// record exists. A member that loses its data after this point must not start from the plan
+    /// again.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn note_started(
         &self,
         cluster: &ClusterName,
@@ -133,17 +141,17 @@ impl Repository {
         let Some(key) = layout::started(cluster, plan.lost, member) else { return Ok(false) };
         let text = format!("{{\"cluster_id\":\"{}\",\"member\":{member:?}}}\n", plan.cluster_id);
         match self.create_blindly(&key, &Bytes::from(text)).await {
-            // The same bytes are those of an earlier run.
+            // This includes an identical record from an earlier run.
             Ok(_) => Ok(true),
             Err(Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Whether a member may have started by a plan.
+    /// Returns `true` if a member may have started from the recovery plan.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn has_started(
         &self,
         cluster: &ClusterName,
@@ -156,38 +164,44 @@ impl Repository {
         }
     }
 
-    async fn write_once(
+    /// Creates and signs a recovery record. Returns `false` if another writer created it first.
+    async fn create_recovery_record(
         &self,
-        place: &Path,
+        key: &Path,
         record: &impl Record,
-        key: Option<&SigningKey>,
+        signing_key: Option<&SigningKey>,
     ) -> Result<bool> {
-        // Whoever comes second must not replace the signature of the first.
-        if key.is_some() && self.head(place).await?.is_some() {
+        // A later writer must not overwrite the signature of the first.
+        if signing_key.is_some() && self.head(key).await?.is_some() {
             return Ok(false);
         }
-        let subject = Subject::recovery(place);
-        self.sign_record(place, record, &subject, key).await?;
-        let first = self.create_record(place, record).await?;
-        if first {
-            // Another one may have looked before, and signed its own since.
-            self.sign_record(place, record, &subject, key).await?;
+
+        let subject = Subject::recovery(key);
+        self.sign_record(key, record, &subject, signing_key).await?;
+        let is_first = self.create_record(key, record).await?;
+        if is_first {
+            // Sign again, because a concurrent writer may have passed the check above and
+            // overwritten the signature.
+            self.sign_record(key, record, &subject, signing_key).await?;
         }
-        Ok(first)
+        Ok(is_first)
     }
 
-    async fn read_once<T: Record>(&self, place: &Path) -> Result<Option<T>> {
-        let read = self.read_signed(place, T::MAX_BYTES, &Subject::recovery(place)).await;
+    /// Reads a recovery record, and verifies its signature and origin. Returns `None` if it does
+    /// not exist.
+    async fn read_recovery_record<T: Record>(&self, key: &Path) -> Result<Option<T>> {
+        let read = self.read_signed(key, T::MAX_BYTES, &Subject::recovery(key)).await;
         let Some(bytes) = optional(read)? else { return Ok(None) };
-        // The signature names the place, which another repository has, too.
-        if let Ok(Home { repository_id: Some(home) }) = serde_json::from_slice(&bytes)
-            && home != self.id()
+
+        // The signature covers only the key, which is the same in other repositories.
+        if let Ok(RecordOrigin { repository_id: Some(origin_id) }) = serde_json::from_slice(&bytes)
+            && origin_id != self.id()
         {
-            let here = self.id();
+            let own_id = self.id();
             let reason =
-                format!("it belongs to repository {home}, not to this repository ({here})");
-            return Err(Error::damaged(place, reason));
+                format!("it belongs to repository {origin_id}, not to this repository ({own_id})");
+            return Err(Error::damaged(key, reason));
         }
-        T::decode(place, &bytes).map(Some)
+        T::decode(key, &bytes).map(Some)
     }
 }

@@ -1,5 +1,6 @@
-//! Reports of audits and drills: written once, after their signature, and verified when they are
-//! read.
+//! Stores and reads audit and drill reports.
+//!
+//! A report is written once, after its signature, and is verified when it is read.
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
@@ -12,111 +13,116 @@ use crate::records::optional;
 use crate::repository::Repository;
 use crate::sign::{MAX_TEXT, PublicKey, SignatureError, SigningKey, Subject};
 
-/// Most reports of a kind that are listed.
+/// The maximum number of reports of one kind that can be listed.
 const MAX_REPORTS: usize = 200_000;
 
-/// A report as it is stored.
+/// An unparsed report with the status of its signature.
 #[derive(Debug, Clone)]
 pub struct StoredReport {
-    /// Its JSON.
+    /// The report as JSON.
     pub bytes: Bytes,
-    /// What is known of its signature.
+    /// The verification status of the report's signature.
     pub signature: SignatureState,
 }
 
 impl Repository {
-    /// Writes a report where there is none, after its signature.
+    /// Writes a report with a conditional write. If `signing_key` is given, the signature is
+    /// written first.
     ///
     /// # Errors
-    /// [`Error::AlreadyExists`] when another process has written a report of that name;
-    /// [`Error::Store`], and [`Error::Damaged`] for one that is too large to be read again.
+    /// Returns [`Error::AlreadyExists`] if another process has written a report with this name,
+    /// [`Error::Damaged`] if the report is too large to read back, or [`Error::Store`].
     pub async fn write_report<N: ReportName>(
         &self,
         cluster: &ClusterName,
         name: N,
         json: Bytes,
-        key: Option<&SigningKey>,
+        signing_key: Option<&SigningKey>,
     ) -> Result<()> {
-        let place = layout::report(cluster, name);
+        let report_key = layout::report(cluster, name);
         if json.len() as u64 > N::MAX_BYTES {
-            return Err(Error::damaged(&place, "the report would exceed the size limit"));
+            return Err(Error::damaged(&report_key, "the report would exceed the size limit"));
         }
-        if let Some(key) = key {
-            let text = key.sign(&Subject::report(cluster, name), &json)?;
-            let signature = layout::report_signature(cluster, name);
-            self.create(&signature, &Bytes::from(text)).await?;
+
+        if let Some(signing_key) = signing_key {
+            let text = signing_key.sign(&Subject::report(cluster, name), &json)?;
+            let signature_key = layout::report_signature(cluster, name);
+            self.create(&signature_key, &Bytes::from(text)).await?;
         }
-        self.create(&place, &json).await.map(drop)
+        self.create(&report_key, &json).await.map(drop)
     }
 
-    /// Reads a report; `None` when there is none. Its signature is verified where this repository
-    /// has a public key, or where there are `others` that may vouch for a report.
+    /// Reads a report, or returns `None` if it does not exist. The signature is verified with the
+    /// repository's public key and `extra_keys`, if there are any.
     ///
     /// # Errors
-    /// [`Error::BadReportSignature`]; [`Error::Damaged`] when it is too large; [`Error::Store`].
+    /// Returns [`Error::BadReportSignature`] if verification fails, [`Error::Damaged`] if the
+    /// report is too large, or [`Error::Store`].
     pub async fn report<N: ReportName>(
         &self,
         cluster: &ClusterName,
         name: N,
-        others: &[PublicKey],
+        extra_keys: &[PublicKey],
     ) -> Result<Option<StoredReport>> {
         let key = layout::report(cluster, name);
         let Some(bytes) = optional(self.read_small(&key, N::MAX_BYTES).await)? else {
             return Ok(None);
         };
-        let place = layout::report_signature(cluster, name);
-        let signature = match self.read_small(&place, MAX_TEXT).await {
+
+        let signature_key = layout::report_signature(cluster, name);
+        let signature = match self.read_small(&signature_key, MAX_TEXT).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 SignatureState::Unsigned
             }
             Err(error) => return Err(error),
             Ok(signature) => {
-                let trusted = self.public_key.iter().chain(others);
-                state(trusted, &Subject::report(cluster, name), &bytes, &signature).map_err(
-                    |error| Error::BadReportSignature {
-                        key: key.to_string(),
-                        reason: error.to_string(),
-                    },
-                )?
+                let trusted = self.public_key.iter().chain(extra_keys);
+                let subject = Subject::report(cluster, name);
+                verify_with_any_key(trusted, &subject, &bytes, &signature).map_err(|error| {
+                    Error::BadReportSignature { key: key.to_string(), reason: error.to_string() }
+                })?
             }
         };
         Ok(Some(StoredReport { bytes, signature }))
     }
 
-    /// All reports of a kind, newest first, and when each was written by the store's clock.
+    /// Lists all reports of kind `N`, newest first, each with the time at which it was written
+    /// according to the storage backend's clock.
     ///
     /// # Errors
-    /// [`Error::Store`], and [`Error::TooManySnapshots`] for more than are listed.
+    /// Returns [`Error::Store`], or [`Error::TooManySnapshots`] if there are too many reports.
     pub async fn reports<N: ReportName>(
         &self,
         cluster: &ClusterName,
     ) -> Result<Vec<(N, DateTime<Utc>)>> {
         let prefix = layout::reports::<N>(cluster);
-        let found = self.list_records(&prefix, MAX_REPORTS + 1, |entry| {
+        let listing = self.list_records(&prefix, MAX_REPORTS + 1, |entry| {
             Some((layout::parse_report::<N>(cluster, &entry.location)?, entry.last_modified))
         });
-        let mut found = found.await?;
-        if found.len() > MAX_REPORTS {
+        let mut reports = listing.await?;
+        if reports.len() > MAX_REPORTS {
             return Err(Error::TooManySnapshots { cluster: cluster.clone(), limit: MAX_REPORTS });
         }
-        found.sort_unstable_by(|a, b| b.cmp(a));
-        Ok(found)
+
+        reports.sort_unstable_by(|a, b| b.cmp(a));
+        Ok(reports)
     }
 }
 
-/// Whether one of the keys vouches for the bytes; the error says what the last of them says.
-fn state<'a>(
+/// Verifies a signature with each trusted key until one matches. If none matches, returns the last
+/// key's error. Without any keys, returns [`SignatureState::NotChecked`].
+fn verify_with_any_key<'a>(
     trusted: impl Iterator<Item = &'a PublicKey>,
     subject: &Subject,
     bytes: &[u8],
     signature: &[u8],
 ) -> std::result::Result<SignatureState, SignatureError> {
-    let mut state = Ok(SignatureState::NotChecked);
+    let mut result = Ok(SignatureState::NotChecked);
     for key in trusted {
         match key.verify(subject, bytes, signature) {
             Ok(()) => return Ok(SignatureState::Verified),
-            Err(error) => state = Err(error),
+            Err(error) => result = Err(error),
         }
     }
-    state
+    result
 }

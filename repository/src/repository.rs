@@ -1,4 +1,4 @@
-//! The repository itself: made once, opened often.
+//! Creates and opens a repository, and wraps the requests to its storage backend.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,73 +28,76 @@ mod signed;
 
 pub use signed::InfoSignature;
 
-/// Most snapshots of one cluster that are listed, and most objects of each kind that belong to
-/// them.
+/// The maximum number of snapshots listed for one cluster. The same limit applies to each kind of
+/// object that accompanies a snapshot.
 pub const MAX_SNAPSHOTS: usize = 200_000;
 
-/// Upper bound of `etcdr.json`, in bytes.
-const MAX_INFO: u64 = 1 << 20;
+/// The maximum size of `etcdr.json`.
+const MAX_INFO_BYTES: u64 = 1 << 20;
 
-/// An opened repository. Cloning it is cheap.
+/// A handle to an open backup repository. Cloning the handle is cheap.
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Store,
     pub(crate) uploads: Uploads,
     pub(crate) location: Location,
     pub(crate) info: Arc<RepositoryInfo>,
-    /// `etcdr.json` as it is stored: what its signature is of.
+    /// The exact bytes of `etcdr.json`, which its signature covers.
     info_bytes: Bytes,
-    /// The id that counts, where `etcdr.json` is not trusted with it.
+    /// The repository ID to use instead of the one in `etcdr.json`, if that file is not trusted.
     pinned_id: Option<Arc<str>>,
-    /// Repositories whose manifests were asked about, and whether they were copied from there.
+    /// Cached copy record lookups, by cluster and source repository ID. The value is `true` if
+    /// backups were deliberately copied from that repository.
     pub(crate) copies: Arc<Mutex<BTreeMap<(ClusterName, String), bool>>>,
     pub(crate) public_key: Option<PublicKey>,
-    /// Signs what is noted of deletions.
+    /// The key that signs deletion log pages and timeline records.
     pub(crate) signer: Option<Arc<SigningKey>>,
     pub(crate) patience: Patience,
-    /// Whether the store was found to ignore the condition of writes since `init`.
-    ignores_condition: bool,
-    /// What was read before, where that is kept.
+    /// Whether the storage backend was found to ignore conditional writes after `init`.
+    ignores_write_condition: bool,
+    /// The local cache of manifests and signatures, if enabled.
     pub(crate) cache: Option<Cache>,
-    /// Whether objects may be deleted, once that was tried.
+    /// Whether the storage backend permits deletes. Set by the first successful probe.
     pub(crate) deletes: Arc<OnceCell<bool>>,
-    /// The image that is read as if the store had damaged it.
+    /// The key of the snapshot data whose reads simulate corruption, for drills.
     pub(crate) damaged_image: Option<Arc<str>>,
 }
 
 impl Repository {
-    /// Makes a repository: writes `etcdr.json` where there is none, and finds out whether the store
-    /// keeps the condition of such a write. The directory of a `file:` repository is made when its
-    /// parent exists.
+    /// Creates a repository by writing `etcdr.json`, and tests whether the storage backend supports
+    /// conditional writes.
+    ///
+    /// The directory of a `file:` repository is created if its parent exists.
     ///
     /// # Errors
-    /// [`Error::AlreadyRepository`] when there is one; [`Error::NoRecipients`] when `info` neither
-    /// names a recipient nor says that images are unencrypted; what the store reports.
+    /// Returns [`Error::AlreadyRepository`] if the repository exists, [`Error::NoRecipients`] if
+    /// `info` has no recipients and is not marked as unencrypted, or the storage backend's error.
     pub async fn init(
         location: &Location,
         options: &StoreOptions,
         info: RepositoryInfo,
     ) -> Result<Self> {
-        check(&info)?;
+        validate_recipients(&info)?;
         let Opened { store, uploads } = store::reach(location, options, true).await?;
-        let made = Self::init_on(store, location, store::patience(options), info).await?;
-        Ok(Self { uploads, ..made })
+        let repository = Self::init_on(store, location, store::patience(options), info).await?;
+        Ok(Self { uploads, ..repository })
     }
 
-    /// Makes a repository on a store that the caller has opened; keys are relative to it.
+    /// Creates a repository in an already opened storage backend. Keys are relative to `store`.
     ///
     /// # Errors
-    /// As [`Repository::init`].
+    /// Returns the same errors as [`Repository::init`].
     pub async fn init_on(
         store: Store,
         location: &Location,
         patience: Patience,
         info: RepositoryInfo,
     ) -> Result<Self> {
-        check(&info)?;
-        let made = signed::write_first(store.as_ref(), &key(), &patience, info).await;
-        match made.map_err(|error| missing(location, error)) {
-            Ok((info, bytes)) => Ok(Self::assemble(store, location, info, bytes, patience)),
+        validate_recipients(&info)?;
+
+        let written = signed::write_first(store.as_ref(), &info_key(), &patience, info).await;
+        match written.map_err(|error| explain_missing(location, error)) {
+            Ok((info, bytes)) => Ok(Self::new(store, location, info, bytes, patience)),
             Err(Error::AlreadyExists { .. }) => Err(Error::AlreadyRepository {
                 location: location.to_string(),
                 id: Self::open_on(store, location, patience).await?.info.repository_id.clone(),
@@ -103,168 +106,171 @@ impl Repository {
         }
     }
 
-    /// Opens a repository that exists.
+    /// Opens an existing repository.
     ///
     /// # Errors
-    /// [`Error::RepositoryMissing`] when there is none, [`Error::BucketMissing`] when there is not
-    /// even its bucket; [`Error::UnknownFormat`] for a later format; [`Error::Store`] when the
-    /// store cannot be reached or refuses.
+    /// Returns [`Error::RepositoryMissing`] or [`Error::BucketMissing`] if the repository or its
+    /// bucket does not exist, [`Error::UnknownFormat`] if the format is newer than this version
+    /// supports, and [`Error::Store`] if the storage backend is unreachable or denies the request.
     pub async fn open(location: &Location, options: &StoreOptions) -> Result<Self> {
         let Opened { store, uploads } = store::reach(location, options, false).await?;
-        let opened = Self::open_on(store, location, store::patience(options)).await?;
-        Ok(Self { uploads, ..opened })
+        let repository = Self::open_on(store, location, store::patience(options)).await?;
+        Ok(Self { uploads, ..repository })
     }
 
-    /// Opens a repository on a store that the caller has opened; keys are relative to it. A sweep
-    /// does not search it for unfinished uploads.
+    /// Opens a repository in an already opened storage backend. Keys are relative to `store`.
+    ///
+    /// Garbage collection does not look for incomplete uploads in a repository opened this way.
     ///
     /// # Errors
-    /// As [`Repository::open`].
+    /// Returns the same errors as [`Repository::open`].
     pub async fn open_on(store: Store, location: &Location, patience: Patience) -> Result<Self> {
-        let read = read_small(store.as_ref(), &key(), MAX_INFO, &patience).await;
-        let bytes = read.map_err(|error| missing(location, error))?;
-        let info = parse(location, &bytes)?;
-        Ok(Self::assemble(store, location, info, bytes, patience))
+        let read = read_small(store.as_ref(), &info_key(), MAX_INFO_BYTES, &patience).await;
+        let bytes = read.map_err(|error| explain_missing(location, error))?;
+        let info = parse_info(location, &bytes)?;
+        Ok(Self::new(store, location, info, bytes, patience))
     }
 
-    fn assemble(
+    fn new(
         store: Store,
         location: &Location,
         info: RepositoryInfo,
         info_bytes: Bytes,
         patience: Patience,
     ) -> Self {
-        let location = location.clone();
-        let (info, uploads) = (Arc::new(info), Uploads::Unlisted);
         Self {
             store,
-            uploads,
-            location,
-            info,
+            uploads: Uploads::Unlisted,
+            location: location.clone(),
+            info: Arc::new(info),
             info_bytes,
             pinned_id: None,
             copies: Arc::default(),
             public_key: None,
             signer: None,
             patience,
-            ignores_condition: false,
+            ignores_write_condition: false,
             cache: None,
             deletes: Arc::default(),
             damaged_image: None,
         }
     }
 
-    /// Whether the store keeps the condition of writes, as `init` or somebody since found out.
+    /// Returns the storage backend's support for conditional writes, as detected by `init` or
+    /// overridden by [`Repository::without_write_condition`].
     #[must_use]
     pub fn write_condition(&self) -> WriteCondition {
         match self.info.conditional_writes {
-            _ if self.ignores_condition => WriteCondition::NotKept,
+            _ if self.ignores_write_condition => WriteCondition::NotKept,
             Some(true) => WriteCondition::Kept,
             Some(false) => WriteCondition::NotKept,
             None => WriteCondition::Unknown,
         }
     }
 
-    /// From now on keeps the manifests that listings show, and their signatures, below `root`, for
-    /// whoever reads them next. Reading a local repository is as quick as that.
+    /// Enables a cache of listed manifests and their signatures in the directory `root`.
+    ///
+    /// A local repository is not cached, because reading it is as fast as reading the cache.
     #[must_use]
     pub fn with_cache(mut self, root: &std::path::Path) -> Self {
         if !self.location.is_local() {
-            let whose = format!("{} {}", self.location, self.info.repository_id);
-            self.cache = Cache::open(root, &whose);
+            let cache_key = format!("{} {}", self.location, self.info.repository_id);
+            self.cache = Cache::open(root, &cache_key);
         }
         self
     }
 
-    /// From now on looks before it writes: the store does not keep the condition of writes,
-    /// whatever `init` found out.
+    /// Treats conditional writes as unsupported, regardless of what `init` detected. The repository
+    /// then checks whether an object exists before creating it.
     #[must_use]
     pub const fn without_write_condition(mut self) -> Self {
-        self.ignores_condition = true;
+        self.ignores_write_condition = true;
         self
     }
 
-    /// From now on refuses manifests that are not signed by this key's secret half.
+    /// Requires manifests to have a signature that `key` verifies.
     #[must_use]
     pub fn with_public_key(mut self, key: PublicKey) -> Self {
         self.public_key = Some(key);
         self
     }
 
-    /// From now on signs the pages of the ledger, and where histories begin, where there is a key.
+    /// Sets the key that signs deletion log pages and timeline records. `None` disables signing.
     #[must_use]
     pub fn with_signer(mut self, key: Option<SigningKey>) -> Self {
         self.signer = key.map(Arc::new);
         self
     }
 
-    /// The key that signs what is noted here, where there is one.
+    /// Returns the key that signs deletion log pages and timeline records, if any.
     #[must_use]
     pub fn signer(&self) -> Option<&SigningKey> {
         self.signer.as_deref()
     }
 
-    /// Whether whoever has the public key will miss what is deleted here, because nobody signs that
-    /// it was deleted on purpose.
+    /// Returns `true` if a public key is configured but no signing key is.
+    ///
+    /// Deletions are then logged without a signature, so readers that use the public key report the
+    /// deleted snapshots as missing.
     #[must_use]
     pub const fn deletes_unsigned(&self) -> bool {
         self.public_key.is_some() && self.signer.is_none()
     }
 
-    /// From now on takes manifests for this repository's that were written into the one with this
-    /// id, whatever `etcdr.json` says.
+    /// Overrides the repository ID in `etcdr.json`. Manifests that were written to the repository
+    /// with this ID are accepted as belonging to this repository.
     #[must_use]
     pub fn with_id(mut self, id: &str) -> Self {
         self.pinned_id = Some(id.into());
         self
     }
 
-    /// From now on reads this image as a store gives it that has lost a byte of it: for drills. The
-    /// stored object stays as it is.
+    /// Simulates a corrupt byte whenever this snapshot data is read, for drills. The stored object
+    /// is not modified.
     #[must_use]
     pub fn with_damaged_image(mut self, image: &Image) -> Self {
         self.damaged_image = Some(image.key.as_str().into());
         self
     }
 
-    /// The id of the repository.
+    /// Returns the repository ID from [`Repository::with_id`], or else from `etcdr.json`.
     #[must_use]
     pub fn id(&self) -> &str {
         self.pinned_id.as_deref().unwrap_or(&self.info.repository_id)
     }
 
-    /// Refuses a signing key for which the public key that is used here does not vouch.
+    /// Checks that `signer` matches the configured public key, if there is one.
     ///
     /// # Errors
-    /// [`Error::BadKey`].
+    /// Returns [`Error::BadKey`] if the keys do not match.
     pub fn check_signer(&self, signer: &SigningKey) -> Result<()> {
         self.public_key.as_ref().map_or(Ok(()), |public| signer.check_matches(public))
     }
 
-    /// Whether a public key is configured.
+    /// Returns `true` if a public key is configured, so that signatures are verified.
     #[must_use]
     pub const fn checks_signatures(&self) -> bool {
         self.public_key.is_some()
     }
 
-    /// Content of `etcdr.json`.
+    /// Returns the parsed contents of `etcdr.json`.
     #[must_use]
     pub fn info(&self) -> &RepositoryInfo {
         &self.info
     }
 
-    /// Where it is.
+    /// Returns the location of the repository.
     #[must_use]
     pub const fn location(&self) -> &Location {
         &self.location
     }
 
-    /// Who images are encrypted to when a save says nothing; `None` when the repository was made
-    /// with `--no-encryption`.
+    /// Returns the recipients to encrypt to when a save does not specify any, or `None` if the
+    /// repository was created with `--no-encryption`.
     ///
     /// # Errors
-    /// [`Error::BadRecipient`] or [`Error::NoRecipients`] when `etcdr.json` is not as `init` wrote
-    /// it.
+    /// Returns [`Error::BadRecipient`] or [`Error::NoRecipients`] if the recipients in `etcdr.json`
+    /// are invalid or missing.
     pub fn default_recipients(&self) -> Result<Option<Recipients>> {
         if self.info.unencrypted && self.info.recipients.is_empty() {
             return Ok(None);
@@ -279,34 +285,37 @@ impl std::fmt::Debug for Repository {
     }
 }
 
-fn key() -> Path {
+fn info_key() -> Path {
     Path::from(layout::REPOSITORY)
 }
 
-fn check(info: &RepositoryInfo) -> Result<()> {
+fn validate_recipients(info: &RepositoryInfo) -> Result<()> {
     if info.unencrypted && info.recipients.is_empty() {
         return Ok(());
     }
     Recipients::parse(&info.recipients).map(drop)
 }
 
-/// Format first: a later version's file is called that, and not malformed.
-fn parse(location: &Location, bytes: &[u8]) -> Result<RepositoryInfo> {
+/// Parses `etcdr.json`. The format version is checked first, so that a file from a newer version is
+/// reported as unsupported rather than malformed.
+fn parse_info(location: &Location, bytes: &[u8]) -> Result<RepositoryInfo> {
     #[derive(Deserialize)]
-    struct Probe {
+    struct FormatProbe {
         format: u64,
     }
+
     let malformed =
         |error: serde_json::Error| Error::damaged(layout::REPOSITORY, error.to_string());
-    let Probe { format } = serde_json::from_slice(bytes).map_err(malformed)?;
+    let FormatProbe { format } = serde_json::from_slice(bytes).map_err(malformed)?;
     if format != u64::from(FORMAT) {
         return Err(Error::UnknownFormat { location: location.to_string(), found: format });
     }
+
     serde_json::from_slice(bytes).map_err(malformed)
 }
 
-/// Distinguishes a missing bucket from a missing repository.
-fn missing(location: &Location, error: Error) -> Error {
+/// Converts a "not found" error into [`Error::RepositoryMissing`] or [`Error::BucketMissing`].
+fn explain_missing(location: &Location, error: Error) -> Error {
     let location = location.to_string();
     match error.store_fault() {
         Some(StoreFault::Missing) => {
@@ -318,36 +327,38 @@ fn missing(location: &Location, error: Error) -> Error {
     }
 }
 
-// Every request of a repository to its store: each is tried again, has a deadline, and is heard
-// while it waits.
+// Requests to the storage backend. Each request is retried, has a timeout, and reports its waits.
 
 impl Repository {
-    /// The store, to write to it. Fails where the disk of a local repository is gone since it was
-    /// opened: everything would be written into the empty folder below it.
-    async fn to_write(&self) -> Result<&dyn ObjectStore> {
+    /// Returns the storage backend for a write.
+    ///
+    /// Fails if the disk of a local repository has been unmounted since the repository was opened.
+    /// Otherwise, the write would go to the empty mount point.
+    async fn writable_store(&self) -> Result<&dyn ObjectStore> {
         let store = self.store.as_ref();
         if self.location.is_local() {
-            let read = read_small(store, &key(), MAX_INFO, &self.patience).await;
-            read.map_err(|error| missing(&self.location, error))?;
+            let read = read_small(store, &info_key(), MAX_INFO_BYTES, &self.patience).await;
+            read.map_err(|error| explain_missing(&self.location, error))?;
         }
         Ok(store)
     }
 
-    /// Writes an object that must not exist yet.
+    /// Creates an object, or fails with [`Error::AlreadyExists`] if the key is taken.
     pub(crate) async fn create(&self, key: &Path, bytes: &Bytes) -> Result<Proven> {
-        let (store, condition) = (self.to_write().await?, self.write_condition());
+        let store = self.writable_store().await?;
+        let condition = self.write_condition();
         objects::create(store, key, bytes, &self.patience, condition).await
     }
 
-    /// Writes an object that must not exist yet, and relies on the store alone for that.
+    /// Creates an object with a conditional write, without first checking whether it exists.
     pub(crate) async fn create_blindly(&self, key: &Path, bytes: &Bytes) -> Result<Proven> {
-        let store = self.to_write().await?;
+        let store = self.writable_store().await?;
         objects::create(store, key, bytes, &self.patience, WriteCondition::Kept).await
     }
 
-    /// Writes an object, whatever is there.
+    /// Writes an object, overwriting any existing object.
     pub(crate) async fn put(&self, key: &Path, bytes: &Bytes) -> Result<Proven> {
-        objects::put(self.to_write().await?, key, bytes, &self.patience).await
+        objects::put(self.writable_store().await?, key, bytes, &self.patience).await
     }
 
     /// Reads a whole object of at most `limit` bytes.
@@ -355,7 +366,7 @@ impl Repository {
         read_small(self.store.as_ref(), key, limit, &self.patience).await
     }
 
-    /// The same, and which version of it that is.
+    /// Reads a whole object of at most `limit` bytes, and returns it with its version.
     pub(crate) async fn read_version(
         &self,
         key: &Path,
@@ -364,42 +375,52 @@ impl Repository {
         objects::read_version(self.store.as_ref(), key, limit, &self.patience).await
     }
 
-    /// Writes an object in the place of that version; [`Error::AlreadyExists`] where there is
-    /// another.
+    /// Overwrites an object if it still has the given version. Fails with [`Error::AlreadyExists`]
+    /// if the object has changed.
     pub(crate) async fn put_in_place_of(
         &self,
         key: &Path,
         bytes: &Bytes,
         version: &UpdateVersion,
     ) -> Result<Proven> {
-        objects::replace(self.to_write().await?, key, bytes, version, &self.patience).await
+        objects::replace(self.writable_store().await?, key, bytes, version, &self.patience).await
     }
 
-    /// [`Repository::read_small`] of an object that a listing has shown so: without a request where
-    /// it was read before.
+    /// Reads an object like [`Repository::read_small`], but uses the cached copy if it matches
+    /// `stamp` from a listing.
     pub(crate) async fn read_cached(
         &self,
         key: &Path,
         limit: u64,
-        shown: Option<Stamp>,
+        stamp: Option<Stamp>,
     ) -> Result<Bytes> {
-        let (Some(cache), Some(stamp)) = (&self.cache, shown) else {
+        let (Some(cache), Some(stamp)) = (&self.cache, stamp) else {
             return self.read_small(key, limit).await;
         };
-        let blocking = |error: tokio::task::JoinError| Error::Worker(error.to_string());
-        let (own, at) = (cache.clone(), key.clone());
-        let kept = tokio::task::spawn_blocking(move || own.get(&at, stamp)).await;
-        if let Some(bytes) = kept.map_err(blocking)?.filter(|bytes| bytes.len() as u64 <= limit) {
+        let worker_error = |error: tokio::task::JoinError| Error::Worker(error.to_string());
+
+        let lookup = tokio::task::spawn_blocking({
+            let cache = cache.clone();
+            let key = key.clone();
+            move || cache.get(&key, stamp)
+        });
+        let cached = lookup.await.map_err(worker_error)?;
+        if let Some(bytes) = cached.filter(|bytes| bytes.len() as u64 <= limit) {
             return Ok(bytes);
         }
+
         let bytes = self.read_small(key, limit).await?;
-        let (own, at, new) = (cache.clone(), key.clone(), bytes.clone());
-        let put = tokio::task::spawn_blocking(move || own.put(&at, stamp, &new)).await;
-        put.map_err(blocking)?;
+        let insertion = tokio::task::spawn_blocking({
+            let cache = cache.clone();
+            let key = key.clone();
+            let bytes = bytes.clone();
+            move || cache.put(&key, stamp, &bytes)
+        });
+        insertion.await.map_err(worker_error)?;
         Ok(bytes)
     }
 
-    /// What is under a prefix, entry by entry. Whoever collects a listing tries it again.
+    /// Streams the metadata of all objects under `prefix`. The caller must retry a failed listing.
     pub(crate) fn under<'a>(
         &'a self,
         prefix: &'a Path,
@@ -407,16 +428,17 @@ impl Repository {
         objects::under(self.store.as_ref(), prefix, &self.patience)
     }
 
-    /// Objects and folders directly below a prefix, or below the root.
+    /// Lists the objects and directories directly under `prefix`, or under the root if it is
+    /// `None`.
     pub(crate) async fn folder(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let shown = prefix.map_or_else(|| self.location.to_string(), ToString::to_string);
+        let display_name = prefix.map_or_else(|| self.location.to_string(), ToString::to_string);
         retried(&self.patience, || {
-            in_time(&self.patience, "list", &shown, self.store.list_with_delimiter(prefix))
+            in_time(&self.patience, "list", &display_name, self.store.list_with_delimiter(prefix))
         })
         .await
     }
 
-    /// What is known of an object; `None` when there is none.
+    /// Returns an object's metadata, or `None` if the object does not exist.
     pub(crate) async fn head(&self, key: &Path) -> Result<Option<ObjectMeta>> {
         let head =
             retried(&self.patience, || in_time(&self.patience, "stat", key, self.store.head(key)));
@@ -426,7 +448,7 @@ impl Repository {
         }
     }
 
-    /// Deletes an object. `false` when there was none, where the store says so.
+    /// Deletes an object. Returns `false` if the storage backend reports that it did not exist.
     pub(crate) async fn delete(&self, key: &Path) -> Result<bool> {
         let deleted = retried(&self.patience, || {
             in_time(&self.patience, "delete", key, self.store.delete(key))
@@ -437,21 +459,25 @@ impl Repository {
         }
     }
 
-    /// [`Repository::delete`] of what must not come back: the store is asked whether it is gone.
+    /// Deletes an object like [`Repository::delete`], then verifies that the object is gone.
     pub(crate) async fn remove(&self, key: &Path) -> Result<bool> {
         objects::remove(self.store.as_ref(), key, &self.patience).await
     }
 
-    /// Copies an object to a key that has none. Stores without a conditional copy are looked at
-    /// first; the random part of an id keeps two writers apart.
+    /// Copies an object to a key that must not exist yet.
+    ///
+    /// If the storage backend has no conditional copy, checks for the target first. That check is
+    /// not atomic, but the random part of a snapshot ID keeps concurrent writers from sharing a
+    /// key.
     pub(crate) async fn copy_new(&self, from: &Path, to: &Path, size: u64) -> Result<()> {
-        let tried = retried_with(&self.patience, size, || {
+        let conditional_copy = retried_with(&self.patience, size, || {
             in_time(&self.patience, "copy", from, self.store.copy_if_not_exists(from, to))
         });
-        match tried.await {
+        match conditional_copy.await {
             Err(error) if error.store_fault() == Some(StoreFault::Unsupported) => {}
             other => return other,
         }
+
         if self.head(to).await?.is_some() {
             return Err(Error::AlreadyExists { key: to.to_string() });
         }
@@ -461,32 +487,36 @@ impl Repository {
         .await
     }
 
-    /// Whether objects may be deleted here. The store is asked once, by deleting an object that has
-    /// never been: rights are checked before the key is searched.
-    pub(crate) async fn may_delete(&self, near: &Path) -> bool {
-        let asked = self.deletes.get_or_try_init(|| async {
-            match self.delete(&layout::delete_probe(near)).await {
+    /// Returns `true` if the storage backend permits deleting objects next to `staging_key`.
+    ///
+    /// The first call probes the permission by deleting a key that never exists. This works because
+    /// backends check permissions before they look up the key.
+    pub(crate) async fn may_delete(&self, staging_key: &Path) -> bool {
+        let probe = self.deletes.get_or_try_init(|| async {
+            match self.delete(&layout::delete_probe(staging_key)).await {
                 Ok(_) => Ok(true),
                 Err(error) if error.store_fault().is_some_and(StoreFault::is_withheld) => Ok(false),
                 Err(error) => Err(error),
             }
         });
-        // Not known: then the usual way.
-        asked.await.copied().unwrap_or(true)
+        // If the probe fails, assume the common case that deletes are allowed.
+        probe.await.copied().unwrap_or(true)
     }
 
-    /// Whether an object stays in the store, and on the bill, when it is deleted. Google and Azure
-    /// keep it for a week, unless somebody has turned that off ("soft delete"). S3 keeps it as an
-    /// older version in buckets with versions, which every bucket with object lock has.
+    /// Returns `true` if the object would still be stored, and billed, after it is deleted.
+    ///
+    /// GCS and Azure keep deleted objects for a week unless soft delete is disabled. S3 keeps them
+    /// as older versions in versioned buckets, which include all buckets with Object Lock.
     pub(crate) async fn keeps_deleted(&self, key: &Path) -> bool {
         match self.location.kind() {
             StoreKind::S3(_) => {}
             StoreKind::Gcs(_) | StoreKind::Azure(_) => return true,
             StoreKind::File(_) | StoreKind::Memory => return false,
         }
-        // S3's word for an object that was written while the bucket kept no versions.
-        let named = |meta: ObjectMeta| meta.version.is_some_and(|version| version != "null");
-        // Not known: then the usual way.
-        self.head(key).await.ok().flatten().is_some_and(named)
+
+        // S3 reports the version "null" for an object that was written while versioning was off.
+        let is_versioned = |meta: ObjectMeta| meta.version.is_some_and(|version| version != "null");
+        // If the request fails, assume the common case of an unversioned bucket.
+        self.head(key).await.ok().flatten().is_some_and(is_versioned)
     }
 }

@@ -1,12 +1,14 @@
-//! Which snapshots stay and which go, and why. Pure: a policy, a time, what there is, what is held.
+//! Evaluates a retention policy to decide which snapshots to keep. The functions are pure.
 //!
-//! Rules count for each etcd cluster by itself: two that are saved under one name, or one before
-//! and after a restore, take no place from one another. Every rule picks from all snapshots, and
-//! once more from the sound ones alone, so that suspect and damaged snapshots take no place from
-//! sound ones; and once from imported files whose time nobody knows, by the time of their import.
-//! What any rule picks stays. Then, if there is a limit of size, the oldest go until the rest fits.
-//! Three things are never deleted: what is held, the newest sound snapshot of each cluster, and the
-//! newest one of each that an audit found good.
+//! The rules apply to each etcd cluster separately. Two clusters that share a cluster name, or one
+//! cluster before and after a restore, therefore do not compete for slots. Each rule selects three
+//! times: from all dated snapshots, from only the healthy ones, and from imported snapshots without
+//! a time, which are ordered by import time. The second pass keeps suspect and corrupt snapshots
+//! from displacing healthy ones.
+//!
+//! A snapshot is kept if any rule selects it. If there is a size limit, the oldest snapshots are
+//! then deleted until the rest fit. Held snapshots are never deleted, and neither are each
+//! cluster's newest healthy snapshot and its newest snapshot that passed an audit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,26 +21,26 @@ use crate::error::{Error, Result};
 use crate::holds::HoldState;
 use crate::newest::{self, Candidate, Taken};
 
-/// A retention that was checked: its time zone exists, and its size limit is not zero.
+/// A validated retention policy, with a known time zone and a nonzero size limit, if any.
 #[derive(Debug, Clone)]
 pub struct Policy {
     retention: Retention,
     zone: Zone,
 }
 
-/// What is decided about a snapshot.
+/// The decision to keep or delete a snapshot, with its reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// The snapshot.
+    /// The snapshot that the decision applies to.
     pub candidate: Candidate,
-    /// Whether it stays.
+    /// Whether to keep or delete the snapshot.
     pub action: PruneAction,
-    /// Why: one at least.
+    /// The reasons for the decision. Never empty.
     pub reasons: Vec<PruneReason>,
 }
 
 impl Verdict {
-    /// Whether it stays.
+    /// Returns `true` if the snapshot is kept.
     #[must_use]
     pub fn keeps(&self) -> bool {
         self.action == PruneAction::Keep
@@ -46,34 +48,37 @@ impl Verdict {
 }
 
 impl Policy {
-    /// Checks a retention. A count or a time of zero is no rule.
+    /// Validates the retention settings. A count or duration of zero disables its rule.
     ///
     /// # Errors
-    /// [`Error::BadPolicy`] for a time zone that does not exist and for a limit of no bytes.
+    /// Returns [`Error::BadPolicy`] if the time zone is unknown or the size limit is zero.
     pub fn new(retention: &Retention) -> Result<Self> {
-        let bad = |what: String| Error::BadPolicy { what };
-        let name = retention.time_zone.as_deref().unwrap_or("UTC");
-        let zone = name.parse::<Zone>().map_err(|_| {
-            bad(format!("{name:.60} is not a time zone such as UTC or Europe/Berlin"))
+        let bad_policy = |what: String| Error::BadPolicy { what };
+        let zone_name = retention.time_zone.as_deref().unwrap_or("UTC");
+        let zone = zone_name.parse::<Zone>().map_err(|_| {
+            bad_policy(format!("{zone_name:.60} is not a time zone such as UTC or Europe/Berlin"))
         })?;
         if retention.max_total_size.is_some_and(|size| size.0 == 0) {
-            return Err(bad("max_total_size must be greater than zero".to_owned()));
+            return Err(bad_policy("max_total_size must be greater than zero".to_owned()));
         }
         Ok(Self { retention: retention.clone(), zone })
     }
 
-    /// Whether it can delete anything at all.
+    /// Returns `true` if the policy has a keep rule or a size limit, and can therefore delete
+    /// snapshots.
     #[must_use]
     pub fn has_rules(&self) -> bool {
-        self.retention.max_total_size.is_some() || self.keeps_by_rule()
+        self.retention.max_total_size.is_some() || self.has_keep_rule()
     }
 
-    /// Whether there is a rule that picks what stays; without one, all stay.
-    fn keeps_by_rule(&self) -> bool {
-        self.counted().iter().any(|(count, _)| *count > 0) || self.within().is_some()
+    /// Returns `true` if any keep rule is enabled. Without one, only the size limit deletes
+    /// snapshots.
+    fn has_keep_rule(&self) -> bool {
+        self.count_rules().iter().any(|(count, _)| *count > 0) || self.keep_within().is_some()
     }
 
-    fn counted(&self) -> [(usize, PruneRule); 6] {
+    /// Returns each count-based rule with the number of snapshots that it keeps.
+    fn count_rules(&self) -> [(usize, PruneRule); 6] {
         let rules = &self.retention;
         [
             (rules.keep_last, PruneRule::Last),
@@ -86,54 +91,61 @@ impl Policy {
         .map(|(count, rule)| (count.unwrap_or(0).try_into().unwrap_or(usize::MAX), rule))
     }
 
-    fn within(&self) -> Option<Duration> {
+    /// Returns the `keep_within` duration, or `None` if the rule is disabled.
+    fn keep_within(&self) -> Option<Duration> {
         let span = self.retention.keep_within?.0;
         let longest = || Duration::try_days(365_000).unwrap_or(Duration::MAX);
         (!span.is_zero()).then(|| Duration::from_std(span).unwrap_or_else(|_| longest()))
     }
 }
 
-/// Decides about each snapshot; the answer is in the order of ids, the latest first. `holds` are
-/// those of the repository, as of now.
+/// Decides whether to keep or delete each snapshot, given the repository's current `holds`. Returns
+/// the verdicts in order of snapshot ID, newest first.
 #[must_use]
 pub fn decide(
     policy: &Policy,
     candidates: &[Candidate],
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Vec<Verdict> {
-    let mut all = candidates.to_vec();
-    all.sort_unstable_by_key(|candidate| std::cmp::Reverse(candidate.id));
-    all.dedup_by_key(|candidate| candidate.id);
-    let mut reasons: Reasons = BTreeMap::new();
-    let protected = protect(&mut reasons, &all, holds);
+    let mut snapshots = candidates.to_vec();
+    snapshots.sort_unstable_by_key(|candidate| std::cmp::Reverse(candidate.id));
+    snapshots.dedup_by_key(|candidate| candidate.id);
+
+    let mut reasons: KeepReasons = BTreeMap::new();
+    let protected = protect_snapshots(&mut reasons, &snapshots, holds);
+
     let mut clusters: BTreeMap<Option<ClusterId>, Vec<Candidate>> = BTreeMap::new();
-    for candidate in &all {
+    for candidate in &snapshots {
         match candidate.taken {
             Taken::Ahead { .. } => {
                 let detail = "dated in the future because a clock was wrong".to_owned();
-                add(&mut reasons, candidate.id, PruneRule::Future, detail);
+                add_reason(&mut reasons, candidate.id, PruneRule::Future, detail);
             }
             Taken::At(_) | Taken::Unknown => {
                 clusters.entry(candidate.cluster_id).or_default().push(*candidate);
             }
         }
     }
-    for of_one in clusters.values() {
-        choose(&mut reasons, policy, of_one);
+    for cluster_snapshots in clusters.values() {
+        apply_rules_to_cluster(&mut reasons, policy, cluster_snapshots);
     }
-    let several =
-        all.iter().any(|one| Some(one.cluster_id) != all.first().map(|one| one.cluster_id));
-    for one in all.iter().filter(|_| several) {
-        name_cluster(reasons.get_mut(&one.id), one.cluster_id);
+
+    let first_cluster = snapshots.first().map(|snapshot| snapshot.cluster_id);
+    if snapshots.iter().any(|snapshot| Some(snapshot.cluster_id) != first_cluster) {
+        for snapshot in &snapshots {
+            append_cluster_to_reasons(reasons.get_mut(&snapshot.id), snapshot.cluster_id);
+        }
     }
+
     let kept: BTreeSet<SnapshotId> = reasons.keys().copied().collect();
-    let oversize = oversize(policy, &all, &kept, &protected);
-    all.into_iter()
-        .map(|candidate| judge(policy, candidate, &mut reasons, &oversize, holds))
+    let over_limit = select_over_size_limit(policy, &snapshots, &kept, &protected);
+    snapshots
+        .into_iter()
+        .map(|candidate| build_verdict(policy, candidate, &mut reasons, &over_limit, holds))
         .collect()
 }
 
-/// What is decided about a snapshot whose place `new` has taken.
+/// Returns the verdict for a snapshot that `new` has replaced: delete it unless it is held.
 #[must_use]
 pub fn replaced(
     old: &Candidate,
@@ -141,7 +153,7 @@ pub fn replaced(
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Verdict {
     let (action, rule, detail) = match holds.get(&old.id).and_then(HoldState::holding) {
-        Some(why) => (PruneAction::Keep, PruneRule::Held, why),
+        Some(detail) => (PruneAction::Keep, PruneRule::Held, detail),
         None => {
             let detail =
                 format!("replaced by {new}, which has the same content and different recipients");
@@ -151,92 +163,114 @@ pub fn replaced(
     Verdict { candidate: *old, action, reasons: vec![PruneReason::new(rule, detail)] }
 }
 
-/// Says of which etcd cluster a snapshot is a newest one, where there are several.
-fn name_cluster(reasons: Option<&mut Vec<PruneReason>>, cluster_id: Option<ClusterId>) {
+/// Adds the etcd cluster to each per-cluster reason. Used when the snapshots come from several
+/// clusters.
+fn append_cluster_to_reasons(
+    reasons: Option<&mut Vec<PruneReason>>,
+    cluster_id: Option<ClusterId>,
+) {
     use PruneRule::{Future, Held, NoRule};
-    let of =
+    let cluster_label =
         cluster_id.map_or("an unknown etcd cluster".to_owned(), |id| format!("etcd cluster {id}"));
     for reason in reasons.into_iter().flatten() {
         if !matches!(reason.rule, Future | Held | NoRule) {
             reason.cluster_id = cluster_id;
             reason.rule_detail = cluster_id.map(|_| reason.detail.clone());
-            reason.detail.push_str(&format!(" in {of}"));
+            reason.detail.push_str(&format!(" in {cluster_label}"));
         }
     }
 }
 
-/// Lets the rules choose from the snapshots of one etcd cluster.
-fn choose(reasons: &mut Reasons, policy: &Policy, of_one: &[Candidate]) {
-    if !policy.keeps_by_rule() {
-        for candidate in of_one {
-            add(reasons, candidate.id, PruneRule::NoRule, "no keep rule is configured".to_owned());
+/// Applies the keep rules to the snapshots of one etcd cluster.
+fn apply_rules_to_cluster(
+    reasons: &mut KeepReasons,
+    policy: &Policy,
+    cluster_snapshots: &[Candidate],
+) {
+    if !policy.has_keep_rule() {
+        for candidate in cluster_snapshots {
+            add_reason(
+                reasons,
+                candidate.id,
+                PruneRule::NoRule,
+                "no keep rule is configured".to_owned(),
+            );
         }
         return;
     }
-    let mut of_one = of_one.to_vec();
-    newest::sort(&mut of_one);
+
+    let mut cluster_snapshots = cluster_snapshots.to_vec();
+    newest::sort(&mut cluster_snapshots);
     let (dated, undated): (Vec<_>, Vec<_>) =
-        of_one.into_iter().partition(|one| one.taken.time().is_some());
-    let sound: Vec<_> = dated.iter().copied().filter(|one| one.proof.is_sound()).collect();
-    for from in [&dated, &sound, &undated] {
-        pick(reasons, policy, from);
+        cluster_snapshots.into_iter().partition(|snapshot| snapshot.taken.time().is_some());
+    let healthy: Vec<_> =
+        dated.iter().copied().filter(|snapshot| snapshot.proof.is_sound()).collect();
+    for group in [&dated, &healthy, &undated] {
+        apply_keep_rules(reasons, policy, group);
     }
 }
 
-/// The time that a rule goes by: that of the capture, or that of the import where nobody knows
-/// more.
-fn time_of(candidate: &Candidate) -> DateTime<Utc> {
+/// Returns the time that the rules use for a snapshot: the time at which it was taken if known, or
+/// else the time of its import.
+fn retention_time(candidate: &Candidate) -> DateTime<Utc> {
     candidate.taken.time().unwrap_or_else(|| candidate.id.time())
 }
 
-type Reasons = BTreeMap<SnapshotId, Vec<PruneReason>>;
+/// The reasons to keep each snapshot. A snapshot without an entry is deleted.
+type KeepReasons = BTreeMap<SnapshotId, Vec<PruneReason>>;
 
-fn add(reasons: &mut Reasons, id: SnapshotId, rule: PruneRule, detail: String) {
+/// Adds a reason to keep a snapshot, unless the same rule has already given one.
+fn add_reason(reasons: &mut KeepReasons, id: SnapshotId, rule: PruneRule, detail: String) {
     let list = reasons.entry(id).or_default();
     if list.iter().all(|reason| reason.rule != rule) {
         list.push(PruneReason::new(rule, detail));
     }
 }
 
-/// What nothing overrules.
-fn protect(
-    reasons: &mut Reasons,
-    all: &[Candidate],
+/// Adds reasons for the snapshots that must never be deleted, and returns their IDs.
+fn protect_snapshots(
+    reasons: &mut KeepReasons,
+    snapshots: &[Candidate],
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> BTreeSet<SnapshotId> {
-    for candidate in all {
+    for candidate in snapshots {
         if let Some(detail) = holds.get(&candidate.id).and_then(HoldState::holding) {
-            add(reasons, candidate.id, PruneRule::Held, detail);
+            add_reason(reasons, candidate.id, PruneRule::Held, detail);
         }
     }
-    for (id, detail) in newest::protected(all) {
-        add(reasons, id, PruneRule::NewestVerified, detail.to_owned());
+    for (id, detail) in newest::protected(snapshots) {
+        add_reason(reasons, id, PruneRule::NewestVerified, detail.to_owned());
     }
     reasons.keys().copied().collect()
 }
 
-/// Gives every rule its choice of these snapshots, which are newest first.
-fn pick(reasons: &mut Reasons, policy: &Policy, from: &[Candidate]) {
-    for (count, rule) in policy.counted() {
-        let (mut left, mut last) = (count, None);
-        for (at, candidate) in from.iter().enumerate() {
-            if left == 0 {
+/// Applies each keep rule to `snapshots`, which must be sorted newest first.
+fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Candidate]) {
+    for (count, rule) in policy.count_rules() {
+        let mut remaining = count;
+        let mut previous_bucket = None;
+        for (index, candidate) in snapshots.iter().enumerate() {
+            if remaining == 0 {
                 break;
             }
-            let (bucket, detail) = bucket(rule, &policy.zone, time_of(candidate), at);
-            if last.replace(bucket) != Some(bucket) {
-                left -= 1;
-                add(reasons, candidate.id, rule, detail);
+            let (bucket, detail) =
+                time_bucket(rule, &policy.zone, retention_time(candidate), index);
+            if previous_bucket.replace(bucket) != Some(bucket) {
+                remaining -= 1;
+                add_reason(reasons, candidate.id, rule, detail);
             }
         }
     }
-    let (Some(within), Some(newest)) = (policy.within(), from.first()) else { return };
-    // Back from the newest and not from now: when backups have stopped, the last ones do not run
-    // out.
-    for candidate in from {
-        if time_of(newest).signed_duration_since(time_of(candidate)) <= within {
+
+    let (Some(keep_within), Some(newest)) = (policy.keep_within(), snapshots.first()) else {
+        return;
+    };
+    // Measure from the newest snapshot rather than from now, so that the last snapshots do not
+    // expire when backups stop.
+    for candidate in snapshots {
+        if retention_time(newest).signed_duration_since(retention_time(candidate)) <= keep_within {
             let span = policy.retention.keep_within.unwrap_or_default();
-            add(
+            add_reason(
                 reasons,
                 candidate.id,
                 PruneRule::Within,
@@ -246,90 +280,102 @@ fn pick(reasons: &mut Reasons, policy: &Policy, from: &[Candidate]) {
     }
 }
 
-/// The bucket that a time falls into, as two numbers that distinguish it from its neighbours, and
-/// its name.
-fn bucket(rule: PruneRule, zone: &Zone, time: DateTime<Utc>, at: usize) -> ((i64, i64), String) {
+/// Returns the time bucket that a snapshot falls into under `rule`, as a comparable pair of numbers
+/// and a description. Under `keep_last`, each `index` is its own bucket.
+fn time_bucket(
+    rule: PruneRule,
+    zone: &Zone,
+    time: DateTime<Utc>,
+    index: usize,
+) -> ((i64, i64), String) {
     let local = zone.local(time);
     let day = i64::from(local.num_days_from_ce());
-    let name = |format: &str| local.format(format).to_string();
+    let format_time = |format: &str| local.format(format).to_string();
     match rule {
         PruneRule::Hourly => {
-            // The hour that a change of clocks repeats is two hours.
+            // Include the UTC offset, so that the hour repeated at the end of daylight saving time
+            // forms two buckets.
             let offset = i64::from(local.offset().local_minus_utc());
             let bucket = (day * 24 + i64::from(local.hour()), offset);
-            (bucket, format!("hourly snapshot for {}", name("%Y-%m-%d %H:00%:z")))
+            (bucket, format!("hourly snapshot for {}", format_time("%Y-%m-%d %H:00%:z")))
         }
-        PruneRule::Daily => ((day, 0), format!("daily snapshot for {}", name("%Y-%m-%d"))),
+        PruneRule::Daily => ((day, 0), format!("daily snapshot for {}", format_time("%Y-%m-%d"))),
         PruneRule::Weekly => {
             let week = local.iso_week();
             let bucket = (i64::from(week.year()), i64::from(week.week()));
-            (bucket, format!("weekly snapshot for {}", name("%G-W%V")))
+            (bucket, format!("weekly snapshot for {}", format_time("%G-W%V")))
         }
         PruneRule::Monthly => {
             let bucket = (i64::from(local.year()), i64::from(local.month()));
-            (bucket, format!("monthly snapshot for {}", name("%Y-%m")))
+            (bucket, format!("monthly snapshot for {}", format_time("%Y-%m")))
         }
         PruneRule::Yearly => {
-            ((i64::from(local.year()), 0), format!("yearly snapshot for {}", name("%Y")))
+            ((i64::from(local.year()), 0), format!("yearly snapshot for {}", format_time("%Y")))
         }
         _ => {
-            let place = i64::try_from(at).unwrap_or(i64::MAX).saturating_add(1);
-            ((place, 0), format!("recent snapshot #{place}"))
+            let position = i64::try_from(index).unwrap_or(i64::MAX).saturating_add(1);
+            ((position, 0), format!("recent snapshot #{position}"))
         }
     }
 }
 
-/// What must go, oldest first, so that the rest fits the limit of size.
-fn oversize(
+/// Returns the snapshots to delete, starting with the oldest, so that the kept ones fit within the
+/// size limit.
+fn select_over_size_limit(
     policy: &Policy,
-    all: &[Candidate],
+    snapshots: &[Candidate],
     kept: &BTreeSet<SnapshotId>,
     protected: &BTreeSet<SnapshotId>,
 ) -> BTreeSet<SnapshotId> {
-    let mut gone = BTreeSet::new();
-    let Some(limit) = policy.retention.max_total_size else { return gone };
-    let mut all = all.to_vec();
-    all.sort_by_key(|candidate| {
-        let ahead = matches!(candidate.taken, Taken::Ahead { .. });
-        std::cmp::Reverse((ahead, time_of(candidate), candidate.id))
+    let mut to_delete = BTreeSet::new();
+    let Some(limit) = policy.retention.max_total_size else { return to_delete };
+
+    let mut snapshots = snapshots.to_vec();
+    snapshots.sort_by_key(|candidate| {
+        let is_ahead = matches!(candidate.taken, Taken::Ahead { .. });
+        std::cmp::Reverse((is_ahead, retention_time(candidate), candidate.id))
     });
-    let rest = || all.iter().filter(|candidate| kept.contains(&candidate.id));
-    let mut total = rest().fold(0u128, |sum, candidate| sum + u128::from(candidate.stored_size));
-    for candidate in rest().rev() {
+
+    let kept_snapshots = || snapshots.iter().filter(|candidate| kept.contains(&candidate.id));
+    let mut total =
+        kept_snapshots().fold(0u128, |sum, candidate| sum + u128::from(candidate.stored_size));
+    for candidate in kept_snapshots().rev() {
         if total <= u128::from(limit.0) {
             break;
         }
         if !protected.contains(&candidate.id) {
             total -= u128::from(candidate.stored_size);
-            gone.insert(candidate.id);
+            to_delete.insert(candidate.id);
         }
     }
-    gone
+    to_delete
 }
 
-fn judge(
+/// Builds the final verdict for a snapshot from its keep reasons, the size limit and its hold.
+fn build_verdict(
     policy: &Policy,
     candidate: Candidate,
-    reasons: &mut Reasons,
-    oversize: &BTreeSet<SnapshotId>,
+    reasons: &mut KeepReasons,
+    over_limit: &BTreeSet<SnapshotId>,
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Verdict {
-    let mut found = reasons.remove(&candidate.id).unwrap_or_default();
+    let mut snapshot_reasons = reasons.remove(&candidate.id).unwrap_or_default();
     let mut action = PruneAction::Keep;
-    if oversize.contains(&candidate.id) {
+    if over_limit.contains(&candidate.id) {
         let size = policy.retention.max_total_size.unwrap_or_default();
         let detail = format!("total snapshot size exceeds {size}");
-        found = vec![PruneReason::new(PruneRule::MaxTotalSize, detail)];
+        snapshot_reasons = vec![PruneReason::new(PruneRule::MaxTotalSize, detail)];
         action = PruneAction::Delete;
-    } else if found.is_empty() {
+    } else if snapshot_reasons.is_empty() {
         let detail = "not matched by any keep rule".to_owned();
-        found.push(PruneReason::new(PruneRule::Unneeded, detail));
+        snapshot_reasons.push(PruneReason::new(PruneRule::Unneeded, detail));
         action = PruneAction::Delete;
     }
+
     if let Some(detail) = holds.get(&candidate.id).and_then(HoldState::expired) {
-        found.push(PruneReason::new(PruneRule::HoldExpired, detail));
+        snapshot_reasons.push(PruneReason::new(PruneRule::HoldExpired, detail));
     }
-    Verdict { candidate, action, reasons: found }
+    Verdict { candidate, action, reasons: snapshot_reasons }
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
-//! An image for other recipients: a new object with another age header, and the same bytes behind
-//! it. Nothing is decrypted but the key of the image.
+//! Changes the recipients of snapshot data by copying it with a new age header.
+//!
+//! Only the file key is decrypted. The encrypted payload is copied unchanged, and the old object is
+//! not modified.
 //!
 //! ```text
-//! old image ─ each piece checked ─▶ its header replaced ─▶ upload ─▶ read back ─▶ proven
+//! old data ─▶ verify each chunk ─▶ replace the header ─▶ upload ─▶ read back
 //! ```
-//! The old image stays as it is. No store that is used here copies a part of an object by itself:
-//! the bytes pass through this machine, in a few bounded buffers.
+//!
+//! None of the supported storage backends offers a server-side copy of part of an object, so the
+//! data passes through this host in a few bounded buffers.
 
 use std::io::Write as _;
 
@@ -28,23 +31,24 @@ use crate::repository::Repository;
 use crate::store::upload;
 use crate::store::upload::PartSize;
 
-/// An image on its way to other recipients.
-struct Rewrapped {
-    /// The new header.
+/// The inputs for writing snapshot data with a new age header.
+struct RewrapInput {
+    /// The new age header.
     header: Bytes,
-    /// Bytes of the old one, which are left out.
-    skip: usize,
+    /// The length in bytes of the old header, which is not copied.
+    old_header_len: usize,
+    /// The old snapshot data.
     stored: StoredBytes,
 }
 
 impl Repository {
-    /// Writes the image of a snapshot once more, as that of `id`, with a header for these
-    /// recipients, and reads it back. `identities` open the old one.
+    /// Copies the snapshot data `old` to the snapshot `id` with a new age header for `recipients`,
+    /// and reads it back. `identities` must decrypt the old data.
     ///
     /// # Errors
-    /// [`Error::NoIdentity`] and [`Error::WrongIdentity`]; as [`Repository::verify_object`] for an
-    /// old image that is damaged, and as [`Repository::read_back`] for the new one. Then there is
-    /// no new image.
+    /// Returns [`Error::NoIdentity`] or [`Error::WrongIdentity`] if the old data cannot be
+    /// decrypted, the errors of [`Repository::verify_object`] if it is corrupt, and the errors of
+    /// [`Repository::read_back`] for the new data. After an error, the new data is discarded.
     pub async fn rewrap_image(
         &self,
         cluster: &ClusterName,
@@ -54,14 +58,17 @@ impl Repository {
         progress: &dyn Progress,
     ) -> Result<ProvenImage> {
         let (stored, _) = self.checked_bytes(old).await?;
-        let before = read_header(&stored, old).await?;
-        let key = file_key(&before, &old.key, encryption(old)?, identities).await?;
-        let wanted = recipients.clone();
-        let wrapping = bridge::blocking(&Handle::current(), move || header_for(&wanted, &key));
+        let old_header = read_header(&stored, old).await?;
+        let key = file_key(&old_header, &old.key, require_encryption(old)?, identities).await?;
+        let new_recipients = recipients.clone();
+        let wrapping =
+            bridge::blocking(&Handle::current(), move || header_for(&new_recipients, &key));
         let header = wrapping.join().await?;
+
         let key = layout::staging(cluster, id.time(), id.nonce());
-        let image = Rewrapped { header, skip: before.len(), stored };
-        let sealed = self.write_rewrapped(&key, image, progress).await?;
+        let input = RewrapInput { header, old_header_len: old_header.len(), stored };
+        let sealed = self.write_rewrapped(&key, input, progress).await?;
+
         let encryption = Encryption::Age { recipients: recipients.texts().to_vec() };
         let staged = StagedImage(Described {
             cluster: cluster.clone(),
@@ -70,72 +77,79 @@ impl Repository {
             plain_size: old.plain_size,
             sealed,
         });
+
         let stored = self.publish_image(staged, id).await?;
         match self.read_back(&stored).await {
             Ok(proven) => Ok(proven),
             Err(error) => {
-                // Without the right to delete, it does no harm.
+                // Unreferenced data is harmless, so ignore a failure to delete it.
                 let _ = self.discard(stored).await;
                 Err(error)
             }
         }
     }
 
+    /// Uploads the new header followed by the old payload to `key`.
     async fn write_rewrapped(
         &self,
         key: &Path,
-        image: Rewrapped,
+        input: RewrapInput,
         progress: &dyn Progress,
     ) -> Result<Sealed> {
-        let (handle, Rewrapped { header, mut skip, stored }) = (Handle::current(), image);
+        let RewrapInput { header, mut old_header_len, stored } = input;
+        let handle = Handle::current();
         let (writer, parts) = upload::parts(PartSize::of(&self.location));
         let upload = upload::run(self.store.clone(), key.clone(), parts, self.patience.clone());
         let uploading = handle.spawn(upload);
-        let (feed, mut chunks) = mpsc::channel::<Option<Bytes>>(1);
+
+        let (sender, mut chunks) = mpsc::channel::<Option<Bytes>>(1);
         let writing = bridge::blocking(&handle, move || {
             let mut sink = HashingWriter::new(writer, true);
-            let failed = |error| Error::from_io("the snapshot data", error);
-            sink.write_all(&header).map_err(failed)?;
+            let io_error = |error| Error::from_io("the snapshot data", error);
+            sink.write_all(&header).map_err(io_error)?;
             while let Some(chunk) = chunks.blocking_recv() {
                 match chunk {
-                    Some(chunk) => sink.write_all(&chunk).map_err(failed)?,
+                    Some(chunk) => sink.write_all(&chunk).map_err(io_error)?,
                     None => return sink.close(),
                 }
             }
-            // Without the mark of the end, the upload is given up.
+            // The channel closed without the `None` end marker, so abort the upload.
             Err(Error::Stopped)
         });
-        let pumped = async {
+
+        let download = async {
             let mut stream = stored.stream(&handle);
             while let Some(chunk) = stream.next().await {
                 let mut chunk = chunk?;
                 progress.advance(chunk.len() as u64);
-                let old = chunk.split_to(skip.min(chunk.len()));
-                skip -= old.len();
-                // A writer that has failed says why below.
-                if feed.send(Some(chunk)).await.is_err() {
+                let skipped = chunk.split_to(old_header_len.min(chunk.len()));
+                old_header_len -= skipped.len();
+                // Sending fails if the writer has failed, whose error is reported below.
+                if sender.send(Some(chunk)).await.is_err() {
                     return Ok(());
                 }
             }
-            let _ = feed.send(None).await;
+            let _ = sender.send(None).await;
             Ok::<_, Error>(())
         };
-        let pumped = pumped.await;
-        drop(feed);
-        let (sealed, uploaded) = (writing.join().await, joined(uploading.await));
-        pumped?;
+        let downloaded = download.await;
+        drop(sender);
+        let sealed = writing.join().await;
+        let uploaded = joined(uploading.await);
+
+        downloaded?;
         match (uploaded, sealed) {
             (Ok(()), sealed) => sealed,
             (Err(Error::Stopped), Err(error)) | (Err(error), _) => Err(error),
         }
     }
 
-    /// Whether an image is another one with a new header, made by somebody who could open that one.
-    /// All its bytes are read.
+    /// Returns `true` if `new` has the same payload as `old`, and a header that was made with the
+    /// file key of `old`. Reads all of `new` to verify it.
     ///
     /// # Errors
-    /// As [`Repository::rewrap_image`] for the old image; [`Error::Store`]. That the new one is
-    /// damaged is no error.
+    /// Returns [`Error::Store`], or the errors of [`Repository::rewrap_image`] for the old data.
+    /// Corrupt new data yields `Ok(false)`.
     pub async fn is_rewrapped(
         &self,
         old: &Image,
@@ -143,29 +157,31 @@ impl Repository {
         identities: &Identities,
         progress: &dyn Progress,
     ) -> Result<bool> {
-        let (stored, pieces) = self.checked_bytes(old).await?;
+        let (stored, old_pieces) = self.checked_bytes(old).await?;
         let header = read_header(&stored, old).await?;
-        let key = file_key(&header, &old.key, encryption(old)?, identities).await?;
-        let compared = async {
-            let (stored, others) = self.checked_bytes(new).await?;
+        let key = file_key(&header, &old.key, require_encryption(old)?, identities).await?;
+
+        let comparison = async {
+            let (stored, new_pieces) = self.checked_bytes(new).await?;
             let header = read_header(&stored, new).await?;
-            let same = pieces.same_payload(&others) && is_made_with(&header, &key);
-            let same =
-                same && (new.plain_size, new.plain_sha256) == (old.plain_size, old.plain_sha256);
-            if same {
+            let is_match = old_pieces.same_payload(&new_pieces) && is_made_with(&header, &key);
+            let is_match = is_match
+                && (new.plain_size, new.plain_sha256) == (old.plain_size, old.plain_sha256);
+            if is_match {
                 self.verify_object(new, progress).await?;
             }
-            Ok::<_, Error>(same)
+            Ok::<_, Error>(is_match)
         };
-        match compared.await {
+        match comparison.await {
             Err(error) if error.store_fault().is_some() => Err(error),
-            compared => Ok(compared.unwrap_or(false)),
+            comparison => Ok(comparison.unwrap_or(false)),
         }
     }
 }
 
-/// How an image is encrypted; one that is not has no header to replace.
-fn encryption(image: &Image) -> Result<&Encryption> {
-    let plain = || Error::damaged(&image.key, "it is not encrypted");
-    image.codec.encryption.as_ref().ok_or_else(plain)
+/// Returns the encryption settings of snapshot data. Fails for unencrypted data, which has no
+/// header to replace.
+fn require_encryption(image: &Image) -> Result<&Encryption> {
+    let not_encrypted = || Error::damaged(&image.key, "it is not encrypted");
+    image.codec.encryption.as_ref().ok_or_else(not_encrypted)
 }

@@ -1,8 +1,8 @@
-//! Segments of the archive: a head that anybody can read, and a body that is packed and encrypted
-//! as an image is (docs/format.md, "Change archive").
+//! Stores the segments and timeline records of the change archive.
 //!
-//! Each is written where there is none, and read back. Several writers need no coordinator: the
-//! rows of a revision are the same whoever writes them.
+//! A segment has a plaintext header, and a body that is compressed and encrypted like snapshot data
+//! (docs/format.md, "Change archive"). Each segment is created with a conditional write and then
+//! read back. Writers need no coordination, because they all write the same records for a revision.
 
 use std::collections::BTreeSet;
 
@@ -34,25 +34,26 @@ mod sealed;
 
 pub use sealed::{OpenSegment, PackedBlocks, SealedSegment};
 
-/// Most segments of a history that are listed: a day of one a second, and a year of packs.
+/// The maximum number of segments listed for a timeline. This covers a day of live segments at one
+/// per second, plus a year of merged segments.
 const MAX_SEGMENTS: usize = 250_000;
 
-/// A segment, as a listing shows it.
+/// The metadata of a change archive segment, from a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedSegment {
-    /// How long it is.
+    /// Whether this is a short live segment or a longer merged one (a pack).
     pub kind: SegmentKind,
-    /// Its first revision.
+    /// The first revision in the segment.
     pub first: Revision,
-    /// Bytes.
+    /// The stored size of the segment, in bytes.
     pub size: u64,
-    /// When it was written, by the store's clock.
+    /// The time at which the segment was written, according to the storage backend's clock.
     pub modified: DateTime<Utc>,
     pub(crate) key: Path,
 }
 
 impl ListedSegment {
-    /// Its key in the repository.
+    /// Returns the segment's object key.
     #[must_use]
     pub fn key(&self) -> &str {
         self.key.as_ref()
@@ -60,10 +61,10 @@ impl ListedSegment {
 }
 
 impl Repository {
-    /// The short segment that begins with a revision, without a listing.
+    /// Looks up the live segment that starts at revision `first`, without a listing.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn live_segment(
         &self,
         cluster: &ClusterName,
@@ -73,36 +74,36 @@ impl Repository {
     ) -> Result<Option<ListedSegment>> {
         let kind = SegmentKind::Live;
         let key = layout::stream_segment(cluster, history, kind, first, encrypted);
-        let found = self.head(&key).await?;
-        Ok(found.map(|found| ListedSegment {
+        let metadata = self.head(&key).await?;
+        Ok(metadata.map(|metadata| ListedSegment {
             kind,
             first,
-            size: found.size,
-            modified: found.last_modified,
+            size: metadata.size,
+            modified: metadata.last_modified,
             key,
         }))
     }
 
-    /// The segments of a history, by their first revision; of two that begin alike, the pack comes
-    /// first.
+    /// Lists a timeline's segments in order of first revision. A merged segment comes before a live
+    /// segment that starts at the same revision.
     ///
     /// # Errors
-    /// [`Error::Store`], and [`Error::TooManySnapshots`] for more than are listed.
+    /// Returns [`Error::Store`], or [`Error::TooManySnapshots`] if there are too many segments.
     pub async fn segments(
         &self,
         cluster: &ClusterName,
         history: HistoryId,
     ) -> Result<Vec<ListedSegment>> {
-        let mut found = self.segments_of(cluster, history, SegmentKind::Pack).await?;
-        found.extend(self.segments_of(cluster, history, SegmentKind::Live).await?);
-        found.sort_by_key(|one| (one.first, one.kind == SegmentKind::Live));
-        Ok(found)
+        let mut segments = self.segments_of(cluster, history, SegmentKind::Pack).await?;
+        segments.extend(self.segments_of(cluster, history, SegmentKind::Live).await?);
+        segments.sort_by_key(|segment| (segment.first, segment.kind == SegmentKind::Live));
+        Ok(segments)
     }
 
-    /// The segments of a history that are of one kind.
+    /// Lists a timeline's segments of one kind.
     ///
     /// # Errors
-    /// As [`Repository::segments`].
+    /// Returns the same errors as [`Repository::segments`].
     pub async fn segments_of(
         &self,
         cluster: &ClusterName,
@@ -110,115 +111,136 @@ impl Repository {
         kind: SegmentKind,
     ) -> Result<Vec<ListedSegment>> {
         let prefix = layout::stream_segments(cluster, history, kind);
-        let listed = retried(&self.patience, || async {
-            let (mut entries, mut listed) = (self.under(&prefix), Vec::new());
+        let listing = retried(&self.patience, || async {
+            let mut entries = self.under(&prefix);
+            let mut segments = Vec::new();
             while let Some(entry) = entries.next().await {
                 let entry = entry?;
                 let Some(first) = layout::parse_stream_segment(&entry.location) else {
                     continue;
                 };
-                let (size, modified, key) = (entry.size, entry.last_modified, entry.location);
-                listed.push(ListedSegment { kind, first, size, modified, key });
-                if listed.len() > MAX_SEGMENTS {
+                segments.push(ListedSegment {
+                    kind,
+                    first,
+                    size: entry.size,
+                    modified: entry.last_modified,
+                    key: entry.location,
+                });
+                if segments.len() > MAX_SEGMENTS {
                     let cluster = cluster.clone();
                     return Err(Error::TooManySnapshots { cluster, limit: MAX_SEGMENTS });
                 }
             }
-            Ok(listed)
+            Ok(segments)
         });
-        listed.await
+        listing.await
     }
 
-    /// Writes a segment where there is none, and reads it back. `false` when there is another one
-    /// that begins with this revision.
+    /// Creates a segment with a conditional write, and reads it back. Returns `false` if a
+    /// different segment already starts at the same revision.
     ///
     /// # Errors
-    /// [`Error::Store`]; [`Error::RepositoryMissing`] where a disk is not mounted any more.
+    /// Returns [`Error::Store`], or [`Error::RepositoryMissing`] if the repository's disk is no
+    /// longer mounted.
     pub async fn write_segment(&self, segment: &SealedSegment) -> Result<bool> {
         is_first(self.create(segment.key(), segment.bytes()).await)
     }
 
-    /// The head of what is stored in the place of a segment: another writer may have been first.
+    /// Reads the header that is stored under the key of `segment`. It differs from the header of
+    /// `segment` if another writer created the object first.
     ///
     /// # Errors
-    /// As [`Repository::segment_head`].
+    /// Returns the same errors as [`Repository::segment_head`].
     pub async fn head_in_place_of(&self, segment: &SealedSegment) -> Result<SegmentHead> {
         let SegmentHead { kind, first, .. } = *segment.head();
         let key = segment.key().clone();
-        let (size, modified) = (MAX_HEAD_BYTES as u64, DateTime::<Utc>::MIN_UTC);
+        let size = MAX_HEAD_BYTES as u64;
+        let modified = DateTime::<Utc>::MIN_UTC;
         self.segment_head(&ListedSegment { kind, first, size, modified, key }).await
     }
 
-    /// The head of a segment, verified where there is a public key.
+    /// Reads a segment's header, and verifies its signature if a public key is configured.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for what is no head, or is not signed as it must be;
-    /// [`Error::OtherRepository`]; [`Error::Store`].
+    /// Returns [`Error::Damaged`] if the header or its signature is invalid,
+    /// [`Error::OtherRepository`] if the segment belongs to another repository, or
+    /// [`Error::Store`].
     pub async fn segment_head(&self, segment: &ListedSegment) -> Result<SegmentHead> {
         if segment.size == 0 {
-            // Stores refuse to read nothing, as if they did not answer.
+            // Backends reject an empty range with an error that looks like an outage.
             return Err(Error::damaged(&segment.key, "it is empty"));
         }
+
         let range = 0..segment.size.min(MAX_HEAD_BYTES as u64);
         let bytes = retried(&self.patience, || {
             let read = self.store.get_range(&segment.key, range.clone());
             in_time(&self.patience, "read", &segment.key, read)
         });
-        self.head_of(segment, &bytes.await?).await.map(|(head, _)| head)
+        self.verify_head(segment, &bytes.await?).await.map(|(head, _)| head)
     }
 
-    /// Reads a segment: its head, and its blocks, decrypted and unpacked.
+    /// Reads a segment, and returns its header and its decrypted, decompressed blocks.
     ///
     /// # Errors
-    /// As [`Repository::open_segment`], and [`Error::Damaged`] for blocks that cannot be unpacked.
+    /// Returns the same errors as [`Repository::open_segment`], and [`Error::Damaged`] if a block
+    /// cannot be decompressed.
     pub async fn read_segment(
         &self,
         segment: &ListedSegment,
         identities: &Identities,
     ) -> Result<(SegmentHead, Vec<Vec<u8>>)> {
         let (head, mut opened) = self.open_segment(segment, identities).await?;
-        let unpacked = bridge::blocking(&Handle::current(), move || {
-            let (mut blocks, mut block) = (Vec::new(), Vec::new());
+        let decompressing = bridge::blocking(&Handle::current(), move || {
+            let mut blocks = Vec::new();
+            let mut block = Vec::new();
             while opened.next_block(&mut block)? {
                 blocks.push(std::mem::take(&mut block));
             }
             Ok(blocks)
         });
-        Ok((head, unpacked.join().await?))
+        Ok((head, decompressing.join().await?))
     }
 
-    /// Reads a segment and decrypts it. Its blocks are unpacked one by one.
+    /// Reads and decrypts a segment. The returned [`OpenSegment`] decompresses its blocks on
+    /// demand.
     ///
     /// # Errors
-    /// As [`Repository::segment_head`]; [`Error::NoIdentity`] and [`Error::WrongIdentity`].
+    /// Returns the same errors as [`Repository::segment_head`], and [`Error::NoIdentity`] or
+    /// [`Error::WrongIdentity`] if the segment cannot be decrypted.
     pub async fn open_segment(
         &self,
         segment: &ListedSegment,
         identities: &Identities,
     ) -> Result<(SegmentHead, OpenSegment)> {
-        let (head, bytes, at) = self.whole_segment(segment).await?;
-        let (identities, key, about) = (identities.clone(), segment.key.clone(), head.body.clone());
-        let opened = bridge::blocking(&Handle::current(), move || {
-            OpenSegment::new(bytes.slice(at..), &about, &identities, key)
+        let (head, bytes, body_offset) = self.whole_segment(segment).await?;
+
+        let identities = identities.clone();
+        let key = segment.key.clone();
+        let body_info = head.body.clone();
+        let decrypting = bridge::blocking(&Handle::current(), move || {
+            OpenSegment::new(bytes.slice(body_offset..), &body_info, &identities, key)
         });
-        Ok((head, opened.join().await?))
+        Ok((head, decrypting.join().await?))
     }
 
-    /// Checks that a segment has the bytes that its head promises. No key is needed.
+    /// Verifies a segment's body against the size and checksum in its header. Needs no decryption
+    /// key.
     ///
     /// # Errors
-    /// As [`Repository::segment_head`].
+    /// Returns the same errors as [`Repository::segment_head`].
     pub async fn check_segment(&self, segment: &ListedSegment) -> Result<()> {
         self.whole_segment(segment).await.map(drop)
     }
 
-    /// Copies a segment of another repository into this one, as it is, and reads it back. Gives its
-    /// head, and `false` when there was one that begins with this revision. The same one takes the
-    /// place of a damaged one, and of one for the recipients of before.
+    /// Copies a segment unchanged from `source` into this repository, and reads it back.
+    ///
+    /// Returns the header, and `false` if a segment with the same first revision already existed
+    /// and was kept. An existing segment is replaced if it is corrupt, or if it has the same
+    /// changes but is encrypted to outdated recipients.
     ///
     /// # Errors
-    /// [`TransferError`]: what is damaged there is not copied, nor is what was written into a
-    /// repository of which no record is here ([`Error::OtherRepository`]).
+    /// Returns [`TransferError`] if the source segment is corrupt, or was written to a repository
+    /// for which this one has no copy record ([`Error::OtherRepository`]).
     pub async fn receive_segment(
         &self,
         source: &Self,
@@ -226,42 +248,47 @@ impl Repository {
     ) -> std::result::Result<(SegmentHead, bool), TransferError> {
         let (head, bytes, _) =
             source.whole_segment(segment).await.map_err(TransferError::Source)?;
+
         let written = async {
-            self.check_home_of(segment, &head).await?;
+            self.check_segment_origin(segment, &head).await?;
             if is_first(self.create(&segment.key, &bytes).await)? {
                 return Ok(true);
             }
-            let outdated = match self.segment_head(segment).await {
+
+            let must_replace = match self.segment_head(segment).await {
                 Err(Error::Damaged { .. } | Error::OtherRepository { .. }) => true,
-                there => there.is_ok_and(|there| {
-                    let same = (there.last, there.sum) == (head.last, head.sum);
-                    same && source.is_rotated(&head, &there)
+                existing => existing.is_ok_and(|existing| {
+                    let has_same_changes = (existing.last, existing.sum) == (head.last, head.sum);
+                    has_same_changes && source.is_rotated(&head, &existing)
                 }),
             };
-            if outdated {
+            if must_replace {
                 self.put(&segment.key, &bytes).await?;
             }
-            Ok(outdated)
+            Ok(must_replace)
         };
         let written = written.await.map_err(TransferError::Target)?;
         Ok((head, written))
     }
 
-    /// Whether a segment of this repository is encrypted to those who are listed here, and its copy
-    /// to others.
+    /// Returns `true` if the segment `own` is encrypted to this repository's current recipients,
+    /// but its `copy` is not.
     #[must_use]
     pub fn is_rotated(&self, own: &SegmentHead, copy: &SegmentHead) -> bool {
-        let listed: BTreeSet<_> = self.info().recipients.iter().collect();
-        let is_current =
-            |head: &SegmentHead| head.body.recipients.iter().collect::<BTreeSet<_>>() == listed;
+        let current_recipients: BTreeSet<_> = self.info().recipients.iter().collect();
+        let is_current = |head: &SegmentHead| {
+            head.body.recipients.iter().collect::<BTreeSet<_>>() == current_recipients
+        };
         is_current(own) && !is_current(copy)
     }
 
-    /// The head of a segment, all its bytes, and where its body begins.
+    /// Reads and verifies a whole segment. Returns its header, its bytes and the offset of its
+    /// body.
     async fn whole_segment(&self, segment: &ListedSegment) -> Result<(SegmentHead, Bytes, usize)> {
         let bytes = self.read_small(&segment.key, MAX_SEGMENT_BYTES).await?;
-        let (head, at) = self.head_of(segment, &bytes).await?;
-        let body = bytes.get(at..).unwrap_or_default();
+        let (head, body_offset) = self.verify_head(segment, &bytes).await?;
+
+        let body = bytes.get(body_offset..).unwrap_or_default();
         let SegmentBody { stored_size, stored_sha256, .. } = &head.body;
         if body.len() as u64 != *stored_size || Sha256Digest::of(body) != *stored_sha256 {
             return Err(Error::damaged(
@@ -269,94 +296,107 @@ impl Repository {
                 "its contents do not match the size or checksum in its header",
             ));
         }
-        Ok((head, bytes, at))
+        Ok((head, bytes, body_offset))
     }
 
-    /// Deletes a segment. `false` when there was none.
+    /// Deletes a segment. Returns `false` if it did not exist.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn delete_segment(&self, segment: &ListedSegment) -> Result<bool> {
         self.delete(&segment.key).await
     }
 
-    /// The head in the first bytes of a segment, and where its body begins.
-    async fn head_of(&self, segment: &ListedSegment, bytes: &[u8]) -> Result<(SegmentHead, usize)> {
-        let bad = |what: &str| Error::damaged(&segment.key, what.to_owned());
-        let Preamble { head, signed, signature, body } = Preamble::read(&segment.key, bytes)?;
+    /// Parses and verifies the header at the start of `bytes`. Returns it with the offset of the
+    /// body.
+    async fn verify_head(
+        &self,
+        segment: &ListedSegment,
+        bytes: &[u8],
+    ) -> Result<(SegmentHead, usize)> {
+        let corrupt = |reason: &str| Error::damaged(&segment.key, reason.to_owned());
+        let Preamble { head, signed_bytes, signature, body_offset } =
+            Preamble::read(&segment.key, bytes)?;
         if let Some(public) = &self.public_key {
-            let text = STANDARD.decode(signature).map_err(|_| bad("it is not signed"))?;
-            let signed = public.verify(&sealed::subject(&head), signed, &text);
-            signed.map_err(|error| bad(&format!("invalid signature: {error}")))?;
+            let text = STANDARD.decode(signature).map_err(|_| corrupt("it is not signed"))?;
+            let verified = public.verify(&sealed::subject(&head), signed_bytes, &text);
+            verified.map_err(|error| corrupt(&format!("invalid signature: {error}")))?;
         }
-        let fits = head.format == STREAM_FORMAT
+
+        let is_consistent = head.format == STREAM_FORMAT
             && head.first == segment.first
             && head.kind == segment.kind
             && head.first <= head.last;
-        let own = layout::stream_segment(&head.cluster, head.history, head.kind, head.first, false);
-        if !fits || !segment.key.as_ref().starts_with(own.as_ref()) {
-            return Err(bad("its header belongs to another segment"));
+        let expected_key =
+            layout::stream_segment(&head.cluster, head.history, head.kind, head.first, false);
+        if !is_consistent || !segment.key.as_ref().starts_with(expected_key.as_ref()) {
+            return Err(corrupt("its header belongs to another segment"));
         }
-        self.check_home_of(segment, &head).await?;
-        Ok((head, body))
+        self.check_segment_origin(segment, &head).await?;
+        Ok((head, body_offset))
     }
 
-    async fn check_home_of(&self, segment: &ListedSegment, head: &SegmentHead) -> Result<()> {
-        let (cluster, home) = (&head.cluster, head.repository_id.as_deref());
-        self.check_written_here(cluster, home, &|| segment.key.to_string()).await
+    /// Applies [`Repository::check_written_here`] to a segment.
+    async fn check_segment_origin(
+        &self,
+        segment: &ListedSegment,
+        head: &SegmentHead,
+    ) -> Result<()> {
+        let origin_id = head.repository_id.as_deref();
+        self.check_written_here(&head.cluster, origin_id, &|| segment.key.to_string()).await
     }
 }
 
-// Histories of the archive: each says where a line of revisions begins (docs/format.md,
-// "Timelines").
+// Timeline records, which define where each timeline starts (docs/format.md, "Timelines").
 
-/// Most histories of a cluster.
+/// The maximum number of timelines listed for a cluster.
 const MAX_HISTORIES: usize = 1000;
 
 impl Repository {
-    /// The histories of a cluster's name, ascending: those that have a record, and those of which
-    /// only segments are left.
+    /// Lists a cluster's timelines in ascending order, including those that have segments but no
+    /// record.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a listing fails.
     pub async fn histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
-        let mut found = self.recorded_histories(cluster).await?;
+        let mut ids = self.recorded_histories(cluster).await?;
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
             let listed = self.folder(Some(&layout::histories_of(cluster, kind))).await?;
-            let named = |folder: &Path| folder.filename()?.parse::<HistoryId>().ok();
-            found.extend(listed.common_prefixes.iter().take(MAX_HISTORIES).filter_map(named));
+            let parse_id = |directory: &Path| directory.filename()?.parse::<HistoryId>().ok();
+            ids.extend(listed.common_prefixes.iter().take(MAX_HISTORIES).filter_map(parse_id));
         }
-        found.sort_unstable();
-        found.dedup();
-        Ok(found)
+
+        ids.sort_unstable();
+        ids.dedup();
+        Ok(ids)
     }
 
-    /// The histories that have a record, ascending: one request.
+    /// Lists the timelines that have a record, in ascending order. Needs only one listing.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the listing fails.
     pub async fn recorded_histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
         let prefix = layout::histories(cluster);
-        let found = self
+        let listing = self
             .list_records(&prefix, MAX_HISTORIES, |entry| layout::parse_history(&entry.location));
-        let mut found = found.await?;
-        found.sort_unstable();
-        Ok(found)
+        let mut ids = listing.await?;
+        ids.sort_unstable();
+        Ok(ids)
     }
 
-    /// Returns whether the record of a history exists, without reading it.
+    /// Returns `true` if a timeline's record exists, without reading the record.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn has_history(&self, cluster: &ClusterName, id: HistoryId) -> Result<bool> {
         Ok(self.head(&layout::history(cluster, id)).await?.is_some())
     }
 
-    /// Begins a history, and signs its record where there is a key. `false` when another writer has
-    /// begun it.
+    /// Starts a timeline by creating its record, and signs the record if a signing key is
+    /// configured. Returns `false` if another writer created the record first.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn begin_history(&self, record: &HistoryRecord) -> Result<bool> {
         let key = layout::history(&record.cluster, record.history);
         let is_first = self.create_record(&key, record).await?;
@@ -366,10 +406,10 @@ impl Repository {
         Ok(is_first)
     }
 
-    /// Writes the record of a history again, which is lost or damaged.
+    /// Rewrites a timeline record that is missing or corrupt.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn mend_history(&self, record: &HistoryRecord) -> Result<()> {
         self.put_record(&layout::history(&record.cluster, record.history), record).await?;
         self.sign_history(record).await
@@ -380,10 +420,11 @@ impl Repository {
         self.sign_record(&key, record, &Subject::history(self.id(), record), self.signer()).await
     }
 
-    /// Deletes the record of a history that has no segments any more. `false` when there was none.
+    /// Deletes the record of a timeline that has no segments left. Returns `false` if the record
+    /// did not exist.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if a request fails.
     pub async fn delete_history(&self, cluster: &ClusterName, id: HistoryId) -> Result<bool> {
         let key = layout::history(cluster, id);
         let deleted = self.delete(&key).await?;
@@ -391,11 +432,11 @@ impl Repository {
         Ok(deleted)
     }
 
-    /// The record of a history, and whether it can be believed by itself: where there is a public
-    /// key, only one that it has signed. Earlier versions signed none.
+    /// Reads a timeline record, and returns whether it is trusted on its own. If a public key is
+    /// configured, only a validly signed record is trusted. Earlier versions did not sign records.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for what is none, and [`Error::Store`].
+    /// Returns [`Error::Damaged`] if the record is invalid, or [`Error::Store`].
     pub async fn history(
         &self,
         cluster: &ClusterName,
@@ -404,13 +445,14 @@ impl Repository {
         let key = layout::history(cluster, id);
         let json = self.read_small(&key, HistoryRecord::MAX_BYTES).await?;
         let record = HistoryRecord::decode(&key, &json)?;
-        let fits = (&record.cluster, record.history) == (cluster, id);
-        if !fits {
+        let matches_key = (&record.cluster, record.history) == (cluster, id);
+        if !matches_key {
             return Err(Error::damaged(&key, "it belongs to another timeline"));
         }
+
         match self.check_signed(&key, &Subject::history(self.id(), &record), &json).await {
             Err(Error::Damaged { .. }) => Ok((record, false)),
-            signed => signed.map(|()| (record, true)),
+            verified => verified.map(|()| (record, true)),
         }
     }
 }

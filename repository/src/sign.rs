@@ -1,11 +1,12 @@
-//! minisign signatures of what is in a repository: `minisign -V` checks them without etcdr.
+//! Signs and verifies repository objects with minisign.
 //!
-//! A manifest's signature covers its exact bytes, and through them the digests of the image. Where
-//! a public key is configured, a manifest is verified before any other field of it is used.
+//! `minisign -V` can verify the signatures without etcdr. A manifest's signature covers its exact
+//! bytes, and therefore the checksums of the snapshot data. If a public key is configured, a
+//! manifest is verified before any of its fields is used.
 //!
-//! The trusted comment, which the signature covers too, says what was signed ([`Subject`]). One key
-//! signs objects of many kinds, some of which came from the store: without the comment, whoever
-//! writes to the store could show the signature of one object as that of another.
+//! The signature also covers a trusted comment that identifies the signed object ([`Subject`]). One
+//! key signs many kinds of objects, some with contents from the storage backend. Without the
+//! comment, an attacker with write access could present one object's signature as another's.
 
 use std::fmt;
 use std::io::Cursor;
@@ -21,151 +22,159 @@ use crate::error::{Error, Result};
 use crate::files;
 use crate::layout::ReportName;
 
-/// Upper bound of a key file or signature, in bytes.
+/// The maximum size of a key file or signature file, in bytes.
 pub(crate) const MAX_TEXT: u64 = 4096;
 
-/// Base64 digits of a signature with algorithm and key id (74 bytes), and of a bare one (64 bytes).
-const SIGNATURE_DIGITS: usize = 100;
-const GLOBAL_DIGITS: usize = 88;
+/// The base64 length of a signature with its algorithm and key ID (74 bytes).
+const SIGNATURE_BASE64_LEN: usize = 100;
+/// The base64 length of the global signature, which covers the trusted comment (64 bytes).
+const GLOBAL_SIGNATURE_BASE64_LEN: usize = 88;
 
-/// What every trusted comment that etcdr writes begins with.
-const OURS: &str = "etcdr ";
+/// The prefix of every trusted comment that etcdr writes.
+const COMMENT_PREFIX: &str = "etcdr ";
 
-/// What is signed.
+/// The identity of a signed object, which binds a signature to that object.
 #[derive(Debug, Clone)]
 pub(crate) struct Subject {
     /// The trusted comment of the signature.
     text: String,
-    /// Its time: a key that was replaced counts for what is older. What has none needs a key that
-    /// was not.
-    dated: Option<DateTime<Utc>>,
+    /// The time of the object. A retired key is valid only for objects dated before its retirement,
+    /// so an object without a time requires a current key.
+    timestamp: Option<DateTime<Utc>>,
 }
 
 impl Subject {
     pub(crate) fn manifest(id: &SnapshotId) -> Self {
-        Self { text: format!("etcdr manifest {id}"), dated: Some(id.time()) }
+        Self { text: format!("etcdr manifest {id}"), timestamp: Some(id.time()) }
     }
 
     pub(crate) fn ledger_page(key: &Key) -> Self {
-        Self { text: format!("etcdr ledger {key}"), dated: key.filename().and_then(time_in) }
+        Self {
+            text: format!("etcdr ledger {key}"),
+            timestamp: key.filename().and_then(parse_leading_time),
+        }
     }
 
     pub(crate) fn report<N: ReportName>(cluster: &ClusterName, name: N) -> Self {
         let text = format!("{} {cluster} {name}", N::WRITTEN_BY);
-        Self { text, dated: time_in(&name.to_string()) }
+        Self { text, timestamp: parse_leading_time(&name.to_string()) }
     }
 
-    /// A segment of the stream: cluster, history, first revision and kind; and when it ended.
-    pub(crate) fn segment(which: &str, ended: DateTime<Utc>) -> Self {
-        Self { text: format!("etcdr segment {which}"), dated: Some(ended) }
+    /// Returns the subject of a change archive segment. `description` contains the cluster,
+    /// timeline, first revision and kind, and `ended` is the segment's end time.
+    pub(crate) fn segment(description: &str, ended: DateTime<Utc>) -> Self {
+        Self { text: format!("etcdr segment {description}"), timestamp: Some(ended) }
     }
 
-    /// The record of a history of the stream, in the repository with this identity.
+    /// Returns the subject of a timeline record in the repository with the given ID.
     pub(crate) fn history(repository_id: &str, record: &HistoryRecord) -> Self {
         let text = format!("etcdr history {repository_id} {} {}", record.cluster, record.history);
-        Self { text, dated: Some(record.begun_at) }
+        Self { text, timestamp: Some(record.begun_at) }
     }
 
-    /// A declaration or a plan of a recovery.
+    /// Returns the subject of a data loss declaration or a recovery plan.
     pub(crate) fn recovery(key: &Key) -> Self {
-        Self { text: format!("etcdr recovery {key}"), dated: None }
+        Self { text: format!("etcdr recovery {key}"), timestamp: None }
     }
 
-    /// The record that a repository holds copies of the one with this identity. It says nothing of
-    /// a time, and is believed of every key: the copies themselves are signed.
-    pub(crate) fn copy_record(home: &str) -> Self {
-        let dated = Some(DateTime::UNIX_EPOCH);
-        Self { text: format!("etcdr copy of {home}"), dated }
+    /// Returns the subject of the record for copies from the repository `source_id`. The record is
+    /// dated at the Unix epoch, so that retired keys remain valid for it. This is safe because the
+    /// copies have their own signatures.
+    pub(crate) fn copy_record(source_id: &str) -> Self {
+        let timestamp = Some(DateTime::UNIX_EPOCH);
+        Self { text: format!("etcdr copy of {source_id}"), timestamp }
     }
 
-    /// `etcdr.json`, signed at this time in seconds since 1970.
+    /// Returns the subject of `etcdr.json`. `signed_at` is in seconds since the Unix epoch.
     pub(crate) fn repository(repository_id: &str, signed_at: i64) -> Self {
-        let text = format!("{}{signed_at}", Self::of_repository(repository_id));
-        Self { text, dated: DateTime::from_timestamp(signed_at, 0) }
+        let text = format!("{}{signed_at}", Self::repository_comment_prefix(repository_id));
+        Self { text, timestamp: DateTime::from_timestamp(signed_at, 0) }
     }
 
-    fn of_repository(repository_id: &str) -> String {
+    fn repository_comment_prefix(repository_id: &str) -> String {
         format!("etcdr repository {repository_id} ")
     }
 }
 
-/// The time that a name begins with.
-fn time_in(name: &str) -> Option<DateTime<Utc>> {
+/// Parses the timestamp at the start of a file name.
+fn parse_leading_time(name: &str) -> Option<DateTime<Utc>> {
     let time = NaiveDateTime::parse_from_str(name.get(..16)?, "%Y%m%dT%H%M%SZ").ok()?;
     Some(time.and_utc())
 }
 
-/// A fresh minisign pair, as the text of the two files.
+/// A new minisign key pair, as the contents of its two key files.
 pub struct SigningPair {
-    /// Secret key file, without a passphrase: the agent signs unattended.
+    /// The contents of the secret key file. It has no passphrase, because the agent signs
+    /// unattended.
     pub secret_file: String,
-    /// Public key file.
+    /// The contents of the public key file.
     pub public_file: String,
 }
 
-/// Makes a pair from the system's randomness.
+/// Generates a minisign key pair with the system's random number generator.
 ///
 /// # Errors
-/// [`Error::BadKey`] when the system has no randomness to give.
+/// Returns [`Error::BadKey`] if the random number generator fails.
 pub fn generate() -> Result<SigningPair> {
-    let fail = |error: minisign::PError| bad("the new key pair", error.to_string());
-    let pair = KeyPair::generate_unencrypted_keypair().map_err(fail)?;
-    let secret = pair.sk.to_box(Some("etcdr signing key, without a passphrase")).map_err(fail)?;
-    let public = pair.pk.to_box().map_err(fail)?;
+    let key_error = |error: minisign::PError| bad_key("the new key pair", error.to_string());
+    let pair = KeyPair::generate_unencrypted_keypair().map_err(key_error)?;
+    let secret =
+        pair.sk.to_box(Some("etcdr signing key, without a passphrase")).map_err(key_error)?;
+    let public = pair.pk.to_box().map_err(key_error)?;
     Ok(SigningPair { secret_file: secret.into_string(), public_file: public.into_string() })
 }
 
-/// A secret key that signs manifests.
+/// A minisign secret key that signs manifests and other repository objects.
 pub struct SigningKey(minisign::SecretKey);
 
 impl SigningKey {
     /// Reads a secret key file without a passphrase.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::BadKey`].
+    /// Returns [`Error::File`] if the file cannot be read, or [`Error::BadKey`] if it is invalid.
     pub fn read(path: &Path) -> Result<Self> {
         Self::parse(&files::read_text(path, MAX_TEXT)?, &path.display().to_string())
     }
 
-    /// Parses the content of a secret key file; `origin` names it in errors.
+    /// Parses the contents of a secret key file. `origin` identifies the file in errors.
     ///
     /// # Errors
-    /// [`Error::BadKey`].
+    /// Returns [`Error::BadKey`] unless the text is a minisign secret key without a passphrase.
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
         let secret = SecretKeyBox::from_string(text)
             .and_then(SecretKeyBox::into_unencrypted_secret_key)
-            .map_err(|_| bad(origin, "expected a minisign secret key without a passphrase"))?;
+            .map_err(|_| bad_key(origin, "expected a minisign secret key without a passphrase"))?;
         Ok(Self(secret))
     }
 
-    /// Whether this public key vouches for what this key signs.
+    /// Checks that `public` verifies signatures made with this key.
     ///
     /// # Errors
-    /// [`Error::BadKey`] when it does not.
+    /// Returns [`Error::BadKey`] if the keys do not match.
     pub fn check_matches(&self, public: &PublicKey) -> Result<()> {
-        let subject = Subject { text: "etcdr probe".to_owned(), dated: None };
+        let subject = Subject { text: "etcdr probe".to_owned(), timestamp: None };
         let signature = self.sign(&subject, b"etcdr")?;
-        let vouched = public.verify(&subject, b"etcdr", signature.as_bytes());
-        vouched.map_err(|error| {
-            bad("the public key", format!("it does not match the signing key: {error}"))
+        let verified = public.verify(&subject, b"etcdr", signature.as_bytes());
+        verified.map_err(|error| {
+            bad_key("the public key", format!("it does not match the signing key: {error}"))
         })
     }
 
-    /// Its public half.
+    /// Derives the public key from this secret key.
     ///
     /// # Errors
-    /// [`Error::BadKey`].
+    /// Returns [`Error::BadKey`] if the secret key is invalid.
     pub(crate) fn public(&self) -> Result<PublicKey> {
         minisign::PublicKey::from_secret_key(&self.0)
-            .map(PublicKey::only)
-            .map_err(|error| bad("the signing key", error.to_string()))
+            .map(PublicKey::from_single_key)
+            .map_err(|error| bad_key("the signing key", error.to_string()))
     }
 
-    /// The `.minisig` file of these bytes.
+    /// Signs `bytes`, and returns the contents of the `.minisig` file.
     pub(crate) fn sign(&self, subject: &Subject, bytes: &[u8]) -> Result<String> {
         minisign::sign(None, &self.0, bytes, Some(&subject.text), Some("signature by etcdr"))
             .map(SignatureBox::into_string)
-            .map_err(|error| bad("the signing key", error.to_string()))
+            .map_err(|error| bad_key("the signing key", error.to_string()))
     }
 }
 
@@ -175,67 +184,72 @@ impl fmt::Debug for SigningKey {
     }
 }
 
-/// What is wrong with a signature.
+/// The reason that a signature failed verification.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SignatureError {
     #[error("the signature file is not a text file")]
     NotText,
     #[error("the file does not contain a minisign signature")]
     NotMinisign,
-    /// It is good, but not of what it is shown for.
-    #[error("the signature was created for \"{}\", not for \"{wanted}\"", shortened(.found))]
-    OtherSubject { found: String, wanted: String },
-    /// Its key was replaced before that.
+    /// The signature is valid, but was made for a different object.
+    #[error(
+        "the signature was created for \"{}\", not for \"{expected}\"",
+        truncate_comment(.found)
+    )]
+    WrongSubject { found: String, expected: String },
+    /// The key was retired before the time of the signed object.
     #[error("the signing key is trusted only for objects dated before {until}")]
-    TooLate { until: DateTime<Utc> },
-    /// It is not of these bytes, or not of this key.
+    KeyRetired { until: DateTime<Utc> },
+    /// minisign rejected the signature, for example because the data or the key does not match.
     #[error(transparent)]
-    Refused(#[from] minisign::PError),
+    Rejected(#[from] minisign::PError),
 }
 
-/// A public key that manifests must be signed with, and those that were used before it.
+/// The set of minisign public keys that verify signatures: the current key and any earlier ones.
 #[derive(Debug, Clone)]
 pub struct PublicKey(Vec<TrustedKey>);
 
+/// A public key with its period of validity.
 #[derive(Debug, Clone)]
 struct TrustedKey {
     key: minisign::PublicKey,
-    /// It counts for what is older.
+    /// The time at which the key was retired, if any. The key is valid only for older objects.
     until: Option<DateTime<Utc>>,
 }
 
 impl PublicKey {
-    fn only(key: minisign::PublicKey) -> Self {
+    fn from_single_key(key: minisign::PublicKey) -> Self {
         Self(vec![TrustedKey { key, until: None }])
     }
 
-    /// Trusts another key as well: for all that it has signed, or for what is dated before a time.
+    /// Adds the keys in `other` to the trusted keys. If `until` is set, they are trusted only for
+    /// objects dated before that time.
     #[must_use]
     pub fn or(mut self, other: Self, until: Option<DateTime<Utc>>) -> Self {
-        self.0.extend(other.0.into_iter().map(|one| TrustedKey { until, ..one }));
+        self.0.extend(other.0.into_iter().map(|trusted| TrustedKey { until, ..trusted }));
         self
     }
 
     /// Reads a public key file.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::BadKey`].
+    /// Returns [`Error::File`] if the file cannot be read, or [`Error::BadKey`] if it is invalid.
     pub fn read(path: &Path) -> Result<Self> {
         Self::parse(&files::read_text(path, MAX_TEXT)?, &path.display().to_string())
     }
 
-    /// Parses a public key file, or its one line of base64; `origin` names it in errors.
+    /// Parses a public key file, or only its base64 line. `origin` identifies the key in errors.
     ///
     /// # Errors
-    /// [`Error::BadKey`].
+    /// Returns [`Error::BadKey`] if the text is not a minisign public key.
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
         let line = text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default();
         minisign::PublicKey::from_base64(line)
-            .map(Self::only)
-            .map_err(|_| bad(origin, "not a minisign public key"))
+            .map(Self::from_single_key)
+            .map_err(|_| bad_key(origin, "not a minisign public key"))
     }
 
-    /// Checks the signature of a manifest's bytes.
+    /// Verifies the signature of a manifest's bytes.
     pub(crate) fn verify_manifest(
         &self,
         id: &SnapshotId,
@@ -246,88 +260,99 @@ impl PublicKey {
             .map_err(|error| Error::BadSignature { id: *id, reason: error.to_string() })
     }
 
-    /// Checks that the signature is one of these bytes, made for this subject.
+    /// Verifies that `signature` covers `bytes` and was made for `subject`.
     pub(crate) fn verify(
         &self,
         subject: &Subject,
         bytes: &[u8],
         signature: &[u8],
     ) -> Result<(), SignatureError> {
-        let (found, until) = self.verified_comment(bytes, signature)?;
-        in_time(until, subject.dated)?;
-        // A person may sign by hand, with `minisign -S`: what he signed, he has looked at.
-        if found == subject.text || !found.starts_with(OURS) {
+        let (comment, until) = self.verify_signature(bytes, signature)?;
+        check_key_validity(until, subject.timestamp)?;
+
+        // Accept manual signatures from `minisign -S`, whose comments do not come from etcdr. The
+        // signer is assumed to have reviewed the file.
+        if comment == subject.text || !comment.starts_with(COMMENT_PREFIX) {
             return Ok(());
         }
-        Err(SignatureError::OtherSubject { found, wanted: subject.text.clone() })
+        Err(SignatureError::WrongSubject { found: comment, expected: subject.text.clone() })
     }
 
-    /// Checks the signature of `etcdr.json`, and returns when it was made, in seconds since 1970.
+    /// Verifies the signature of `etcdr.json`, and returns the time of signing in seconds since the
+    /// Unix epoch.
     pub(crate) fn verify_repository(
         &self,
         repository_id: &str,
         info: &[u8],
         signature: &[u8],
     ) -> Result<i64, SignatureError> {
-        let (found, until) = self.verified_comment(info, signature)?;
-        let wanted = Subject::of_repository(repository_id);
-        let time = found.strip_prefix(&wanted).and_then(|time| time.parse().ok());
-        let time = time.ok_or(SignatureError::OtherSubject { found, wanted })?;
-        in_time(until, DateTime::from_timestamp(time, 0))?;
+        let (comment, until) = self.verify_signature(info, signature)?;
+        let expected = Subject::repository_comment_prefix(repository_id);
+        let time = comment.strip_prefix(&expected).and_then(|time| time.parse().ok());
+        let time = time.ok_or(SignatureError::WrongSubject { found: comment, expected })?;
+        check_key_validity(until, DateTime::from_timestamp(time, 0))?;
         Ok(time)
     }
 
-    /// Checks the signature of any bytes. Returns the comment that it covers, and until when its
-    /// key counts.
-    fn verified_comment(
+    /// Verifies `signature` over `bytes` with each trusted key. Returns the trusted comment and the
+    /// retirement time of the matching key.
+    fn verify_signature(
         &self,
         bytes: &[u8],
         signature: &[u8],
     ) -> Result<(String, Option<DateTime<Utc>>), SignatureError> {
         let text = std::str::from_utf8(signature).map_err(|_| SignatureError::NotText)?;
         // The minisign crate does not check these lengths.
-        if !is_signature_shaped(text) {
+        if !has_signature_layout(text) {
             return Err(SignatureError::NotMinisign);
         }
         let signature = SignatureBox::from_string(text)?;
-        let mut refused = SignatureError::NotMinisign;
+
+        let mut last_error = SignatureError::NotMinisign;
         for TrustedKey { key, until } in &self.0 {
             match minisign::verify(key, &signature, Cursor::new(bytes), true, false, false) {
                 Ok(()) => return Ok((signature.trusted_comment()?, *until)),
-                Err(error) => refused = error.into(),
+                Err(error) => last_error = error.into(),
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 }
 
-/// Refuses what is dated after its key was replaced.
-fn in_time(
+/// Rejects an object that is undated, or dated at or after `until`, if its key was retired at
+/// `until`.
+fn check_key_validity(
     until: Option<DateTime<Utc>>,
-    dated: Option<DateTime<Utc>>,
+    timestamp: Option<DateTime<Utc>>,
 ) -> Result<(), SignatureError> {
     match until {
-        Some(until) if dated.is_none_or(|dated| dated >= until) => {
-            Err(SignatureError::TooLate { until })
+        Some(until) if timestamp.is_none_or(|timestamp| timestamp >= until) => {
+            Err(SignatureError::KeyRetired { until })
         }
         _ => Ok(()),
     }
 }
 
-/// Whether the text has the four lines of a signature, with their lengths.
-fn is_signature_shaped(text: &str) -> bool {
+/// Returns `true` if `text` has the four lines of a signature file, with the expected lengths.
+fn has_signature_layout(text: &str) -> bool {
     let mut lines = text.lines().map(str::trim);
-    let (_, signature) = (lines.next(), lines.next().map(str::len));
-    let (_, global) = (lines.next(), lines.next().map(str::len));
-    signature == Some(SIGNATURE_DIGITS) && global == Some(GLOBAL_DIGITS) && lines.next().is_none()
+
+    let _untrusted_comment = lines.next();
+    let signature_len = lines.next().map(str::len);
+    let _trusted_comment = lines.next();
+    let global_signature_len = lines.next().map(str::len);
+
+    signature_len == Some(SIGNATURE_BASE64_LEN)
+        && global_signature_len == Some(GLOBAL_SIGNATURE_BASE64_LEN)
+        && lines.next().is_none()
 }
 
-/// A comment may fill a whole signature file.
-fn shortened(comment: &str) -> String {
+/// Truncates a trusted comment for an error message, because it can be as long as the file.
+fn truncate_comment(comment: &str) -> String {
     comment.chars().take(120).collect()
 }
 
-fn bad(origin: &str, reason: impl Into<String>) -> Error {
+fn bad_key(origin: &str, reason: impl Into<String>) -> Error {
     Error::BadKey { origin: origin.to_owned(), reason: reason.into() }
 }
 
@@ -336,7 +361,7 @@ mod tests {
     use super::*;
     use crate::layout::AuditReportName;
 
-    fn keys() -> (SigningKey, PublicKey) {
+    fn generate_keys() -> (SigningKey, PublicKey) {
         let pair = generate().unwrap();
         let secret = SigningKey::parse(&pair.secret_file, "s").unwrap();
         (secret, PublicKey::parse(&pair.public_file, "p").unwrap())
@@ -347,20 +372,22 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_is_good_for_its_bytes_and_key_only() {
-        let ((secret, public), (_, stranger)) = (keys(), keys());
+    fn signature_verifies_only_with_its_data_and_key() {
+        let (secret, public) = generate_keys();
+        let (_, other_key) = generate_keys();
         let signature = secret.sign(&Subject::manifest(&id()), b"manifest").unwrap().into_bytes();
         public.verify_manifest(&id(), b"manifest", &signature).unwrap();
         assert!(public.verify_manifest(&id(), b"manifesT", &signature).is_err());
-        assert!(stranger.verify_manifest(&id(), b"manifest", &signature).is_err());
+        assert!(other_key.verify_manifest(&id(), b"manifest", &signature).is_err());
     }
 
-    /// Whoever writes to the store can have `etcdr.json` signed in the words that he likes.
+    /// An attacker with write access can get `etcdr.json` signed with contents of their choice.
     #[test]
-    fn a_signature_of_one_object_is_none_of_another() {
-        let (secret, public) = keys();
+    fn signature_is_rejected_for_another_subject() {
+        let (secret, public) = generate_keys();
         let other: SnapshotId = "20261122T080000Z-r00000000000000012345-1a2b3c4d".parse().unwrap();
-        let (cluster, page) = ("prod".parse().unwrap(), Key::from("prod/pruned/1.json"));
+        let cluster = "prod".parse().unwrap();
+        let page = Key::from("prod/pruned/1.json");
         let audit = "20261122T070000Z-1a2b3c4d-0001".parse::<AuditReportName>().unwrap();
         let record = HistoryRecord {
             format: 1,
@@ -381,28 +408,35 @@ mod tests {
             Subject::history("ffff", &record),
             Subject::repository("a1b2", 1_800_000_000),
         ];
-        for (at, signed) in subjects.iter().enumerate() {
+
+        for (signed_index, signed) in subjects.iter().enumerate() {
             let signature = secret.sign(signed, b"text").unwrap().into_bytes();
-            for (shown_at, shown) in subjects.iter().enumerate() {
-                let verified = public.verify(shown, b"text", &signature);
-                assert_eq!(verified.is_ok(), at == shown_at, "{signed:?} shown as {shown:?}");
+            for (presented_index, presented) in subjects.iter().enumerate() {
+                let verified = public.verify(presented, b"text", &signature);
+                assert_eq!(
+                    verified.is_ok(),
+                    signed_index == presented_index,
+                    "{signed:?} shown as {presented:?}"
+                );
             }
             let repository = public.verify_repository("a1b2", b"text", &signature);
-            assert_eq!(repository.is_ok(), at == subjects.len() - 1, "{signed:?}");
+            assert_eq!(repository.is_ok(), signed_index == subjects.len() - 1, "{signed:?}");
             assert!(public.verify_repository("ffff", b"text", &signature).is_err());
         }
+
         let text = "timestamp:1800000000\tfile:1.json\thashed".to_owned();
-        let by_hand = Subject { text, dated: None };
-        let signature = secret.sign(&by_hand, b"text").unwrap().into_bytes();
+        let manual = Subject { text, timestamp: None };
+        let signature = secret.sign(&manual, b"text").unwrap().into_bytes();
         public.verify(&subjects[0], b"text", &signature).unwrap();
     }
 
-    /// A thief of the old key can sign nothing that would be the newest.
+    /// An attacker who steals the old key must not be able to forge the newest snapshot.
     #[test]
-    fn a_key_that_was_replaced_counts_for_what_is_older() {
-        let ((old, former), (new, public)) = (keys(), keys());
+    fn retired_key_is_valid_only_for_older_objects() {
+        let (old_secret, old_public) = generate_keys();
+        let (new_secret, new_public) = generate_keys();
         let until = id().time();
-        let all = public.clone().or(former.clone(), Some(until));
+        let rotated = new_public.clone().or(old_public.clone(), Some(until));
         let later: SnapshotId = "20261122T070001Z-r00000000000000012345-1a2b3c4d".parse().unwrap();
         let earlier: SnapshotId =
             "20261122T065959Z-r00000000000000012345-1a2b3c4d".parse().unwrap();
@@ -411,7 +445,8 @@ mod tests {
             let name: AuditReportName = format!("{time}-1a2b3c4d-0001").parse().unwrap();
             Subject::report(&"prod".parse().unwrap(), name)
         };
-        let rows = [
+
+        let cases = [
             (Subject::manifest(&earlier), true),
             (Subject::manifest(&id()), false),
             (Subject::manifest(&later), false),
@@ -422,42 +457,45 @@ mod tests {
             (Subject::recovery(&Key::from("c/recovery/1/plan.json")), false),
             (Subject::copy_record("a1"), true),
         ];
-        for (subject, counts) in rows {
+
+        for (subject, is_valid) in cases {
             let sign = |key: &SigningKey| key.sign(&subject, b"text").unwrap().into_bytes();
-            let (by_old, by_new) = (sign(&old), sign(&new));
-            assert_eq!(all.verify(&subject, b"text", &by_old).is_ok(), counts, "{subject:?}");
-            assert!(all.verify(&subject, b"text", &by_new).is_ok(), "{subject:?}");
-            assert!(public.verify(&subject, b"text", &by_old).is_err());
-            let both = public.clone().or(former.clone(), None);
+            let by_old = sign(&old_secret);
+            let by_new = sign(&new_secret);
+            assert_eq!(rotated.verify(&subject, b"text", &by_old).is_ok(), is_valid, "{subject:?}");
+            assert!(rotated.verify(&subject, b"text", &by_new).is_ok(), "{subject:?}");
+            assert!(new_public.verify(&subject, b"text", &by_old).is_err());
+            let both = new_public.clone().or(old_public.clone(), None);
             assert!(both.verify(&subject, b"text", &by_old).is_ok(), "{subject:?}");
         }
-        for (time, counts) in [(-1, true), (0, false)] {
+
+        for (time, is_valid) in [(-1, true), (0, false)] {
             let signed = Subject::repository("a1", until.timestamp() + time);
-            let signature = old.sign(&signed, b"text").unwrap().into_bytes();
-            assert_eq!(all.verify_repository("a1", b"text", &signature).is_ok(), counts);
+            let signature = old_secret.sign(&signed, b"text").unwrap().into_bytes();
+            assert_eq!(rotated.verify_repository("a1", b"text", &signature).is_ok(), is_valid);
         }
     }
 
     #[test]
-    fn no_flipped_or_cut_signature_passes_or_panics() {
-        let (secret, public) = keys();
-        let good = secret.sign(&Subject::manifest(&id()), b"manifest").unwrap().into_bytes();
-        let untrusted = good.iter().position(|&byte| byte == b'\n').unwrap();
-        for at in untrusted + 1..good.len() - 1 {
-            let mut bad = good.clone();
-            bad[at] ^= 1;
-            assert!(public.verify_manifest(&id(), b"manifest", &bad).is_err(), "byte {at}");
+    fn corrupt_or_truncated_signature_is_rejected() {
+        let (secret, public) = generate_keys();
+        let valid = secret.sign(&Subject::manifest(&id()), b"manifest").unwrap().into_bytes();
+        let untrusted_comment_end = valid.iter().position(|&byte| byte == b'\n').unwrap();
+        for offset in untrusted_comment_end + 1..valid.len() - 1 {
+            let mut corrupt = valid.clone();
+            corrupt[offset] ^= 1;
+            assert!(public.verify_manifest(&id(), b"manifest", &corrupt).is_err(), "byte {offset}");
         }
-        for len in 0..good.len() - 1 {
+        for len in 0..valid.len() - 1 {
             assert!(
-                public.verify_manifest(&id(), b"manifest", &good[..len]).is_err(),
+                public.verify_manifest(&id(), b"manifest", &valid[..len]).is_err(),
                 "length {len}"
             );
         }
     }
 
     #[test]
-    fn bad_keys_are_errors() {
+    fn invalid_keys_are_rejected() {
         let pair = generate().unwrap();
         for text in ["", "x", "untrusted comment: x\nAAAA", &pair.public_file] {
             assert!(SigningKey::parse(text, "s").is_err());

@@ -1,12 +1,13 @@
-//! Carries a decision out: manifests first, and what nobody names any more after a grace age.
+//! Deletes snapshots, and garbage-collects unreferenced objects after a grace period.
 //!
-//! A snapshot is deleted by deleting its manifest; the image stays until the grace has passed, for
-//! a restore that reads it and for somebody who wants it back. Before that, the ledger notes
-//! the deletion. A copy of the manifest under `deleted/` shows since when the snapshot is gone, and
-//! can bring it back.
-//! Killed at any moment, this leaves snapshots that are whole and images that nobody lists.
+//! Deleting a snapshot removes only its manifest, after the deletion has been logged. The snapshot
+//! data stays until the grace period has passed, so that a running restore can finish and the
+//! deletion can be undone. A tombstone, which is a copy of the manifest under `deleted/`, records
+//! the time of the deletion and can restore the snapshot.
 //!
-//! Uploads whose process was killed are ended as well, where the store lists them.
+//! An interruption at any point leaves only intact snapshots and unlisted snapshot data.
+//!
+//! Garbage collection also aborts abandoned uploads, if the storage backend can list them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,50 +25,52 @@ use crate::layout;
 use crate::repository::Repository;
 use crate::store::retry::retried;
 use crate::store::unfinished::Upload;
-use objects::outcome;
+use objects::classify_deletion;
 
 mod objects;
 
-/// Objects that are deleted at once.
-const AT_ONCE: usize = 8;
+/// The number of concurrent delete requests.
+const DELETE_CONCURRENCY: usize = 8;
 
-/// Most objects that are listed one by one.
+/// The maximum number of objects that [`Swept::objects`] lists individually.
 pub const MAX_LISTED: usize = 1_000;
 
-/// What was swept.
+/// The result of a garbage collection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Swept {
-    /// Objects that are gone, or would be, or were to be and are withheld: the first
-    /// [`MAX_LISTED`].
+    /// The first [`MAX_LISTED`] objects that were deleted, would be deleted in a dry run, or could
+    /// not be deleted.
     pub objects: Vec<SweptObject>,
-    /// Number and bytes of all that are gone, or would be.
+    /// The count and total bytes of the objects that were deleted, or would be in a dry run.
     pub gone: (u64, u64),
-    /// Number and bytes of images that wait for the grace to pass.
+    /// The count and total bytes of the snapshot data objects that are still within the grace
+    /// period.
     pub waiting: (u64, u64),
-    /// Number and bytes of images that may belong to a manifest that cannot be read, and stay.
+    /// The count and total bytes of the snapshot data objects that were kept because an unreadable
+    /// manifest may reference them.
     pub unsure: (u64, u64),
-    /// Objects that the store does not let go.
+    /// The number of objects that the storage backend refused to delete.
     pub withheld: u64,
-    /// Manifests that were written meanwhile and cannot be used.
+    /// The unusable manifests that appeared after the inventory was read.
     pub unusable: Vec<Unusable>,
 }
 
 impl Swept {
-    /// What two sweeps did, this one and a later one.
+    /// Merges this result with the result of a later garbage collection.
     #[must_use]
     pub fn and(mut self, later: Self) -> Self {
-        let room = MAX_LISTED.saturating_sub(self.objects.len());
-        self.objects.extend(later.objects.into_iter().take(room));
+        let remaining = MAX_LISTED.saturating_sub(self.objects.len());
+        self.objects.extend(later.objects.into_iter().take(remaining));
         self.unusable.extend(later.unusable);
         self.gone.0 = self.gone.0.saturating_add(later.gone.0);
         self.gone.1 = self.gone.1.saturating_add(later.gone.1);
-        // Of what is there, the later one knows.
+
+        // Only the later result describes the objects that remain.
         Self { waiting: later.waiting, unsure: later.unsure, withheld: later.withheld, ..self }
     }
 
-    /// Counts and lists one object. One that was already gone, or is held, is neither counted nor
-    /// listed.
-    fn count(&mut self, object: SweptObject) {
+    /// Adds an object to the totals and the list, unless it was already gone or is held.
+    fn record(&mut self, object: SweptObject) {
         match object.outcome {
             None | Some(PruneOutcome::Deleted) => {
                 self.gone.0 = self.gone.0.saturating_add(1);
@@ -76,20 +79,21 @@ impl Swept {
             Some(PruneOutcome::Withheld) => self.withheld = self.withheld.saturating_add(1),
             Some(PruneOutcome::Gone | PruneOutcome::Held) => return,
         }
+
         if self.objects.len() < MAX_LISTED {
             self.objects.push(object);
         }
     }
 }
 
-/// When something is old enough, and whether anything is deleted.
+/// The options for a garbage collection.
 #[derive(Debug, Clone, Copy)]
 pub struct SweepOptions {
-    /// The time, by the clock of whoever sweeps.
+    /// The current time, according to the caller's clock.
     pub now: DateTime<Utc>,
-    /// Age from which on an object without a manifest is deleted.
+    /// The grace period: the minimum age at which an unreferenced object is deleted.
     pub age: Duration,
-    /// Deletes nothing.
+    /// Whether to only report what would be deleted.
     pub dry_run: bool,
 }
 
@@ -100,14 +104,16 @@ impl SweepOptions {
 }
 
 impl Repository {
-    /// Deletes what nobody names any more and is older than the grace: images and the lists of
-    /// their pieces, signatures, claims, pages of the ledger, what was noted of snapshots that are
-    /// gone, and uploads that never ended. Everything is listed again first, so that what a
-    /// manifest written meanwhile names is safe. An object that the store keeps is counted and
-    /// skipped.
+    /// Deletes the unreferenced objects that are older than the grace period.
+    ///
+    /// These are snapshot data, chunk checksums, host files, signatures, lock records, deletion log
+    /// pages, tombstones and incomplete uploads. The cluster is listed again first, which protects
+    /// the objects of newly written manifests. An object that the storage backend refuses to delete
+    /// is counted and skipped.
     ///
     /// # Errors
-    /// [`crate::Error::Store`] when the store fails; what was deleted until then was not needed.
+    /// Returns [`crate::Error::Store`] if the storage backend fails. Only unneeded objects have
+    /// been deleted by then.
     pub async fn sweep(
         &self,
         cluster: &ClusterName,
@@ -123,29 +129,35 @@ impl Repository {
             unusable: fresh.unusable.iter().skip(inventory.unusable.len()).cloned().collect(),
             ..Swept::default()
         };
-        let (grace, deletions) = (options.grace(), self.deletions(cluster, &fresh).await?);
-        let orphans = planned_orphans(cluster, &fresh, &deletions, grace);
-        (swept.waiting, swept.unsure) = (orphans.waiting, orphans.unsure);
-        let kept = self.erase_all(cluster, orphans.images, options, &mut swept).await?;
-        // Tombstones after their images: a tombstone shows since when its image is due.
-        let kept: BTreeSet<&str> = kept.iter().map(Path::as_ref).collect();
-        let rest = planned_tombstones(cluster, &fresh, &deletions, &kept, grace);
-        self.erase_all(cluster, orphans.beside, options, &mut swept).await?;
-        let noted: BTreeSet<Path> = rest.iter().map(|item| item.key.clone()).collect();
-        let kept = self.erase_all(cluster, rest, options, &mut swept).await?;
-        let undone = |id: &SnapshotId| {
+
+        let grace = options.grace();
+        let deletions = self.deletions(cluster, &fresh).await?;
+        let orphans = plan_orphans(cluster, &fresh, &deletions, grace);
+        swept.waiting = orphans.waiting;
+        swept.unsure = orphans.unsure;
+        let kept_images = self.erase_all(cluster, orphans.images, options, &mut swept).await?;
+
+        // Delete tombstones after their snapshot data, whose grace period they determine.
+        let kept_images: BTreeSet<&str> = kept_images.iter().map(Path::as_ref).collect();
+        let tombstones = plan_tombstones(cluster, &fresh, &deletions, &kept_images, grace);
+        self.erase_all(cluster, orphans.companions, options, &mut swept).await?;
+        let expired_tombstones: BTreeSet<Path> =
+            tombstones.iter().map(|item| item.key.clone()).collect();
+        let kept_tombstones = self.erase_all(cluster, tombstones, options, &mut swept).await?;
+        let has_tombstone = |id: &SnapshotId| {
             let key = layout::tombstone(cluster, id);
-            !noted.contains(&key) || kept.contains(&key)
+            !expired_tombstones.contains(&key) || kept_tombstones.contains(&key)
         };
-        let claims = self.old_claims(cluster, &fresh.objects, grace).await?;
+
+        let claims = self.find_expired_claims(cluster, &fresh.objects, grace).await?;
         self.erase_all(cluster, claims, options, &mut swept).await?;
-        self.sweep_ledger(cluster, &fresh, undone, options, &mut swept).await?;
+        self.sweep_ledger(cluster, &fresh, has_tombstone, options, &mut swept).await?;
         self.sweep_uploads(cluster, &fresh.objects, options, &mut swept).await?;
         Ok(swept)
     }
 
-    /// Deletes these objects and records what became of each. Returns the keys of those that are
-    /// still there.
+    /// Deletes `items`, and records each outcome in `swept`. Returns the keys of the objects that
+    /// were held or could not be deleted.
     async fn erase_all(
         &self,
         cluster: &ClusterName,
@@ -159,15 +171,20 @@ impl Repository {
                 let outcome = if options.dry_run {
                     None
                 } else {
-                    Some(self.erase_item(cluster, &item).await?)
+                    Some(self.erase_if_unreferenced(cluster, &item).await?)
                 };
                 Ok::<_, crate::Error>((item, outcome))
             })
-            .buffer_unordered(AT_ONCE);
+            .buffer_unordered(DELETE_CONCURRENCY);
+
         while let Some(result) = erased.next().await {
             let (item, outcome) = result?;
-            let (key, kind, size) = (item.key.to_string(), item.kind, item.size);
-            swept.count(SweptObject { key, kind, size, outcome });
+            swept.record(SweptObject {
+                key: item.key.to_string(),
+                kind: item.kind,
+                size: item.size,
+                outcome,
+            });
             if matches!(outcome, Some(PruneOutcome::Withheld | PruneOutcome::Held)) {
                 kept.push(item.key);
             }
@@ -175,17 +192,21 @@ impl Repository {
         Ok(kept)
     }
 
-    /// Deletes one. What belongs to a manifest stays that the listing did not have: it has come
-    /// since, or the store was wrong.
-    async fn erase_item(&self, cluster: &ClusterName, item: &SweepItem) -> Result<PruneOutcome> {
-        let of = match item.kind {
+    /// Deletes one object, unless its snapshot has a manifest after all. The manifest may have been
+    /// written after the listing, or the listing may have been incomplete.
+    async fn erase_if_unreferenced(
+        &self,
+        cluster: &ClusterName,
+        item: &SweepItem,
+    ) -> Result<PruneOutcome> {
+        let snapshot_id = match item.kind {
             SweptKind::Image => layout::image_of(item.key.as_ref()),
             SweptKind::Pieces => layout::parse_pieces(cluster, &item.key),
             SweptKind::Files => layout::parse_host_files(cluster, &item.key),
             SweptKind::Signature => layout::parse_signature(cluster, &item.key),
             _ => None,
         };
-        match of {
+        match snapshot_id {
             Some(id) if self.has_manifest(cluster, &id).await? => Ok(PruneOutcome::Held),
             _ if item.kind == SweptKind::Image => self.erase_surely(&item.key).await,
             _ => self.erase(&item.key).await,
@@ -193,9 +214,9 @@ impl Repository {
     }
 }
 
-// What a sweep deletes, and in which order. Pure.
+// Pure functions that plan which objects to delete, and in which order.
 
-/// An object to delete.
+/// An object that garbage collection plans to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SweepItem {
     key: Path,
@@ -203,18 +224,21 @@ struct SweepItem {
     size: u64,
 }
 
-/// What no manifest names and is to be deleted, and the images that stay for now.
+/// The orphaned objects to delete, and the totals for the snapshot data that must stay for now.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct OrphanPlan {
+    /// The snapshot data to delete.
     images: Vec<SweepItem>,
-    /// Signatures, lists of pieces, and files of hosts.
-    beside: Vec<SweepItem>,
+    /// The signatures, chunk checksums and host files to delete.
+    companions: Vec<SweepItem>,
+    /// The count and total bytes of the snapshot data within the grace period.
     waiting: (u64, u64),
+    /// The count and total bytes of the snapshot data that an unreadable manifest may reference.
     unsure: (u64, u64),
 }
 
-/// What no manifest names, given when snapshots were deleted.
-fn planned_orphans(
+/// Plans the deletion of the objects that no manifest references.
+fn plan_orphans(
     cluster: &ClusterName,
     inventory: &Inventory,
     deletions: &Deletions,
@@ -222,107 +246,117 @@ fn planned_orphans(
 ) -> OrphanPlan {
     let orphans = inventory.orphans_given(deletions, grace);
     let mut plan = OrphanPlan::default();
-    let count = |counted: &mut (u64, u64), size: u64| {
-        *counted = (counted.0.saturating_add(1), counted.1.saturating_add(size));
+    let add_to_totals = |totals: &mut (u64, u64), size: u64| {
+        *totals = (totals.0.saturating_add(1), totals.1.saturating_add(size));
     };
+
     for OrphanImage { key, size, snapshot, old, certainty } in orphans.images {
         let Some(path) = layout::parse_image(cluster, &key) else { continue };
         match (certainty, old) {
-            // A manifest that was not understood may name it.
-            (Certainty::Likely | Certainty::Unknown, _) => count(&mut plan.unsure, size),
-            (Certainty::Certain, false) => count(&mut plan.waiting, size),
+            // An unreadable manifest may reference this object.
+            (Certainty::Likely | Certainty::Unknown, _) => add_to_totals(&mut plan.unsure, size),
+            (Certainty::Certain, false) => add_to_totals(&mut plan.waiting, size),
             (Certainty::Certain, true) => {
-                let part = snapshot.is_none() && layout::is_staging(&key);
-                let kind = if part { SweptKind::Part } else { SweptKind::Image };
+                let is_partial_upload = snapshot.is_none() && layout::is_staging(&key);
+                let kind = if is_partial_upload { SweptKind::Part } else { SweptKind::Image };
                 plan.images.push(SweepItem { key: path, kind, size });
             }
         }
     }
+
     let item = |key, kind, stored: StoredObject| SweepItem { key, kind, size: stored.size };
-    let signatures = orphans.signatures.into_iter();
-    plan.beside.extend(
-        signatures.map(|(id, stored)| {
-            item(layout::signature(cluster, &id), SweptKind::Signature, stored)
-        }),
-    );
-    let pieces = orphans.pieces.into_iter();
-    plan.beside.extend(
-        pieces.map(|(id, stored)| item(layout::pieces(cluster, &id), SweptKind::Pieces, stored)),
-    );
+    for (id, stored) in orphans.signatures {
+        plan.companions.push(item(layout::signature(cluster, &id), SweptKind::Signature, stored));
+    }
+    for (id, stored) in orphans.pieces {
+        plan.companions.push(item(layout::pieces(cluster, &id), SweptKind::Pieces, stored));
+    }
     for (id, stored) in orphans.host_files {
-        plan.beside.push(item(layout::host_files(cluster, &id), SweptKind::Files, stored));
+        plan.companions.push(item(layout::host_files(cluster, &id), SweptKind::Files, stored));
     }
     plan
 }
 
-/// Tombstones of snapshots whose image is gone by now (it is not among `kept`), or whose manifest
-/// was not deleted after all.
-fn planned_tombstones(
+/// Plans the deletion of expired tombstones and their signatures. A tombstone is no longer needed
+/// once its snapshot data is gone, or if its manifest was never deleted.
+fn plan_tombstones(
     cluster: &ClusterName,
     inventory: &Inventory,
     deletions: &Deletions,
-    kept: &BTreeSet<&str>,
+    kept_images: &BTreeSet<&str>,
     grace: Grace,
 ) -> Vec<SweepItem> {
-    // Images that were due are gone, unless they are kept.
-    let waits = |key: &str, since: DateTime<Utc>| {
-        inventory.incomplete || kept.contains(key) || !grace.passed(&inventory.objects, since)
+    // Snapshot data past its grace period has just been deleted, unless it is in `kept_images`.
+    let image_remains = |key: &str, deleted_at: DateTime<Utc>| {
+        inventory.incomplete
+            || kept_images.contains(key)
+            || !grace.passed(&inventory.objects, deleted_at)
     };
-    let waiting: BTreeSet<SnapshotId> = deletions
+    let still_needed: BTreeSet<SnapshotId> = deletions
         .iter()
-        .filter(|(key, (_, since))| waits(key, *since))
+        .filter(|(key, (_, deleted_at))| image_remains(key, *deleted_at))
         .map(|(_, (id, _))| *id)
         .collect();
+
     let objects = &inventory.objects;
-    let due = |id: &SnapshotId, stored: &StoredObject| {
-        grace.passed(objects, stored.modified) && !waiting.contains(id)
+    let is_expired = |id: &SnapshotId, stored: &StoredObject| {
+        grace.passed(objects, stored.modified) && !still_needed.contains(id)
     };
     let item = |key, stored: &StoredObject| SweepItem {
         key,
         kind: SweptKind::Tombstone,
         size: stored.size,
     };
-    let mut found = Vec::new();
-    for (id, stored) in objects.tombstones.iter().filter(|(id, stored)| due(id, stored)) {
+
+    let mut items = Vec::new();
+    for (id, stored) in objects.tombstones.iter().filter(|(id, stored)| is_expired(id, stored)) {
         if let Some(signature) = objects.tombstone_signatures.get(id) {
-            found.push(item(layout::tombstone_signature(cluster, id), signature));
+            items.push(item(layout::tombstone_signature(cluster, id), signature));
         }
-        found.push(item(layout::tombstone(cluster, id), stored));
+        items.push(item(layout::tombstone(cluster, id), stored));
     }
-    let alone = objects.tombstone_signatures.iter().filter(|(id, stored)| {
+
+    let orphaned_signatures = objects.tombstone_signatures.iter().filter(|(id, stored)| {
         !objects.tombstones.contains_key(id) && grace.passed(objects, stored.modified)
     });
-    found.extend(alone.map(|(id, stored)| item(layout::tombstone_signature(cluster, id), stored)));
-    found
+    items.extend(
+        orphaned_signatures
+            .map(|(id, stored)| item(layout::tombstone_signature(cluster, id), stored)),
+    );
+    items
 }
 
-// Claims of ticks that are long over.
+// Expired lock records.
 
-/// Most claims that one sweep deletes; the others are for the next one.
-const MAX_CLAIMS: usize = 100_000;
+/// The maximum number of lock records that one garbage collection deletes. The next one deletes the
+/// rest.
+const MAX_CLAIMS_PER_SWEEP: usize = 100_000;
 
-/// Schedules whose newest tick is known; more than anybody has.
+/// The maximum number of schedules whose latest run is tracked, far more than any real cluster has.
 const MAX_SCHEDULES: usize = 10_000;
 
 impl Repository {
-    /// Claims that are older than the grace. Those of the newest tick of each schedule stay,
-    /// however old: they say that it was taken.
-    async fn old_claims(
+    /// Returns the lock records that are older than the grace period. The records of each
+    /// schedule's latest run are always kept, because they show that the run took place.
+    async fn find_expired_claims(
         &self,
         cluster: &ClusterName,
         objects: &ClusterObjects,
         grace: Grace,
     ) -> Result<Vec<SweepItem>> {
-        let (old, newest) =
+        let (expired, latest_runs) =
             retried(&self.patience, || self.list_claims(cluster, objects, grace)).await?;
-        let of_the_newest = |item: &SweepItem| {
+
+        let is_latest_run = |item: &SweepItem| {
             layout::parse_claim(cluster, &item.key).is_none_or(|(schedule, tick)| {
-                newest.get(schedule).is_none_or(|last| tick >= *last)
+                latest_runs.get(schedule).is_none_or(|latest| tick >= *latest)
             })
         };
-        Ok(old.into_iter().filter(|item| !of_the_newest(item)).collect())
+        Ok(expired.into_iter().filter(|item| !is_latest_run(item)).collect())
     }
 
+    /// Lists the lock records that are older than the grace period, and the time of each schedule's
+    /// latest run.
     async fn list_claims(
         &self,
         cluster: &ClusterName,
@@ -331,32 +365,40 @@ impl Repository {
     ) -> Result<(Vec<SweepItem>, BTreeMap<String, DateTime<Utc>>)> {
         let prefix = layout::all_claims(cluster);
         let mut entries = self.under(&prefix);
-        let (mut old, mut newest) = (Vec::new(), BTreeMap::new());
+
+        let mut expired = Vec::new();
+        let mut latest_runs = BTreeMap::new();
         while let Some(entry) = entries.next().await {
             let entry = entry?;
             let Some((schedule, tick)) = layout::parse_claim(cluster, &entry.location) else {
                 continue;
             };
-            let room = newest.len() < MAX_SCHEDULES;
-            if let Some(last) = newest.get_mut(schedule) {
-                *last = tick.max(*last);
-            } else if room {
-                newest.insert(schedule.to_owned(), tick);
+
+            let has_capacity = latest_runs.len() < MAX_SCHEDULES;
+            if let Some(latest) = latest_runs.get_mut(schedule) {
+                *latest = tick.max(*latest);
+            } else if has_capacity {
+                latest_runs.insert(schedule.to_owned(), tick);
             }
-            if grace.passed(objects, entry.last_modified) && old.len() < MAX_CLAIMS {
-                let (key, size) = (entry.location, entry.size);
-                old.push(SweepItem { key, kind: SweptKind::Claim, size });
+
+            if grace.passed(objects, entry.last_modified) && expired.len() < MAX_CLAIMS_PER_SWEEP {
+                expired.push(SweepItem {
+                    key: entry.location,
+                    kind: SweptKind::Claim,
+                    size: entry.size,
+                });
             }
         }
-        Ok((old, newest))
+        Ok((expired, latest_runs))
     }
 }
 
-// Uploads that were begun, and whose process is gone.
+// Abandoned uploads.
 
 impl Repository {
-    /// Aborts uploads that are older than the grace. A store that cannot list them is no error: the
-    /// log says so, and a lifecycle rule of the bucket can remove them.
+    /// Aborts incomplete uploads that are older than the grace period. If the storage backend
+    /// cannot list uploads, only logs a warning, because a bucket lifecycle rule can remove them
+    /// instead.
     async fn sweep_uploads(
         &self,
         cluster: &ClusterName,
@@ -367,7 +409,7 @@ impl Repository {
         let grace = options.grace();
         let listed = retried(&self.patience, || self.uploads.list(cluster)).await;
         let uploads = match listed {
-            Err(error) if unlisted(&error) => {
+            Err(error) if is_listing_unavailable(&error) => {
                 tracing::warn!(
                     %error,
                     "cannot list incomplete multipart uploads; use a bucket lifecycle rule to \
@@ -377,21 +419,27 @@ impl Repository {
             }
             uploads => uploads?,
         };
+
         for upload in uploads.into_iter().filter(|upload| grace.passed(objects, upload.at)) {
             let outcome =
                 if options.dry_run { None } else { Some(self.abort_upload(&upload).await?) };
-            let (key, kind, size) = (upload.key.to_string(), SweptKind::Part, upload.size);
-            swept.count(SweptObject { key, kind, size, outcome });
+            swept.record(SweptObject {
+                key: upload.key.to_string(),
+                kind: SweptKind::Part,
+                size: upload.size,
+                outcome,
+            });
         }
         Ok(())
     }
 
     async fn abort_upload(&self, upload: &Upload) -> Result<PruneOutcome> {
-        outcome(retried(&self.patience, || self.uploads.abort(upload)).await)
+        classify_deletion(retried(&self.patience, || self.uploads.abort(upload)).await)
     }
 }
 
-fn unlisted(error: &crate::Error) -> bool {
+/// Returns `true` if the error shows that listing uploads is forbidden or unsupported.
+fn is_listing_unavailable(error: &crate::Error) -> bool {
     error.store_fault().is_some_and(|fault| {
         fault.is_denied() || matches!(fault, StoreFault::Unsupported | StoreFault::Missing)
     })

@@ -1,11 +1,11 @@
-//! One snapshot, copied from another repository byte by byte. Nothing is decrypted, and no key is
-//! needed.
+//! Copies a snapshot from another repository byte for byte, without a decryption key.
 //!
 //! ```text
-//! manifest, signature ─ believed? ─▶ image ─ sha256 ─▶ upload, closed only when it matched
-//!                     ─▶ read back ─▶ signature ─▶ manifest, the same bytes
+//! verify the manifest and signature ─▶ upload the data, completed only if its SHA-256 matches
+//!     ─▶ read back ─▶ write the signature ─▶ write the unchanged manifest
 //! ```
-//! Killed at any moment, it leaves what no manifest names; a later copy goes on with what is whole.
+//!
+//! An interrupted copy leaves only unreferenced objects, and the next copy reuses the intact ones.
 
 use std::io::Write as _;
 
@@ -25,45 +25,47 @@ use crate::repository::Repository;
 use crate::sign::MAX_TEXT;
 use crate::store::upload::{self, PartSize, Sink as _};
 
-/// A snapshot as a repository has it: what is copied of it, byte by byte.
+/// A snapshot in the source repository, with the exact manifest and signature bytes to copy.
 #[derive(Debug, Clone)]
 pub struct Original {
-    /// Its manifest, which may be believed.
+    /// The verified manifest.
     pub manifest: Manifest,
     bytes: Bytes,
     signature: Option<Bytes>,
 }
 
-/// Whose fault it is that a snapshot was not copied.
+/// An error from copying a snapshot, attributed to the repository that caused it.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
-    /// That of the repository which it is in.
+    /// The source repository failed, or its data is invalid.
     #[error("{0}")]
     Source(#[source] Error),
-    /// That of the repository which it is copied into.
+    /// The target repository failed, or rejected the copy.
     #[error("{0}")]
     Target(#[source] Error),
 }
 
-/// Is waited for before each part of an image: copies give way to what is more urgent.
+/// A callback that is awaited before each chunk is copied, so that copies yield to more urgent
+/// work.
 pub type Turn = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;
 
-/// An object that a manifest names.
-struct Stored {
+/// The key, size and checksum of an object that a manifest references.
+struct ReferencedObject {
     key: Path,
     size: u64,
     sha256: Sha256Digest,
 }
 
 impl Original {
-    /// Objects that the manifest names: key, size and SHA-256 of each.
-    fn objects(&self) -> Result<Vec<Stored>> {
+    /// Returns the snapshot data and, if the manifest references one, the chunk checksum list.
+    fn objects(&self) -> Result<Vec<ReferencedObject>> {
         let Manifest { cluster, image, .. } = &self.manifest;
-        let outside =
+        let invalid_key =
             || Error::damaged(&image.key, "the object key is outside the cluster's data prefix");
-        let key = layout::parse_image(cluster, &image.key).ok_or_else(outside)?;
-        let stored = Stored { key, size: image.stored_size, sha256: image.stored_sha256 };
-        let Some(list) = &image.pieces else { return Ok(vec![stored]) };
+        let key = layout::parse_image(cluster, &image.key).ok_or_else(invalid_key)?;
+        let data = ReferencedObject { key, size: image.stored_size, sha256: image.stored_sha256 };
+
+        let Some(list) = &image.pieces else { return Ok(vec![data]) };
         let key = Path::from(list.key.as_str());
         if layout::parse_pieces(cluster, &key).is_none() {
             return Err(Error::damaged(
@@ -71,15 +73,16 @@ impl Original {
                 "the object key is not valid for chunk checksums",
             ));
         }
-        Ok(vec![stored, Stored { key, size: list.size, sha256: list.sha256 }])
+        Ok(vec![data, ReferencedObject { key, size: list.size, sha256: list.sha256 }])
     }
 }
 
 impl Repository {
-    /// Reads a snapshot's manifest and signature, to be copied.
+    /// Reads a snapshot's manifest and signature in preparation for a copy.
     ///
     /// # Errors
-    /// As [`Repository::manifest`]: what is not believed here is not copied.
+    /// Returns the same errors as [`Repository::manifest`], so an untrusted snapshot is never
+    /// copied.
     pub async fn original(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<Original> {
         let loaded = self.manifest(cluster, id).await?;
         let bytes = self.manifest_bytes(cluster, id).await?;
@@ -87,70 +90,77 @@ impl Repository {
             let key = layout::manifest(cluster, id);
             return Err(Error::damaged(key, "it changed while it was being read"));
         }
+
         let signature = match self.read_small(&layout::signature(cluster, id), MAX_TEXT).await {
             Ok(signature) => Some(signature),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => None,
-            // Too large for a signature: nobody can use it.
+            // The object is too large to be a valid signature.
             Err(Error::Damaged { .. }) => None,
             Err(error) => return Err(error),
         };
         Ok(Original { manifest: loaded.manifest, bytes, signature })
     }
 
-    /// Copies a snapshot of another repository into this one: its image, read back, and then its
-    /// signature and manifest as they are. What is there already, and whole, is not written again.
-    /// Returns the bytes of images that were sent.
+    /// Copies a snapshot from `source` into this repository, and returns the number of bytes
+    /// uploaded.
+    ///
+    /// The snapshot data is copied and read back first, followed by the unchanged signature and
+    /// manifest. Objects that already exist and are intact are not written again.
     ///
     /// # Errors
-    /// [`TransferError`]; then the snapshot is not listed here, unless it was before.
+    /// Returns [`TransferError`] if either repository fails. The snapshot is then not listed in
+    /// this repository, unless it was listed before.
     pub async fn receive(
         &self,
         source: &Repository,
         original: &Original,
-        turn: &Turn,
+        wait_for_turn: &Turn,
         progress: &dyn Progress,
     ) -> Result<u64, TransferError> {
         let mut objects = original.objects().map_err(TransferError::Source)?;
         if let Some(FilesArchive { key, size, sha256, .. }) = original.manifest.files.clone() {
             match source.sealed_host_files(&original.manifest).await {
-                Ok(_) => objects.push(Stored { key: key.into(), size, sha256 }),
+                Ok(_) => objects.push(ReferencedObject { key: key.into(), size, sha256 }),
                 Err(error @ Error::Damaged { .. }) => {
                     tracing::warn!(%error, "copying the snapshot without its host files");
                 }
                 Err(error) => return Err(TransferError::Source(error)),
             }
         }
-        // Before a byte is sent: what nobody will believe is no copy.
-        self.believes(original).await.map_err(TransferError::Target)?;
-        let mut sent = 0u64;
+
+        // Check before uploading anything, because a copy that readers would reject is useless.
+        self.check_copy_is_trusted(original).await.map_err(TransferError::Target)?;
+
+        let mut uploaded_bytes = 0u64;
         for object in &objects {
-            if self.has_whole(object).await.map_err(TransferError::Target)? {
+            if self.has_intact_object(object).await.map_err(TransferError::Target)? {
                 progress.advance(object.size);
             } else {
-                self.fetch_from(source, object, turn, progress).await?;
-                sent = sent.saturating_add(object.size);
+                self.copy_object(source, object, wait_for_turn, progress).await?;
+                uploaded_bytes = uploaded_bytes.saturating_add(object.size);
             }
         }
-        self.list_copy(original, &objects).await.map_err(TransferError::Target)?;
-        Ok(sent)
+        self.commit_copy(original, &objects).await.map_err(TransferError::Target)?;
+        Ok(uploaded_bytes)
     }
 
-    /// Whether an object is there and has these bytes: a copy that was killed has left it.
-    async fn has_whole(&self, object: &Stored) -> Result<bool> {
-        let Stored { key, size, sha256 } = object;
-        if self.head(key).await?.is_none_or(|found| found.size != *size) {
+    /// Returns `true` if the object exists with the expected contents, as after an interrupted
+    /// copy.
+    async fn has_intact_object(&self, object: &ReferencedObject) -> Result<bool> {
+        let ReferencedObject { key, size, sha256 } = object;
+        if self.head(key).await?.is_none_or(|metadata| metadata.size != *size) {
             return Ok(false);
         }
-        match self.compare(key, *size, *sha256, &Hidden).await {
+        match self.verify_checksum(key, *size, *sha256, &Hidden).await {
             Ok(()) => Ok(true),
             Err(error) if error.store_fault().is_some() => Err(error),
-            // Other bytes: it is written anew.
+            // The contents differ, so the object must be written again.
             Err(_) => Ok(false),
         }
     }
 
-    /// Whether all bytes of an object are the right ones.
-    async fn compare(
+    /// Reads a whole object, and checks its size and SHA-256.
+    async fn verify_checksum(
         &self,
         key: &Path,
         size: u64,
@@ -162,70 +172,85 @@ impl Repository {
             let bytes = chunk.as_ref().map_or(0, Bytes::len);
             progress.advance(bytes as u64);
         });
-        let (_, found) = bridge::digest(stream).await?;
-        if found == expected {
+
+        let (_, actual) = bridge::digest(stream).await?;
+        if actual == expected {
             return Ok(());
         }
-        let (key, what) = (key.to_string(), "the stored bytes");
-        Err(Error::DigestMismatch { key, what, expected, found })
+        Err(Error::DigestMismatch {
+            key: key.to_string(),
+            what: "the stored bytes",
+            expected,
+            found: actual,
+        })
     }
 
-    /// Writes an object with the bytes that another repository has under its key. It is closed only
-    /// when they are the right ones, so that nothing else appears here, and read back.
-    async fn fetch_from(
+    /// Copies an object from `source`, and reads it back. The upload is completed only if the
+    /// checksum matches, so that corrupt data never appears in this repository.
+    async fn copy_object(
         &self,
         source: &Repository,
-        object: &Stored,
-        turn: &Turn,
+        object: &ReferencedObject,
+        wait_for_turn: &Turn,
         progress: &dyn Progress,
     ) -> Result<(), TransferError> {
-        let Stored { key, size, sha256 } = object;
-        let (size, sha256) = (*size, *sha256);
-        let from = source.object(key.clone(), size).await.map_err(TransferError::Source)?;
+        let ReferencedObject { ref key, size, sha256 } = *object;
+        let source_object =
+            source.object(key.clone(), size).await.map_err(TransferError::Source)?;
+
         let handle = Handle::current();
         let (mut writer, parts) = upload::parts(PartSize::of(&self.location));
         let upload = upload::run(self.store.clone(), key.clone(), parts, self.patience.clone());
         let uploading = handle.spawn(upload);
-        let (feed, mut chunks) = mpsc::channel::<Bytes>(1);
+
+        let (sender, mut chunks) = mpsc::channel::<Bytes>(1);
         let writing = bridge::blocking(&handle, move || {
             let mut hasher = RunningSha256::new();
             while let Some(chunk) = chunks.blocking_recv() {
                 hasher.update(&chunk);
                 writer.write_all(&chunk).map_err(|_| Error::Stopped)?;
             }
-            // Without the right end, the upload is given up.
-            let found = hasher.finish();
-            if found == sha256 { writer.close().map(|()| found) } else { Ok(found) }
+            // Dropping the writer without closing it aborts the upload.
+            let actual = hasher.finish();
+            if actual == sha256 { writer.close().map(|()| actual) } else { Ok(actual) }
         });
-        let pumped = async {
-            let mut stream = std::pin::pin!(from.stream(&handle));
+
+        let download = async {
+            let mut stream = std::pin::pin!(source_object.stream(&handle));
             while let Some(chunk) = stream.next().await {
-                turn().await;
+                wait_for_turn().await;
                 let chunk = chunk?;
                 let bytes = chunk.len() as u64;
-                // An upload that has failed says why below.
-                if feed.send(chunk).await.is_err() {
+                // Sending fails if the upload has failed, whose error is reported below.
+                if sender.send(chunk).await.is_err() {
                     break;
                 }
                 progress.advance(bytes);
             }
             Ok::<_, Error>(())
         };
-        let read = pumped.await;
-        drop(feed);
-        let (written, uploaded) = (writing.join().await, joined(uploading.await));
-        read.map_err(TransferError::Source)?;
+        let downloaded = download.await;
+        drop(sender);
+        let written = writing.join().await;
+        let uploaded = joined(uploading.await);
+
+        downloaded.map_err(TransferError::Source)?;
         match (written, uploaded) {
-            (Ok(found), _) if found != sha256 => {
-                let (key, what) = (key.to_string(), "the stored bytes");
-                let error = Error::DigestMismatch { key, what, expected: sha256, found };
+            (Ok(actual), _) if actual != sha256 => {
+                let error = Error::DigestMismatch {
+                    key: key.to_string(),
+                    what: "the stored bytes",
+                    expected: sha256,
+                    found: actual,
+                };
                 Err(TransferError::Source(error))
             }
             (_, Err(error)) | (Err(error), _) => Err(TransferError::Target(error)),
             (Ok(_), Ok(())) => {
-                let read_back = self.compare(key, size, sha256, &Hidden).await;
+                let read_back = self.verify_checksum(key, size, sha256, &Hidden).await;
                 if read_back.as_ref().is_err_and(|error| error.store_fault().is_none()) {
-                    // Not what was sent. Without the right to delete, it does no harm.
+                    // The stored object is corrupt. It is unreferenced, so ignore a failure to
+                    // delete it.
                     let _ = self.delete(key).await;
                 }
                 read_back.map_err(TransferError::Target)
@@ -233,8 +258,8 @@ impl Repository {
         }
     }
 
-    /// Whether readers of this repository will believe the copy.
-    async fn believes(&self, original: &Original) -> Result<()> {
+    /// Checks that the copy will pass this repository's signature and origin checks.
+    async fn check_copy_is_trusted(&self, original: &Original) -> Result<()> {
         let Original { manifest, bytes, signature } = original;
         if let Some(key) = &self.public_key {
             let signature = signature.as_ref().ok_or(Error::Unsigned { id: manifest.id })?;
@@ -243,29 +268,34 @@ impl Repository {
         self.check_home(&manifest.cluster, &manifest.id, manifest).await
     }
 
-    /// Writes signature and manifest, which makes the copy exist.
-    async fn list_copy(&self, original: &Original, objects: &[Stored]) -> Result<()> {
+    /// Commits the copy by writing its signature and manifest.
+    async fn commit_copy(&self, original: &Original, objects: &[ReferencedObject]) -> Result<()> {
         let Original { manifest, bytes, signature } = original;
         let (cluster, id) = (&manifest.cluster, &manifest.id);
         if let Some(signature) = signature {
             let key = layout::signature(cluster, id);
             match self.create(&key, signature).await {
-                // Of what was never there, or is no signature.
+                // The existing signature is invalid, or left over from a copy that was never
+                // committed.
                 Err(Error::AlreadyExists { .. }) => self.put(&key, signature).await?,
                 other => other?,
             };
         }
-        let place = layout::manifest(cluster, id);
-        let listed = self.create(&place, bytes).await;
-        if listed.as_ref().is_err_and(|error| error.store_fault() == Some(StoreFault::NotAsWritten))
+
+        let manifest_key = layout::manifest(cluster, id);
+        let created = self.create(&manifest_key, bytes).await;
+        if created
+            .as_ref()
+            .is_err_and(|error| error.store_fault() == Some(StoreFault::NotAsWritten))
         {
-            self.remove(&place).await?;
+            self.remove(&manifest_key).await?;
         }
-        listed?;
-        // An image that an earlier copy left here may have been swept at this moment.
-        for Stored { key, size, .. } in objects {
-            if self.head(key).await?.is_none_or(|found| found.size != *size) {
-                self.remove(&place).await?;
+        created?;
+
+        // Garbage collection may have just deleted data that an earlier copy left behind.
+        for ReferencedObject { key, size, .. } in objects {
+            if self.head(key).await?.is_none_or(|metadata| metadata.size != *size) {
+                self.remove(&manifest_key).await?;
                 return Err(Error::ImageMissing { key: key.to_string() });
             }
         }

@@ -1,4 +1,4 @@
-//! The objects under a cluster's prefix, from one listing.
+//! Lists and classifies the objects under a cluster's prefix, and examines their manifests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,75 +18,76 @@ use crate::newest::Taken;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::store::retry::retried;
 
-/// Most objects of a kind that are held: manifests, signatures, images and reports each. With some
-/// 300 bytes for an object, 100,000 snapshots take less than 100 MiB.
+/// The maximum number of objects of each kind in a listing, such as manifests or reports. At about
+/// 300 bytes per object, 100,000 snapshots need less than 100 MiB of memory.
 pub const MAX_OBJECTS: usize = MAX_SNAPSHOTS;
 
-/// Most unknown keys that are listed one by one.
+/// The maximum number of unrecognized keys that are listed individually.
 pub const MAX_UNKNOWN_KEYS: usize = 1_000;
 
-/// Size and time of an object, from a listing.
+/// The size and modification time of a stored object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredObject {
-    /// Bytes.
+    /// The size of the object, in bytes.
     pub size: u64,
-    /// When it was written.
+    /// The time at which the object was last written.
     pub modified: DateTime<Utc>,
 }
 
-/// What lies under a cluster's prefix.
+/// The objects under a cluster's prefix, grouped by kind.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterObjects {
-    /// Snapshots with a manifest, by the time in their ids, the latest first.
+    /// The IDs of the snapshots that have a manifest, newest first.
     pub ids: Vec<SnapshotId>,
-    /// When each manifest was written, by the store's clock.
+    /// The time at which each manifest was written, according to the storage backend's clock.
     pub stored_at: BTreeMap<SnapshotId, DateTime<Utc>>,
-    /// What the listing shows of each manifest and its signature.
+    /// The version stamps of each manifest and its signature.
     pub shown: BTreeMap<SnapshotId, Shown>,
-    /// Signatures of manifests.
+    /// The manifest signatures.
     pub signatures: BTreeMap<SnapshotId, StoredObject>,
-    /// Images by key, staged ones included.
+    /// The snapshot data objects by key, including those under a staging key.
     pub images: BTreeMap<Box<str>, StoredObject>,
-    /// Digests of the pieces of images.
+    /// The chunk checksum lists.
     pub pieces: BTreeMap<SnapshotId, StoredObject>,
-    /// Archives of the files of hosts.
+    /// The host file tarballs.
     pub host_files: BTreeMap<SnapshotId, StoredObject>,
-    /// What is noted of snapshots that were deleted, until their images are gone too.
+    /// The manifest copies of deleted snapshots, which are kept until the snapshot data is deleted.
     pub tombstones: BTreeMap<SnapshotId, StoredObject>,
-    /// Signatures of manifests that were deleted.
+    /// The signatures of deleted manifests.
     pub tombstone_signatures: BTreeMap<SnapshotId, StoredObject>,
-    /// Whether manifests of another repository were copied here.
+    /// Whether the cluster has a record of backups copied from another repository.
     pub has_copies: bool,
-    /// Reports of audits.
+    /// The names of the audit reports.
     pub reports: BTreeSet<AuditReportName>,
-    /// Reports of drills, and when each was written, by the store's clock.
+    /// The drill reports, with the time at which each was written according to the storage
+    /// backend's clock.
     pub drills: BTreeMap<DrillId, DateTime<Utc>>,
-    /// Keys that are not of this format: at most [`MAX_UNKNOWN_KEYS`] of them.
+    /// Up to [`MAX_UNKNOWN_KEYS`] objects whose keys are not part of the repository format.
     pub unknown_keys: Vec<(String, StoredObject)>,
-    /// How many keys are not of this format.
+    /// The total number of keys that are not part of the repository format.
     pub unknown_keys_count: u64,
-    /// Objects of any kind.
+    /// The total number of objects.
     pub count: u64,
-    /// Bytes of all objects.
+    /// The total size of all objects, in bytes.
     pub bytes: u64,
-    /// When the newest object was written, by the store's clock.
+    /// The time at which the newest object was written, according to the storage backend's clock.
     pub newest: Option<DateTime<Utc>>,
 }
 
-/// Bytes of images, by whether a manifest is there.
+/// The total size of a cluster's snapshot data, split by whether the data has a manifest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ImageBytes {
-    /// Of snapshots that are there.
+    /// The size in bytes of the data that belongs to existing snapshots.
     pub listed: u64,
-    /// Number of the others: of deleted snapshots until the grace has passed, and of uploads that
-    /// are under way or were given up.
+    /// The number of objects without a manifest: deleted snapshots within their grace period, and
+    /// running or abandoned uploads.
     pub unlisted_count: u64,
-    /// Bytes of the others.
+    /// The size in bytes of the objects without a manifest.
     pub unlisted: u64,
 }
 
 impl ClusterObjects {
-    /// The same, as far as it concerns manifests.
+    /// Returns a [`Listing`] of only the manifests and their signatures.
     #[must_use]
     pub fn listing(&self) -> Listing {
         Listing {
@@ -97,20 +98,23 @@ impl ClusterObjects {
         }
     }
 
-    /// Bytes of all images. One that kept its first key belongs to the snapshot of the same time
-    /// and nonce.
+    /// Sums the sizes of all snapshot data. Data under a staging key belongs to the snapshot with
+    /// the same time and nonce.
     #[must_use]
     pub fn image_bytes(&self) -> ImageBytes {
         let ids: BTreeSet<_> = self.ids.iter().copied().collect();
-        let parts: BTreeSet<_> =
+        let staging_ids: BTreeSet<_> =
             self.ids.iter().map(|id| AuditId::new(id.time(), id.nonce())).collect();
+
         let mut bytes = ImageBytes::default();
         for (key, image) in &self.images {
-            let listed = match layout::image_of(key) {
+            let has_manifest = match layout::image_of(key) {
                 Some(id) => ids.contains(&id),
-                None => layout::part_of(key).is_some_and(|part| parts.contains(&part)),
+                None => {
+                    layout::part_of(key).is_some_and(|staging_id| staging_ids.contains(&staging_id))
+                }
             };
-            if listed {
+            if has_manifest {
                 bytes.listed = bytes.listed.saturating_add(image.size);
             } else {
                 bytes.unlisted_count = bytes.unlisted_count.saturating_add(1);
@@ -122,81 +126,88 @@ impl ClusterObjects {
 }
 
 impl Repository {
-    /// Lists everything under a cluster's prefix, entry by entry.
+    /// Lists and classifies all objects under a cluster's prefix.
     ///
     /// # Errors
-    /// [`Error::TooManySnapshots`] and [`Error::Store`].
+    /// Returns [`Error::TooManySnapshots`] or [`Error::Store`].
     pub async fn list_objects(&self, cluster: &ClusterName) -> Result<ClusterObjects> {
-        retried(&self.patience, || objects(self, cluster)).await
+        retried(&self.patience, || list_cluster_objects(self, cluster)).await
     }
 
-    /// Objects at the repository's root, and folders there that cannot be a cluster's: at most
-    /// [`MAX_UNKNOWN_KEYS`].
+    /// Returns up to [`MAX_UNKNOWN_KEYS`] unexpected objects in the repository root, and
+    /// directories there that are not valid cluster names.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the listing fails.
     pub async fn unknown_root_keys(&self) -> Result<Vec<String>> {
         let listed = self.folder(None).await?;
         let objects = listed.objects.into_iter().map(|object| object.location.to_string());
-        let folders = listed.common_prefixes.into_iter().map(|prefix| prefix.to_string());
+        let prefixes = listed.common_prefixes.into_iter().map(|prefix| prefix.to_string());
         let objects =
             objects.filter(|key| key != layout::REPOSITORY && key != layout::REPOSITORY_SIGNATURE);
-        let folders = folders.filter(|name| name.parse::<ClusterName>().is_err());
-        Ok(objects.chain(folders).take(MAX_UNKNOWN_KEYS).collect())
+        let prefixes = prefixes.filter(|name| name.parse::<ClusterName>().is_err());
+        Ok(objects.chain(prefixes).take(MAX_UNKNOWN_KEYS).collect())
     }
 
-    /// Whether a snapshot's manifest is there now.
+    /// Returns `true` if the snapshot's manifest currently exists.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn has_manifest(&self, cluster: &ClusterName, id: &SnapshotId) -> Result<bool> {
-        Ok(self.stored(&layout::manifest(cluster, id)).await?.is_some())
+        Ok(self.stat_object(&layout::manifest(cluster, id)).await?.is_some())
     }
 
-    /// An image as it is now; `None` when there is none. The key must be one of the cluster's
-    /// images.
+    /// Returns the current size and modification time of the snapshot data at `key`, or `None` if
+    /// it does not exist.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for another key, and [`Error::Store`].
+    /// Returns [`Error::Damaged`] if `key` is outside the cluster's data prefix, or
+    /// [`Error::Store`].
     pub async fn stored_image(
         &self,
         cluster: &ClusterName,
         key: &str,
     ) -> Result<Option<StoredObject>> {
-        let outside = || Error::damaged(key, "the object key is outside the cluster's data prefix");
-        self.stored(&layout::parse_image(cluster, key).ok_or_else(outside)?).await
+        let invalid_key =
+            || Error::damaged(key, "the object key is outside the cluster's data prefix");
+        self.stat_object(&layout::parse_image(cluster, key).ok_or_else(invalid_key)?).await
     }
 
-    /// The list of the pieces of a snapshot's image as it is now; `None` when there is none.
+    /// Returns the current size and modification time of a snapshot's chunk checksum list, or
+    /// `None` if it does not exist.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// Returns [`Error::Store`] if the request fails.
     pub async fn stored_pieces(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
     ) -> Result<Option<StoredObject>> {
-        self.stored(&layout::pieces(cluster, id)).await
+        self.stat_object(&layout::pieces(cluster, id)).await
     }
 
-    async fn stored(&self, key: &Path) -> Result<Option<StoredObject>> {
-        Ok(self.head(key).await?.as_ref().map(stored))
+    async fn stat_object(&self, key: &Path) -> Result<Option<StoredObject>> {
+        Ok(self.head(key).await?.as_ref().map(to_stored_object))
     }
 }
 
-const fn stored(meta: &ObjectMeta) -> StoredObject {
+const fn to_stored_object(meta: &ObjectMeta) -> StoredObject {
     StoredObject { size: meta.size, modified: meta.last_modified }
 }
 
-async fn objects(repository: &Repository, cluster: &ClusterName) -> Result<ClusterObjects> {
+async fn list_cluster_objects(
+    repository: &Repository,
+    cluster: &ClusterName,
+) -> Result<ClusterObjects> {
     let prefix = layout::cluster(cluster);
     let mut entries = repository.under(&prefix);
     let mut objects = ClusterObjects::default();
     while let Some(entry) = entries.next().await {
         let entry = entry?;
-        note(&mut objects, cluster, &entry);
-        // Checked at every entry: a listing of any length must not fill the memory.
-        let most = [
+        add_object(&mut objects, cluster, &entry);
+
+        // Check after every entry, so that a huge listing cannot exhaust memory.
+        let counts = [
             objects.ids.len(),
             objects.signatures.len(),
             objects.images.len(),
@@ -207,20 +218,22 @@ async fn objects(repository: &Repository, cluster: &ClusterName) -> Result<Clust
             objects.reports.len(),
             objects.drills.len(),
         ];
-        if most.iter().any(|&count| count > MAX_OBJECTS) {
+        if counts.iter().any(|&count| count > MAX_OBJECTS) {
             let cluster = cluster.clone();
             return Err(Error::TooManySnapshots { cluster, limit: MAX_OBJECTS });
         }
     }
+
     objects.ids.sort_unstable_by(|a, b| b.cmp(a));
     Ok(objects)
 }
 
-fn note(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &ObjectMeta) {
-    let object = stored(entry);
+fn add_object(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &ObjectMeta) {
+    let object = to_stored_object(entry);
     objects.count = objects.count.saturating_add(1);
     objects.bytes = objects.bytes.saturating_add(object.size);
     objects.newest = objects.newest.max(Some(object.modified));
+
     match layout::classify(cluster, &entry.location) {
         KeyKind::Manifest(id) => {
             objects.ids.push(id);
@@ -239,8 +252,8 @@ fn note(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &ObjectMeta)
         KeyKind::DrillReport(drill) => drop(objects.drills.insert(drill, object.modified)),
         KeyKind::Tombstone(id) => drop(objects.tombstones.insert(id, object)),
         KeyKind::TombstoneSignature(id) => drop(objects.tombstone_signatures.insert(id, object)),
-        // The ledger is listed by itself, after the manifests: a snapshot that is gone by then is
-        // in it.
+        // The deletion log is listed separately, after the manifests, so that it includes every
+        // snapshot that was deleted by then.
         KeyKind::LedgerPage
         | KeyKind::ReportSignature
         | KeyKind::Hold(_)
@@ -255,95 +268,102 @@ fn note(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &ObjectMeta)
     }
 }
 
-// One manifest as it is stored, and what an inventory takes from it.
+// Examination and summary of a single manifest.
 
-/// A manifest as it is stored, usable or not.
+/// The results of verifying and parsing a stored manifest, which may be unusable.
 #[derive(Debug)]
 pub struct ExaminedManifest {
-    /// SHA-256 of the stored bytes: what the manifest after it refers to.
+    /// The SHA-256 of the stored manifest, by which the next manifest in the chain refers to it.
     pub sha256: Sha256Digest,
-    /// What is known of its signature; [`Error::Unsigned`] and [`Error::BadSignature`] where a
-    /// public key is configured, and [`Error::OtherRepository`] for a replay.
+    /// The verification status of the signature. Fails with [`Error::Unsigned`] or
+    /// [`Error::BadSignature`] if a public key is configured and does not verify the manifest, and
+    /// with [`Error::OtherRepository`] if the manifest was replayed from another repository.
     pub signature: Result<SignatureState>,
-    /// What it says. Not to be trusted where the signature is an error.
+    /// The parsed manifest. Do not trust it if `signature` is an error.
     pub manifest: Result<Manifest, ManifestError>,
 }
 
-/// What a manifest says.
+/// The fields of a manifest that an inventory keeps in memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManifestEntry {
-    /// Key of its image.
+    /// The object key of the snapshot data.
     pub image: Box<str>,
-    /// Bytes of its image as stored.
+    /// The stored size of the snapshot data, in bytes.
     pub stored_size: u64,
-    /// Id of the repository that it was written into, where it says so.
+    /// The ID of the repository that the manifest was originally written to, if recorded.
     pub home: Option<Box<str>>,
-    /// Whether it lists reasons not to trust it.
+    /// Whether the manifest lists reasons why the snapshot may be outdated or inconsistent.
     pub suspect: bool,
-    /// The etcd cluster that it is of, where known.
+    /// The ID of the etcd cluster that the snapshot came from, if known.
     pub cluster_id: Option<ClusterId>,
-    /// What the image is.
+    /// Whether the snapshot was taken by etcdr or imported from a file.
     pub kind: ImageKind,
-    /// When an imported file was taken, where known.
+    /// The time at which an imported snapshot was taken, if known.
     pub taken_at: Option<DateTime<Utc>>,
-    /// SHA-256 of its bytes.
+    /// The SHA-256 of the stored manifest.
     pub sha256: Sha256Digest,
-    /// SHA-256 of the manifest that it follows.
+    /// The SHA-256 of the previous manifest in the chain.
     pub previous: Option<Sha256Digest>,
-    /// The snapshot that it takes the place of.
+    /// The snapshot that this snapshot replaces, if any.
     pub replaces: Option<SnapshotId>,
-    /// Whether it may be trusted: with a public key, whether it is signed. One that may not
-    /// protects its image all the same.
+    /// Whether the manifest passed the signature and origin checks. An untrusted manifest still
+    /// protects its snapshot data from garbage collection.
     pub trusted: bool,
 }
 
-/// What an inventory takes from one manifest.
+/// The contribution of one manifest to an inventory.
 #[derive(Debug, Default)]
 pub(super) struct ManifestSummary {
-    /// What it says, where it can be understood.
+    /// The manifest's fields, or `None` if it could not be read or is invalid.
     pub(super) entry: Option<ManifestEntry>,
-    /// Why it cannot be used.
+    /// The reason that the manifest is unusable, if it is.
     pub(super) unusable: Option<Unusable>,
-    /// Whether nobody knows which image it names.
+    /// Whether it is unknown which snapshot data the manifest references.
     pub(super) incomplete: bool,
-    /// Whether that is because the store did not give it.
+    /// Whether a storage error prevented reading the manifest.
     pub(super) unread: bool,
 }
 
-/// Summarises one manifest.
-pub(super) fn summarise(
+/// Validates an examined manifest, and extracts the fields that an inventory needs.
+pub(super) fn summarize_manifest(
     cluster: &ClusterName,
     id: &SnapshotId,
     examined: &Result<ExaminedManifest>,
 ) -> ManifestSummary {
     let unusable =
         |reason: String| Some(Unusable { key: layout::manifest(cluster, id).to_string(), reason });
-    let lost = |reason: String| ManifestSummary {
+    let incomplete_summary = |reason: String| ManifestSummary {
         unusable: unusable(reason),
         incomplete: true,
         ..ManifestSummary::default()
     };
+
     let examined = match examined {
         Ok(examined) => examined,
         Err(error) => {
-            // One that is too large was read, and is no manifest.
+            // An oversized object is an invalid manifest rather than a storage error.
             let unread = !matches!(error, Error::Damaged { .. });
-            return ManifestSummary { unread, ..lost(error.to_string()) };
+            return ManifestSummary { unread, ..incomplete_summary(error.to_string()) };
         }
     };
     let manifest = match &examined.manifest {
         Ok(manifest) => manifest,
-        Err(error) => return lost(error.to_string()),
+        Err(error) => return incomplete_summary(error.to_string()),
     };
+
     if manifest.id != *id || manifest.cluster != *cluster {
-        let (other, of) = (manifest.id, &manifest.cluster);
-        return lost(format!(
-            "it contains the manifest of a different snapshot ({other} in cluster {of})"
+        let other = manifest.id;
+        let other_cluster = &manifest.cluster;
+        return incomplete_summary(format!(
+            "it contains the manifest of a different snapshot ({other} in cluster {other_cluster})"
         ));
     }
     if layout::parse_image(cluster, &manifest.image.key).is_none() {
-        return lost("it refers to snapshot data outside the cluster's data prefix".to_owned());
+        return incomplete_summary(
+            "it refers to snapshot data outside the cluster's data prefix".to_owned(),
+        );
     }
+
     let entry = ManifestEntry {
         image: manifest.image.key.as_str().into(),
         stored_size: manifest.image.stored_size,
@@ -362,7 +382,8 @@ pub(super) fn summarise(
 }
 
 impl ManifestEntry {
-    /// When the snapshot was taken; `stored_at` is when its manifest was written.
+    /// Determines when the snapshot was taken. `stored_at` is the time at which its manifest was
+    /// written.
     pub(super) fn taken(
         &self,
         id: &SnapshotId,
@@ -377,30 +398,32 @@ impl ManifestEntry {
 }
 
 impl Repository {
-    /// Reads one manifest, usable or not; `None` when it is not there any more. `shown` is what the
-    /// listing has of it.
+    /// Reads, verifies and parses a manifest without rejecting an invalid one. Returns `None` if
+    /// the manifest no longer exists. `stamps` comes from the listing.
     ///
     /// # Errors
-    /// [`Error::Store`], and [`Error::Damaged`] for an object that is too large for a manifest.
+    /// Returns [`Error::Store`], or [`Error::Damaged`] if the object is too large to be a manifest.
     pub async fn examine(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
-        shown: Shown,
+        stamps: Shown,
     ) -> Result<Option<ExaminedManifest>> {
-        let bytes = match self.manifest_bytes_shown(cluster, id, shown).await {
+        let bytes = match self.manifest_bytes_shown(cluster, id, stamps).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => return Ok(None),
             other => other?,
         };
-        let signature = match self.signature(cluster, id, &bytes, Some(shown)).await {
+        let signature = match self.signature(cluster, id, &bytes, Some(stamps)).await {
             Err(error) if error.store_fault().is_some() => return Err(error),
             other => other,
         };
-        let (sha256, manifest) = (Sha256Digest::of(&bytes), Manifest::from_json(&bytes));
+
+        let sha256 = Sha256Digest::of(&bytes);
+        let manifest = Manifest::from_json(&bytes);
         let signature = match (signature, &manifest) {
             (Ok(state), Ok(manifest)) => match self.check_home(cluster, id, manifest).await {
                 Err(error) if error.store_fault().is_some() => return Err(error),
-                home => home.map(|()| state),
+                origin_check => origin_check.map(|()| state),
             },
             (signature, _) => signature,
         };

@@ -1,5 +1,7 @@
-//! The key that the bytes of an age file are encrypted with. Each recipient finds it in the header,
-//! and whoever has it can write another header for the same bytes.
+//! Extracts and rewraps the file key, which is the symmetric key of an age file.
+//!
+//! The header contains the file key wrapped for each recipient. With the file key, a new header can
+//! be written for the same encrypted payload.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -12,70 +14,76 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
-/// The key of one age file. It is never printed and never stored.
+/// The symmetric key of one age file. It is never printed or stored.
 pub(crate) struct FileKey(Secret);
 
 impl FileKey {
-    fn copied(secret: &Secret) -> Self {
+    fn from_secret(secret: &Secret) -> Self {
         Self(Secret::new(Box::new(*secret.expose_secret())))
     }
 
-    /// The end of the last line of a header: it vouches for all that is `before` it, up to `---`
-    /// (age-encryption.org/v1, "Header MAC").
-    pub(crate) fn mac(&self, before: &[u8]) -> String {
+    /// Computes the base64-encoded MAC that ends an age header. `header` is the header up to and
+    /// including `---` (age-encryption.org/v1, "Header MAC").
+    pub(crate) fn mac(&self, header: &[u8]) -> String {
         let key = hkdf(&[], b"header", self.0.expose_secret());
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
-        STANDARD_NO_PAD.encode(hmac::sign(&key, before))
+        STANDARD_NO_PAD.encode(hmac::sign(&key, header))
     }
 
-    /// A recipient who gets this key, whichever one he is asked to wrap.
-    pub(super) const fn given_to<'a>(&'a self, recipient: &'a dyn Recipient) -> GivenTo<'a> {
-        GivenTo { key: self, recipient }
+    /// Returns an adapter that wraps this key for `recipient`, instead of the key that age
+    /// generates.
+    pub(super) const fn wrap_for<'a>(
+        &'a self,
+        recipient: &'a dyn Recipient,
+    ) -> FixedKeyRecipient<'a> {
+        FixedKeyRecipient { key: self, recipient }
     }
 }
 
-/// See [`FileKey::given_to`].
-pub(super) struct GivenTo<'a> {
+/// An age recipient that always wraps one fixed file key.
+pub(super) struct FixedKeyRecipient<'a> {
     key: &'a FileKey,
     recipient: &'a dyn Recipient,
 }
 
-impl Recipient for GivenTo<'_> {
+impl Recipient for FixedKeyRecipient<'_> {
     fn wrap_file_key(&self, _: &Secret) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
         self.recipient.wrap_file_key(&self.key.0)
     }
 }
 
-/// Keeps the key that an identity finds in a header.
+/// Records the file key that an identity unwraps from an age header.
 #[derive(Default)]
-pub(super) struct Finder(RefCell<Option<FileKey>>);
+pub(super) struct FileKeyRecorder(RefCell<Option<FileKey>>);
 
-impl Finder {
-    pub(super) const fn with<'a>(&'a self, identity: &'a dyn Identity) -> Finding<'a> {
-        Finding { finder: self, identity }
+impl FileKeyRecorder {
+    /// Returns an adapter for `identity` that stores the unwrapped file key in this recorder.
+    pub(super) const fn wrap<'a>(&'a self, identity: &'a dyn Identity) -> RecordingIdentity<'a> {
+        RecordingIdentity { recorder: self, identity }
     }
 
-    pub(super) fn found(self) -> Option<FileKey> {
+    /// Returns the recorded file key, or `None` if no identity unwrapped one.
+    pub(super) fn into_key(self) -> Option<FileKey> {
         self.0.into_inner()
     }
 }
 
-/// An identity whose finds are kept.
-pub(super) struct Finding<'a> {
-    finder: &'a Finder,
+/// An age identity that passes each file key it unwraps to a [`FileKeyRecorder`].
+pub(super) struct RecordingIdentity<'a> {
+    recorder: &'a FileKeyRecorder,
     identity: &'a dyn Identity,
 }
 
-impl Identity for Finding<'_> {
+impl Identity for RecordingIdentity<'_> {
     fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<Secret, DecryptError>> {
         self.unwrap_stanzas(std::slice::from_ref(stanza))
     }
 
     fn unwrap_stanzas(&self, stanzas: &[Stanza]) -> Option<Result<Secret, DecryptError>> {
-        let found = self.identity.unwrap_stanzas(stanzas);
-        if let Some(Ok(secret)) = &found {
-            self.finder.0.replace(Some(FileKey::copied(secret)));
+        let unwrapped = self.identity.unwrap_stanzas(stanzas);
+        if let Some(Ok(secret)) = &unwrapped {
+            self.recorder.0.replace(Some(FileKey::from_secret(secret)));
         }
-        found
+        unwrapped
     }
 }

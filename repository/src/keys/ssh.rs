@@ -1,14 +1,15 @@
-//! ssh keys, which age takes for its own. They are behind a feature: with them comes an RSA
-//! library, and an advisory about it that names no release without the weakness
-//! (RUSTSEC-2023-0071).
+//! Parses SSH keys for use as age recipients and identities.
+//!
+//! SSH support is an optional feature, because it depends on an RSA library with an unfixed
+//! security advisory (RUSTSEC-2023-0071).
 
 use super::{AnyIdentity, AnyRecipient};
 use crate::error::{Error, Result};
 
-/// The recipient that an ssh public key is; none for text of another kind.
+/// Parses an SSH public key as an age recipient. Returns `None` if `text` is not such a key.
 ///
 /// # Errors
-/// [`Error::BadRecipient`] for any ssh key, in a build without the feature.
+/// Returns [`Error::BadRecipient`] for any SSH key in a build without the `ssh` feature.
 #[cfg(feature = "ssh")]
 #[expect(deprecated, reason = "not safe from quantum computers, and what people have")]
 pub(super) fn recipient(text: &str) -> Result<Option<AnyRecipient>> {
@@ -23,44 +24,48 @@ pub(super) fn recipient(text: &str) -> Result<Option<AnyRecipient>> {
     }
     Err(Error::BadRecipient {
         text: text.chars().take(120).collect(),
-        reason: format!("{WITHOUT}; use an age recipient (age1…)"),
+        reason: format!("{NO_SSH_SUPPORT_REASON}; use an age recipient (age1…)"),
     })
 }
 
-/// The identity that an unencrypted OpenSSH private key is; `origin` names it in errors.
+/// Parses an unencrypted OpenSSH private key as an age identity. `origin` identifies it in errors.
 ///
 /// # Errors
-/// [`Error::BadKey`]; always, in a build without the feature.
+/// Returns [`Error::BadKey`] if the key is unusable, and always in a build without the `ssh`
+/// feature.
 #[cfg(feature = "ssh")]
 pub(super) fn identity(text: &str, origin: &str) -> Result<AnyIdentity> {
-    let bad = |reason: &str| Error::BadKey { origin: origin.to_owned(), reason: reason.to_owned() };
+    let bad_key =
+        |reason: &str| Error::BadKey { origin: origin.to_owned(), reason: reason.to_owned() };
     let identity = age::ssh::Identity::from_buffer(text.as_bytes(), None)
-        .map_err(|_| bad("not an OpenSSH private key that age can read"))?;
+        .map_err(|_| bad_key("not an OpenSSH private key that age can read"))?;
     match identity {
         age::ssh::Identity::Unencrypted(_) => Ok(Box::new(identity)),
-        age::ssh::Identity::Encrypted(_) => {
-            Err(bad("the SSH key is protected by a passphrase; use a copy of the key without a \
-                 passphrase, or use an age identity"))
+        age::ssh::Identity::Encrypted(_) => Err(bad_key(
+            "the SSH key is protected by a passphrase; use a copy of the key without a \
+                 passphrase, or use an age identity",
+        )),
+        age::ssh::Identity::Unsupported(_) => {
+            Err(bad_key("age does not support this type of SSH key"))
         }
-        age::ssh::Identity::Unsupported(_) => Err(bad("age does not support this type of SSH key")),
     }
 }
 
 #[cfg(not(feature = "ssh"))]
 pub(super) fn identity(_text: &str, origin: &str) -> Result<AnyIdentity> {
-    let reason = format!("{WITHOUT}; use an age identity (AGE-SECRET-KEY-…)");
+    let reason = format!("{NO_SSH_SUPPORT_REASON}; use an age identity (AGE-SECRET-KEY-…)");
     Err(Error::BadKey { origin: origin.to_owned(), reason })
 }
 
 #[cfg(not(feature = "ssh"))]
-const WITHOUT: &str = "this etcdr binary was built without support for SSH keys";
+const NO_SSH_SUPPORT_REASON: &str = "this etcdr binary was built without support for SSH keys";
 
 #[cfg(all(test, not(feature = "ssh")))]
 mod tests {
     use crate::keys::{Identities, Recipients};
 
     #[test]
-    fn a_build_without_ssh_keys_says_so() {
+    fn ssh_keys_are_rejected_without_the_ssh_feature() {
         let error = Recipients::parse(&["ssh-ed25519 AAAA"]).unwrap_err().to_string();
         assert!(error.contains("built without support for SSH keys"), "{error}");
         let key = "-----BEGIN OPENSSH PRIVATE KEY-----\nhunter2";

@@ -1,4 +1,4 @@
-//! Deletions, written down before they are carried out.
+//! Writes entries to the deletion log before the deletions happen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use object_store::path::Path;
 
-use super::{Deleted, Ledger};
+use super::{DeletionEntry, Ledger};
 use crate::error::{Error, Result, StoreFault};
 use crate::inventory::Inventory;
 use crate::layout;
@@ -19,52 +19,60 @@ use crate::repository::Repository;
 use crate::sign::Subject;
 use crate::store::objects::Proven;
 
-/// Manifests whose deletion is written down: only these are deleted, and only while they have this
-/// digest.
+/// The snapshots whose deletion has been logged, with their manifest checksums. A manifest may be
+/// deleted only if it is in this set and its checksum still matches.
 #[derive(Debug, Clone, Default)]
 pub struct RecordedDeletions(BTreeMap<SnapshotId, Sha256Digest>);
 
 impl RecordedDeletions {
-    /// Whether the deletion of exactly this manifest is written down.
+    /// Returns `true` if the deletion of exactly this manifest has been logged.
     pub(crate) fn has(&self, id: &SnapshotId, manifest: &[u8]) -> bool {
         self.0.get(id) == Some(&Sha256Digest::of(manifest))
     }
 }
 
 impl Repository {
-    /// Writes down that these snapshots are about to be deleted, each for a reason, and `by` which
-    /// agent; what the ledger has already is not written again. Where that is not allowed, what
-    /// comes back does not have them, and they are not deleted.
+    /// Logs that the given snapshots are about to be deleted, each with a reason. `agent` is the
+    /// name of the agent that deletes them. Existing entries are not written again.
+    ///
+    /// If the storage backend refuses a write, the affected snapshots are missing from the result
+    /// and will not be deleted.
     ///
     /// # Errors
-    /// [`Error::Store`] when the store fails, and [`Error::Damaged`] for a manifest that is too
-    /// large to be read.
+    /// Returns [`Error::Store`] if the storage backend fails, or [`Error::Damaged`] if a manifest
+    /// is too large to read.
     pub async fn record_pruned(
         &self,
         cluster: &ClusterName,
         inventory: &Inventory,
         deletions: Vec<(SnapshotId, String)>,
-        by: Option<&str>,
+        agent: Option<&str>,
         now: DateTime<Utc>,
     ) -> Result<RecordedDeletions> {
         let mut recorded = RecordedDeletions::default();
         if deletions.is_empty() {
             return Ok(recorded);
         }
+
         let ledger = self.ledger(cluster).await?;
-        let mut new = Vec::new();
+        let mut new_entries = Vec::new();
         for (id, reason) in deletions {
-            let Some((manifest_sha256, previous)) = self.digests(cluster, inventory, id).await?
+            let Some((manifest_sha256, previous)) =
+                self.manifest_checksums(cluster, inventory, id).await?
             else {
                 continue;
             };
-            let known = |one: &Deleted| one.id == id && one.previous == previous && !one.never_here;
-            if ledger.entries.get(&manifest_sha256).is_some_and(known) {
+
+            let is_logged = |logged: &DeletionEntry| {
+                logged.id == id && logged.previous == previous && !logged.never_here
+            };
+            if ledger.entries.get(&manifest_sha256).is_some_and(is_logged) {
                 recorded.0.insert(id, manifest_sha256);
                 continue;
             }
+
             let entry = inventory.entries.get(&id);
-            new.push(LedgerEntry {
+            new_entries.push(LedgerEntry {
                 id,
                 cluster_id: entry.and_then(|entry| entry.cluster_id),
                 imported: entry.is_some_and(|entry| entry.kind == ImageKind::Imported),
@@ -72,14 +80,15 @@ impl Repository {
                 manifest_sha256,
                 previous_manifest_sha256: previous,
                 noted_at: now,
-                by: by.map(str::to_owned),
+                by: agent.map(str::to_owned),
                 reason: reason.chars().take(MAX_REASON).collect(),
                 extra: serde_json::Map::new(),
             });
         }
-        // Before any manifest is deleted: a run that is killed in between leaves entries of
-        // manifests that exist, which explain nothing, and never a gap that nobody explains.
-        for entries in new.chunks(MAX_ENTRIES) {
+
+        // Write the log before any manifest is deleted. An interrupted run then leaves harmless
+        // entries for existing manifests, rather than an unexplained gap.
+        for entries in new_entries.chunks(MAX_ENTRIES) {
             if self.write_page(cluster, (entries, &[]), now).await?.is_some() {
                 recorded.0.extend(entries.iter().map(|entry| (entry.id, entry.manifest_sha256)));
             }
@@ -87,8 +96,9 @@ impl Repository {
         Ok(recorded)
     }
 
-    /// Digest of a manifest, and of the one that it follows; `None` when it is not there any more.
-    async fn digests(
+    /// Returns the checksums of a manifest and its predecessor, or `None` if the manifest no longer
+    /// exists.
+    async fn manifest_checksums(
         &self,
         cluster: &ClusterName,
         inventory: &Inventory,
@@ -97,7 +107,8 @@ impl Repository {
         if let Some(entry) = inventory.entries.get(&id) {
             return Ok(Some((entry.sha256, entry.previous)));
         }
-        // Somebody insists on deleting one that cannot be used.
+
+        // The manifest is unusable, but its deletion was explicitly requested.
         match self.manifest_bytes(cluster, &id).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
             bytes => {
@@ -109,9 +120,11 @@ impl Repository {
         }
     }
 
-    /// Creates a page and returns its key; `None` where that is not allowed. The page's digest is
-    /// part of the key: different pages of the same second get different keys, and an identical
-    /// page is the same page.
+    /// Creates a deletion log page and returns its key, or `None` if the storage backend refuses
+    /// the write.
+    ///
+    /// The key includes part of the page's checksum. Different pages from the same second therefore
+    /// get different keys, and identical pages get the same key.
     pub(crate) async fn write_page(
         &self,
         cluster: &ClusterName,
@@ -127,10 +140,12 @@ impl Repository {
             changes: changes.to_vec(),
             extra: serde_json::Map::new(),
         };
+
         let json = page.to_json();
         let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
         let [a, b, c, d, ..] = *Sha256Digest::of(&json).as_bytes();
         let key = layout::ledger_page(cluster, now, u32::from_be_bytes([a, b, c, d]));
+
         if let Some(signer) = &self.signer {
             let text = signer.sign(&Subject::ledger_page(&key), &json)?;
             let signature = layout::signature_of(&key);
@@ -143,50 +158,53 @@ impl Repository {
     }
 }
 
-/// `false` where that is not allowed.
+/// Converts the result of a conditional write into `false` if the storage backend refused it.
 fn is_written(created: Result<Proven>) -> Result<bool> {
     match created {
         Ok(_) => Ok(true),
-        // Some stores answer with a conflict where a policy refuses.
+        // Some backends report a conflict when a policy denies the write.
         Err(Error::AlreadyExists { .. }) => Ok(false),
         Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-// What the ledger of a repository with copies must say: snapshots that were deleted where the
-// copies come from, or were not copied, are no loss here.
+// Log entries in a repository that receives copies. A snapshot that was deleted from the source, or
+// has not been copied, must not be reported as lost.
 
-/// Why a snapshot is not here, for people.
-const DELETED_THERE: &str = "deleted from the source repository";
-const NOT_COPIED: &str = "not copied from the source repository";
+/// The human-readable reasons why a snapshot is absent from a repository that receives copies.
+const DELETED_FROM_SOURCE_REASON: &str = "deleted from the source repository";
+const NOT_COPIED_REASON: &str = "not copied from the source repository";
 
-/// Where copies come from.
+/// The state of the source repository of a copy.
 #[derive(Debug, Clone, Copy)]
 pub struct Origin<'a> {
-    /// What is there.
+    /// The inventory of the source repository.
     pub inventory: &'a Inventory,
-    /// What was deleted there.
+    /// The deletion log of the source repository.
     pub ledger: &'a Ledger,
 }
 
 impl Ledger {
-    /// Entries that this ledger lacks, so that the chain of each snapshot in `coming` is explained
-    /// from the moment that it is here. `here` are those that are. What is still to come is
-    /// explained until then; its entry says nothing afterwards.
-    fn gaps(
+    /// Returns the entries that this log needs so that the chain of every copied snapshot is
+    /// explained as soon as the snapshot exists.
+    ///
+    /// `present` lists the snapshots in this repository, and `incoming` lists those about to be
+    /// copied. The entry for an incoming snapshot covers the time until it arrives, and is ignored
+    /// afterward.
+    fn missing_entries(
         &self,
         origin: Origin<'_>,
-        here: &BTreeSet<SnapshotId>,
-        coming: &[SnapshotId],
+        present: &BTreeSet<SnapshotId>,
+        incoming: &[SnapshotId],
         now: DateTime<Utc>,
     ) -> Vec<LedgerEntry> {
-        let there: BTreeMap<Sha256Digest, Deleted> = origin
+        let in_source: BTreeMap<Sha256Digest, DeletionEntry> = origin
             .inventory
             .entries
             .iter()
             .map(|(id, entry)| {
-                let deleted = Deleted {
+                let deleted = DeletionEntry {
                     id: *id,
                     previous: entry.previous,
                     cluster_id: entry.cluster_id,
@@ -197,24 +215,25 @@ impl Ledger {
                 (entry.sha256, deleted)
             })
             .collect();
-        // One before the oldest is enough: nobody asks what it followed.
-        let oldest = here.iter().chain(coming).map(SnapshotId::time).min();
-        let mut met = BTreeSet::new();
+
+        // Stop one snapshot before the oldest, because no check follows the chain any further.
+        let oldest = present.iter().chain(incoming).map(SnapshotId::time).min();
+        let mut visited = BTreeSet::new();
         let mut entries = Vec::new();
-        for id in here.iter().chain(coming) {
-            let mut at = origin.inventory.entries.get(id).and_then(|entry| entry.previous);
-            while let Some(digest) = at.filter(|digest| met.insert(*digest)) {
-                let (missed, reason) =
-                    match (there.get(&digest), origin.ledger.entries.get(&digest)) {
-                        (Some(one), _) if here.contains(&one.id) => break,
-                        (Some(one), _) => (one, NOT_COPIED),
-                        (None, Some(one)) => (one, DELETED_THERE),
-                        // It is missed there as well.
+        for id in present.iter().chain(incoming) {
+            let mut cursor = origin.inventory.entries.get(id).and_then(|entry| entry.previous);
+            while let Some(digest) = cursor.filter(|digest| visited.insert(*digest)) {
+                let (absent, reason) =
+                    match (in_source.get(&digest), origin.ledger.entries.get(&digest)) {
+                        (Some(entry), _) if present.contains(&entry.id) => break,
+                        (Some(entry), _) => (entry, NOT_COPIED_REASON),
+                        (None, Some(entry)) => (entry, DELETED_FROM_SOURCE_REASON),
+                        // The manifest is missing from the source too.
                         (None, None) => break,
                     };
-                at = missed.previous.filter(|_| Some(missed.id.time()) >= oldest);
+                cursor = absent.previous.filter(|_| Some(absent.id.time()) >= oldest);
                 if !self.entries.contains_key(&digest) {
-                    entries.push(missed.entry(digest, reason, now));
+                    entries.push(absent.never_here_entry(digest, reason, now));
                 }
             }
         }
@@ -222,8 +241,14 @@ impl Ledger {
     }
 }
 
-impl Deleted {
-    fn entry(&self, digest: Sha256Digest, reason: &str, now: DateTime<Utc>) -> LedgerEntry {
+impl DeletionEntry {
+    /// Builds the log entry for a snapshot that exists or existed only in the source repository.
+    fn never_here_entry(
+        &self,
+        digest: Sha256Digest,
+        reason: &str,
+        now: DateTime<Utc>,
+    ) -> LedgerEntry {
         LedgerEntry {
             id: self.id,
             manifest_sha256: digest,
@@ -240,24 +265,28 @@ impl Deleted {
 }
 
 impl Repository {
-    /// Writes down why snapshots that copies follow are not here, before the copies are. `false`
-    /// where that is not allowed, or nobody signs it for a public key: audits will miss them.
+    /// Logs why the predecessors of copied snapshots are absent from this repository. Call this
+    /// before copying the `incoming` snapshots.
+    ///
+    /// Returns `false` if the storage backend refuses the write, or if a public key is configured
+    /// but no signing key is. Audits will then report the predecessors as missing.
     ///
     /// # Errors
-    /// [`crate::Error::Store`].
+    /// Returns [`crate::Error::Store`] if the storage backend fails.
     pub async fn explain_gaps(
         &self,
         cluster: &ClusterName,
         origin: Origin<'_>,
-        (here, coming): (&BTreeSet<SnapshotId>, &[SnapshotId]),
+        (present, incoming): (&BTreeSet<SnapshotId>, &[SnapshotId]),
         now: DateTime<Utc>,
     ) -> Result<bool> {
-        let known = match (&self.public_key, &self.signer) {
-            // What is not signed explains nothing to those who use its public key.
+        let reader = match (&self.public_key, &self.signer) {
+            // Ignore unsigned pages, as readers that use the signer's public key will.
             (None, Some(signer)) => self.clone().with_public_key(signer.public()?),
             _ => self.clone(),
         };
-        let gaps = known.ledger(cluster).await?.gaps(origin, here, coming, now);
+
+        let gaps = reader.ledger(cluster).await?.missing_entries(origin, present, incoming, now);
         for entries in gaps.chunks(MAX_ENTRIES) {
             let written = self.write_page(cluster, (entries, &[]), now).await?;
             if written.is_none() || self.deletes_unsigned() {

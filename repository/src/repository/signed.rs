@@ -1,5 +1,7 @@
-//! The signature of `etcdr.json`: that its recipients come from who holds the signing key, and not
-//! from whoever can write to the store.
+//! Writes, signs and verifies `etcdr.json`.
+//!
+//! The signature shows that the recipients were set by the holder of the signing key, rather than
+//! by an attacker with write access to the storage backend.
 
 use std::sync::Arc;
 
@@ -18,53 +20,56 @@ use crate::sign::{MAX_TEXT, PublicKey, SigningKey, Subject};
 use crate::store::objects::{WriteCondition, create, put, read_small};
 use crate::store::retry::{Patience, in_time, retried};
 
-/// What is known of the signature of `etcdr.json`.
+/// The result of verifying the signature of `etcdr.json`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InfoSignature {
-    /// No key is trusted here, or there is no signature.
+    /// The file is unsigned, or no trusted key is configured.
     Absent,
-    /// It is good.
+    /// The signature is valid.
     Good {
-        /// When it was made, by the clock of who made it.
+        /// The time of signing, according to the signer's clock.
         signed_at: DateTime<Utc>,
     },
-    /// It is none of a trusted key, or of other bytes.
+    /// The signature was not made by a trusted key, or does not match the file.
     Bad {
-        /// What is wrong with it.
+        /// The reason that verification failed.
         reason: String,
     },
 }
 
 impl Repository {
-    /// What is known of the signature of `etcdr.json`, as it was read when the repository was
-    /// opened. `signer` is a signing key of this machine: its public half is trusted, too.
+    /// Verifies the signature of `etcdr.json`, as the file was when the repository was opened.
+    /// Trusts the configured public key and the public key of `signer`, this host's signing key.
     ///
     /// # Errors
-    /// [`Error::Store`] when the signature cannot be read.
+    /// Returns [`Error::Store`] if the signature cannot be read.
     pub async fn info_signature(&self, signer: Option<&SigningKey>) -> Result<InfoSignature> {
-        let own = signer.map(SigningKey::public).transpose()?;
-        let keys: Vec<PublicKey> = self.public_key.iter().cloned().chain(own).collect();
+        let signer_public_key = signer.map(SigningKey::public).transpose()?;
+        let keys: Vec<PublicKey> =
+            self.public_key.iter().cloned().chain(signer_public_key).collect();
         self.info_signature_of(&keys).await
     }
 
-    /// The same, where these keys are trusted with it, and no others.
+    /// Verifies the signature of `etcdr.json`, trusting only the given `keys`.
     ///
     /// # Errors
-    /// As [`Repository::info_signature`].
+    /// Returns the same errors as [`Repository::info_signature`].
     pub async fn info_signature_of(&self, keys: &[PublicKey]) -> Result<InfoSignature> {
         if keys.is_empty() {
             return Ok(InfoSignature::Absent);
         }
-        let signature = match self.read_small(&key(), MAX_TEXT).await {
+
+        let signature = match self.read_small(&signature_key(), MAX_TEXT).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 return Ok(InfoSignature::Absent);
             }
             Err(Error::Damaged { reason, .. }) => return Ok(InfoSignature::Bad { reason }),
             other => other?,
         };
+
         let mut reason = String::new();
-        for one in keys {
-            match one.verify_repository(self.id(), &self.info_bytes, &signature) {
+        for public_key in keys {
+            match public_key.verify_repository(self.id(), &self.info_bytes, &signature) {
                 Ok(seconds) => match DateTime::from_timestamp(seconds, 0) {
                     Some(signed_at) => return Ok(InfoSignature::Good { signed_at }),
                     None => "the signature has an invalid timestamp".clone_into(&mut reason),
@@ -75,101 +80,106 @@ impl Repository {
         Ok(InfoSignature::Bad { reason })
     }
 
-    /// Writes `etcdr.json` with these recipients, signed where there is a key, and returns the
-    /// repository as it is then.
+    /// Replaces the recipients in `etcdr.json`, signs the file if `signer` is given, and returns
+    /// the updated repository.
     ///
     /// # Errors
-    /// [`Error::BadKey`] for one that is signed, without a key to sign it again; [`Error::Store`].
+    /// Returns [`Error::BadKey`] if the file is signed and `signer` is `None`, or [`Error::Store`].
     pub async fn change_recipients(
         &self,
         recipients: &Recipients,
         signer: Option<&SigningKey>,
         now: DateTime<Utc>,
     ) -> Result<Self> {
-        if signer.is_none() && self.head(&key()).await?.is_some() {
-            let (origin, reason) = (
-                "the signing key",
-                "no key is configured, but etcdr.json is signed and must be signed again",
-            );
-            return Err(Error::BadKey { origin: origin.to_owned(), reason: reason.to_owned() });
+        if signer.is_none() && self.head(&signature_key()).await?.is_some() {
+            return Err(Error::BadKey {
+                origin: "the signing key".to_owned(),
+                reason: "no key is configured, but etcdr.json is signed and must be signed again"
+                    .to_owned(),
+            });
         }
+
         let info = RepositoryInfo {
             recipients: recipients.texts().to_vec(),
             unencrypted: false,
             ..(*self.info).clone()
         };
-        let info_bytes = encode(&info)?;
+        let info_bytes = encode_info(&info)?;
         self.put(&Path::from(layout::REPOSITORY), &info_bytes).await?;
-        let changed = Self { info: Arc::new(info), info_bytes, ..self.clone() };
+        let updated = Self { info: Arc::new(info), info_bytes, ..self.clone() };
+
         if let Some(signer) = signer {
-            changed.sign_info(signer, now).await?;
+            updated.sign_info(signer, now).await?;
         }
-        Ok(changed)
+        Ok(updated)
     }
 
-    /// Signs `etcdr.json`, in the place of an earlier signature.
+    /// Signs `etcdr.json`, replacing any existing signature.
     ///
     /// # Errors
-    /// [`Error::BadKey`], [`Error::Store`].
+    /// Returns [`Error::BadKey`] or [`Error::Store`].
     pub async fn sign_info(&self, signer: &SigningKey, now: DateTime<Utc>) -> Result<()> {
         let subject = Subject::repository(self.id(), now.timestamp());
         let text = signer.sign(&subject, &self.info_bytes)?;
-        self.put(&key(), &Bytes::from(text)).await.map(drop)
+        self.put(&signature_key(), &Bytes::from(text)).await.map(drop)
     }
 }
 
-fn key() -> Path {
+fn signature_key() -> Path {
     Path::from(layout::REPOSITORY_SIGNATURE)
 }
 
-// The first object of a repository, `etcdr.json`: it also shows whether the store keeps the
-// condition of a write that there is no such object yet.
+// Creation of `etcdr.json`, which also tests whether the backend supports conditional writes.
 
-/// Upper bound of the object, in bytes.
-const MAX_INFO: u64 = 1 << 20;
+/// The maximum size of `etcdr.json`.
+const MAX_INFO_BYTES: u64 = 1 << 20;
 
-/// Writes it where there is none, and returns it as it was written, with its bytes.
+/// Creates `etcdr.json`, and returns the contents that were written, both parsed and as bytes.
 ///
-/// It looks first: a store that ignores the condition would let a second `init` replace the
-/// recipients of the first, and later snapshots would open with other keys than the earlier ones.
+/// Checks for an existing file first. On a backend that ignores conditional writes, a second `init`
+/// would otherwise replace the recipients, and newer snapshots would need different decryption keys
+/// than older ones.
 ///
 /// # Errors
-/// [`Error::AlreadyExists`] when there is one; [`Error::Store`].
+/// Returns [`Error::AlreadyExists`] if the file exists, or [`Error::Store`].
 pub(super) async fn write_first(
     store: &dyn ObjectStore,
     key: &Path,
     patience: &Patience,
     info: RepositoryInfo,
 ) -> Result<(RepositoryInfo, Bytes)> {
-    let taken = || Error::AlreadyExists { key: key.to_string() };
-    match read_small(store, key, MAX_INFO, patience).await {
-        Ok(_) | Err(Error::Damaged { .. }) => return Err(taken()),
+    let already_exists = || Error::AlreadyExists { key: key.to_string() };
+    match read_small(store, key, MAX_INFO_BYTES, patience).await {
+        Ok(_) | Err(Error::Damaged { .. }) => return Err(already_exists()),
         Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
         Err(error) => return Err(error),
     }
-    let (kept, json) = described(&info, true)?;
-    let written = create(store, key, &json, patience, WriteCondition::Kept).await;
-    let works = match written {
-        Ok(_) => is_kept(store, key, &json, patience).await?,
-        Err(error) if refuses_condition(&error) => false,
+
+    let (conditional_info, json) = with_conditional_writes(&info, true)?;
+    let created = create(store, key, &json, patience, WriteCondition::Kept).await;
+    let supports_condition = match created {
+        Ok(_) => rejects_second_create(store, key, &json, patience).await?,
+        Err(error) if is_condition_unsupported(&error) => false,
         Err(error) => return Err(error),
     };
-    let (written, json) = if works {
-        (kept, json)
+
+    let (written, json) = if supports_condition {
+        (conditional_info, json)
     } else {
-        let (not_kept, json) = described(&info, false)?;
+        let (unconditional_info, json) = with_conditional_writes(&info, false)?;
         put(store, key, &json, patience).await?;
-        (not_kept, json)
+        (unconditional_info, json)
     };
-    // Another `init` at this moment may have written its own over ours.
-    match read_small(store, key, MAX_INFO, patience).await? {
-        found if found == json => Ok((written, found)),
-        _ => Err(taken()),
+
+    // A concurrent `init` may have overwritten the file.
+    match read_small(store, key, MAX_INFO_BYTES, patience).await? {
+        stored if stored == json => Ok((written, stored)),
+        _ => Err(already_exists()),
     }
 }
 
-/// Whether a second write of the same bytes is refused, as it must be.
-async fn is_kept(
+/// Returns `true` if the storage backend rejects a second conditional write to an existing key.
+async fn rejects_second_create(
     store: &dyn ObjectStore,
     key: &Path,
     json: &Bytes,
@@ -177,31 +187,36 @@ async fn is_kept(
 ) -> Result<bool> {
     retried(patience, || async {
         let options = PutOptions::from(PutMode::Create);
-        let again = store.put_opts(key, PutPayload::from(json.clone()), options);
-        match in_time(patience, WRITE, key, again).await {
+        let second_write = store.put_opts(key, PutPayload::from(json.clone()), options);
+        match in_time(patience, WRITE, key, second_write).await {
             Ok(_) => Ok(false),
-            // Exists, or a store that lets nobody write over anything.
+            // The backend reports that the object exists, or forbids all overwrites.
             Err(error) if error.store_fault().is_some_and(StoreFault::is_withheld) => Ok(true),
-            Err(error) if refuses_condition(&error) => Ok(false),
+            Err(error) if is_condition_unsupported(&error) => Ok(false),
             Err(error) => Err(error),
         }
     })
     .await
 }
 
-/// Whether the store cannot do it at all: no such header, or a file system without hard links.
-fn refuses_condition(error: &Error) -> bool {
+/// Returns `true` if the error shows that conditional writes are not implemented, such as an
+/// unsupported header or a file system without hard links.
+fn is_condition_unsupported(error: &Error) -> bool {
     error.store_fault().is_some_and(StoreFault::lacks_condition)
 }
 
-fn described(info: &RepositoryInfo, kept: bool) -> Result<(RepositoryInfo, Bytes)> {
-    let info = RepositoryInfo { conditional_writes: Some(kept), ..info.clone() };
-    let bytes = encode(&info)?;
+/// Returns a copy of `info` with `conditional_writes` set, along with its JSON encoding.
+fn with_conditional_writes(
+    info: &RepositoryInfo,
+    supported: bool,
+) -> Result<(RepositoryInfo, Bytes)> {
+    let info = RepositoryInfo { conditional_writes: Some(supported), ..info.clone() };
+    let bytes = encode_info(&info)?;
     Ok((info, bytes))
 }
 
-/// `etcdr.json` as it is stored.
-fn encode(info: &RepositoryInfo) -> Result<Bytes> {
+/// Encodes `info` as the contents of `etcdr.json`.
+fn encode_info(info: &RepositoryInfo) -> Result<Bytes> {
     let mut json = serde_json::to_vec_pretty(info)
         .map_err(|error| Error::Worker(format!("cannot write etcdr.json: {error}")))?;
     json.push(b'\n');

@@ -1,5 +1,7 @@
-//! Seals a segment: packed, encrypted and signed, as the bytes that are stored. Until the store
-//! takes them, they can wait in a file.
+//! Encodes and decodes segments of the change archive.
+//!
+//! A sealed segment is compressed, encrypted and signed. It can be buffered in a local file until
+//! the storage backend accepts it.
 
 use std::io::{Read as _, Write as _};
 use std::ops::Range;
@@ -28,13 +30,14 @@ use crate::{bridge, layout};
 
 /// The first line of a segment.
 const MAGIC: &str = "etcdr-segment 1\n";
-/// Stands for the signature of a segment that has none.
-const UNSIGNED: &str = "-";
-const LEVEL: i32 = 3;
-/// The end of the name of an encrypted one.
-const ENCRYPTED: &str = ".age";
+/// The placeholder for the signature of an unsigned segment.
+const NO_SIGNATURE: &str = "-";
+/// The zstd compression level for blocks.
+const COMPRESSION_LEVEL: i32 = 3;
+/// The file name suffix of an encrypted segment.
+const ENCRYPTED_SUFFIX: &str = ".age";
 
-/// A segment as it will be stored.
+/// A compressed, encrypted and signed segment that is ready to be stored.
 #[derive(Debug, Clone)]
 pub struct SealedSegment {
     head: SegmentHead,
@@ -43,283 +46,323 @@ pub struct SealedSegment {
 }
 
 impl SealedSegment {
-    /// Encrypts and signs a segment. The body of `head` is filled in.
+    /// Encrypts and signs a segment, and fills in the `body` field of its header.
     ///
     /// # Errors
-    /// [`Error::Encrypt`], [`Error::BadKey`]; [`Error::Worker`] for one that no reader would take.
+    /// Returns [`Error::Encrypt`] or [`Error::BadKey`], or [`Error::Worker`] if the segment exceeds
+    /// a limit that readers enforce.
     pub async fn seal(
         mut head: SegmentHead,
         blocks: PackedBlocks,
         recipients: Option<Recipients>,
-        key: Option<&SigningKey>,
+        signing_key: Option<&SigningKey>,
     ) -> Result<Self> {
-        blocks.check()?;
+        blocks.check_limits()?;
+
         let encrypted = recipients.is_some();
-        head.body.recipients = recipients.as_ref().map(listed_recipients).unwrap_or_default();
+        head.body.recipients = recipients.as_ref().map(header_recipients).unwrap_or_default();
         head.body.frames = u32::try_from(blocks.table.frames().len()).unwrap_or(u32::MAX);
-        let packed = bridge::blocking(&Handle::current(), move || blocks.into_body(recipients));
-        let bytes = assembled(&mut head, &packed.join().await?, key)?;
-        Ok(Self { key: key_of(&head, encrypted), bytes, head })
+
+        let encoding = bridge::blocking(&Handle::current(), move || blocks.into_body(recipients));
+        let bytes = assemble_segment(&mut head, &encoding.join().await?, signing_key)?;
+        Ok(Self { key: segment_key(&head, encrypted), bytes, head })
     }
 
-    /// One that waited in a file of this name.
+    /// Parses a segment that was buffered in a local file with the given name.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for what is none.
+    /// Returns [`Error::Damaged`] if the bytes are not a valid segment, or do not match `name`.
     pub fn from_file(name: &str, bytes: Bytes) -> Result<Self> {
-        let Preamble { head, body, .. } = Preamble::read(&Path::from(name), &bytes)?;
-        let size = bytes.len().saturating_sub(body) as u64;
-        let own = Self { key: key_of(&head, name.ends_with(ENCRYPTED)), bytes, head };
-        if own.file_name() != name || own.head.body.stored_size != size {
+        let Preamble { head, body_offset, .. } = Preamble::read(&Path::from(name), &bytes)?;
+        let body_size = bytes.len().saturating_sub(body_offset) as u64;
+        let segment =
+            Self { key: segment_key(&head, name.ends_with(ENCRYPTED_SUFFIX)), bytes, head };
+        if segment.file_name() != name || segment.head.body.stored_size != body_size {
             return Err(Error::damaged(
                 Path::from(name),
                 "its contents do not match its file name or declared size",
             ));
         }
-        Ok(own)
+        Ok(segment)
     }
 
-    /// The same in the place of a long one, which may overlap others: where another short one
-    /// begins with the same revision and holds less. The body stays as it is.
+    /// Converts a live segment into a pack, which may overlap other segments. The body is
+    /// unchanged.
+    ///
+    /// This is needed when a shorter live segment already starts at the same revision.
     ///
     /// # Errors
-    /// As [`SealedSegment::seal`].
-    pub fn into_pack(self, key: Option<&SigningKey>) -> Result<Self> {
-        let at = Preamble::read(&self.key, &self.bytes)?.body;
-        let body = self.bytes.slice(at..);
+    /// Returns the same errors as [`SealedSegment::seal`].
+    pub fn into_pack(self, signing_key: Option<&SigningKey>) -> Result<Self> {
+        let body_offset = Preamble::read(&self.key, &self.bytes)?.body_offset;
+        let body = self.bytes.slice(body_offset..);
         let mut head = SegmentHead { kind: SegmentKind::Pack, ..self.head };
-        let bytes = assembled(&mut head, &body, key)?;
-        Ok(Self { key: key_of(&head, self.key.as_ref().ends_with(ENCRYPTED)), bytes, head })
+        let bytes = assemble_segment(&mut head, &body, signing_key)?;
+        Ok(Self {
+            key: segment_key(&head, self.key.as_ref().ends_with(ENCRYPTED_SUFFIX)),
+            bytes,
+            head,
+        })
     }
 
-    /// The name of a file that it may wait in. Names are in the order of revisions, history by
-    /// history.
+    /// Returns the name of the local file that buffers this segment. Names sort by timeline, then
+    /// by revision.
     #[must_use]
     pub fn file_name(&self) -> String {
         format!("{}-{}", self.head.history, self.key.filename().unwrap_or_default())
     }
 
-    /// Its head.
+    /// Returns the segment's header.
     #[must_use]
     pub const fn head(&self) -> &SegmentHead {
         &self.head
     }
 
-    /// All its bytes.
+    /// Returns the complete encoded segment.
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Its key in the repository.
+    /// Returns the segment's object key.
     pub(super) const fn key(&self) -> &Path {
         &self.key
     }
 }
 
-fn key_of(head: &SegmentHead, encrypted: bool) -> Path {
+fn segment_key(head: &SegmentHead, encrypted: bool) -> Path {
     layout::stream_segment(&head.cluster, head.history, head.kind, head.first, encrypted)
 }
 
-/// The lines before the body.
+/// The four text lines before a segment's body: magic, JSON header, signature and checksum.
 pub(super) struct Preamble<'a> {
     pub(super) head: SegmentHead,
-    /// What the signature is made over.
-    pub(super) signed: &'a [u8],
+    /// The bytes that the signature covers: the magic line and the header line.
+    pub(super) signed_bytes: &'a [u8],
+    /// The base64-encoded signature, or [`NO_SIGNATURE`].
     pub(super) signature: &'a [u8],
-    /// Where the body begins.
-    pub(super) body: usize,
+    /// The byte offset at which the body starts.
+    pub(super) body_offset: usize,
 }
 
 impl<'a> Preamble<'a> {
-    /// Reads them from the first bytes of a segment.
+    /// Parses the preamble from the first bytes of a segment.
     pub(super) fn read(key: &Path, bytes: &'a [u8]) -> Result<Self> {
-        let bad = |what: &str| Error::damaged(key, what.to_owned());
-        let most = bytes.get(..MAX_HEAD_BYTES.min(bytes.len())).unwrap_or_default();
-        let mut ends = most.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
-        let mut end =
-            || ends.next().map(|(at, _)| at + 1).ok_or_else(|| bad("its header is truncated"));
-        let (first, second, third, body) = (end()?, end()?, end()?, end()?);
-        let part = |from: usize, to: usize| most.get(from..to).unwrap_or_default();
-        if part(0, first) != MAGIC.as_bytes() {
-            return Err(bad("it is not in a recognized segment format"));
+        let corrupt = |reason: &str| Error::damaged(key, reason.to_owned());
+
+        let prefix = bytes.get(..MAX_HEAD_BYTES.min(bytes.len())).unwrap_or_default();
+        let mut newlines = prefix.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
+        let mut next_line_end = || {
+            newlines
+                .next()
+                .map(|(offset, _)| offset + 1)
+                .ok_or_else(|| corrupt("its header is truncated"))
+        };
+        let magic_end = next_line_end()?;
+        let head_end = next_line_end()?;
+        let signature_end = next_line_end()?;
+        let body_offset = next_line_end()?;
+
+        let slice = |from: usize, to: usize| prefix.get(from..to).unwrap_or_default();
+        if slice(0, magic_end) != MAGIC.as_bytes() {
+            return Err(corrupt("it is not in a recognized segment format"));
         }
-        let head: SegmentHead = serde_json::from_slice(part(first, second))
-            .map_err(|error| bad(&format!("cannot parse its header: {error}")))?;
-        let check = part(third, body).trim_ascii();
-        // Older versions wrote none.
-        if !check.is_empty() && check != check_of(part(0, third)).as_bytes() {
-            return Err(bad("its header checksum does not match"));
+        let head: SegmentHead = serde_json::from_slice(slice(magic_end, head_end))
+            .map_err(|error| corrupt(&format!("cannot parse its header: {error}")))?;
+
+        // Older versions left the checksum line empty.
+        let checksum = slice(signature_end, body_offset).trim_ascii();
+        if !checksum.is_empty() && checksum != header_checksum(slice(0, signature_end)).as_bytes() {
+            return Err(corrupt("its header checksum does not match"));
         }
-        let (signed, signature) = (part(0, second), part(second, third).trim_ascii());
-        Ok(Self { head, signed, signature, body })
+
+        let signed_bytes = slice(0, head_end);
+        let signature = slice(head_end, signature_end).trim_ascii();
+        Ok(Self { head, signed_bytes, signature, body_offset })
     }
 }
 
-/// What the last line says of those before it: the first 16 hex digits of their SHA-256. A time or
-/// a hash that a disk has changed is noticed, also where nothing is signed.
-fn check_of(lines: &[u8]) -> String {
+/// Returns the checksum for the last line of the preamble: the first 16 hex digits of the SHA-256
+/// of the preceding `lines`. It detects a corrupt time or hash even in an unsigned segment.
+fn header_checksum(lines: &[u8]) -> String {
     Sha256Digest::of(lines).to_string().chars().take(16).collect()
 }
 
-/// The recipients as the head of a segment names them: none where they would fill it.
-fn listed_recipients(recipients: &Recipients) -> Vec<String> {
+/// Returns the recipients to list in a segment header, or none if they would fill more than half of
+/// it.
+fn header_recipients(recipients: &Recipients) -> Vec<String> {
     let texts = recipients.texts();
-    let fits = texts.iter().map(String::len).sum::<usize>() <= MAX_HEAD_BYTES / 2;
-    if fits { texts.to_vec() } else { Vec::new() }
+    let fits_in_header = texts.iter().map(String::len).sum::<usize>() <= MAX_HEAD_BYTES / 2;
+    if fits_in_header { texts.to_vec() } else { Vec::new() }
 }
 
-/// A segment as it is stored. The head is completed with what the body is.
-fn assembled(head: &mut SegmentHead, body: &[u8], key: Option<&SigningKey>) -> Result<Bytes> {
+/// Builds the stored form of a segment, after recording the size and checksum of `body` in `head`.
+fn assemble_segment(
+    head: &mut SegmentHead,
+    body: &[u8],
+    signing_key: Option<&SigningKey>,
+) -> Result<Bytes> {
     head.body.stored_size = body.len() as u64;
     head.body.stored_sha256 = Sha256Digest::of(body);
+
     let json = serde_json::to_string(head);
     let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
     let signed = format!("{MAGIC}{json}\n");
-    let signature = match key {
-        Some(key) => STANDARD.encode(key.sign(&subject(head), signed.as_bytes())?),
-        None => UNSIGNED.to_owned(),
+    let signature = match signing_key {
+        Some(signing_key) => STANDARD.encode(signing_key.sign(&subject(head), signed.as_bytes())?),
+        None => NO_SIGNATURE.to_owned(),
     };
+
     let lines = format!("{signed}{signature}\n");
-    let check = check_of(lines.as_bytes());
-    let mut bytes = format!("{lines}{check}\n").into_bytes();
+    let checksum = header_checksum(lines.as_bytes());
+    let mut bytes = format!("{lines}{checksum}\n").into_bytes();
     if bytes.len() > MAX_HEAD_BYTES {
         return Err(Error::Worker("the segment header is too large".to_owned()));
     }
+
     bytes.extend_from_slice(body);
     if bytes.len() as u64 > MAX_SEGMENT_BYTES {
-        return Err(unreadable("it exceeds the segment size limit"));
+        return Err(unreadable_error("it exceeds the segment size limit"));
     }
     Ok(bytes.into())
 }
 
+/// Returns the subject that a segment's signature is bound to.
 pub(super) fn subject(head: &SegmentHead) -> Subject {
     let kind = match head.kind {
         SegmentKind::Live => "live",
         SegmentKind::Pack => "pack",
     };
-    let which = format!("{} {} {} {kind}", head.cluster, head.history, head.first);
-    Subject::segment(&which, head.to)
+    let description = format!("{} {} {} {kind}", head.cluster, head.history, head.first);
+    Subject::segment(&description, head.to)
 }
 
-/// Nothing is written that a reader would refuse.
-fn unreadable(why: &str) -> Error {
-    Error::Worker(format!("the new segment would be unreadable: {why}"))
+/// Returns the error for a new segment that readers would reject. Such a segment is never written.
+fn unreadable_error(reason: &str) -> Error {
+    Error::Worker(format!("the new segment would be unreadable: {reason}"))
 }
 
-fn size_of(bytes: &[u8]) -> u32 {
+fn saturating_len(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 
-/// The blocks of a segment, packed one by one as they are made. Each is a frame of its own, so that
-/// one can be read without the others.
+/// The blocks of a segment, compressed as they are added. Each block is a separate zstd frame, so
+/// that it can be read on its own.
 pub struct PackedBlocks {
-    context: zstd::bulk::Compressor<'static>,
+    compressor: zstd::bulk::Compressor<'static>,
     table: SeekTable,
     bytes: Vec<u8>,
 }
 
 impl PackedBlocks {
-    /// No blocks yet.
+    /// Creates an empty sequence of blocks.
     ///
     /// # Errors
-    /// [`Error::Compress`].
+    /// Returns [`Error::Compress`] if the compressor cannot be initialized.
     pub fn new() -> Result<Self> {
-        let mut context = zstd::bulk::Compressor::new(LEVEL).map_err(Error::Compress)?;
+        let mut compressor =
+            zstd::bulk::Compressor::new(COMPRESSION_LEVEL).map_err(Error::Compress)?;
         for parameter in [CParameter::ChecksumFlag(true), CParameter::ContentSizeFlag(true)] {
-            context.set_parameter(parameter).map_err(Error::Compress)?;
+            compressor.set_parameter(parameter).map_err(Error::Compress)?;
         }
-        Ok(Self { context, table: SeekTable::default(), bytes: Vec::new() })
+        Ok(Self { compressor, table: SeekTable::default(), bytes: Vec::new() })
     }
 
-    /// All of these blocks.
+    /// Compresses all of the given blocks.
     ///
     /// # Errors
-    /// As [`PackedBlocks::push`].
+    /// Returns the same errors as [`PackedBlocks::push`].
     pub fn of(blocks: &[Vec<u8>]) -> Result<Self> {
         let mut packed = Self::new()?;
         blocks.iter().try_for_each(|block| packed.push(block))?;
         Ok(packed)
     }
 
-    /// Packs the next block; that takes a while.
+    /// Compresses and appends a block. This is CPU-intensive.
     ///
     /// # Errors
-    /// [`Error::Compress`]; [`Error::Worker`] for too many of them.
+    /// Returns [`Error::Compress`], or [`Error::Worker`] if there are too many blocks.
     pub fn push(&mut self, block: &[u8]) -> Result<()> {
-        let frame = self.context.compress(block).map_err(Error::Compress)?;
-        if !self.table.push(Frame { packed: size_of(&frame), plain: size_of(block) }) {
+        let frame = self.compressor.compress(block).map_err(Error::Compress)?;
+        if !self.table.push(Frame { packed: saturating_len(&frame), plain: saturating_len(block) })
+        {
             return Err(Error::Worker("a segment has too many frames".to_owned()));
         }
         self.bytes.extend_from_slice(&frame);
         Ok(())
     }
 
-    fn check(&self) -> Result<()> {
+    fn check_limits(&self) -> Result<()> {
         let sizes: Vec<_> = self.table.frames().iter().map(|frame| frame.plain).collect();
-        check_sizes(&sizes).map_err(unreadable)
+        check_block_sizes(&sizes).map_err(unreadable_error)
     }
 
-    /// The body of their segment, however large they are.
+    /// Appends the seek table, and encrypts the result if there are recipients. Does not check size
+    /// limits.
     fn into_body(mut self, recipients: Option<Recipients>) -> Result<Vec<u8>> {
         self.bytes.extend_from_slice(&self.table.encode());
         let Some(recipients) = recipients else { return Ok(self.bytes) };
-        let failed = |error: std::io::Error| Error::Encrypt { reason: error.to_string() };
-        let mut writer = recipients.encryptor()?.wrap_output(Vec::new()).map_err(failed)?;
-        writer.write_all(&self.bytes).map_err(failed)?;
-        writer.finish().map_err(failed)
+
+        let encrypt_error = |error: std::io::Error| Error::Encrypt { reason: error.to_string() };
+        let mut writer = recipients.encryptor()?.wrap_output(Vec::new()).map_err(encrypt_error)?;
+        writer.write_all(&self.bytes).map_err(encrypt_error)?;
+        writer.finish().map_err(encrypt_error)
     }
 }
 
-// The body of a segment, decrypted, and its blocks one after the other.
+// Decryption and decompression of a segment's body.
 
-/// Most frames of a segment.
+/// The maximum number of zstd frames in a segment.
 const MAX_FRAMES: u32 = 4096;
 
-/// Whether blocks of these sizes are read. Writers ask before they write them.
-fn check_sizes(blocks: &[u32]) -> std::result::Result<(), &'static str> {
-    if blocks.len() > MAX_FRAMES as usize {
+/// Checks the uncompressed block sizes against the segment limits. Both readers and writers apply
+/// this check.
+fn check_block_sizes(sizes: &[u32]) -> std::result::Result<(), &'static str> {
+    if sizes.len() > MAX_FRAMES as usize {
         return Err("it has too many blocks");
     }
-    if blocks.iter().any(|size| *size as usize > MAX_BLOCK_BYTES) {
+    if sizes.iter().any(|size| *size as usize > MAX_BLOCK_BYTES) {
         return Err("a block is too large");
     }
-    let all = blocks.iter().map(|size| u64::from(*size)).sum::<u64>();
-    if all > MAX_SEGMENT_BYTES { Err("it exceeds the segment size limit") } else { Ok(()) }
+    let total = sizes.iter().map(|size| u64::from(*size)).sum::<u64>();
+    if total > MAX_SEGMENT_BYTES { Err("it exceeds the segment size limit") } else { Ok(()) }
 }
 
-/// A segment that was read and decrypted, and is not unpacked yet.
+/// A decrypted segment whose blocks are still compressed.
 #[derive(Debug)]
 pub struct OpenSegment {
     key: Path,
     packed: Bytes,
     frames: Vec<StoredBlock>,
-    /// The number of the next block.
-    next: usize,
+    /// The index of the block that [`OpenSegment::next_block`] returns next.
+    next_index: usize,
 }
 
-/// Where a block is, and how large it will be.
+/// The location and size of one compressed block.
 #[derive(Debug)]
 struct StoredBlock {
-    packed: Range<usize>,
-    plain: u32,
+    /// The byte range of the compressed frame within the decrypted body.
+    range: Range<usize>,
+    /// The uncompressed size of the block, in bytes.
+    plain_size: u32,
 }
 
 impl OpenSegment {
+    /// Decrypts a segment body if it is encrypted, and parses its seek table.
     pub(super) fn new(
         body: Bytes,
-        about: &SegmentBody,
-        keys: &Identities,
+        body_info: &SegmentBody,
+        identities: &Identities,
         key: Path,
     ) -> Result<Self> {
-        let frames = about.frames;
-        let bad = |what: &str| Error::damaged(&key, what.to_owned());
+        let frame_count = body_info.frames;
+        let corrupt = |reason: &str| Error::damaged(&key, reason.to_owned());
         let packed = if key.as_ref().ends_with(".age") {
             let from_io = |error| Error::from_io(key.as_ref(), error);
-            let mut reader = keys.decrypt(
+            let mut reader = identities.decrypt(
                 AgeFile::open(&body[..]).map_err(from_io)?,
                 key.as_ref(),
-                &about.recipients,
+                &body_info.recipients,
             )?;
             let mut bytes = Vec::with_capacity(body.len());
             reader.read_to_end(&mut bytes).map_err(from_io)?;
@@ -327,73 +370,82 @@ impl OpenSegment {
         } else {
             body
         };
-        // The table at the end: 8 bytes a frame, a header of 8 and a footer of 9.
-        let count = frames as usize;
-        let end = packed.len().checked_sub(count * 8 + 17).filter(|_| frames <= MAX_FRAMES);
-        let end = end.ok_or_else(|| bad("it has no seek table"))?;
-        let entries = packed.get(end + 8..end + 8 + count * 8).unwrap_or_default();
-        let mut at = 0usize;
+
+        // The body ends with the seek table: an 8-byte header, 8 bytes per frame and a 9-byte
+        // footer.
+        let count = frame_count as usize;
+        let table_offset =
+            packed.len().checked_sub(count * 8 + 17).filter(|_| frame_count <= MAX_FRAMES);
+        let table_offset = table_offset.ok_or_else(|| corrupt("it has no seek table"))?;
+        let entries =
+            packed.get(table_offset + 8..table_offset + 8 + count * 8).unwrap_or_default();
+
+        let mut offset = 0usize;
         let frames = entries.chunks_exact(8).map(|entry| {
-            let number = |from: usize| {
+            let read_u32 = |from: usize| {
                 let raw = entry.get(from..from + 4).and_then(|raw| raw.try_into().ok());
                 raw.map(u32::from_le_bytes).unwrap_or_default()
             };
-            let start = at;
-            at = at.saturating_add(number(0) as usize);
-            StoredBlock { packed: start..at, plain: number(4) }
+            let start = offset;
+            offset = offset.saturating_add(read_u32(0) as usize);
+            StoredBlock { range: start..offset, plain_size: read_u32(4) }
         });
         let frames: Vec<_> = frames.collect();
-        if at != end {
-            return Err(bad("the sizes of its frames do not add up to its total size"));
+        if offset != table_offset {
+            return Err(corrupt("the sizes of its frames do not add up to its total size"));
         }
-        let sizes: Vec<_> = frames.iter().map(|frame| frame.plain).collect();
-        check_sizes(&sizes).map_err(bad)?;
-        Ok(Self { key, packed, frames, next: 0 })
+
+        let sizes: Vec<_> = frames.iter().map(|frame| frame.plain_size).collect();
+        check_block_sizes(&sizes).map_err(corrupt)?;
+        Ok(Self { key, packed, frames, next_index: 0 })
     }
 
-    /// How many blocks it has.
+    /// Returns the number of blocks in the segment.
     #[must_use]
     pub const fn blocks(&self) -> usize {
         self.frames.len()
     }
 
-    /// Unpacks the next block; `false` after the last one. Give the same `block` for all, of other
-    /// segments too: fresh memory for each costs as much as the unpacking.
+    /// Decompresses the next block into `block`. Returns `false` if no blocks are left.
+    ///
+    /// Reuse the same buffer for all blocks and segments, because allocating a new one costs as
+    /// much as the decompression.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for one that cannot be unpacked.
+    /// Returns [`Error::Damaged`] if the block cannot be decompressed.
     pub fn next_block(&mut self, block: &mut Vec<u8>) -> Result<bool> {
-        let more = self.next < self.frames.len();
-        if more {
-            self.unpack(self.next, block)?;
-            self.next += 1;
+        let has_next = self.next_index < self.frames.len();
+        if has_next {
+            self.unpack(self.next_index, block)?;
+            self.next_index += 1;
         }
-        Ok(more)
+        Ok(has_next)
     }
 
-    /// Unpacks the block of this number, from 0.
+    /// Decompresses the block at the zero-based `index` into `block`.
     ///
     /// # Errors
-    /// As [`crate::segments::sealed::OpenSegment::next_block`], and for one that is not there.
-    pub fn unpack(&self, number: usize, block: &mut Vec<u8>) -> Result<()> {
-        let bad = |what: &str| Error::damaged(&self.key, what.to_owned());
-        let frame = self.frames.get(number).ok_or_else(|| bad("a frame is missing"))?;
+    /// Returns [`Error::Damaged`] if the block does not exist or cannot be decompressed.
+    pub fn unpack(&self, index: usize, block: &mut Vec<u8>) -> Result<()> {
+        let corrupt = |reason: &str| Error::damaged(&self.key, reason.to_owned());
+        let frame = self.frames.get(index).ok_or_else(|| corrupt("a frame is missing"))?;
         let packed =
-            self.packed.get(frame.packed.clone()).ok_or_else(|| bad("a frame is truncated"))?;
+            self.packed.get(frame.range.clone()).ok_or_else(|| corrupt("a frame is truncated"))?;
+
         block.clear();
-        block.reserve(frame.plain as usize);
-        let unpacked = zstd::bulk::Decompressor::new()
-            .and_then(|mut unpacker| unpacker.decompress_to_buffer(packed, block));
-        unpacked.map_err(|error| bad(&format!("cannot decompress a frame: {error}")))?;
+        block.reserve(frame.plain_size as usize);
+        let result = zstd::bulk::Decompressor::new()
+            .and_then(|mut decompressor| decompressor.decompress_to_buffer(packed, block));
+        result.map_err(|error| corrupt(&format!("cannot decompress a frame: {error}")))?;
         Ok(())
     }
 }
 
-// A segment for other recipients: another age header, and the same bytes behind it, in one object
-// that takes the place of the old one. A reader gets one of them, whole.
+// Changing the recipients of a segment. The object is overwritten with a new age header and the
+// same payload, so a reader gets either the complete old segment or the complete new one.
 
 impl ListedSegment {
-    /// Whether it is encrypted.
+    /// Returns `true` if the segment is encrypted, according to its key.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         self.key.as_ref().ends_with(".age")
@@ -401,12 +453,14 @@ impl ListedSegment {
 }
 
 impl Repository {
-    /// Writes an encrypted segment again in its own place, with a header for these recipients, and
-    /// reads it back. `identities` open it as it is. `false` when somebody has deleted it.
+    /// Overwrites an encrypted segment with a new age header for `recipients`, and reads it back.
+    /// `identities` must decrypt the current segment. Returns `false` if the segment has been
+    /// deleted.
     ///
     /// # Errors
-    /// As [`Repository::read_segment`]; [`Error::BadKey`] for one that is signed, without a key to
-    /// sign it again. [`Error::Store`]: then the old one is there, where the store keeps its word.
+    /// Returns the same errors as [`Repository::read_segment`], and [`Error::BadKey`] if the
+    /// segment is signed and `signer` is `None`. After [`Error::Store`], the old segment remains,
+    /// provided that the storage backend writes atomically.
     pub async fn rewrap_segment(
         &self,
         segment: &ListedSegment,
@@ -417,37 +471,47 @@ impl Repository {
         if read.as_ref().is_err_and(|error| error.store_fault() == Some(StoreFault::Missing)) {
             return Ok(false);
         }
-        let (mut head, old, at) = read?;
+        let (mut head, old, body_offset) = read?;
+
         let signature = Preamble::read(&segment.key, &old)?.signature;
-        if signer.is_none() && signature != UNSIGNED.as_bytes() {
-            let (origin, reason) = (
-                "the signing key",
-                "no key is configured, but the change archive is signed and must be signed again",
-            );
+        if signer.is_none() && signature != NO_SIGNATURE.as_bytes() {
+            let origin = "the signing key";
+            let reason =
+                "no key is configured, but the change archive is signed and must be signed again";
             return Err(Error::BadKey { origin: origin.to_owned(), reason: reason.to_owned() });
         }
-        let body = old.slice(at..);
-        let start = body.get(..MAX_HEADER).unwrap_or(&body);
-        let endless = || Error::damaged(&segment.key, BadHeader.to_string());
-        let end = header_end(start).ok_or_else(endless)?;
+
+        let body = old.slice(body_offset..);
+        let header_prefix = body.get(..MAX_HEADER).unwrap_or(&body);
+        let header_error = || Error::damaged(&segment.key, BadHeader.to_string());
+        let header_len = header_end(header_prefix).ok_or_else(header_error)?;
         let encryption = Encryption::Age { recipients: head.body.recipients };
         let key =
-            file_key(&body.slice(..end), segment.key.as_ref(), &encryption, identities).await?;
-        let wanted = recipients.clone();
-        let wrapping = bridge::blocking(&Handle::current(), move || header_for(&wanted, &key));
+            file_key(&body.slice(..header_len), segment.key.as_ref(), &encryption, identities)
+                .await?;
+
+        let new_recipients = recipients.clone();
+        let wrapping =
+            bridge::blocking(&Handle::current(), move || header_for(&new_recipients, &key));
         let header = wrapping.join().await?;
-        head.body.recipients = listed_recipients(recipients);
-        let payload = body.get(end..).unwrap_or_default();
-        let new = assembled(&mut head, &[&header, payload].concat(), signer)?;
+        head.body.recipients = header_recipients(recipients);
+        let payload = body.get(header_len..).unwrap_or_default();
+        let new = assemble_segment(&mut head, &[&header, payload].concat(), signer)?;
+
         if self.head(&segment.key).await?.is_none() {
             return Ok(false);
         }
-        self.replace(segment, &new, &old).await.map(|()| true)
+        self.overwrite_segment(segment, &new, &old).await.map(|()| true)
     }
 
-    /// Writes new bytes in the place of old ones. Where the store keeps something else, the old
-    /// ones go back.
-    async fn replace(&self, segment: &ListedSegment, new: &Bytes, old: &Bytes) -> Result<()> {
+    /// Overwrites a segment with `new`. If the bytes read back differ, writes the `old` bytes
+    /// again.
+    async fn overwrite_segment(
+        &self,
+        segment: &ListedSegment,
+        new: &Bytes,
+        old: &Bytes,
+    ) -> Result<()> {
         let written = self.put(&segment.key, new).await;
         if written
             .as_ref()
@@ -465,33 +529,34 @@ mod tests {
 
     use super::*;
 
-    fn packed(blocks: &[Vec<u8>], recipients: Option<Recipients>) -> Result<Vec<u8>> {
+    fn encode_body(blocks: &[Vec<u8>], recipients: Option<Recipients>) -> Result<Vec<u8>> {
         PackedBlocks::of(blocks)?.into_body(recipients)
     }
 
-    fn open(packed: Vec<u8>, frames: u32) -> Result<OpenSegment> {
-        let about = SegmentBody {
+    fn open(body: Vec<u8>, frames: u32) -> Result<OpenSegment> {
+        let body_info = SegmentBody {
             stored_size: 0,
             stored_sha256: Sha256Digest::of(b""),
             frames,
             recipients: Vec::new(),
         };
-        OpenSegment::new(packed.into(), &about, &Identities::default(), Path::from("x.seg.zst"))
+        OpenSegment::new(body.into(), &body_info, &Identities::default(), Path::from("x.seg.zst"))
     }
 
     #[test]
-    fn a_few_bytes_that_unpack_to_many_are_refused_before_they_do() {
+    fn decompression_bombs_are_rejected_before_decompression() {
         let zeros = |size: usize| vec![0; size];
         let mut block = Vec::new();
-        let one = packed(&[zeros(MAX_BLOCK_BYTES + 1)], None).unwrap();
-        assert!(one.len() < 10_000 && open(one, 1).is_err());
-        let many = packed(&vec![zeros(1 << 20); 257], None).unwrap();
-        assert!(open(many, 257).is_err());
-        // The table says less than the frame holds.
-        let mut lying = packed(&[zeros(1 << 20)], None).unwrap();
-        let plain = lying.len() - 9 - 4;
-        lying[plain..plain + 4].copy_from_slice(&10u32.to_le_bytes());
-        assert!(open(lying, 1).unwrap().next_block(&mut block).is_err());
+        let oversized_block = encode_body(&[zeros(MAX_BLOCK_BYTES + 1)], None).unwrap();
+        assert!(oversized_block.len() < 10_000 && open(oversized_block, 1).is_err());
+        let oversized_total = encode_body(&vec![zeros(1 << 20); 257], None).unwrap();
+        assert!(open(oversized_total, 257).is_err());
+
+        // The seek table understates the size of the frame.
+        let mut understated = encode_body(&[zeros(1 << 20)], None).unwrap();
+        let size_offset = understated.len() - 9 - 4;
+        understated[size_offset..size_offset + 4].copy_from_slice(&10u32.to_le_bytes());
+        assert!(open(understated, 1).unwrap().next_block(&mut block).is_err());
         assert!(block.capacity() < 1 << 20, "{}", block.capacity());
     }
 }

@@ -1,4 +1,6 @@
-//! Deletes one snapshot or one object. That the store keeps it is an outcome and no error.
+//! Deletes individual snapshots and objects, and compacts the deletion log.
+//!
+//! If the storage backend refuses to delete an object, that is an outcome rather than an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
@@ -21,52 +23,58 @@ use crate::repository::Repository;
 use crate::sign::MAX_TEXT;
 
 impl Repository {
-    /// Makes a snapshot not exist any more: notes its manifest (and signature) under `deleted/`,
-    /// then deletes the manifest, then the signature. Its image stays until [`Repository::sweep`]
-    /// finds it old enough.
+    /// Deletes a snapshot by copying its manifest and signature to a tombstone under `deleted/`,
+    /// and then deleting the manifest and the signature. The snapshot data stays until
+    /// [`Repository::sweep`] collects it.
     ///
-    /// A snapshot that is held by now stays, unless `held_too`. One whose manifest the store keeps,
-    /// of which nothing can be noted, or whose end is not `recorded`
-    /// ([`Repository::record_pruned`]), is withheld.
+    /// A held snapshot is kept unless `ignore_holds` is set. The outcome is
+    /// [`PruneOutcome::Withheld`] if the deletion is not in `recorded` (see
+    /// [`Repository::record_pruned`]), or if the storage backend refuses to write the tombstone or
+    /// to delete the manifest.
     ///
     /// # Errors
-    /// [`Error::Store`] when the store fails: the snapshot is whole, or is not listed any more.
-    /// [`Error::Damaged`] for a manifest that is too large to be noted.
+    /// Returns [`Error::Store`] if the storage backend fails. The snapshot is then either intact or
+    /// no longer listed. Returns [`Error::Damaged`] if the manifest is too large to read.
     pub async fn delete_snapshot(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
         recorded: &RecordedDeletions,
         now: DateTime<Utc>,
-        held_too: bool,
+        ignore_holds: bool,
     ) -> Result<PruneOutcome> {
         let hold = self.hold_of(cluster, id, now).await?;
-        if !held_too && hold.as_ref().is_some_and(|hold| hold.holding().is_some()) {
+        if !ignore_holds && hold.as_ref().is_some_and(|hold| hold.holding().is_some()) {
             return Ok(PruneOutcome::Held);
         }
+
         let bytes = match self.manifest_bytes(cluster, id).await {
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
                 return Ok(PruneOutcome::Gone);
             }
             other => other?,
         };
-        if !recorded.has(id, &bytes) || !self.note_deletion(cluster, id, bytes.clone()).await? {
+        if !recorded.has(id, &bytes) || !self.write_tombstone(cluster, id, bytes.clone()).await? {
             return Ok(PruneOutcome::Withheld);
         }
+
         if self.erase_surely(&layout::manifest(cluster, id)).await? == PruneOutcome::Withheld {
             // The snapshot still exists, so it must not have a tombstone.
             self.erase(&layout::tombstone_signature(cluster, id)).await?;
             self.erase(&layout::tombstone(cluster, id)).await?;
             return Ok(PruneOutcome::Withheld);
         }
-        // Whoever holds it looks afterwards whether it is there.
-        let held_since = if held_too { None } else { self.hold_of(cluster, id, now).await? };
-        if held_since.is_some_and(|hold| hold.holding().is_some()) {
+
+        // Check for a hold that was placed in the meantime. The writer of a hold checks afterward
+        // that the snapshot still exists, so one of the two sides detects the race.
+        let new_hold = if ignore_holds { None } else { self.hold_of(cluster, id, now).await? };
+        if new_hold.is_some_and(|hold| hold.holding().is_some()) {
             self.create(&layout::manifest(cluster, id), &bytes).await?;
             self.erase(&layout::tombstone_signature(cluster, id)).await?;
             self.erase(&layout::tombstone(cluster, id)).await?;
             return Ok(PruneOutcome::Held);
         }
+
         self.erase(&layout::signature(cluster, id)).await?;
         if hold.is_some() {
             self.erase(&layout::hold(cluster, id)).await?;
@@ -74,8 +82,9 @@ impl Repository {
         Ok(PruneOutcome::Deleted)
     }
 
-    /// Notes manifest and signature; `false` where that is not allowed.
-    async fn note_deletion(
+    /// Copies the manifest and its signature to `deleted/`. Returns `false` if the storage backend
+    /// refuses the write.
+    async fn write_tombstone(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
@@ -86,25 +95,27 @@ impl Repository {
         let signature = match read {
             Ok(signature) => Some(signature),
             Err(error) if error.store_fault() == Some(StoreFault::Missing) => None,
-            // Too large for a signature: nobody can use it.
+            // The object is too large to be a valid signature.
             Err(Error::Damaged { .. }) => None,
             Err(error) => return Err(error),
         };
-        // The manifest last: its time is that of the deletion, and a signature alone means nothing.
+
+        // Write the manifest last. Its modification time marks the deletion, and a signature alone
+        // has no effect.
         if let Some(signature) = signature
-            && !self.overwrite(&layout::tombstone_signature(cluster, id), signature).await?
+            && !self.try_overwrite(&layout::tombstone_signature(cluster, id), signature).await?
         {
             return Ok(false);
         }
-        self.overwrite(&layout::tombstone(cluster, id), manifest).await
+        self.try_overwrite(&layout::tombstone(cluster, id), manifest).await
     }
 
-    /// Writes an object in the place of an earlier one, so that its time is new; `false` where that
-    /// is not allowed.
-    async fn overwrite(&self, key: &Path, bytes: Bytes) -> Result<bool> {
+    /// Overwrites an object, which also updates its modification time. Returns `false` if the
+    /// storage backend refuses the write.
+    async fn try_overwrite(&self, key: &Path, bytes: Bytes) -> Result<bool> {
         match self.put(key, &bytes).await {
             Ok(_) => Ok(true),
-            Err(error) if kept(&error) => Ok(false),
+            Err(error) if is_refusal(&error) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -112,31 +123,34 @@ impl Repository {
     /// Deletes one object.
     ///
     /// # Errors
-    /// [`Error::Store`] when the store fails. That it keeps the object is no error.
+    /// Returns [`Error::Store`] if the storage backend fails. A refused delete is not an error.
     pub(super) async fn erase(&self, key: &Path) -> Result<PruneOutcome> {
-        became(self.delete(key).await)
+        classify_object_deletion(self.delete(key).await)
     }
 
-    /// Deletes one object whose end matters, and looks whether it is gone. One that is not, after
-    /// the store has said so, is withheld.
+    /// Deletes one object, and verifies that it is gone. The outcome is [`PruneOutcome::Withheld`]
+    /// if the object still exists although the storage backend reported success.
     pub(super) async fn erase_surely(&self, key: &Path) -> Result<PruneOutcome> {
-        became(self.remove(key).await)
+        classify_object_deletion(self.remove(key).await)
     }
 }
 
-fn became(deleted: Result<bool>) -> Result<PruneOutcome> {
+/// Converts the result of a delete into an outcome. `Ok(false)` means that the object did not
+/// exist.
+fn classify_object_deletion(deleted: Result<bool>) -> Result<PruneOutcome> {
     match deleted {
         Ok(false) => Ok(PruneOutcome::Gone),
-        other => outcome(other.map(drop)),
+        other => classify_deletion(other.map(drop)),
     }
 }
 
-/// What became of something that was to go. That the store keeps it is no error.
-pub(super) fn outcome(erased: Result<()>) -> Result<PruneOutcome> {
+/// Converts the result of a delete or an abort into an outcome. A missing object and a refused
+/// request are outcomes rather than errors.
+pub(super) fn classify_deletion(erased: Result<()>) -> Result<PruneOutcome> {
     match erased {
         Ok(()) => Ok(PruneOutcome::Deleted),
         Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(PruneOutcome::Gone),
-        Err(error) if kept(&error) => {
+        Err(error) if is_refusal(&error) => {
             tracing::debug!(%error, "withheld");
             Ok(PruneOutcome::Withheld)
         }
@@ -144,109 +158,124 @@ pub(super) fn outcome(erased: Result<()>) -> Result<PruneOutcome> {
     }
 }
 
-/// Whether the store does not let an object go: no right, a lock, a policy (which some answer with
-/// a conflict), or words without deeds.
-fn kept(error: &Error) -> bool {
+/// Returns `true` if the storage backend refused to change an object. The cause may be a missing
+/// permission, an object lock, a policy (which some backends report as a conflict), or an
+/// acknowledged request that had no effect.
+fn is_refusal(error: &Error) -> bool {
     let withheld = |fault: StoreFault| fault.is_withheld() || fault == StoreFault::NotAsWritten;
     error.store_fault().is_some_and(withheld)
 }
 
-// Pages of the ledger that explain no gap any more, and many small ones that become few.
+// Compaction of the deletion log.
 
-/// Small pages from which on they become fewer: an hourly prune would leave thousands in a year,
-/// each of which is read whenever a manifest is missed.
-const MANY: usize = 32;
+/// The number of small deletion log pages that triggers a merge. Hourly pruning would otherwise
+/// leave thousands of pages a year, all of which are read whenever a manifest is missing.
+const MIN_PAGES_TO_MERGE: usize = 32;
 
-/// For how long a repository with copies knows what was deleted in it: what the other repository
-/// still has is copied again after that, at most, and pruned again.
-const COPIED_AGAIN: Duration = Duration::days(90);
+/// The time for which a repository that receives copies keeps its deletion log entries. After that,
+/// a snapshot that the source still has may be copied and pruned once more.
+const REPLICA_LOG_RETENTION: Duration = Duration::days(90);
 
-/// For how long the ledger says of a history that is gone that it was deleted for its age. Machines
-/// remember it as long as changes are kept there.
-const KNOWN_ELSEWHERE: Duration = Duration::days(90);
+/// The time for which the deletion log keeps the entry for a fully pruned timeline. Hosts keep a
+/// timeline in their local state for as long as they retain changes.
+const TIMELINE_LOG_RETENTION: Duration = Duration::days(90);
 
-/// Entries from which on a page is no small one.
-const LARGE: usize = MAX_ENTRIES / 2;
+/// The number of entries at which a deletion log page is too large to be worth merging.
+const LARGE_PAGE_ENTRIES: usize = MAX_ENTRIES / 2;
 
 impl Repository {
-    /// Deletes pages of the ledger that no manifest leads to, and makes few large ones of many
-    /// small ones. Only pages that are older than the grace are considered, so that a prune which
-    /// is running now keeps its own.
+    /// Deletes the deletion log pages that are no longer needed, and merges small pages.
     ///
-    /// A deleted snapshot that can be `undone` may be the oldest again: from it on, the chain is to
-    /// hold.
+    /// Only pages older than the grace period are considered, so that a concurrent prune keeps its
+    /// own pages. A deleted snapshot for which `has_tombstone` returns `true` can be restored and
+    /// become the oldest snapshot again, so the chain must stay verifiable from that snapshot on.
     pub(super) async fn sweep_ledger(
         &self,
         cluster: &ClusterName,
         inventory: &Inventory,
-        undone: impl Fn(&SnapshotId) -> bool,
+        has_tombstone: impl Fn(&SnapshotId) -> bool,
         options: SweepOptions,
         swept: &mut Swept,
     ) -> Result<()> {
-        // A manifest that cannot be read may follow any of them.
+        // An unreadable manifest may link to an entry on any page.
         if inventory.incomplete {
             return Ok(());
         }
-        let (objects, grace) = (&inventory.objects, options.grace());
-        // An imported file is no part of the chain, and may be dated long before it.
-        let linked = |id: &&SnapshotId| {
+
+        let objects = &inventory.objects;
+        let grace = options.grace();
+        // An imported snapshot is not part of the chain, and may be dated long before it.
+        let is_in_chain = |id: &&SnapshotId| {
             inventory.entries.get(id).is_none_or(|entry| entry.kind == ImageKind::Full)
         };
-        let there = objects.ids.iter().filter(linked);
-        let all = there.chain(objects.tombstones.keys().filter(|id| undone(id)));
-        let oldest = all.map(SnapshotId::time).min();
+        let existing = objects.ids.iter().filter(is_in_chain);
+        let recoverable = objects.tombstones.keys().filter(|id| has_tombstone(id));
+        let oldest = existing.chain(recoverable).map(SnapshotId::time).min();
+
         let ledger = self.ledger(cluster).await?;
         let mut needed = ledger.needed(inventory, oldest);
         if objects.has_copies {
-            needed.extend(ledger.deleted_since(grace.now - COPIED_AGAIN));
+            needed.extend(ledger.deleted_since(grace.now - REPLICA_LOG_RETENTION));
         }
+
         let mut changes = ledger.changes.clone();
         if !changes.is_empty() {
-            // Whoever has seen one that is gone as a whole reads here that it was meant.
-            let recent = |history: &HistoryId| {
+            // A host that saw a fully pruned timeline needs its entry to rule out data loss.
+            let is_recent = |history: &HistoryId| {
                 let noted_at = ledger.changes_of(*history).map(|changes| changes.noted_at);
-                noted_at >= Some(grace.now - KNOWN_ELSEWHERE)
+                noted_at >= Some(grace.now - TIMELINE_LOG_RETENTION)
             };
-            let noted = ledger.pages.iter().flat_map(|page| &page.changes);
-            let mut kept = self.histories(cluster).await?;
-            kept.extend(noted.map(|(history, _)| *history).filter(recent));
-            changes.retain(&kept);
+            let logged = ledger.pages.iter().flat_map(|page| &page.changes);
+            let mut histories = self.histories(cluster).await?;
+            histories.extend(logged.map(|(history, _)| *history).filter(is_recent));
+            changes.retain(&histories);
         }
-        let old = ledger.pages.iter().filter(|page| grace.passed(objects, page.stored.modified));
-        let (useful, useless): (Vec<&Page>, Vec<&Page>) =
-            old.partition(|page| page.has_any(&needed, &changes));
-        self.erase_all(cluster, to_delete(&useless), options, swept).await?;
-        let lone = ledger.lone_signatures.iter();
-        let lone = lone.filter(|(_, stored)| grace.passed(objects, stored.modified));
-        let lone = lone.map(|(key, stored)| item(key.clone(), *stored)).collect();
-        self.erase_all(cluster, lone, options, swept).await?;
-        let small: Vec<&Page> =
-            useful.into_iter().filter(|page| page.digests.len() < LARGE).collect();
-        // What was signed would not be any more.
-        let unsigned = self.signer.is_none() && small.iter().any(|page| page.signature.is_some());
-        // Where nothing can be deleted, more pages would be no help.
-        if small.len() < MANY || options.dry_run || swept.withheld > 0 || unsigned {
+
+        let old_pages =
+            ledger.pages.iter().filter(|page| grace.passed(objects, page.stored.modified));
+        let (needed_pages, obsolete_pages): (Vec<&Page>, Vec<&Page>) =
+            old_pages.partition(|page| page.has_any(&needed, &changes));
+        self.erase_all(cluster, pages_to_sweep_items(&obsolete_pages), options, swept).await?;
+
+        let signatures = ledger.lone_signatures.iter();
+        let signatures = signatures.filter(|(_, stored)| grace.passed(objects, stored.modified));
+        let signatures = signatures.map(|(key, stored)| ledger_sweep_item(key.clone(), *stored));
+        self.erase_all(cluster, signatures.collect(), options, swept).await?;
+
+        let mut small_pages = needed_pages;
+        small_pages.retain(|page| page.digests.len() < LARGE_PAGE_ENTRIES);
+        // Without a signing key, merging would turn signed entries into unsigned ones.
+        let loses_signatures =
+            self.signer.is_none() && small_pages.iter().any(|page| page.signature.is_some());
+        // If the backend refuses deletes, merging would only add more pages.
+        if small_pages.len() < MIN_PAGES_TO_MERGE
+            || options.dry_run
+            || swept.withheld > 0
+            || loses_signatures
+        {
             return Ok(());
         }
-        let entries = self.entries(cluster, &small, &needed).await?;
-        let (changes, mut written) = (changes.into_vec(), BTreeSet::new());
-        // What is told of changes is short, and goes into the first page.
-        let first = entries.chunks(MAX_ENTRIES).next().unwrap_or_default();
-        let pages = iter::once((first, changes.as_slice()));
-        for page in pages.chain(entries.chunks(MAX_ENTRIES).skip(1).map(|more| (more, &[][..]))) {
-            match self.write_page(cluster, page, grace.now).await? {
-                Some(key) => written.insert(key),
-                None => return Ok(()),
-            };
+
+        let entries = self.read_needed_entries(cluster, &small_pages, &needed).await?;
+        let changes = changes.into_vec();
+        // The entries for pruned changes are short, so they all go on the first page.
+        let first_page =
+            (entries.chunks(MAX_ENTRIES).next().unwrap_or_default(), changes.as_slice());
+        let other_pages = entries.chunks(MAX_ENTRIES).skip(1).map(|chunk| (chunk, &[][..]));
+        let mut written = BTreeSet::new();
+        for page in iter::once(first_page).chain(other_pages) {
+            let Some(key) = self.write_page(cluster, page, grace.now).await? else { return Ok(()) };
+            written.insert(key);
         }
-        // One that says the same, of the same second, was there already.
-        let small: Vec<_> = small.into_iter().filter(|page| !written.contains(&page.key)).collect();
-        // Killed before this, the ledger says some things twice.
-        self.erase_all(cluster, to_delete(&small), options, swept).await.map(drop)
+
+        // A merged page has the key of an old page if both have the same contents and timestamp.
+        small_pages.retain(|page| !written.contains(&page.key));
+        // An interruption before this step only leaves duplicate entries in the log.
+        self.erase_all(cluster, pages_to_sweep_items(&small_pages), options, swept).await.map(drop)
     }
 
-    /// Entries of these pages that are `needed`, each once, oldest snapshot first.
-    async fn entries(
+    /// Reads `pages`, and returns their `needed` entries without duplicates, oldest snapshot first.
+    async fn read_needed_entries(
         &self,
         cluster: &ClusterName,
         pages: &[&Page],
@@ -254,15 +283,15 @@ impl Repository {
     ) -> Result<Vec<LedgerEntry>> {
         let mut entries = BTreeMap::new();
         for page in pages {
-            // One that is gone has become part of another one, which somebody else wrote.
+            // A page that has disappeared was merged into another page by a concurrent process.
             let read = self.ledger_page(cluster, &page.key).await?;
             let PageRead::Usable(page) = read else { continue };
             for entry in page.snapshots {
                 if needed.contains(&entry.manifest_sha256) {
                     let key = (entry.id, entry.manifest_sha256);
-                    let known = entries.entry(key).or_insert_with(|| entry.clone());
-                    if known.never_here {
-                        *known = entry;
+                    let existing = entries.entry(key).or_insert_with(|| entry.clone());
+                    if existing.never_here {
+                        *existing = entry;
                     }
                 }
             }
@@ -271,15 +300,18 @@ impl Repository {
     }
 }
 
-/// Pages, and their signatures.
-fn to_delete(pages: &[&Page]) -> Vec<SweepItem> {
-    let of = |page: &&Page| {
-        let signature = page.signature.map(|stored| item(layout::signature_of(&page.key), stored));
-        iter::once(item(page.key.clone(), page.stored)).chain(signature)
-    };
-    pages.iter().flat_map(of).collect()
+/// Returns the items that delete `pages` and their signatures.
+fn pages_to_sweep_items(pages: &[&Page]) -> Vec<SweepItem> {
+    let mut items = Vec::new();
+    for page in pages {
+        items.push(ledger_sweep_item(page.key.clone(), page.stored));
+        if let Some(signature) = page.signature {
+            items.push(ledger_sweep_item(layout::signature_of(&page.key), signature));
+        }
+    }
+    items
 }
 
-const fn item(key: Path, stored: StoredObject) -> SweepItem {
+const fn ledger_sweep_item(key: Path, stored: StoredObject) -> SweepItem {
     SweepItem { key, kind: SweptKind::Ledger, size: stored.size }
 }
