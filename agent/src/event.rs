@@ -1,6 +1,8 @@
-//! What happens in a running agent, as one closed list. The loop emits events; log lines, metrics,
-//! the status page and the admin interface are made of them and of nothing else. Failures are text
-//! in them: an event is copied, kept and shown.
+//! Defines the events that a running agent reports.
+//!
+//! The main loop emits events. The log, the metrics, the status page and the admin API derive their
+//! state from these events alone. Errors are stored as text, because events are cloned, retained
+//! and displayed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,264 +23,271 @@ use etcdr_schemas::{ClusterId, MemberId, MessagePart, Notice, Quorum, Revision, 
 
 pub use etcdr_operations::maintenance::{MemberSeen, MemberState};
 
-/// Something that happened.
+/// An event emitted by the agent's main loop or one of its tasks.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// The members were asked how they are.
+    /// The etcd members were polled for their status.
     Members(Vec<MemberSeen>),
-    /// Whether the cluster has quorum; `None` while nobody says.
+    /// The current quorum state of the cluster, or `None` if it is unknown.
     Quorum(Option<Quorum>),
-    /// A member has fallen silent, or is silent when it is first asked.
+    /// A member has become unreachable, or was unreachable when it was first polled.
     MemberSilent {
-        /// The member.
+        /// The unreachable member.
         member: MemberSeen,
-        /// Why it does not answer.
+        /// The error from the status request.
         reason: String,
     },
-    /// A member answers again.
+    /// A previously unreachable member is responding again.
     MemberBack {
-        /// The member.
+        /// The member that has recovered.
         member: MemberSeen,
     },
-    /// Quorum was lost, or is there again.
+    /// The cluster lost or regained quorum.
     QuorumChanged(Quorum),
-    /// The alarms that are raised now.
+    /// The etcd alarms that are currently active.
     Alarms(Vec<Alarm>),
-    /// The schedules and when they fire next.
+    /// The configured schedules and their next run times.
     Schedules(Vec<ScheduleSeen>),
-    /// What is paused for all agents: it has changed, or lasts. Empty: nothing any more.
+    /// The pauses that apply to all agents. Emitted when they change, and repeated while they last.
+    /// An empty list means that all pauses were lifted.
     PausedForAll(Vec<SharedPause>),
-    /// The repository's list was read.
+    /// The snapshots in the primary repository were listed.
     Catalog(CatalogSeen),
-    /// How far the copies in a further repository are.
+    /// The progress of snapshot replication to a secondary repository.
     Copies(CopiesSeen),
-    /// How far the changes between the snapshots are copied into a further repository.
+    /// The progress of change archive replication to a secondary repository.
     ChangesCopied(ChangesSeen),
-    /// Snapshots were copied into one.
+    /// Snapshots were copied to a secondary repository.
     SnapshotsCopied {
-        /// Its name.
+        /// The name of the secondary repository.
         repository: String,
-        /// How many.
+        /// The number of snapshots copied.
         snapshots: u64,
-        /// Bytes of their images.
+        /// The total size of the copied snapshot data, in bytes.
         bytes: u64,
     },
-    /// The first store is down, and some agent has saved a snapshot into a further repository.
+    /// An agent saved a snapshot to a secondary repository because the primary repository is down.
     FailedOver {
-        /// Its name.
+        /// The name of the secondary repository.
         repository: String,
-        /// The snapshot.
+        /// The ID of the saved snapshot.
         id: SnapshotId,
     },
     /// A secondary repository was searched for its newest restorable snapshot.
     NewestInSecondary {
         /// The name of the repository.
         repository: String,
-        /// The snapshot, if it has one of this etcd cluster.
+        /// The newest restorable snapshot, or `None` if the repository has none for this etcd
+        /// cluster.
         snapshot: Option<Candidate>,
     },
-    /// The configuration has a further repository no more.
+    /// A secondary repository was removed from the configuration.
     CopiesForgotten {
-        /// Its name.
+        /// The name of the removed repository.
         repository: String,
     },
-    /// The store could not be read or written.
+    /// A read from or a write to the storage backend failed.
     StoreFailed {
-        /// Why.
+        /// The error message.
         error: String,
-        /// What to do about it.
+        /// Advice on how to fix the error.
         next: String,
         /// The parts of `next`; empty if it is plain text.
         next_parts: Vec<MessagePart>,
-        /// Whether a snapshot could not be written; else something could not be read.
+        /// `true` if writing a snapshot failed, and `false` if a read failed.
         write: bool,
-        /// Whether the bucket, or what makes it a repository, is not there.
+        /// Whether the bucket or the repository's metadata is missing.
         gone: bool,
     },
-    /// The store gave what it was asked for.
+    /// A request to the storage backend succeeded.
     StoreAnswered,
-    /// Requests wait for the store, or no longer.
+    /// Requests are waiting for the storage backend, or have stopped waiting.
     StoreWait(StoreWait),
-    /// Whether the store keeps the condition of a write that there is no such object yet, as it was
-    /// tried.
+    /// The storage backend was tested for conditional writes (create only if absent).
     WriteCondition {
-        /// `false`: agents cannot exclude one another.
+        /// Whether the backend supports conditional writes. Without them, agents cannot use locks
+        /// to exclude each other.
         kept: bool,
-        /// Whether `init` found it kept, or has not tried.
+        /// Whether support was expected, because `etcdr init` either confirmed it or did not test
+        /// it.
         expected: bool,
     },
-    /// The recipients of new snapshots were decided.
+    /// The encryption recipients for new snapshots were determined.
     Recipients {
-        /// They; empty: snapshots are not encrypted. `None` where nobody knows whom to trust.
+        /// The recipients in use. An empty list means that snapshots are not encrypted, and `None`
+        /// means that no trusted list is available.
         used: Option<Vec<String>>,
-        /// How `etcdr.json` differs from what this machine knows, and what to do.
+        /// A warning that `etcdr.json` differs from this host's local state, with advice.
         changed: Option<String>,
         /// The parts of `changed`; empty if it is plain text.
         changed_parts: Vec<MessagePart>,
-        /// What follows from how this machine is set up.
+        /// An informational note on how this host's setup affects the recipients.
         note: Option<String>,
     },
-    /// Agents of the cluster that encrypt to others than this one.
+    /// The agents of this cluster that use different recipients than this agent.
     OtherRecipients(Vec<AgentRecipients>),
-    /// Voting members without an agent beside them, by name, each with when one was heard of last.
+    /// The names of the voting members that have no agent, each with the time at which its agent
+    /// was last seen.
     WithoutAgent(Vec<(String, Option<DateTime<Utc>>)>),
-    /// Keys of the configuration that do not belong together.
+    /// The configured key pairs whose two keys do not match.
     KeyFaults(Vec<KeyFault>),
-    /// The newest snapshots that this machine has seen and that are not there as they were.
+    /// Descriptions of recent snapshots that this host has seen and that are now missing or
+    /// modified.
     SnapshotsMissing(Vec<String>),
     /// The entries of the preceding [`Event::SnapshotsMissing`], with codes and typed commands.
     MissingSnapshotNotices(Vec<Notice>),
-    /// A task of the agent ended in a panic. It is started again.
+    /// A task of the agent panicked and will be restarted.
     TaskFailed {
-        /// Its name: a schedule's, or one that begins with `_`.
+        /// The name of the task: a schedule name, or an internal name that starts with `_`.
         task: String,
-        /// What it said.
+        /// The panic message.
         error: String,
     },
-    /// Who takes a tick was decided.
+    /// The agent tried to acquire, or lost, the lock for a scheduled run.
     Claim {
-        /// The schedule.
+        /// The name of the schedule.
         schedule: String,
-        /// The time it was for.
+        /// The time for which the run was scheduled.
         tick: DateTime<Utc>,
-        /// What became of it.
+        /// The result of the attempt.
         outcome: ClaimOutcome,
-        /// The agent that has it, where another one does.
+        /// The name of the agent that holds the lock, if it is another agent.
         holder: Option<String>,
     },
-    /// A capture waits until a round of defragmentation is over.
+    /// A snapshot is waiting for a round of defragmentation to finish.
     CaptureWaits {
-        /// The schedule; `None` on demand.
+        /// The name of the schedule, or `None` for an on-demand snapshot.
         schedule: Option<String>,
-        /// The agent that carries the round out.
+        /// The name of the agent that runs the defragmentation.
         holder: String,
     },
-    /// A capture begins.
+    /// The agent started to take a snapshot.
     CaptureBegan {
-        /// The schedule; `None` on demand.
+        /// The name of the schedule, or `None` for an on-demand snapshot.
         schedule: Option<String>,
     },
-    /// A snapshot exists.
+    /// A snapshot was saved.
     Captured(Box<Captured>),
-    /// A capture failed. No snapshot was recorded.
+    /// An attempt to take a snapshot failed, and no snapshot was recorded.
     CaptureFailed {
-        /// The schedule; `None` on demand.
+        /// The name of the schedule, or `None` for an on-demand snapshot.
         schedule: Option<String>,
-        /// Why.
+        /// The error message.
         error: String,
-        /// What failed.
+        /// The component that failed.
         cause: FailureCause,
-        /// Whether it is tried again for this tick.
+        /// Whether the agent will retry within the same scheduled run.
         again: bool,
     },
-    /// Members hold other data than the majority.
+    /// The result of a consistency check, which compares the hashes of the members' data.
     Dissent {
-        /// Those members.
+        /// The members whose hash differs from the majority's. Empty if there is no mismatch.
         members: Vec<MemberId>,
-        /// The revision they were compared at.
+        /// The revision at which the hashes were compared.
         revision: Revision,
     },
     /// A snapshot was verified.
     Verified {
-        /// Which.
+        /// The ID of the verified snapshot.
         id: SnapshotId,
-        /// How deep.
+        /// The verification level.
         level: Level,
-        /// What came of it.
+        /// The result of the verification.
         verdict: Verdict,
     },
-    /// The reports of drills were read: there are new ones.
+    /// New drill reports were read from the repository.
     Drills(Arc<KeptDrills>),
-    /// A drill of this agent begins.
+    /// This agent started a drill.
     DrillBegan,
-    /// A drill waits, or was ended, because something else comes first. It begins anew afterwards.
+    /// A drill was delayed or interrupted by an operation with higher priority. The drill restarts
+    /// afterward.
     DrillGivesWay {
-        /// To what.
+        /// The operation that takes priority.
         to: String,
     },
-    /// A drill of this agent came to no verdict.
+    /// A drill run by this agent ended without a verdict.
     DrillFailed {
-        /// Why.
+        /// The error message.
         error: String,
     },
-    /// The retention was carried out.
+    /// The retention policy was applied.
     Pruned(PruneSeen),
-    /// Pruning failed as a whole.
+    /// The entire prune run failed.
     PruneFailed {
-        /// Why.
+        /// The error message.
         error: String,
     },
-    /// A member was defragmented, or should have been.
+    /// An attempt to defragment a member finished.
     Defragmented {
-        /// Which.
+        /// The ID of the member.
         member: MemberId,
-        /// File size before and after in bytes, or why not.
+        /// The database file size in bytes before and after defragmentation, or the error message.
         result: Result<(u64, u64), String>,
-        /// How long the member was busy.
+        /// The time for which the member was busy.
         took: Duration,
     },
-    /// A round of defragmentation was not begun, or ended early.
+    /// A round of defragmentation was skipped or stopped early.
     DefragmentSkipped {
-        /// Why.
+        /// The reason for skipping or stopping.
         reason: String,
     },
-    /// Revisions were compacted, or should have been.
+    /// An attempt to compact old revisions finished.
     Compacted {
-        /// Up to where, or why not.
+        /// The revision up to which etcd was compacted, or the error message.
         result: Result<Revision, String>,
     },
-    /// The certificates that this machine shows to others: when they have changed, and every hour.
+    /// The TLS certificates that this host presents. Emitted when they change, and every hour.
     Certificates(Vec<CertificateStatus>),
-    /// How far the archive of changes is, or why it does not go on.
+    /// The progress or failure of continuous backup to the change archive.
     Stream(ArchiveSeen),
-    /// When the database reaches its quota, if it grows as before.
+    /// A forecast of when the database will reach its quota at the current growth rate.
     Quota {
         /// The quota in bytes.
         quota: u64,
-        /// Bytes of the largest member's database file.
+        /// The size of the largest member's database file, in bytes.
         size: u64,
-        /// Time that is left; `None` when there is no forecast.
+        /// The time until the quota is reached, or `None` if there is no forecast.
         left: Option<Duration>,
     },
-    /// The dead man's switch was called, or should have been.
+    /// A request to the heartbeat URL (a dead man's switch) finished.
     Heartbeat {
-        /// Why it was not.
+        /// The error message, or `None` if the request succeeded.
         failure: Option<String>,
     },
-    /// The configuration was read again.
+    /// The configuration was reloaded.
     Reloaded,
-    /// The configuration was read again and refused: the old one stays.
+    /// The reloaded configuration was rejected, and the previous one remains in use.
     ReloadRefused {
-        /// What is wrong with it.
+        /// The problems found in the new configuration.
         problems: Vec<Problem>,
     },
-    /// Another agent of the same name is alive.
+    /// Another running agent has the same name as this one.
     NameTwice {
-        /// The name.
+        /// The duplicate agent name.
         name: String,
     },
-    /// The clock of this machine and that of the store or of etcd are apart.
+    /// This host's clock was compared with the storage backend's clock.
     ClockSkew {
-        /// By so many seconds, ours minus theirs.
+        /// This host's time minus the storage backend's time, in seconds.
         seconds: i64,
     },
-    /// The agent stops.
+    /// The agent is shutting down.
     Stopping,
 }
 
-/// What a capture failed by.
+/// The component that caused a snapshot to fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureCause {
-    /// etcd did not give its data.
+    /// The data could not be read from etcd.
     Etcd,
-    /// The store; a [`Event::StoreFailed`] follows and says what to do.
+    /// The storage backend failed. An [`Event::StoreFailed`] with advice follows.
     Store,
-    /// Anything else.
+    /// The failure has another cause.
     Other,
 }
 
 impl FailureCause {
-    /// That of an error.
+    /// Classifies an error by the component that caused it.
     #[must_use]
     pub const fn of(error: &crate::Error) -> Self {
         match error {
@@ -289,97 +298,100 @@ impl FailureCause {
     }
 }
 
-/// One schedule.
+/// The current state of a snapshot schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScheduleSeen {
-    /// Its name.
+    /// The name of the schedule.
     pub name: String,
-    /// Its cron expression.
+    /// The cron expression of the schedule.
     pub cron: String,
-    /// When it fires next, jitter and splay included; `None` when never or paused.
+    /// The time of the next run, including jitter and splay. `None` if the schedule is paused or
+    /// never runs again.
     pub next: Option<DateTime<Utc>>,
-    /// Whether it is paused.
+    /// Whether the schedule is paused.
     pub paused: bool,
-    /// The pause that holds for all agents, where there is one.
+    /// The pause that applies to this schedule on all agents, if any.
     pub paused_for_all: Option<SharedPause>,
 }
 
-/// What the repository holds of this cluster.
+/// A summary of this cluster's snapshots, from a listing of the repository.
 #[derive(Debug, Clone, Default)]
 pub struct CatalogSeen {
-    /// Number of snapshots.
+    /// The total number of snapshots.
     pub snapshots: u64,
-    /// Bytes of images: theirs, and those besides.
+    /// The size of the stored snapshot data, with and without a manifest.
     pub images: ImageBytes,
-    /// Snapshots that were deleted on purpose, the latest first, a bounded number.
+    /// A bounded list of deliberately deleted snapshots, most recent first.
     pub deleted: Vec<DeletedSnapshot>,
-    /// The newest ones, newest first, a bounded number.
+    /// A bounded list of the newest snapshots, newest first.
     pub newest: Vec<SnapshotSeen>,
-    /// The etcd clusters behind the name.
+    /// The etcd clusters that have snapshots under this cluster name.
     pub clusters: Clusters,
 }
 
-/// One snapshot of the repository.
+/// A snapshot in a listing of the repository.
 #[derive(Debug, Clone)]
 pub struct SnapshotSeen {
-    /// What decides whether it is the newest that can be restored.
+    /// The properties that determine whether this is the newest restorable snapshot.
     pub candidate: Candidate,
-    /// The schedule it was taken for, where known.
+    /// The name of the schedule for which the snapshot was taken, if known.
     pub schedule: Option<String>,
-    /// When the members of its cluster were last compared by all their rows, as it says.
+    /// The time of the last full consistency check of the members, as recorded in the snapshot's
+    /// manifest.
     pub compared_at: Option<DateTime<Utc>>,
 }
 
-/// What became of a claim.
+/// The result of an attempt to acquire the lock for a scheduled run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ClaimOutcome {
-    /// This agent has it.
+    /// This agent acquired the lock.
     Won,
-    /// Another agent has it.
+    /// Another agent holds the lock.
     Lost,
-    /// This agent took it over from one that gave no sign of life.
+    /// This agent took the lock over from an agent that stopped renewing it.
     TakenOver,
-    /// The tick's snapshot exists already.
+    /// The snapshot for this scheduled run already exists.
     Done,
-    /// This agent lost it while it worked.
+    /// This agent lost the lock during the run.
     LostLater,
-    /// The repository could not be asked.
+    /// The request to the repository failed.
     Failed,
 }
 
-/// A snapshot that was taken.
+/// A snapshot that this agent has just saved.
 #[derive(Debug, Clone)]
 pub struct Captured {
-    /// The schedule; `None` on demand.
+    /// The name of the schedule, or `None` for an on-demand snapshot.
     pub schedule: Option<String>,
-    /// Its manifest.
+    /// The snapshot manifest.
     pub manifest: Manifest,
-    /// How long each stage took.
+    /// The duration of each stage of the save.
     pub stages: Stages,
-    /// Warnings that came with it.
+    /// The warnings raised while the snapshot was taken.
     pub warnings: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
-    /// What it says of the etcd clusters behind the name.
+    /// Warnings and notes about the etcd clusters that are backed up under this cluster name.
     pub lineage: LineageRemarks,
     /// Whether the cluster had no quorum.
     pub without_quorum: bool,
-    /// Whether it is in a further repository, because the first store is down.
+    /// Whether the snapshot was saved to a secondary repository because the primary is down.
     pub failed_over: bool,
 }
 
-/// What a prune did.
+/// The totals of a prune run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PruneSeen {
-    /// Snapshots that stay.
+    /// The number of snapshots retained.
     pub kept: u64,
-    /// Snapshots that are gone.
+    /// The number of snapshots deleted.
     pub deleted: u64,
-    /// Objects without a manifest that are gone.
+    /// The number of objects without a manifest that garbage collection deleted.
     pub swept: u64,
-    /// Bytes of what is gone.
+    /// The number of bytes freed.
     pub bytes: u64,
-    /// Objects that the store keeps (retention of the store, no right).
+    /// The number of objects that could not be deleted, because of bucket retention or missing
+    /// permissions.
     pub withheld: u64,
 }
 
@@ -390,87 +402,87 @@ impl From<&PruneReport> for PruneSeen {
             kept: totals.kept,
             deleted: totals.deleted,
             swept: totals.swept,
-            // Deleting a manifest gives no room back yet.
+            // Deleting a manifest frees no space until its snapshot data is garbage collected.
             bytes: totals.swept_bytes,
             withheld: totals.withheld,
         }
     }
 }
 
-/// What is known of the archive of changes.
+/// An update on the state of the change archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ArchiveSeen {
-    /// How far it is.
+    /// The current progress of archiving.
     Archived(Archived),
-    /// Of which times it is in the repository.
+    /// The time ranges that the change archive in the repository covers.
     Kept(ArchivedTimes),
-    /// What members hold at one of its revisions.
+    /// The hash that members reported for an archived revision.
     Compared(StreamHash),
-    /// Why it does not go on.
+    /// Archiving failed with this error.
     Failed(String),
-    /// Changes that were reported as archived are no longer in the repository, and why.
+    /// Changes that were reported as archived are no longer in the repository. Contains the reason.
     Lost(String),
-    /// Changes are not archived any more: that was configured.
+    /// Continuous backup was disabled in the configuration.
     Off,
 }
 
 #[doc(hidden)]
 pub use ArchiveSeen as StreamSeen;
 
-// What is known of the members.
+// Members.
 
-/// The etcd cluster of the members: that of the own one, else that of another that answers.
+/// Returns the etcd cluster ID reported by the local member, or else by any other reachable member.
 #[must_use]
 pub fn cluster_of(members: &[MemberSeen]) -> Option<ClusterId> {
-    let answering = |own| {
-        let mut found = members.iter().filter(move |one| one.own == own);
-        found.find_map(|one| Some(one.state.as_ref().ok()?.cluster_id))
+    let find_cluster_id = |is_local| {
+        let mut matching = members.iter().filter(move |member| member.own == is_local);
+        matching.find_map(|member| Some(member.state.as_ref().ok()?.cluster_id))
     };
-    answering(true).or_else(|| answering(false))
+    find_cluster_id(true).or_else(|| find_cluster_id(false))
 }
 
-// What is seen of the copies in further repositories.
+// Replication to secondary repositories.
 
-/// How far the copies in a further repository are.
+/// The progress of snapshot replication to a secondary repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopiesSeen {
-    /// Its name.
+    /// The name of the secondary repository.
     pub repository: String,
-    /// Where it is.
+    /// The URL of the secondary repository.
     pub url: String,
-    /// The newest snapshot that is there.
+    /// The newest snapshot in the secondary repository.
     pub newest: Option<SnapshotId>,
-    /// How many snapshots are still to be copied.
+    /// The number of snapshots that have not been copied yet.
     pub missing: u64,
-    /// When the oldest of those that are newer than the newest copy was saved.
+    /// The save time of the oldest pending snapshot that is newer than [`Self::newest`].
     pub waiting_since: Option<DateTime<Utc>>,
-    /// Time within which a new snapshot is to be there.
+    /// The target for the maximum replication lag.
     pub within: Duration,
-    /// Why it could not be looked at or written, the last time.
+    /// The error from the last attempt to read or write the repository, if that attempt failed.
     pub failure: Option<CopyFailure>,
 }
 
-/// Why copies cannot be brought up to date.
+/// A replication error, with advice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyFailure {
-    /// What happened.
+    /// The error message.
     pub error: String,
-    /// What to do about it.
+    /// Advice on how to fix the error.
     pub next: String,
     /// The parts of `next`; empty if it is plain text.
     pub next_parts: Vec<MessagePart>,
 }
 
-/// How far the changes between the snapshots are copied into a further repository.
+/// The progress of change archive replication to a secondary repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangesSeen {
-    /// Its name.
+    /// The name of the secondary repository.
     pub repository: String,
-    /// Whether this agent copies them, or another one does.
+    /// `true` if this agent replicates the change archive, and `false` if another agent does.
     pub copies: bool,
-    /// Up to this time nothing is missing there; `None` where that was not found out.
+    /// The time up to which the replicated archive is complete, or `None` if it was not determined.
     pub until: Option<DateTime<Utc>>,
-    /// Why they could not be copied, the last time.
+    /// The error from the last replication attempt, if that attempt failed.
     pub error: Option<String>,
 }
 

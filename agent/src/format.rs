@@ -1,50 +1,55 @@
-//! Writes times and sizes as people say them.
+//! Formats times, sizes and summaries for display.
 
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{ClustersReport, DrillStatus, ProblemKind};
 
-/// Two units at most: `45 s`, `12 min`, `2 h 5 min`, `3 d 4 h`.
+/// Formats a duration with at most two units: `45 s`, `12 min`, `2 h 5 min`, `3 d 4 h`.
 #[must_use]
 pub fn span(seconds: u64) -> String {
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
+
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3600 => format!("{minutes} min"),
-        3600..86_400 => two(hours, "h", minutes, "min"),
-        _ => two(days, "d", hours, "h"),
+        3600..86_400 => two_units(hours, "h", minutes, "min"),
+        _ => two_units(days, "d", hours, "h"),
     }
 }
 
-fn two(large: u64, unit: &str, small: u64, smaller: &str) -> String {
+/// Formats a value in two units, omitting the smaller unit if its value is zero.
+fn two_units(large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
     match small {
-        0 => format!("{large} {unit}"),
-        small => format!("{large} {unit} {small} {smaller}"),
+        0 => format!("{large} {large_unit}"),
+        small => format!("{large} {large_unit} {small} {small_unit}"),
     }
 }
 
-/// A time that was measured: `320 ms`, `4.2 s`, `41 s`, `3 min 25 s`, and from an hour on as
-/// [`span`].
+/// Formats a measured duration: `320 ms`, `4.2 s`, `41 s`, `3 min 25 s`. Durations of an hour or
+/// more are formatted like [`span`].
 #[must_use]
 pub fn seconds(seconds: f64) -> String {
-    let whole = || Duration::try_from_secs_f64(seconds.round()).unwrap_or_default().as_secs();
+    let rounded = || Duration::try_from_secs_f64(seconds.round()).unwrap_or_default().as_secs();
     match seconds {
         ..0.9995 => format!("{:.0} ms", seconds.max(0.0) * 1000.0),
         ..9.95 => format!("{seconds:.1} s"),
         ..119.5 => format!("{seconds:.0} s"),
-        ..3600.0 => two(whole() / 60, "min", whole() % 60, "s"),
-        _ => span(whole()),
+        ..3600.0 => two_units(rounded() / 60, "min", rounded() % 60, "s"),
+        _ => span(rounded()),
     }
 }
 
-/// A number with a space between each three digits, which every language reads.
+/// Formats a number with a no-break space between groups of three digits, which is unambiguous in
+/// every locale.
 #[must_use]
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push('\u{a0}');
         }
         text.push(digit);
@@ -52,7 +57,7 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// How far `at` is from `now`: `12 min ago`, `in 5 min`.
+/// Formats `at` relative to `now`: `12 min ago`, `in 5 min`.
 #[must_use]
 pub fn relative(at: DateTime<Utc>, now: DateTime<Utc>) -> String {
     let seconds = (at - now).num_seconds();
@@ -66,13 +71,17 @@ pub fn relative(at: DateTime<Utc>, now: DateTime<Utc>) -> String {
 /// Describes the last successful drill: `last passed 3 h ago (snapshot from 02:15, …)`.
 #[must_use]
 pub fn proven(drills: &DrillStatus, now: DateTime<Utc>) -> String {
-    let proven = drills.proven.as_ref();
-    let Some((at, restore)) = proven.and_then(|one| Some((one.ended_at, one.proven.as_ref()?)))
+    let last_passed = drills.proven.as_ref();
+    let Some((ended_at, restore)) =
+        last_passed.and_then(|drill| Some((drill.ended_at, drill.proven.as_ref()?)))
     else {
         return "no successful drill yet".to_owned();
     };
+
     let snapshot = match restore.snapshot.taken_at {
-        Some(taken) if taken.date_naive() == at.date_naive() => taken.format("%H:%M").to_string(),
+        Some(taken) if taken.date_naive() == ended_at.date_naive() => {
+            taken.format("%H:%M").to_string()
+        }
         Some(taken) => taken.format("%b %-d %H:%M").to_string(),
         None => "an unknown time".to_owned(),
     };
@@ -81,36 +90,43 @@ pub fn proven(drills: &DrillStatus, now: DateTime<Utc>) -> String {
         1 => "1 difference".to_owned(),
         count => format!("{count} differences"),
     };
-    let (when, back) = (relative(at, now), seconds(restore.rto_seconds));
-    format!("last passed {when} (snapshot from {snapshot}, {differences}, recovery time {back})")
+
+    let when = relative(ended_at, now);
+    let recovery_time = seconds(restore.rto_seconds);
+    format!(
+        "last passed {when} (snapshot from {snapshot}, {differences}, recovery time \
+         {recovery_time})"
+    )
 }
 
 /// Summarizes the state of all clusters: `3 of 40 clusters need attention`.
 #[must_use]
 pub fn clusters_summary(report: &ClustersReport) -> String {
-    let silent = report.repositories.iter().filter(|one| one.error.is_some()).count();
-    let troubled = report.clusters.iter().filter(|one| !one.problems.is_empty()).count();
-    match (silent, troubled, report.clusters.len()) {
+    let unreachable =
+        report.repositories.iter().filter(|repository| repository.error.is_some()).count();
+    let unhealthy = report.clusters.iter().filter(|cluster| !cluster.problems.is_empty()).count();
+
+    match (unreachable, unhealthy, report.clusters.len()) {
         (1, ..) => "1 repository cannot be listed".to_owned(),
-        (2.., ..) => format!("{silent} repositories cannot be listed"),
+        (2.., ..) => format!("{unreachable} repositories cannot be listed"),
         (_, _, 0) => "No clusters found".to_owned(),
         (_, 0, 1) => "1 cluster is backed up and has passed a drill".to_owned(),
-        (_, 0, all) => format!("All {all} clusters are backed up and have passed a drill"),
+        (_, 0, total) => format!("All {total} clusters are backed up and have passed a drill"),
         (_, _, 1) => "1 cluster needs attention".to_owned(),
-        (_, 1, all) => format!("1 of {all} clusters needs attention"),
-        (_, _, all) if all == troubled => format!("{all} clusters need attention"),
-        (_, _, all) => format!("{troubled} of {all} clusters need attention"),
+        (_, 1, total) => format!("1 of {total} clusters needs attention"),
+        (_, _, total) if total == unhealthy => format!("{total} clusters need attention"),
+        (_, _, total) => format!("{unhealthy} of {total} clusters need attention"),
     }
 }
 
-/// A kind of problem in words.
+/// Returns the display name of a problem kind.
 #[must_use]
 pub fn problem(kind: ProblemKind) -> String {
     // These stay close to the identifiers, because users pass them to `--only`.
     kind.name().replace('_', " ")
 }
 
-/// A number of bytes in binary units.
+/// Formats a byte count in binary units, such as `1.5 KiB`.
 #[must_use]
 pub fn bytes(count: u64) -> String {
     let mut value = count as f64;
@@ -123,7 +139,7 @@ pub fn bytes(count: u64) -> String {
     format!("{value:.1} TiB")
 }
 
-/// A moment in UTC.
+/// Formats a timestamp as `2026-11-24 12:00:00 UTC`.
 #[must_use]
 pub fn moment(at: DateTime<Utc>) -> String {
     at.format("%Y-%m-%d %H:%M:%S UTC").to_string()
@@ -134,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_sizes_are_said_shortly() {
+    fn formats_durations_numbers_and_sizes() {
         for (seconds, text) in [
             (0, "0 s"),
             (59, "59 s"),
@@ -147,6 +163,7 @@ mod tests {
         ] {
             assert_eq!(span(seconds), text);
         }
+
         for (time, text) in [
             (0.0, "0 ms"),
             (0.3204, "320 ms"),
@@ -160,9 +177,11 @@ mod tests {
         ] {
             assert_eq!(seconds(time), text);
         }
+
         for (number, text) in [(0, "0"), (999, "999"), (1_234_567, "1\u{a0}234\u{a0}567")] {
             assert_eq!(grouped(number), text);
         }
+
         for (count, text) in [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (5 << 40, "5.0 TiB")]
         {
             assert_eq!(bytes(count), text);

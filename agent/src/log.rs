@@ -1,4 +1,4 @@
-//! Writes events as log lines: one for each thing that happened, with its facts as fields.
+//! Writes agent events to the log, with their details as structured fields.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -12,31 +12,31 @@ use tracing::{debug, error, info, warn};
 
 use crate::event::{ArchiveSeen, Captured, ClaimOutcome, Event, MemberSeen, PruneSeen};
 
-/// Seconds between two clocks from which on a line is written.
-const MAX_SKEW: i64 = 10;
+/// The clock skew, in seconds, at which a warning is logged.
+const SKEW_WARNING_SECONDS: i64 = 10;
 
-/// Writes events, and remembers what need not be written again.
+/// An event logger that suppresses repeated messages.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// Who took the last tick of each schedule.
-    takers: Mutex<BTreeMap<String, String>>,
-    /// What was said of the repository last, by its subject.
-    logged: Mutex<BTreeMap<String, Vec<String>>>,
+    /// The other agent that held the lock for the last run, by schedule name.
+    lock_holders: Mutex<BTreeMap<String, String>>,
+    /// The messages most recently reported for each subject.
+    last_logged: Mutex<BTreeMap<String, Vec<String>>>,
     /// Whether the repository was reported as missing and has not been seen since.
     is_repository_missing: AtomicBool,
 }
 
 impl Log {
-    /// Writes the line of an event. What is seen again and again without change is for `debug`.
+    /// Logs an event. Events that recur without change are logged at `debug` level at most.
     pub fn line(&self, event: &Event) {
         if self.repeats_missing_repository(event) {
             debug!(?event, "the repository is still missing");
         } else {
-            self.write(event);
+            self.write_deduplicated(event);
         }
     }
 
-    /// Returns whether an event only repeats that the repository is missing, as every retry does
+    /// Returns `true` if an event only repeats that the repository is missing, as every retry does
     /// until `etcdr init` has run.
     fn repeats_missing_repository(&self, event: &Event) -> bool {
         match event {
@@ -54,97 +54,105 @@ impl Log {
         }
     }
 
-    fn write(&self, event: &Event) {
+    /// Logs an event, omitting messages that were already logged for the previous event of its
+    /// kind.
+    fn write_deduplicated(&self, event: &Event) {
         match event {
             Event::Claim { schedule, tick, outcome, holder } => {
                 let holder = holder.as_deref().unwrap_or("-");
-                let news = self.is_news(schedule, *outcome, holder);
-                claim(schedule, &tick.to_rfc3339(), *outcome, holder, news);
+                let is_new = self.record_lock_holder(schedule, *outcome, holder);
+                log_lock_outcome(schedule, &tick.to_rfc3339(), *outcome, holder, is_new);
             }
             Event::Recipients { used, changed, note, .. } => {
                 let used = used.iter().map(|list| match list.as_slice() {
                     [] => "none (snapshots are not encrypted)".to_owned(),
                     list => list.join(", "),
                 });
-                for recipients in self.news("used", used.collect()) {
+                for recipients in self.filter_new("used", used.collect()) {
                     info!(recipients, "encryption recipients for new snapshots");
                 }
-                for text in self.news("recipients", changed.iter().cloned().collect()) {
+                for text in self.filter_new("recipients", changed.iter().cloned().collect()) {
                     error!(text, "repository metadata changed unexpectedly");
                 }
-                for note in self.news("note", note.iter().cloned().collect()) {
+                for note in self.filter_new("note", note.iter().cloned().collect()) {
                     info!(note, "note on encryption recipients");
                 }
             }
             Event::OtherRecipients(others) => {
-                for text in self.news("others", others.iter().map(ToString::to_string).collect()) {
+                for text in
+                    self.filter_new("others", others.iter().map(ToString::to_string).collect())
+                {
                     warn!(text, "agents encrypt to different recipients");
                 }
             }
             Event::KeyFaults(faults) => {
                 let texts = faults.iter().map(|fault| format!("{}. {}", fault.text, fault.next));
-                for text in self.news("keys", texts.collect()) {
+                for text in self.filter_new("keys", texts.collect()) {
                     error!(text, "configured keys do not match");
                 }
             }
             Event::SnapshotsMissing(missing) => {
-                for text in self.news("missing", missing.clone()) {
+                for text in self.filter_new("missing", missing.clone()) {
                     error!(text, "a snapshot is missing");
                 }
             }
-            Event::Stream(seen) => {
-                let failed = match seen {
+            Event::Stream(update) => {
+                let errors = match update {
                     ArchiveSeen::Failed(error) | ArchiveSeen::Lost(error) => vec![error.clone()],
                     ArchiveSeen::Archived(_) | ArchiveSeen::Off => Vec::new(),
                     ArchiveSeen::Kept(_) | ArchiveSeen::Compared(_) => return,
                 };
-                for error in self.news("stream", failed) {
+                for error in self.filter_new("stream", errors) {
                     warn!(error, "cannot archive changes");
                 }
             }
-            Event::Copies(seen) => {
-                let failure = seen.failure.iter().map(|failure| failure.error.clone()).collect();
-                for error in self.news(&format!("copies {}", seen.repository), failure) {
-                    warn!(repository = seen.repository, error, "cannot replicate snapshots");
+            Event::Copies(replica) => {
+                let failure = replica.failure.iter().map(|failure| failure.error.clone()).collect();
+                for error in self.filter_new(&format!("copies {}", replica.repository), failure) {
+                    warn!(repository = replica.repository, error, "cannot replicate snapshots");
                 }
             }
-            Event::ChangesCopied(seen) => {
-                let failure = seen.error.iter().cloned().collect();
-                for error in self.news(&format!("changes {}", seen.repository), failure) {
+            Event::ChangesCopied(changes) => {
+                let failure = changes.error.iter().cloned().collect();
+                for error in self.filter_new(&format!("changes {}", changes.repository), failure) {
                     warn!(
-                        repository = seen.repository,
+                        repository = changes.repository,
                         error, "cannot replicate the change archive"
                     );
                 }
             }
-            other => line(other),
+            other => log_event(other),
         }
     }
 
-    /// What of this was not said the last time.
-    fn news(&self, subject: &str, texts: Vec<String>) -> Vec<String> {
-        let Ok(mut logged) = self.logged.lock() else { return texts };
-        let before = logged.insert(subject.to_owned(), texts.clone()).unwrap_or_default();
-        texts.into_iter().filter(|text| !before.contains(text)).collect()
+    /// Returns the `texts` that were not in the previous call for `subject`, and remembers all of
+    /// them.
+    fn filter_new(&self, subject: &str, texts: Vec<String>) -> Vec<String> {
+        let Ok(mut last_logged) = self.last_logged.lock() else { return texts };
+        let previous = last_logged.insert(subject.to_owned(), texts.clone()).unwrap_or_default();
+        texts.into_iter().filter(|text| !previous.contains(text)).collect()
     }
 
-    /// Whether somebody else takes the ticks of a schedule than before.
-    fn is_news(&self, schedule: &str, outcome: ClaimOutcome, holder: &str) -> bool {
-        let Ok(mut takers) = self.takers.lock() else { return true };
+    /// Records which agent holds a schedule's lock. Returns `false` if the same agent held it for
+    /// the previous run.
+    fn record_lock_holder(&self, schedule: &str, outcome: ClaimOutcome, holder: &str) -> bool {
+        let Ok(mut lock_holders) = self.lock_holders.lock() else { return true };
         match outcome {
             ClaimOutcome::Lost => {
-                takers.insert(schedule.to_owned(), holder.to_owned()).as_deref() != Some(holder)
+                lock_holders.insert(schedule.to_owned(), holder.to_owned()).as_deref()
+                    != Some(holder)
             }
-            // Its own ticks are snapshots, and said by these.
-            ClaimOutcome::Won | ClaimOutcome::TakenOver => takers.remove(schedule).is_some(),
+            // This agent's own runs are logged through their snapshots.
+            ClaimOutcome::Won | ClaimOutcome::TakenOver => lock_holders.remove(schedule).is_some(),
             _ => true,
         }
     }
 }
 
-fn line(event: &Event) {
+/// Logs an event that needs no deduplication.
+fn log_event(event: &Event) {
     match event {
-        Event::Captured(captured) => snapshot(captured),
+        Event::Captured(captured) => log_snapshot(captured),
         Event::CaptureWaits { schedule, holder } => {
             let schedule = schedule.as_deref().unwrap_or("on demand");
             info!(
@@ -165,17 +173,19 @@ fn line(event: &Event) {
         Event::StoreFailed { error, next, write: true, .. } => {
             warn!(error, next, "cannot write to the repository");
         }
-        Event::StoreWait(wait) => waiting(wait),
-        Event::WriteCondition { kept: false, expected } => unconditional(*expected),
+        Event::StoreWait(wait) => log_store_wait(wait),
+        Event::WriteCondition { kept: false, expected } => log_no_conditional_writes(*expected),
         Event::PausedForAll(pauses) if pauses.is_empty() => {
             info!("cluster-wide pause lifted");
         }
-        Event::PausedForAll(pauses) => pauses.iter().for_each(paused),
+        Event::PausedForAll(pauses) => pauses.iter().for_each(log_shared_pause),
         Event::TaskFailed { task, error } => {
             error!(task, error, "agent task panicked; restarting it");
         }
-        Event::Dissent { members, revision } if !members.is_empty() => mismatch(members, *revision),
-        Event::MemberSilent { member, reason } => silent(member, reason),
+        Event::Dissent { members, revision } if !members.is_empty() => {
+            log_hash_mismatch(members, *revision);
+        }
+        Event::MemberSilent { member, reason } => log_unreachable_member(member, reason),
         Event::MemberBack { member } => {
             info!(member = %member.id, name = member.name, "etcd member is reachable again");
         }
@@ -183,14 +193,14 @@ fn line(event: &Event) {
         Event::QuorumChanged(quorum) => {
             error!("{quorum}; snapshots continue and are marked suspect");
         }
-        Event::Verified { id, level, verdict } => verified(id, *level, verdict),
+        Event::Verified { id, level, verdict } => log_verification(id, *level, verdict),
         Event::Heartbeat { failure: Some(failure) } => {
             warn!(failure, "heartbeat request failed");
         }
         Event::NameTwice { name } => {
             warn!(name, "another agent has the same name; set a unique agent.name on each");
         }
-        Event::ClockSkew { seconds } if seconds.abs() >= MAX_SKEW => {
+        Event::ClockSkew { seconds } if seconds.abs() >= SKEW_WARNING_SECONDS => {
             warn!(seconds, "clock skew between this host and the storage backend");
         }
         Event::Alarms(alarms) => alarms.iter().for_each(|alarm| {
@@ -207,18 +217,19 @@ fn line(event: &Event) {
         | Event::StoreAnswered
         | Event::WriteCondition { kept: true, .. }
         | Event::Heartbeat { failure: None } => debug!(?event, "event received"),
-        _ => care(event),
+        _ => log_maintenance_event(event),
     }
 }
 
 /// Logs the members whose hash differs from the majority's.
-fn mismatch(members: &[MemberId], revision: Revision) {
+fn log_hash_mismatch(members: &[MemberId], revision: Revision) {
     let members = members.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     error!(members, %revision, "hash mismatch: members are inconsistent with the majority");
 }
 
-/// The store does not keep the condition of writes; that is news where it was expected to.
-fn unconditional(expected: bool) {
+/// Logs that the storage backend lacks conditional writes, as a warning only if support was
+/// expected.
+fn log_no_conditional_writes(expected: bool) {
     if !expected {
         debug!("the storage backend does not support conditional writes; run only one agent");
     } else {
@@ -229,15 +240,17 @@ fn unconditional(expected: bool) {
     }
 }
 
-/// Nobody saves: said again and again, as long as it lasts.
-fn paused(pause: &SharedPause) {
+/// Logs a pause that applies to all agents. The warning repeats for as long as the pause lasts.
+fn log_shared_pause(pause: &SharedPause) {
     let schedule = pause.schedule.as_deref().unwrap_or("every schedule");
-    let (by, since) = (&pause.by, pause.since.to_rfc3339());
+    let by = &pause.by;
+    let since = pause.since.to_rfc3339();
     warn!(schedule, by, since, "scheduled snapshots are paused on all agents");
 }
 
-/// What a verification found. The read-back is part of every snapshot and worth no line.
-fn verified(id: &SnapshotId, level: Level, verdict: &Verdict) {
+/// Logs the result of a verification. A successful read-back is part of every snapshot, so it is
+/// logged at `debug` level.
+fn log_verification(id: &SnapshotId, level: Level, verdict: &Verdict) {
     match verdict {
         Verdict::Damaged(found) => error!(%id, %level, found, "snapshot is corrupt"),
         Verdict::Unchecked(reason) => {
@@ -248,9 +261,10 @@ fn verified(id: &SnapshotId, level: Level, verdict: &Verdict) {
     }
 }
 
-/// A member that has fallen silent.
-fn silent(member: &MemberSeen, reason: &str) {
-    let (id, name) = (member.id, &member.name);
+/// Logs that a member has become unreachable.
+fn log_unreachable_member(member: &MemberSeen, reason: &str) {
+    let id = member.id;
+    let name = &member.name;
     if member.own {
         error!(
             member = %id,
@@ -264,11 +278,12 @@ fn silent(member: &MemberSeen, reason: &str) {
     }
 }
 
-/// Requests that wait for the store.
-fn waiting(wait: &StoreWait) {
+/// Logs that requests are waiting for the storage backend, or have stopped waiting.
+fn log_store_wait(wait: &StoreWait) {
     match wait {
         StoreWait::Waiting { so_far, why } => {
-            let (seconds, why) = (so_far.as_secs(), why.as_deref().unwrap_or("no response yet"));
+            let seconds = so_far.as_secs();
+            let why = why.as_deref().unwrap_or("no response yet");
             warn!(seconds, why, "waiting for the storage backend");
         }
         StoreWait::Over { after } => {
@@ -280,9 +295,10 @@ fn waiting(wait: &StoreWait) {
     }
 }
 
-/// The one line of a snapshot.
-fn snapshot(captured: &Captured) {
-    let (manifest, stages) = (&captured.manifest, captured.stages);
+/// Logs a saved snapshot, followed by its notes and warnings.
+fn log_snapshot(captured: &Captured) {
+    let manifest = &captured.manifest;
+    let stages = captured.stages;
     info!(
         id = %manifest.id,
         schedule = captured.schedule.as_deref().unwrap_or("on demand"),
@@ -297,6 +313,7 @@ fn snapshot(captured: &Captured) {
         suspect = !manifest.suspect.is_empty(),
         "snapshot saved"
     );
+
     if let Some(note) = &captured.lineage.note {
         info!(id = %manifest.id, note, "note on the etcd cluster");
     }
@@ -305,13 +322,13 @@ fn snapshot(captured: &Captured) {
     }
 }
 
-fn claim(schedule: &str, tick: &str, outcome: ClaimOutcome, holder: &str, news: bool) {
+fn log_lock_outcome(schedule: &str, tick: &str, outcome: ClaimOutcome, holder: &str, is_new: bool) {
     match outcome {
         ClaimOutcome::Won => info!(schedule, tick, "acquired the lock for the scheduled run"),
         ClaimOutcome::TakenOver => {
             warn!(schedule, tick, "took over the scheduled run from another agent");
         }
-        ClaimOutcome::Lost if news => {
+        ClaimOutcome::Lost if is_new => {
             info!(schedule, tick, holder, "another agent is handling this schedule");
         }
         ClaimOutcome::Lost => {
@@ -325,11 +342,11 @@ fn claim(schedule: &str, tick: &str, outcome: ClaimOutcome, holder: &str, news: 
     }
 }
 
-/// Lines about what is done besides snapshots.
-fn care(event: &Event) {
+/// Logs an event about pruning, maintenance, replication, drills or the agent's lifecycle.
+fn log_maintenance_event(event: &Event) {
     match event {
-        Event::Pruned(seen) => {
-            let PruneSeen { kept, deleted, swept, bytes, withheld } = *seen;
+        Event::Pruned(totals) => {
+            let PruneSeen { kept, deleted, swept, bytes, withheld } = *totals;
             info!(kept, deleted, swept, bytes, withheld, "applied the retention policy");
         }
         Event::PruneFailed { error } => error!(error, "cannot apply the retention policy"),
@@ -354,7 +371,7 @@ fn care(event: &Event) {
             info!(to, "recovery drill yielded to another operation and will restart afterward");
         }
         Event::DrillFailed { error } => warn!(error, "recovery drill could not be completed"),
-        Event::Drills(seen) => seen.newest.iter().for_each(drilled),
+        Event::Drills(drills) => drills.newest.iter().for_each(log_drill_result),
         Event::Compacted { result: Ok(revision) } => {
             info!(%revision, "compacted old revisions");
         }
@@ -372,9 +389,10 @@ fn care(event: &Event) {
     }
 }
 
-/// The last drill, when its report is new.
-fn drilled(report: &DrillReport) {
-    let (id, summary) = (report.drill, &report.summary);
+/// Logs the verdict of a newly read drill report.
+fn log_drill_result(report: &DrillReport) {
+    let id = report.drill;
+    let summary = &report.summary;
     match report.verdict {
         DrillVerdict::BackupBad => error!(%id, summary, "last drill failed: the backup is bad"),
         DrillVerdict::NotCarriedOut => {
@@ -389,15 +407,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_takes_the_ticks_is_said_when_it_changes() {
+    fn lock_holder_is_logged_only_when_it_changes() {
         let log = Log::default();
-        let lost = |holder| log.is_news("hourly", ClaimOutcome::Lost, holder);
-        assert!(lost("a"), "for the first time");
-        assert!(!lost("a") && !lost("a"), "as before");
-        assert!(log.is_news("nightly", ClaimOutcome::Lost, "a"), "of another schedule");
-        assert!(lost("b") && !lost("b"), "another agent");
-        let _ = log.is_news("hourly", ClaimOutcome::Won, "-");
-        assert!(lost("b"), "again, after this agent took one itself");
+        let logs_holder = |holder| log.record_lock_holder("hourly", ClaimOutcome::Lost, holder);
+
+        assert!(logs_holder("a"), "for the first time");
+        assert!(!logs_holder("a") && !logs_holder("a"), "as before");
+        assert!(log.record_lock_holder("nightly", ClaimOutcome::Lost, "a"), "of another schedule");
+        assert!(logs_holder("b") && !logs_holder("b"), "another agent");
+
+        let _ = log.record_lock_holder("hourly", ClaimOutcome::Won, "-");
+        assert!(logs_holder("b"), "again, after this agent took one itself");
     }
 
     #[test]
@@ -415,6 +435,7 @@ mod tests {
             outcome: ClaimOutcome::Failed,
             holder: None,
         };
+
         let log = Log::default();
         for (event, is_repeat) in [
             (failed(true), false),

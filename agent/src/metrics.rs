@@ -1,8 +1,8 @@
-//! Prometheus metrics of a running agent.
+//! Exports the Prometheus metrics of a running agent.
 //!
-//! Counters and histograms follow the events; gauges are filled from the status report at each
-//! scrape, so that an age is right at the second and a member that went takes its series with it.
-//! Every label has a bounded set of values.
+//! Counters and histograms are updated by events. Gauges are set from the status report at each
+//! scrape, so that ages are current and the series of a removed member disappear. Every label has a
+//! bounded set of values.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -22,19 +22,19 @@ mod gauges;
 
 pub use clusters::{CLUSTERS_TABLE, of_clusters};
 
-/// What [`Metrics::encode`] gives is of this type.
+/// The HTTP content type of the text that [`Metrics::encode`] returns.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// All metrics. Shared behind an `Arc`.
+/// The metrics of an agent, shared between tasks through an `Arc`.
 pub struct Metrics {
     registry: Registry,
     counters: Counters,
-    /// One scrape at a time fills and writes them.
+    /// The gauges, locked so that only one scrape at a time sets and encodes them.
     gauges: Mutex<Gauges>,
 }
 
 impl Metrics {
-    /// Counters at zero.
+    /// Registers all metrics, with the counters at zero.
     #[must_use]
     pub fn new() -> Self {
         let mut registry = Registry::default();
@@ -43,12 +43,13 @@ impl Metrics {
         Self { registry, counters, gauges: Mutex::new(gauges) }
     }
 
-    /// Counts what happened.
+    /// Updates the counters and histograms for an event.
     pub fn apply(&self, event: &Event) {
         self.counters.apply(event);
     }
 
-    /// All metrics in OpenMetrics text. `memory`: bytes of the process, where known.
+    /// Encodes all metrics in the OpenMetrics text format. `memory` is the resident memory of the
+    /// process in bytes, if known.
     #[must_use]
     pub fn encode(&self, report: &StatusReport, memory: Option<u64>) -> String {
         let gauges = self.gauges.lock().unwrap_or_else(PoisonError::into_inner);
@@ -71,32 +72,33 @@ impl std::fmt::Debug for Metrics {
 
 fn encode(registry: &Registry) -> String {
     let mut text = String::new();
-    // Writing to a `String` does not fail; if it did, what was written by then would be shown.
+    // Writing to a `String` cannot fail. If it did, the partial output would be served.
     let _ = text::encode(&mut text, registry);
-    // As the format writes it; a value is what ends a line, and no label holds the end of one.
+    // OpenMetrics spells infinity `+Inf`. Labels contain no newlines, so this matches only values.
     text.replace(" inf\n", " +Inf\n")
 }
 
-/// Registers a metric under its row of the table.
+/// Registers a metric with its help text from [`TABLE`], and returns the metric.
 fn register<M: Metric + Clone>(registry: &mut Registry, name: &'static str, metric: M) -> M {
-    let help = row(name).map_or("", |row| row.help);
-    // The format adds `_total` itself.
+    let help = find_row(name).map_or("", |row| row.help);
+    // The encoder appends `_total` to counter names.
     registry.register(name.strip_suffix("_total").unwrap_or(name), help, metric.clone());
     metric
 }
 
-/// Bytes of memory of this process (VmRSS); `None` where the kernel does not say.
+/// Returns the resident memory of this process (VmRSS) in bytes, or `None` if it is unavailable.
 #[must_use]
 pub fn resident_memory() -> Option<u64> {
     let mut text = String::new();
     File::open("/proc/self/status").ok()?.take(16 << 10).read_to_string(&mut text).ok()?;
+
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1024)
 }
 
-// The labels. Their values come from closed sets, except names of schedules and ids of members,
-// which the configuration and the member list bound.
+// Label sets. The values come from fixed sets, except for names and member IDs, which are bounded
+// by the configuration and the member list.
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct BySchedule {
@@ -155,7 +157,7 @@ struct ByCertificate {
     certificate: String,
 }
 
-/// One of the configuration.
+/// The label for a secondary repository, by its name in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ByRepository {
     repository: String,
@@ -167,12 +169,12 @@ struct ByTask {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Build {
+struct BuildLabels {
     version: String,
     agent: String,
 }
 
-const CLAIMS: [ClaimOutcome; 6] = [
+const CLAIM_OUTCOMES: [ClaimOutcome; 6] = [
     ClaimOutcome::Won,
     ClaimOutcome::Lost,
     ClaimOutcome::TakenOver,
@@ -192,7 +194,7 @@ const fn claim_label(outcome: ClaimOutcome) -> &'static str {
     }
 }
 
-/// etcd may learn new alarms; a label does not.
+/// Maps an alarm kind to a fixed set of labels, because etcd may add new kinds.
 fn alarm_label(kind: &str) -> &'static str {
     match kind {
         "NOSPACE" => "NOSPACE",
@@ -201,11 +203,12 @@ fn alarm_label(kind: &str) -> &'static str {
     }
 }
 
-const fn ok_or(ok: bool, other: &'static str) -> &'static str {
-    if ok { "ok" } else { other }
+/// Returns `"ok"` if `is_ok` is `true`, and `failure_label` otherwise.
+const fn outcome_label(is_ok: bool, failure_label: &'static str) -> &'static str {
+    if is_ok { "ok" } else { failure_label }
 }
 
-const fn verification(level: Level, outcome: AuditOutcome) -> ByLevelOutcome {
+const fn verification_labels(level: Level, outcome: AuditOutcome) -> ByLevelOutcome {
     let outcome = match outcome {
         AuditOutcome::Good => "ok",
         AuditOutcome::Damaged => "damaged",
@@ -214,18 +217,18 @@ const fn verification(level: Level, outcome: AuditOutcome) -> ByLevelOutcome {
     ByLevelOutcome { level: level.name(), outcome }
 }
 
-// Every metric, in one table: registration, documentation, and the tests of examples read it.
+// The table of all metrics, used for registration, the documentation and the tests of the examples.
 
-/// One metric.
+/// The definition of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Row {
-    /// Name of its samples; of a histogram, without `_bucket`, `_sum`, `_count`.
+    /// The sample name. For a histogram, this excludes the `_bucket`, `_sum` and `_count` suffixes.
     pub name: &'static str,
-    /// `gauge`, `counter` or `histogram`.
+    /// The metric type: `gauge`, `counter` or `histogram`.
     pub kind: &'static str,
-    /// Its labels.
+    /// The label names.
     pub labels: &'static [&'static str],
-    /// What it says, with its unit.
+    /// The help text, including the unit.
     pub help: &'static str,
 }
 
@@ -241,11 +244,11 @@ const fn histogram(name: &'static str, help: &'static str) -> Row {
     Row { name, kind: "histogram", labels: &[], help }
 }
 
-const fn by(labels: &'static [&'static str], row: Row) -> Row {
+const fn with_labels(labels: &'static [&'static str], row: Row) -> Row {
     Row { labels, ..row }
 }
 
-/// All of them, the one that matters first.
+/// The definitions of all agent metrics, starting with the most important.
 #[rustfmt::skip]
 pub const TABLE: [Row; 75] = [
     gauge("etcdr_newest_restorable_snapshot_timestamp_seconds",
@@ -268,20 +271,20 @@ pub const TABLE: [Row; 75] = [
     gauge("etcdr_live_clusters",
         "Number of etcd clusters that are backed up under this name; more than 1 is a \
          misconfiguration; absent until the repository has been listed"),
-    by(&["schedule", "outcome"], counter("etcdr_snapshots_total",
+    with_labels(&["schedule", "outcome"], counter("etcdr_snapshots_total",
         "Snapshot attempts by this agent, by outcome: ok, suspect, failed, retried")),
     gauge("etcdr_capturing", "1 while a snapshot is in progress"),
-    by(&["stage"], histogram("etcdr_capture_stage_seconds",
+    with_labels(&["stage"], histogram("etcdr_capture_stage_seconds",
         "Duration of each snapshot stage: examine, agreement, stream, upload, read_back, commit")),
-    by(&["stage"], histogram("etcdr_capture_stage_bytes",
+    with_labels(&["stage"], histogram("etcdr_capture_stage_bytes",
         "Bytes transferred in each snapshot stage: stream, upload, read_back")),
     histogram("etcdr_read_transaction_seconds",
         "Time for which a snapshot kept etcd's read transaction open"),
-    by(&["schedule"], gauge("etcdr_schedule_next_run_timestamp_seconds",
+    with_labels(&["schedule"], gauge("etcdr_schedule_next_run_timestamp_seconds",
         "Unix time of the schedule's next run; absent if it is paused or has no next run")),
-    by(&["schedule"], gauge("etcdr_schedule_paused", 
+    with_labels(&["schedule"], gauge("etcdr_schedule_paused",
         "1 if the schedule is paused on this agent or on all agents")),
-    by(&["schedule", "outcome"], counter("etcdr_claims_total",
+    with_labels(&["schedule", "outcome"], counter("etcdr_claims_total",
         "Attempts to lock a scheduled run, by outcome: won, lost, taken_over, done, lost_later, \
          failed")),
     gauge("etcdr_members_dissenting",
@@ -290,7 +293,7 @@ pub const TABLE: [Row; 75] = [
         "Unix time of the last full consistency check (agreement.full_every); absent if no \
          recent snapshot records one"),
     counter("etcdr_dissents_total", "Consistency checks that found a hash mismatch"),
-    by(&["level", "outcome"], counter("etcdr_verifications_total",
+    with_labels(&["level", "outcome"], counter("etcdr_verifications_total",
         "Snapshot verifications, by level and outcome: ok, damaged, unchecked (could not be \
          completed)")),
     gauge("etcdr_last_verify_ok",
@@ -300,26 +303,27 @@ pub const TABLE: [Row; 75] = [
     gauge("etcdr_last_proven_restore_timestamp_seconds",
         "Unix time at which the last successful drill finished, on any host; 0 if none has \
          passed; absent if drills are not in use"),
-    by(&["step"], gauge("etcdr_drill_rto_seconds",
+    with_labels(&["step"], gauge("etcdr_drill_rto_seconds",
         "Duration of each step of the last successful drill: list, fetch, write, prove, boot, \
          healthy; the sum is the measured recovery time")),
-    by(&["outcome"], gauge("etcdr_drill_outcome",
+    with_labels(&["outcome"], gauge("etcdr_drill_outcome",
         "1 for the outcome of the last drill: proven, proven_with_warnings, not_carried_out \
          (the backup was not tested), backup_bad; absent before the first drill")),
-    by(&["outcome"], counter("etcdr_prunes_total", "Prune runs, by outcome: ok, failed")),
+    with_labels(&["outcome"], counter("etcdr_prunes_total", "Prune runs, by outcome: ok, failed")),
     counter("etcdr_pruned_snapshots_total", "Snapshots deleted by pruning"),
     counter("etcdr_pruned_orphans_total",
         "Orphaned objects (without a snapshot manifest) deleted by pruning"),
     counter("etcdr_pruned_bytes_total", "Bytes freed by pruning"),
     counter("etcdr_prune_withheld_objects_total",
         "Objects that pruning could not delete because of bucket retention or missing permissions"),
-    by(&["member"], gauge("etcdr_member_up", "1 if the member is reachable")),
+    with_labels(&["member"], gauge("etcdr_member_up", "1 if the member is reachable")),
     gauge("etcdr_quorum",
         "1 if the etcd cluster has quorum, 0 if it does not; absent if unknown"),
-    by(&["member"], gauge("etcdr_member_db_size_bytes", "Size of the member's database file")),
-    by(&["member"], gauge("etcdr_member_db_in_use_bytes",
+    with_labels(&["member"], gauge("etcdr_member_db_size_bytes",
+        "Size of the member's database file")),
+    with_labels(&["member"], gauge("etcdr_member_db_in_use_bytes",
         "Bytes in use in the member's database file")),
-    by(&["kind"], gauge("etcdr_alarms",
+    with_labels(&["kind"], gauge("etcdr_alarms",
         "Number of active etcd alarms, by kind: NOSPACE, CORRUPT, other")),
     gauge("etcdr_quota_bytes", "etcd's backend quota; absent if unknown"),
     gauge("etcdr_quota_db_size_bytes",
@@ -344,16 +348,17 @@ pub const TABLE: [Row; 75] = [
     gauge("etcdr_stream_compared_revision",
         "Last revision up to which two members reported identical changes; absent if changes \
          are not compared"),
-    by(&["certificate"], gauge("etcdr_certificate_expiry_timestamp_seconds",
+    with_labels(&["certificate"], gauge("etcdr_certificate_expiry_timestamp_seconds",
         "Unix time at which a certificate expires: client (the agent's etcd client \
          certificate), server and peer (those of a supervised member)")),
-    by(&["outcome"], counter("etcdr_defragmentations_total",
+    with_labels(&["outcome"], counter("etcdr_defragmentations_total",
         "Member defragmentations, by outcome: ok, failed, skipped")),
     histogram("etcdr_defragmentation_seconds",
         "Duration of a member's defragmentation"),
     counter("etcdr_defragmentation_reclaimed_bytes_total",
         "Bytes reclaimed by defragmentation"),
-    by(&["outcome"], counter("etcdr_compactions_total", "Compactions, by outcome: ok, failed")),
+    with_labels(&["outcome"], counter("etcdr_compactions_total",
+        "Compactions, by outcome: ok, failed")),
     counter("etcdr_store_errors_total", "Storage requests that failed after all retries"),
     gauge("etcdr_store_up", "1 if the storage backend is reachable and accepts snapshots"),
     gauge("etcdr_store_keeps_condition",
@@ -362,27 +367,27 @@ pub const TABLE: [Row; 75] = [
     gauge("etcdr_store_waiting_seconds",
         "Time for which requests have been waiting for the storage backend; 0 if none has \
          waited for 10 s"),
-    by(&["repository"], gauge("etcdr_copy_lag_seconds",
+    with_labels(&["repository"], gauge("etcdr_copy_lag_seconds",
         "Replication lag: time for which a snapshot newer than the replica's newest has been \
          waiting; 0 if none is waiting")),
-    by(&["repository"], gauge("etcdr_copy_within_seconds",
+    with_labels(&["repository"], gauge("etcdr_copy_within_seconds",
         "Target for the maximum replication lag (repositories[].within)")),
-    by(&["repository"], gauge("etcdr_copy_missing_snapshots",
+    with_labels(&["repository"], gauge("etcdr_copy_missing_snapshots",
         "Number of snapshots waiting to be replicated")),
-    by(&["repository"], gauge("etcdr_copy_stream_age_seconds",
+    with_labels(&["repository"], gauge("etcdr_copy_stream_age_seconds",
         "Age of the newest recovery point in the replica's change archive; absent if another \
          agent replicates the change archive")),
-    by(&["repository"], gauge("etcdr_copy_up",
+    with_labels(&["repository"], gauge("etcdr_copy_up",
         "1 if the replica is readable, and writable when there is data to replicate")),
-    by(&["repository"], counter("etcdr_copied_snapshots_total",
+    with_labels(&["repository"], counter("etcdr_copied_snapshots_total",
         "Snapshots replicated by this agent")),
-    by(&["repository"], counter("etcdr_copied_bytes_total",
+    with_labels(&["repository"], counter("etcdr_copied_bytes_total",
         "Bytes of snapshot data replicated by this agent")),
-    by(&["task"], counter("etcdr_task_panics_total",
+    with_labels(&["task"], counter("etcdr_task_panics_total",
         "Times an agent task panicked and was restarted")),
-    by(&["outcome"], counter("etcdr_heartbeats_total",
+    with_labels(&["outcome"], counter("etcdr_heartbeats_total",
         "Heartbeat requests (watch.heartbeat_url), by outcome: ok, failed")),
-    by(&["outcome"], counter("etcdr_config_reloads_total",
+    with_labels(&["outcome"], counter("etcdr_config_reloads_total",
         "Configuration reloads, by outcome: ok, refused")),
     gauge("etcdr_config_refused",
         "1 if the latest configuration was rejected and the previous one is still in use"),
@@ -395,17 +400,17 @@ pub const TABLE: [Row; 75] = [
     gauge("etcdr_clock_skew_seconds",
         "This host's clock minus the storage backend's clock at the last comparison"),
     counter("etcdr_name_conflicts_total", "Times another agent with the same name was detected"),
-    by(&["urgency"], gauge("etcdr_warnings",
+    with_labels(&["urgency"], gauge("etcdr_warnings",
         "Number of active warnings on the status page, by urgency: urgent, mild")),
     gauge("etcdr_resident_memory_bytes", "Resident memory of the process (VmRSS)"),
-    by(&["etcd_cluster"], gauge("etcdr_cluster_info",
+    with_labels(&["etcd_cluster"], gauge("etcdr_cluster_info",
         "Always 1; the label is the cluster name from the configuration (`cluster`), for joins \
          with other series")),
-    by(&["version", "agent"], gauge("etcdr_build_info",
+    with_labels(&["version", "agent"], gauge("etcdr_build_info",
         "Always 1; the labels are the etcdr version and the agent name")),
 ];
 
-/// The row of a name.
-fn row(name: &str) -> Option<&'static Row> {
+/// Returns the definition of the metric called `name`.
+fn find_row(name: &str) -> Option<&'static Row> {
     TABLE.iter().find(|row| row.name == name)
 }

@@ -1,5 +1,7 @@
-//! What a running agent shows over HTTP: a page for people, metrics for Prometheus, two signals for
-//! whoever starts and stops it. Read only; what can be asked of an agent is in the admin interface.
+//! Serves the agent's HTTP endpoints: the status page, Prometheus metrics, and the liveness and
+//! readiness probes.
+//!
+//! All endpoints are read-only. Requests that change anything go through the admin API.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -45,28 +47,31 @@ pub use clusters::ClusterPages;
 pub use drill::render_drill;
 pub use page::render;
 
-/// What the pages are made of.
+/// The shared state from which the HTTP endpoints are served.
 #[derive(Clone)]
 pub struct Pages {
-    /// The state of the agent.
+    /// The agent's status.
     pub status: Arc<AgentStatus>,
-    /// Its metrics.
+    /// The agent's metrics.
     pub metrics: Arc<Metrics>,
-    /// The time.
+    /// Returns the current time.
     pub clock: Arc<Clock>,
-    /// Names beside those of loopback under which pages on a loopback address are asked for, as by
-    /// a proxy before them.
+    /// Additional `Host` header values to accept on a loopback address, such as a reverse proxy's
+    /// name.
     pub hosts: Vec<String>,
 }
 
-/// Serves until `shutdown`. At most 64 connections, each for a minute; whoever asks nothing makes
-/// room for others. On a loopback address, only names are answered that are its own.
+/// Serves the HTTP endpoints until `shutdown` completes.
+///
+/// At most 64 connections are open at once, each for at most a minute, and idle connections are
+/// closed to make room for new ones. On a loopback address, requests for unknown host names are
+/// rejected.
 pub async fn serve(listener: TcpListener, pages: Pages, shutdown: impl Future<Output = ()> + Send) {
     let hosts = pages.hosts.clone();
     serve_guarded(listener, router(pages), &hosts, shutdown).await;
 }
 
-/// Serves the pages of an agent without etcd, with the same limits as [`serve`].
+/// Serves the endpoints of monitor-only mode, with the same limits as [`serve`].
 pub async fn serve_clusters(
     listener: TcpListener,
     pages: ClusterPages,
@@ -76,29 +81,32 @@ pub async fn serve_clusters(
     serve_guarded(listener, clusters::router(pages), hosts, shutdown).await;
 }
 
+/// Serves `router` with the read-only and `Host` header checks applied.
 async fn serve_guarded(
     listener: TcpListener,
     router: Router,
     hosts: &[String],
     shutdown: impl Future<Output = ()> + Send,
 ) {
-    let local = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
-    let names = local.then(|| Names::new(hosts));
-    let router = router.layer(middleware::from_fn(guarded));
+    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+    let allowlist = is_loopback.then(|| HostAllowlist::new(hosts));
+
+    let router = router.layer(middleware::from_fn(enforce_read_only));
     let router = router.layer(middleware::from_fn(move |request: Request, next: Next| {
-        let fits = names.as_ref().is_none_or(|names| names.fit(request.headers()));
+        let is_allowed =
+            allowlist.as_ref().is_none_or(|allowlist| allowlist.allows_request(request.headers()));
         async move {
-            if fits {
+            if is_allowed {
                 next.run(request).await
             } else {
-                (StatusCode::MISDIRECTED_REQUEST, STRANGE_NAME).into_response()
+                (StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST_MESSAGE).into_response()
             }
         }
     }));
     serve_router(listener, router, shutdown).await;
 }
 
-const STRANGE_NAME: &str =
+const UNKNOWN_HOST_MESSAGE: &str =
     "unrecognized Host header; use localhost, or add the host name to agent.http_hosts\n";
 
 fn router(pages: Pages) -> Router {
@@ -106,7 +114,7 @@ fn router(pages: Pages) -> Router {
         .route("/", get(status_page))
         .route("/status.json", get(status_json))
         .route("/drill", get(drill_page))
-        .route("/metrics", get(all_metrics))
+        .route("/metrics", get(metrics_page))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/etcd/readyz", get(etcd_readyz))
@@ -123,7 +131,7 @@ async fn status_page(State(pages): State<Pages>) -> Html<String> {
     Html(render(&pages.status.report(pages.now())))
 }
 
-/// The last drill, as `etcdr drill --last --html FILE` writes it.
+/// Serves the report of the last drill, as `etcdr drill --last --html FILE` writes it.
 async fn drill_page(State(pages): State<Pages>) -> Response {
     let drills = pages.status.drills();
     match &drills.newest {
@@ -140,27 +148,28 @@ async fn status_json(State(pages): State<Pages>) -> Response {
     }
 }
 
-async fn all_metrics(State(pages): State<Pages>) -> impl IntoResponse {
+async fn metrics_page(State(pages): State<Pages>) -> impl IntoResponse {
     let report = pages.status.report(pages.now());
     let text = pages.metrics.encode(&report, metrics::resident_memory());
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text)
 }
 
-/// Whether the process should live on: says nothing of etcd or the store, which a restart does not
-/// mend.
+/// Serves the liveness probe. It ignores etcd and the storage backend, because restarting the agent
+/// would not fix them.
 async fn livez(State(pages): State<Pages>) -> (StatusCode, String) {
     match pages.status.why_dead() {
         None => (StatusCode::OK, "alive\n".to_owned()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", escape(&why))),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", escape(&reason))),
     }
 }
 
-/// Whether a snapshot could be taken now.
+/// Serves the readiness probe, which succeeds if a snapshot could be taken now.
 async fn readyz(State(pages): State<Pages>) -> (StatusCode, String) {
     let report = pages.status.report(pages.now());
     if report.ready {
         return (StatusCode::OK, "ready\n".to_owned());
     }
+
     let lines = report.not_ready.iter().zip(&report.not_ready_codes).map(|(reason, code)| {
         if code == "member.own_down" {
             format!("{}. Run `{}` on the host\n", escape(reason), Subcommand::Recover.command())
@@ -171,8 +180,8 @@ async fn readyz(State(pages): State<Pages>) -> (StatusCode, String) {
     (StatusCode::SERVICE_UNAVAILABLE, lines.collect())
 }
 
-/// Whether the member beside the agent serves, as the agent saw it last. The store has no say in
-/// it: its outage must not take etcd out of service.
+/// Serves the readiness probe of the local etcd member, based on the last poll. It ignores the
+/// storage backend, because a storage outage must not take etcd out of service.
 async fn etcd_readyz(State(pages): State<Pages>) -> (StatusCode, &'static str) {
     if pages.status.own_member_serves() {
         (StatusCode::OK, "ready\n")
@@ -181,7 +190,7 @@ async fn etcd_readyz(State(pages): State<Pages>) -> (StatusCode, &'static str) {
     }
 }
 
-const HEADERS: [(HeaderName, &str); 5] = [
+const SECURITY_HEADERS: [(HeaderName, &str); 5] = [
     (
         header::CONTENT_SECURITY_POLICY,
         "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'; \
@@ -193,170 +202,180 @@ const HEADERS: [(HeaderName, &str); 5] = [
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
-/// The answer with its text as it may be shown: errors of anything may be in it.
-async fn without_secrets(response: Response) -> Response {
+/// Redacts secrets from a response body, which may quote error messages from any source.
+async fn redact_secrets(response: Response) -> Response {
     let (mut parts, body) = response.into_parts();
-    // It was made in memory.
+    // The body was built in memory, so it needs no size limit.
     let Ok(bytes) = axum::body::to_bytes(body, usize::MAX).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
+
     let body = match hide_in_json(&String::from_utf8_lossy(&bytes)) {
-        Cow::Owned(clean) => {
+        Cow::Owned(redacted) => {
             parts.headers.remove(header::CONTENT_LENGTH);
-            Body::from(clean)
+            Body::from(redacted)
         }
         Cow::Borrowed(_) => Body::from(bytes.clone()),
     };
     Response::from_parts(parts, body)
 }
 
-/// Answers reads only; the headers of every answer forbid the browser to load or run anything more.
-async fn guarded(request: Request, next: Next) -> Response {
-    let reads = [Method::GET, Method::HEAD].contains(request.method());
-    let mut response = if reads {
-        without_secrets(next.run(request).await).await
+/// Rejects all methods except GET and HEAD, and adds headers that forbid the browser to load or run
+/// anything else.
+async fn enforce_read_only(request: Request, next: Next) -> Response {
+    let is_read = [Method::GET, Method::HEAD].contains(request.method());
+    let mut response = if is_read {
+        redact_secrets(next.run(request).await).await
     } else {
         let allow = [(header::ALLOW, "GET, HEAD")];
         (StatusCode::METHOD_NOT_ALLOWED, allow, "method not allowed: this endpoint is read-only\n")
             .into_response()
     };
-    for (name, value) in HEADERS {
+
+    for (name, value) in SECURITY_HEADERS {
         response.headers_mut().insert(name, axum::http::HeaderValue::from_static(value));
     }
     response
 }
 
-// Serves the pages with a limit on everything that a caller can make large or slow.
+// The HTTP server, which limits the number, size and duration of requests.
 
-/// Connections at one time.
+/// The maximum number of concurrent connections.
 const MAX_CONNECTIONS: usize = 64;
-/// Time in which the head of a request must have come.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest life of a connection: also that of a reader that does not read.
-const MAX_LIFETIME: Duration = Duration::from_secs(60);
-/// Bytes of a request's head.
-const MAX_HEAD: usize = 16 << 10;
-/// Pause after a failed accept: it mostly means that there are no file descriptors left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// Time for connections to end after `shutdown`.
-const GRACE: Duration = Duration::from_secs(2);
+/// The time that a client has to send its request headers.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum lifetime of a connection, which also limits clients that never read the response.
+const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+/// The maximum size of the request line and headers.
+const MAX_HEADER_BYTES: usize = 16 << 10;
+/// The delay after a failed `accept`, which usually means that file descriptors are exhausted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The time that open connections have to finish during shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Accepts until `shutdown`; then connections have two seconds to end.
+/// Accepts connections until `shutdown` completes, then waits up to two seconds for them to finish.
 async fn serve_router(
     listener: TcpListener,
     router: Router,
     shutdown: impl Future<Output = ()> + Send,
 ) {
     let slots = ConnectionSlots::new(MAX_CONNECTIONS);
-    let (end, ended) = watch::channel(false);
-    let accepting = accept(&listener, &router, &slots, &ended);
+    let (stop_sender, stop) = watch::channel(false);
+    let accepting = accept_connections(&listener, &router, &slots, &stop);
     tokio::select! {
         () = shutdown => {}
         () = accepting => {}
     }
+
     drop(listener);
-    end.send_replace(true);
-    let _ = tokio::time::timeout(GRACE, slots.empty(MAX_CONNECTIONS)).await;
+    stop_sender.send_replace(true);
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, slots.wait_until_empty(MAX_CONNECTIONS)).await;
 }
 
-async fn accept(
+async fn accept_connections(
     listener: &TcpListener,
     router: &Router,
     slots: &Arc<ConnectionSlots>,
-    ended: &watch::Receiver<bool>,
+    stop: &watch::Receiver<bool>,
 ) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                // Where all are being served, callers beyond the limit wait in the kernel's queue.
-                let Some(slot) = slots.take().await else { return };
-                let (router, ended) = (router.clone(), ended.clone());
+                // If every connection is busy, further clients wait in the kernel's accept queue.
+                let Some(slot) = slots.acquire().await else { return };
+                let router = router.clone();
+                let stop = stop.clone();
                 tokio::spawn(async move {
-                    let one = connection(stream, router, Arc::clone(&slot.client), ended);
+                    let serving = handle_connection(stream, router, Arc::clone(&slot.client), stop);
                     tokio::select! {
-                        _ = tokio::time::timeout(MAX_LIFETIME, one) => {}
-                        () = slot.client.asked_to_leave() => {}
+                        _ = tokio::time::timeout(MAX_CONNECTION_LIFETIME, serving) => {}
+                        () = slot.client.wait_for_eviction() => {}
                     }
                     drop(slot);
                 });
             }
             Err(error) => {
                 tracing::debug!("cannot accept an HTTP connection: {error}");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-async fn connection(
+/// Serves one HTTP/1 connection, and shuts it down gracefully when `stop` becomes `true`.
+async fn handle_connection(
     stream: TcpStream,
     router: Router,
-    client: Arc<Guest>,
-    mut ended: watch::Receiver<bool>,
+    client: Arc<ClientState>,
+    mut stop: watch::Receiver<bool>,
 ) {
     let mut builder = Builder::new(TokioExecutor::new()).http1_only();
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .max_buf_size(MAX_HEAD);
-    // A request begins when its head has come, and not with its first byte.
-    let watched = router.layer(middleware::from_fn(move |request: Request, next: Next| {
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES);
+
+    // A client counts as busy only once its headers are complete, not from its first byte.
+    let router = router.layer(middleware::from_fn(move |request: Request, next: Next| {
         let client = Arc::clone(&client);
         async move {
-            client.is_served(true);
+            client.set_busy(true);
             let response = next.run(request).await;
-            client.is_served(false);
+            client.set_busy(false);
             response
         }
     }));
-    let service = TowerToHyperService::new(watched);
+
+    let service = TowerToHyperService::new(router);
     let serving = builder.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(serving);
     tokio::select! {
-        // A caller that went away is its own affair.
+        // Errors such as a client disconnect need no handling.
         _ = serving.as_mut() => return,
-        _ = ended.wait_for(|ended| *ended) => {}
+        _ = stop.wait_for(|is_stopping| *is_stopping) => {}
     }
+
     serving.as_mut().graceful_shutdown();
     let _ = serving.await;
 }
 
-// Who is connected to the pages. When all slots are taken, whoever has been there longest without
-// asking anything has to go: callers that say nothing must not keep a probe from its answer.
+// Connection slots. When all slots are taken, the oldest idle connection is closed, so that idle
+// clients cannot block a health probe.
 
-/// A bounded number of slots.
+/// A fixed-size pool of connection slots.
 #[derive(Debug)]
 struct ConnectionSlots {
-    free: Arc<Semaphore>,
-    /// Those that are taken, the longest first.
-    taken: Mutex<VecDeque<Arc<Guest>>>,
+    permits: Arc<Semaphore>,
+    /// The connected clients, oldest first.
+    clients: Mutex<VecDeque<Arc<ClientState>>>,
 }
 
-/// A connection.
+/// The state of one client connection.
 #[derive(Debug)]
-struct Guest {
-    /// It has asked, and has no answer yet.
-    served: AtomicBool,
-    leave: Notify,
+struct ClientState {
+    /// Whether a request from this client is being handled.
+    is_busy: AtomicBool,
+    /// Notified when the connection must close to free its slot.
+    eviction: Notify,
 }
 
-impl Guest {
-    /// A request of it begins, or its answer is made.
-    fn is_served(&self, now: bool) {
-        self.served.store(now, Ordering::Relaxed);
+impl ClientState {
+    /// Marks the start (`true`) or the end (`false`) of handling a request.
+    fn set_busy(&self, is_busy: bool) {
+        self.is_busy.store(is_busy, Ordering::Relaxed);
     }
 
-    /// Returns when it has to go.
-    async fn asked_to_leave(&self) {
-        self.leave.notified().await;
+    /// Waits until this client is selected for eviction.
+    async fn wait_for_eviction(&self) {
+        self.eviction.notified().await;
     }
 }
 
-/// A slot that is taken; free again when this is dropped.
+/// An occupied connection slot, which is released on drop.
 #[derive(Debug)]
 struct ConnectionSlot {
-    client: Arc<Guest>,
+    client: Arc<ClientState>,
     slots: Arc<ConnectionSlots>,
     _permit: OwnedSemaphorePermit,
 }
@@ -368,68 +387,78 @@ impl Drop for ConnectionSlot {
 }
 
 impl ConnectionSlots {
-    fn new(number: usize) -> Arc<Self> {
-        Arc::new(Self { free: Arc::new(Semaphore::new(number)), taken: Mutex::default() })
+    fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self { permits: Arc::new(Semaphore::new(capacity)), clients: Mutex::default() })
     }
 
-    /// A slot, for which an idle client may have to go. `None` when there are no more slots ever.
-    async fn take(self: &Arc<Self>) -> Option<ConnectionSlot> {
-        if self.free.available_permits() == 0 {
-            self.send_one_away();
+    /// Acquires a slot, evicting an idle client if none is free. Returns `None` if the semaphore is
+    /// closed.
+    async fn acquire(self: &Arc<Self>) -> Option<ConnectionSlot> {
+        if self.permits.available_permits() == 0 {
+            self.evict_oldest_idle();
         }
-        let permit = Arc::clone(&self.free).acquire_owned().await.ok()?;
-        let client = Arc::new(Guest { served: AtomicBool::new(false), leave: Notify::new() });
+
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+        let client =
+            Arc::new(ClientState { is_busy: AtomicBool::new(false), eviction: Notify::new() });
         self.lock().push_back(Arc::clone(&client));
         Some(ConnectionSlot { client, slots: Arc::clone(self), _permit: permit })
     }
 
-    /// Waits until all of them are free.
-    async fn empty(&self, number: usize) {
-        let all = u32::try_from(number).unwrap_or(u32::MAX);
-        let _ = self.free.acquire_many(all).await;
+    /// Waits until all `capacity` slots are free.
+    async fn wait_until_empty(&self, capacity: usize) {
+        let permit_count = u32::try_from(capacity).unwrap_or(u32::MAX);
+        let _ = self.permits.acquire_many(permit_count).await;
     }
 
-    fn send_one_away(&self) {
-        let mut taken = self.lock();
-        let idle = taken.iter().position(|client| !client.served.load(Ordering::Relaxed));
-        if let Some(client) = idle.and_then(|at| taken.remove(at)) {
-            client.leave.notify_one();
+    fn evict_oldest_idle(&self) {
+        let mut clients = self.lock();
+        let oldest_idle = clients.iter().position(|client| !client.is_busy.load(Ordering::Relaxed));
+        if let Some(client) = oldest_idle.and_then(|index| clients.remove(index)) {
+            client.eviction.notify_one();
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<Guest>>> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<ClientState>>> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-// The name that a request asks for. A page of a stranger can give its own name the address of this
-// machine, and its script could then read what is only for those on it (DNS rebinding). Its
-// requests carry that name.
+// Protection against DNS rebinding. A malicious website can point its own host name at a loopback
+// address, which would let its scripts read pages meant only for this host. Such requests still
+// carry the website's name in the `Host` header.
 
-/// The names under which pages on a loopback address are given out.
+/// The host names for which requests to a loopback address are accepted.
 #[derive(Debug, Clone)]
-struct Names(Vec<String>);
+struct HostAllowlist(Vec<String>);
 
-impl Names {
-    /// Those of loopback, and `more`.
-    fn new(more: &[String]) -> Self {
-        Self(more.iter().map(|name| name.trim_end_matches('.').to_ascii_lowercase()).collect())
+impl HostAllowlist {
+    /// Creates an allowlist of `extra_hosts`. `localhost` and IP addresses are always allowed.
+    fn new(extra_hosts: &[String]) -> Self {
+        Self(
+            extra_hosts
+                .iter()
+                .map(|name| name.trim_end_matches('.').to_ascii_lowercase())
+                .collect(),
+        )
     }
 
-    /// Whether a request may be answered. One without a name is no browser's.
-    fn fit(&self, headers: &HeaderMap) -> bool {
-        let mut named = headers.get_all(header::HOST).iter();
-        let (Some(first), None) = (named.next(), named.next()) else {
+    /// Returns `true` if the request has one allowed `Host` header. A request without the header is
+    /// also allowed, because browsers always send it.
+    fn allows_request(&self, headers: &HeaderMap) -> bool {
+        let mut hosts = headers.get_all(header::HOST).iter();
+        let (Some(first), None) = (hosts.next(), hosts.next()) else {
             return headers.get(header::HOST).is_none();
         };
-        let asked = first.to_str().ok().and_then(|text| text.parse::<Authority>().ok());
-        asked.is_some_and(|asked| self.has(asked.host()))
+
+        let authority = first.to_str().ok().and_then(|text| text.parse::<Authority>().ok());
+        authority.is_some_and(|authority| self.allows_host(authority.host()))
     }
 
-    fn has(&self, host: &str) -> bool {
+    fn allows_host(&self, host: &str) -> bool {
         let host = host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
         match host.parse::<IpAddr>() {
-            // No name was resolved, so none was rebound.
+            // An IP address involves no DNS lookup, so it cannot be rebound.
             Ok(_) => true,
             Err(_) => host == "localhost" || host.ends_with(".localhost") || self.0.contains(&host),
         }
@@ -443,30 +472,33 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_longest_idle_guest_goes_and_no_other() {
+    async fn full_pool_evicts_only_the_oldest_idle_client() {
         let slots = ConnectionSlots::new(2);
-        let (first, second) = (slots.take().await.unwrap(), slots.take().await.unwrap());
-        first.client.is_served(true);
-        let gone = Arc::clone(&second.client);
-        let leaving = tokio::spawn(async move {
-            second.client.asked_to_leave().await;
+        let first = slots.acquire().await.unwrap();
+        let second = slots.acquire().await.unwrap();
+        first.client.set_busy(true);
+        let evicted = Arc::clone(&second.client);
+        let idle_task = tokio::spawn(async move {
+            second.client.wait_for_eviction().await;
             drop(second);
         });
-        let third = tokio::time::timeout(Duration::from_secs(1), slots.take()).await;
+
+        let third = tokio::time::timeout(Duration::from_secs(1), slots.acquire()).await;
         let third = third.expect("a slot at once").unwrap();
-        leaving.await.unwrap();
-        assert!(!slots.lock().iter().any(|client| Arc::ptr_eq(client, &gone)));
-        // All are served: a caller waits.
-        third.client.is_served(true);
-        let fourth = tokio::time::timeout(Duration::from_secs(1), slots.take()).await;
+        idle_task.await.unwrap();
+        assert!(!slots.lock().iter().any(|client| Arc::ptr_eq(client, &evicted)));
+
+        // When all clients are busy, a new client has to wait.
+        third.client.set_busy(true);
+        let fourth = tokio::time::timeout(Duration::from_secs(1), slots.acquire()).await;
         assert!(fourth.is_err());
         drop(first);
-        slots.take().await.unwrap();
+        slots.acquire().await.unwrap();
     }
 
     #[test]
-    fn a_name_of_a_stranger_does_not_fit() {
-        let names = Names::new(&["Backups.example.com".to_owned()]);
+    fn allowlist_rejects_unknown_host_names() {
+        let allowlist = HostAllowlist::new(&["Backups.example.com".to_owned()]);
         let cases = [
             (Some("localhost:2383"), true),
             (Some("127.0.0.1:2383"), true),
@@ -481,16 +513,18 @@ mod tests {
             (Some(""), false),
             (Some("a b"), false),
         ];
-        for (host, fits) in cases {
+
+        for (host, is_allowed) in cases {
             let mut headers = HeaderMap::new();
             if let Some(host) = host {
                 headers.insert(header::HOST, host.parse().unwrap());
             }
-            assert_eq!(names.fit(&headers), fits, "{host:?}");
+            assert_eq!(allowlist.allows_request(&headers), is_allowed, "{host:?}");
         }
-        let mut twice = HeaderMap::new();
-        twice.append(header::HOST, "localhost".parse().unwrap());
-        twice.append(header::HOST, "evil.example".parse().unwrap());
-        assert!(!names.fit(&twice));
+
+        let mut duplicate_headers = HeaderMap::new();
+        duplicate_headers.append(header::HOST, "localhost".parse().unwrap());
+        duplicate_headers.append(header::HOST, "evil.example".parse().unwrap());
+        assert!(!allowlist.allows_request(&duplicate_headers));
     }
 }

@@ -1,4 +1,4 @@
-//! Wires the agent: its loop, the pages and the admin interface.
+//! Starts the agent and connects its main loop to the HTTP pages and the admin API.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -26,50 +26,49 @@ use crate::pages::{self, Pages};
 use crate::run::{self, DrillProgram, Load, Start};
 use crate::status::{About, AgentStatus, Limits};
 
-/// What only the program around an agent may ask for or do.
+/// The process-level inputs and callbacks that the calling binary provides to the agent.
 pub struct Outside {
-    /// Reads the configuration again.
+    /// Reloads the configuration.
     pub load: Box<Load>,
-    /// Name of this agent.
+    /// The name of this agent.
     pub name: String,
-    /// Random text of this run.
+    /// A random string that identifies this run of the agent.
     pub instance: String,
-    /// Version recorded in manifests.
+    /// The etcdr version to record in snapshot manifests.
     pub tool_version: String,
-    /// Asks for the time.
+    /// Returns the current time.
     pub clock: Arc<Clock>,
-    /// Random numbers for the ids of snapshots.
+    /// Generates random numbers for snapshot IDs.
     pub random: Box<dyn Fn() -> u32 + Send + Sync>,
-    /// How drills are started.
+    /// The program that runs drills.
     pub drill: DrillProgram,
-    /// Reports to whoever started the process how it is.
+    /// Reports the agent's state to the service manager, such as systemd.
     pub notify: Box<dyn Fn(Notice) + Send + Sync>,
-    /// Time within which [`Notice::Alive`] must come again and again; `None` when nobody waits for
-    /// it.
+    /// The maximum time between two [`Notice::Alive`] notifications, or `None` if there is no
+    /// watchdog.
     pub watchdog: Option<Duration>,
 }
 
-/// What is reported to whoever started the process.
+/// A notification to the service manager that started the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Notice {
-    /// The agent is up.
+    /// The agent has started.
     Ready,
-    /// Its loop turns.
+    /// The agent's main loop is still running.
     Alive,
-    /// It stops.
+    /// The agent is shutting down.
     Stopping,
 }
 
-/// Requests that wait for the agent's loop.
-const QUEUE: usize = 16;
-/// Time beyond the grace of the configuration after which an agent that was asked to end is
-/// dropped.
+/// The maximum number of commands that can wait for the main loop.
+const COMMAND_QUEUE_CAPACITY: usize = 16;
+/// The extra time, after the configured grace period, before a stopping agent is aborted.
 const STOP_MARGIN: Duration = Duration::from_secs(2);
-/// Time that pages and admin interface have to end after the loop.
-const DRAIN_TIME: Duration = Duration::from_secs(4);
+/// The time that the HTTP and admin servers have to shut down after the main loop has ended.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// An address of the configuration as `--agent` wants it.
-fn address(listen: &str) -> Option<String> {
+/// Converts a configured listen address to the form that `--agent` accepts.
+fn admin_client_address(listen: &str) -> Option<String> {
     match listen {
         "" => None,
         unix if unix.starts_with("unix:") => Some(unix.to_owned()),
@@ -77,66 +76,71 @@ fn address(listen: &str) -> Option<String> {
     }
 }
 
-/// Runs an agent until `stop` is raised, then finishes or gives up what is under way within the
-/// grace of the configuration. A hang-up reads the configuration again.
+/// Runs an agent until `stop` is raised, then finishes or aborts the work in progress within the
+/// configured grace period. SIGHUP reloads the configuration.
 ///
 /// # Errors
-/// [`Error`]: what makes the agent useless from the start, above all an address that cannot be
-/// listened on.
+/// Returns an error if the agent cannot start, most commonly because a listen address cannot be
+/// bound.
 pub async fn serve(settings: Settings, outside: Outside, stop: &StopFlag) -> Result<(), Error> {
     let Outside { name, tool_version, clock, notify, .. } = outside;
     let notify: Arc<dyn Fn(Notice) + Send + Sync> = Arc::from(notify);
-    let about = About {
+    let info = About {
         name: name.clone(),
         cluster: settings.config.cluster.clone(),
         repository: settings.location().ok().map(|location| location.to_string()),
-        admin: address(&settings.config.agent.admin.listen),
+        admin: admin_client_address(&settings.config.agent.admin.listen),
         version: tool_version.clone(),
         started_at: clock(),
     };
-    let status = Arc::new(AgentStatus::new(about, Limits::of(&settings.config)));
+    let status = Arc::new(AgentStatus::new(info, Limits::of(&settings.config)));
     let metrics = Arc::new(Metrics::new());
-    let (commands, received) = mpsc::channel(QUEUE);
+
+    let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
     let stopping = stop.wind_up(settings.config.agent.grace.0 + STOP_MARGIN);
-    hang_ups(stop, commands.clone());
+    spawn_reload_on_sighup(stop, commands.clone());
     notify(Notice::Ready);
-    if let Some(limit) = outside.watchdog {
-        keep_awake(limit, Arc::clone(&status), Arc::clone(&notify));
+    if let Some(timeout) = outside.watchdog {
+        spawn_watchdog_notifier(timeout, Arc::clone(&status), Arc::clone(&notify));
     }
-    let (end, ended) = watch::channel(false);
-    let served = Served {
+
+    let (shutdown_sender, shutdown) = watch::channel(false);
+    let context = ServerContext {
         settings: &settings,
         commands: &commands,
         status: &status,
         metrics: &metrics,
         clock: &clock,
     };
-    let serving = served.serve(&ended).await?;
-    let (turning, limited) = (Arc::clone(&status), Arc::clone(&status));
+    let servers = context.spawn_servers(&shutdown).await?;
+
+    let status_for_liveness = Arc::clone(&status);
+    let status_for_limits = Arc::clone(&status);
     let start = Start {
         settings,
         load: outside.load,
         name,
         instance: outside.instance,
         tool_version,
-        observer: observer(status, metrics, Arc::clone(&clock)),
+        observer: event_observer(status, metrics, Arc::clone(&clock)),
         clock,
         random: outside.random,
         drill: outside.drill,
-        turned: Arc::new(move || turning.tick()),
-        configured: Box::new(move |config| limited.set_limits(Limits::of(config))),
+        turned: Arc::new(move || status_for_liveness.tick()),
+        configured: Box::new(move |config| status_for_limits.set_limits(Limits::of(config))),
     };
-    let result = run::run(start, received, stopping).await;
-    // Status is served until the last capture is over.
-    end.send_replace(true);
-    let _ = tokio::time::timeout(DRAIN_TIME, serving).await;
+    let result = run::run(start, command_receiver, stopping).await;
+
+    // The servers stop only now, so that the status is available until the last snapshot ends.
+    shutdown_sender.send_replace(true);
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, servers).await;
     notify(Notice::Stopping);
     drop(commands);
     result
 }
 
-/// Hears everything that happens: log, metrics and status are made of it.
-fn observer(
+/// Returns a callback that passes each event to the log, the metrics and the status.
+fn event_observer(
     status: Arc<AgentStatus>,
     metrics: Arc<Metrics>,
     clock: Arc<Clock>,
@@ -149,8 +153,8 @@ fn observer(
     })
 }
 
-/// SIGHUP reads the configuration again.
-fn hang_ups(stop: &StopFlag, commands: mpsc::Sender<Command>) {
+/// Spawns a task that requests a configuration reload on each SIGHUP.
+fn spawn_reload_on_sighup(stop: &StopFlag, commands: mpsc::Sender<Command>) {
     let mut hangups = stop.hangups();
     tokio::spawn(async move {
         while hangups.changed().await.is_ok() {
@@ -161,15 +165,16 @@ fn hang_ups(stop: &StopFlag, commands: mpsc::Sender<Command>) {
     });
 }
 
-/// Gives a sign of life at every half of `limit`, as long as the loop turns.
-fn keep_awake(
-    limit: Duration,
+/// Spawns a task that sends [`Notice::Alive`] twice per watchdog `timeout` while the agent is
+/// alive.
+fn spawn_watchdog_notifier(
+    timeout: Duration,
     status: Arc<AgentStatus>,
     notify: Arc<dyn Fn(Notice) + Send + Sync>,
 ) {
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(limit / 2).await;
+            tokio::time::sleep(timeout / 2).await;
             if status.is_alive() {
                 notify(Notice::Alive);
             }
@@ -177,8 +182,8 @@ fn keep_awake(
     });
 }
 
-/// What pages and admin interface answer with.
-struct Served<'a> {
+/// The shared state from which the HTTP and admin servers answer requests.
+struct ServerContext<'a> {
     settings: &'a Settings,
     commands: &'a mpsc::Sender<Command>,
     status: &'a Arc<AgentStatus>,
@@ -186,26 +191,32 @@ struct Served<'a> {
     clock: &'a Arc<Clock>,
 }
 
-impl Served<'_> {
-    /// Pages and admin interface, served until `ended`. An address that cannot be bound ends the
-    /// agent at once: nobody could see how it does.
-    async fn serve(&self, ended: &watch::Receiver<bool>) -> Result<JoinAll<JoinHandle<()>>, Error> {
-        let over = || {
-            let mut ended = ended.clone();
+impl ServerContext<'_> {
+    /// Spawns the HTTP and admin servers, which run until `shutdown` becomes `true`. Failing to
+    /// bind an address is fatal, because the agent could not be monitored.
+    async fn spawn_servers(
+        &self,
+        shutdown: &watch::Receiver<bool>,
+    ) -> Result<JoinAll<JoinHandle<()>>, Error> {
+        let shutdown_signal = || {
+            let mut shutdown = shutdown.clone();
             async move {
-                let _ = ended.wait_for(|ended| *ended).await;
+                let _ = shutdown.wait_for(|is_requested| *is_requested).await;
             }
         };
+
         let config = &self.settings.config.agent;
         let mut tasks = Vec::new();
         if !config.http.is_empty() {
             let listener = listen(&config.http).await?;
-            tasks.push(tokio::spawn(pages::serve(listener, self.pages(), over())));
+            tasks.push(tokio::spawn(pages::serve(listener, self.pages(), shutdown_signal())));
         }
+
         if let Some(listener) = Listener::bind(&config.admin)? {
-            let (admin, over) = (self.admin(), over());
+            let admin = self.admin();
+            let signal = shutdown_signal();
             tasks.push(tokio::spawn(async move {
-                if let Err(error) = admin::serve(listener, admin, over).await {
+                if let Err(error) = admin::serve(listener, admin, signal).await {
                     tracing::error!(%error, "admin API server stopped");
                 }
             }));
@@ -223,7 +234,8 @@ impl Served<'_> {
     }
 
     fn admin(&self) -> Admin {
-        let (settings, clock) = (self.settings.clone(), Arc::clone(self.clock));
+        let settings = self.settings.clone();
+        let clock = Arc::clone(self.clock);
         Admin {
             commands: self.commands.clone(),
             status: Arc::clone(self.status),
@@ -234,13 +246,15 @@ impl Served<'_> {
     }
 }
 
+/// Binds a TCP listener to `address`, which is `host:port` or `:port`.
 pub(crate) async fn listen(address: &str) -> Result<TcpListener, Error> {
-    // As Go's tools read it: no host is every address of this machine.
+    // As in Go programs, an empty host means all addresses of this host.
     let port = address.strip_prefix(':').and_then(|port| port.parse::<u16>().ok());
+
     let bound = match port {
         Some(port) => {
-            let every = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
-            TcpListener::bind(&every.map(|ip| SocketAddr::new(ip, port))[..]).await
+            let wildcards = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
+            TcpListener::bind(&wildcards.map(|ip| SocketAddr::new(ip, port))[..]).await
         }
         None => TcpListener::bind(address).await,
     };
@@ -249,7 +263,7 @@ pub(crate) async fn listen(address: &str) -> Result<TcpListener, Error> {
     })
 }
 
-/// The repository, as the admin interface asks it.
+/// The admin API's access to the configured repository.
 struct ConfiguredRepository {
     settings: Settings,
     clock: Arc<Clock>,
@@ -258,8 +272,9 @@ struct ConfiguredRepository {
 impl RepositoryAccess for ConfiguredRepository {
     fn list(&self) -> BoxFuture<'_, Result<Vec<SnapshotId>, AnyFailure>> {
         Box::pin(async {
-            let repository = self.settings.open().await.map_err(failure)?;
-            let listing = repository.list(&self.settings.config.cluster).await.map_err(failure)?;
+            let repository = self.settings.open().await.map_err(box_error)?;
+            let listing =
+                repository.list(&self.settings.config.cluster).await.map_err(box_error)?;
             Ok(listing.ids)
         })
     }
@@ -267,8 +282,9 @@ impl RepositoryAccess for ConfiguredRepository {
     fn plan_prune(&self) -> BoxFuture<'_, Result<String, AnyFailure>> {
         Box::pin(async {
             let config = &self.settings.config;
-            let repository = self.settings.open().await.map_err(failure)?;
+            let repository = self.settings.open().await.map_err(box_error)?;
             let now = (self.clock)();
+
             let rules = Rules {
                 retention: &config.retention,
                 grace: config.prune.grace,
@@ -276,13 +292,13 @@ impl RepositoryAccess for ConfiguredRepository {
             };
             let memory = Memory::of(&self.settings);
             let plan = prune::run(&repository, &config.cluster, rules, &memory, now, Mode::DryRun);
-            let report = plan.await.map_err(failure)?;
+            let report = plan.await.map_err(box_error)?;
             Ok(serde_json::to_string(&report.report()).unwrap_or_default())
         })
     }
 }
 
-fn failure<E: Diagnose + Send + Sync + 'static>(error: E) -> AnyFailure {
+fn box_error<E: Diagnose + Send + Sync + 'static>(error: E) -> AnyFailure {
     Box::new(error)
 }
 
@@ -291,11 +307,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_alone_is_listened_on_at_every_address() {
-        let at = listen(":0").await.unwrap().local_addr().unwrap();
-        assert!(at.ip().is_unspecified(), "{at}");
-        for bad in ["", ":", "2383", "nowhere.invalid:x"] {
-            assert!(listen(bad).await.is_err(), "{bad}");
+    async fn address_without_a_host_binds_all_interfaces() {
+        let address = listen(":0").await.unwrap().local_addr().unwrap();
+        assert!(address.ip().is_unspecified(), "{address}");
+        for invalid in ["", ":", "2383", "nowhere.invalid:x"] {
+            assert!(listen(invalid).await.is_err(), "{invalid}");
         }
     }
 }

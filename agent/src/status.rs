@@ -1,8 +1,8 @@
-//! What is known of a running agent, made of [`Event`]s and nothing else.
+//! Tracks the status of a running agent, derived from its [`Event`]s alone.
 //!
-//! The loop applies events; the page, the admin interface and the metrics read reports. Nothing
-//! here waits for anything but its own lock, which is held for copies only, so an event costs the
-//! loop next to nothing. Its memory is bounded, however long the agent runs.
+//! The main loop applies events, and the status page, the admin API and the metrics read reports.
+//! This module waits only for its own locks, which are held just long enough to copy data, so
+//! applying an event is cheap. Memory use is bounded, however long the agent runs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,8 +16,8 @@ use etcdr_schemas::report::{DrillStatus, DrillVerdict, StatusReport, StatusWarni
 use etcdr_schemas::units::Span;
 
 use crate::event::Event;
-use conditions::{BACKUP_BAD, NOT_DRILLED, NOT_PROVEN};
-use state::State;
+use conditions::{BACKUP_BAD, DRILL_INCOMPLETE, DRILL_OVERDUE};
+use state::ObservedState;
 
 mod conditions;
 mod health;
@@ -26,47 +26,48 @@ mod report;
 mod state;
 
 pub use health::health;
-pub(crate) use health::loss;
+pub(crate) use health::summarize_data_loss;
 
-/// What does not change while an agent runs.
+/// The properties of an agent that are fixed at startup.
 #[derive(Debug, Clone)]
 pub struct About {
-    /// How the agent is called.
+    /// The name of the agent.
     pub name: String,
-    /// The cluster that it saves.
+    /// The name of the cluster that the agent backs up.
     pub cluster: ClusterName,
-    /// Where the repository is, without secrets.
+    /// The location of the repository, without secrets.
     pub repository: Option<String>,
-    /// Where it takes orders, as `--agent` wants it: for the commands that its advice names.
+    /// The address of the admin API in the form that `--agent` accepts, for suggested commands.
     pub admin: Option<String>,
-    /// Its version.
+    /// The etcdr version.
     pub version: String,
-    /// When it was started.
+    /// The time at which the agent started.
     pub started_at: DateTime<Utc>,
 }
 
-/// What counts as good. Another configuration brings others.
+/// The thresholds for warnings and readiness. They are replaced when the configuration is reloaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Age of the newest restorable snapshot above which the agent fails its purpose.
+    /// The maximum acceptable age of the newest restorable snapshot.
     pub target_age: Duration,
-    /// Time to the quota below which there is a warning.
+    /// The projected time until the quota is reached, below which a warning is raised.
     pub quota_warning: Duration,
-    /// Time without a proven restore after which there is a warning.
+    /// The time without a successful drill after which a warning is raised.
     pub drill_age: Duration,
-    /// Whether somebody drills: then a proof is missing even before the first report.
+    /// Whether drills are configured. If so, a drill counts as overdue even before the first report
+    /// exists.
     pub drills: bool,
-    /// Time for which the answers of the members are good. The loop asks at least twice as often.
+    /// The time after which the members' status is stale. The agent polls at least twice as often.
     pub member_timeout: Duration,
-    /// Time without an answer of the store after which the agent cannot save.
+    /// The time without a response from the storage backend after which the agent is not ready.
     pub store_timeout: Duration,
 }
 
 impl Limits {
-    /// Those of a configuration.
+    /// Derives the thresholds from a configuration.
     #[must_use]
     pub fn of(config: &Config) -> Self {
-        // Twice what the monitor takes, and a little more.
+        // Two polling intervals of the member monitor, plus a margin.
         let member_timeout = config.maintenance.every.0 * 2 + Duration::from_secs(10);
         Self {
             target_age: config.watch.target_age.0,
@@ -74,149 +75,161 @@ impl Limits {
             drill_age: config.drills.target_age.0,
             drills: config.drills.cron.is_some() || !config.drills.public_keys.is_empty(),
             member_timeout,
-            store_timeout: STORE_TIMEOUT,
+            store_timeout: STORE_RESPONSE_TIMEOUT,
         }
     }
 }
 
-/// Three times what the monitor of the store takes between two questions.
-const STORE_TIMEOUT: Duration = Duration::from_secs(180);
-/// Panics of one task within [`PANIC_TIME`] after which the agent counts as dead: only a new start
-/// may mend that.
+/// The time after which an unresponsive storage backend makes the agent not ready: three polling
+/// intervals.
+const STORE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The number of panics of one task within [`PANIC_WINDOW`] at which the liveness check fails, so
+/// that the agent is restarted.
 const MAX_PANICS: usize = 3;
-/// See [`MAX_PANICS`].
-const PANIC_TIME: Duration = Duration::from_secs(900);
-/// Time without a turn of the loop after which the agent counts as dead.
+/// The period in which panics count toward [`MAX_PANICS`].
+const PANIC_WINDOW: Duration = Duration::from_secs(900);
+/// The time without activity in the main loop after which the liveness check fails.
 const LOOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The state of one agent. Shared behind an `Arc`.
+/// The live status of an agent, shared between tasks through an `Arc`.
 #[derive(Debug)]
 pub struct AgentStatus {
-    about: About,
-    state: Mutex<State>,
-    /// Not wall time: that may jump.
-    turned: Mutex<Instant>,
-    /// When tasks panicked: the last of each, by name.
+    info: About,
+    state: Mutex<ObservedState>,
+    /// The time at which the main loop was last active. Monotonic, because wall time can jump.
+    last_activity: Mutex<Instant>,
+    /// The times of the most recent panics, by task name.
     panics: Mutex<BTreeMap<String, Vec<Instant>>>,
 }
 
 impl AgentStatus {
-    /// That of an agent of which nothing has been seen yet.
+    /// Creates the status of an agent that has not emitted any events yet.
     #[must_use]
-    pub fn new(about: About, limits: Limits) -> Self {
-        let (state, turned) = (Mutex::new(State::new(limits)), Mutex::new(Instant::now()));
-        Self { about, state, turned, panics: Mutex::default() }
+    pub fn new(info: About, limits: Limits) -> Self {
+        Self {
+            info,
+            state: Mutex::new(ObservedState::new(limits)),
+            last_activity: Mutex::new(Instant::now()),
+            panics: Mutex::default(),
+        }
     }
 
-    /// Takes in what happened. An event is a sign of life too.
+    /// Updates the status with an event. Every event also counts as activity of the main loop.
     pub fn apply(&self, event: &Event, now: DateTime<Utc>) {
         self.tick();
         if let Event::TaskFailed { task, .. } = event {
-            self.panicked(task, Instant::now());
+            self.record_panic(task, Instant::now());
         }
         self.state().apply(event, now);
     }
 
-    /// Other limits, of a configuration that was read again.
+    /// Replaces the thresholds after a configuration reload.
     pub fn set_limits(&self, limits: Limits) {
         self.state().limits = limits;
     }
 
-    /// The loop turned.
+    /// Records that the main loop is still running.
     pub fn tick(&self) {
-        *self.turned.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last_activity.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// Whether the loop turned within the last minute, and no task panics again and again.
+    /// Returns `true` if the main loop was active within the last minute and no task keeps
+    /// panicking.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.why_dead().is_none()
     }
 
-    /// Whether the member beside the agent answered when it was asked last, and knows a leader.
+    /// Returns `true` if the local member responded to the last poll and reported a leader.
     #[must_use]
     pub fn own_member_serves(&self) -> bool {
         let state = self.state();
-        let own = state.members.iter().find(|member| member.own);
-        own.is_some_and(|own| own.state.as_ref().is_ok_and(|state| state.knows_leader))
+        let local = state.members.iter().find(|member| member.own);
+        local.is_some_and(|member| member.state.as_ref().is_ok_and(|state| state.knows_leader))
     }
 
-    /// Why a new start is needed.
+    /// Returns the reason why the agent must be restarted, or `None` if it is alive.
     #[must_use]
     pub fn why_dead(&self) -> Option<String> {
-        self.why_dead_at(Instant::now())
+        self.liveness_failure_at(Instant::now())
     }
 
-    fn why_dead_at(&self, now: Instant) -> Option<String> {
-        let turned = *self.turned.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.saturating_duration_since(turned) > LOOP_TIMEOUT {
+    fn liveness_failure_at(&self, now: Instant) -> Option<String> {
+        let last_activity = *self.last_activity.lock().unwrap_or_else(PoisonError::into_inner);
+        if now.saturating_duration_since(last_activity) > LOOP_TIMEOUT {
             return Some("the agent's main loop has been stuck for more than a minute".to_owned());
         }
+
         let panics = self.panics.lock().unwrap_or_else(PoisonError::into_inner);
-        let repeated = panics.iter().find(|(_, times)| {
-            let recent = |at: &&Instant| now.saturating_duration_since(**at) <= PANIC_TIME;
-            times.iter().filter(recent).count() >= MAX_PANICS
+        let failing_task = panics.iter().find(|(_, times)| {
+            let is_recent = |time: &&Instant| now.saturating_duration_since(**time) <= PANIC_WINDOW;
+            times.iter().filter(is_recent).count() >= MAX_PANICS
         });
-        repeated.map(|(task, _)| format!("agent task {task} keeps panicking"))
+        failing_task.map(|(task, _)| format!("agent task {task} keeps panicking"))
     }
 
-    fn panicked(&self, task: &str, at: Instant) {
+    fn record_panic(&self, task: &str, now: Instant) {
         let mut panics = self.panics.lock().unwrap_or_else(PoisonError::into_inner);
         let times = panics.entry(task.to_owned()).or_default();
-        times.push(at);
-        let old = times.len().saturating_sub(MAX_PANICS);
-        times.drain(..old);
+        times.push(now);
+
+        let excess = times.len().saturating_sub(MAX_PANICS);
+        times.drain(..excess);
     }
 
-    /// All that is known, as of `now`.
+    /// Returns a report of the agent's status as of `now`.
     #[must_use]
     pub fn report(&self, now: DateTime<Utc>) -> StatusReport {
-        report::report(&self.about, &self.state(), self.is_alive(), now)
+        report::build_report(&self.info, &self.state(), self.is_alive(), now)
     }
 
-    /// The last drill and those before it, as their reports say.
+    /// Returns the report of the last drill and the history of earlier drills.
     #[must_use]
     pub fn drills(&self) -> Arc<KeptDrills> {
         Arc::clone(&self.state().drills)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ObservedState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-// What drills proved, against the time that may pass without a proof.
+// Drill status and warnings.
 
-/// `None` where nobody drills.
-fn drill_status(state: &State, now: DateTime<Utc>) -> Option<DrillStatus> {
+/// Compares the last successful drill with its target age. Returns `None` if drills are not in use.
+fn drill_status(state: &ObservedState, now: DateTime<Utc>) -> Option<DrillStatus> {
     let drills = &state.drills.history.drills;
     if drills.is_empty() && !state.limits.drills {
         return None;
     }
-    let proven = drills.iter().find(|one| one.proven.is_some()).cloned();
-    let age = proven.as_ref().map(|one| (now - one.ended_at).to_std().unwrap_or_default());
+
+    let last_passed = drills.iter().find(|drill| drill.proven.is_some()).cloned();
+    let age = last_passed.as_ref().map(|drill| (now - drill.ended_at).to_std().unwrap_or_default());
     Some(DrillStatus {
         last: drills.first().cloned(),
-        proven,
+        proven: last_passed,
         proven_age_seconds: age.map(|age| age.as_secs()),
         target_age_seconds: state.limits.drill_age.as_secs(),
         on_target: age.is_some_and(|age| age <= state.limits.drill_age),
     })
 }
 
-/// What is wrong with them: the worst alone, because each brings the next about.
-fn drill_warning(about: &About, drills: &DrillStatus, now: DateTime<Utc>) -> Option<StatusWarning> {
+/// Returns only the most severe drill warning, because the milder ones are consequences of it.
+fn drill_warning(agent: &About, drills: &DrillStatus, now: DateTime<Utc>) -> Option<StatusWarning> {
     let verdict = drills.last.as_ref().map(|last| last.verdict);
     let kind = match verdict {
         Some(DrillVerdict::BackupBad) => &BACKUP_BAD,
-        Some(DrillVerdict::NotCarriedOut) => &NOT_DRILLED,
-        _ if !drills.on_target => &NOT_PROVEN,
+        Some(DrillVerdict::NotCarriedOut) => &DRILL_INCOMPLETE,
+        _ if !drills.on_target => &DRILL_OVERDUE,
         _ => return None,
     };
-    let said = drills.last.as_ref().filter(|_| kind.code != NOT_PROVEN.code);
-    let since = said.or(drills.proven.as_ref()).map_or(about.started_at, |one| one.ended_at);
+
+    let failed_drill = drills.last.as_ref().filter(|_| kind.code != DRILL_OVERDUE.code);
+    let relevant_drill = failed_drill.or(drills.proven.as_ref());
+    let since = relevant_drill.map_or(agent.started_at, |drill| drill.ended_at);
+
     let target = Span::seconds(drills.target_age_seconds);
-    let text = match said {
+    let text = match failed_drill {
         Some(last) if verdict == Some(DrillVerdict::BackupBad) => {
             format!("The last drill found a bad backup: {}", last.summary)
         }
@@ -224,7 +237,7 @@ fn drill_warning(about: &About, drills: &DrillStatus, now: DateTime<Utc>) -> Opt
         None if drills.proven.is_none() => "No drill has passed yet.".to_owned(),
         None => format!("No drill has passed in the last {target}."),
     };
-    Some(kind.shown(since, now, text))
+    Some(kind.warning(since, now, text))
 }
 
 #[cfg(test)]
@@ -232,8 +245,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loop_that_hangs_is_dead_after_a_minute() {
-        let about = About {
+    fn liveness_fails_after_the_main_loop_hangs_for_a_minute() {
+        let info = About {
             name: "a".into(),
             cluster: ClusterName::default(),
             repository: None,
@@ -241,26 +254,28 @@ mod tests {
             version: "1".into(),
             started_at: DateTime::UNIX_EPOCH,
         };
-        let long = Duration::from_secs(3600);
+        let hour = Duration::from_secs(3600);
         let limits = Limits {
-            target_age: long,
-            quota_warning: long,
-            drill_age: long,
+            target_age: hour,
+            quota_warning: hour,
+            drill_age: hour,
             drills: false,
-            member_timeout: long,
-            store_timeout: long,
+            member_timeout: hour,
+            store_timeout: hour,
         };
-        let status = AgentStatus::new(about, limits);
+        let status = AgentStatus::new(info, limits);
+
         let now = Instant::now();
-        assert_eq!(status.why_dead_at(now + Duration::from_secs(59)), None);
-        assert!(status.why_dead_at(now + Duration::from_secs(61)).is_some());
+        assert_eq!(status.liveness_failure_at(now + Duration::from_secs(59)), None);
+        assert!(status.liveness_failure_at(now + Duration::from_secs(61)).is_some());
+
         status.tick();
         assert!(status.is_alive());
     }
 
     #[test]
-    fn a_task_that_panics_again_and_again_is_an_agent_that_must_be_started_anew() {
-        let about = About {
+    fn liveness_fails_while_a_task_panics_repeatedly() {
+        let info = About {
             name: "a".into(),
             cluster: ClusterName::default(),
             repository: None,
@@ -268,20 +283,25 @@ mod tests {
             version: "1".into(),
             started_at: DateTime::UNIX_EPOCH,
         };
-        let status = AgentStatus::new(about, Limits::of(&Config::default()));
+        let status = AgentStatus::new(info, Limits::of(&Config::default()));
         let failed = |task: &str| Event::TaskFailed { task: task.into(), error: "x".into() };
         let now = DateTime::UNIX_EPOCH;
+
         for task in ["hourly", "daily", "hourly", "daily"] {
             status.apply(&failed(task), now);
         }
         assert!(status.is_alive(), "twice may be chance");
-        assert!(status.report(now).warnings.iter().any(|one| one.code == "agent.task_failed"));
+        assert!(
+            status.report(now).warnings.iter().any(|warning| warning.code == "agent.task_failed")
+        );
+
         status.apply(&failed("hourly"), now);
-        let why = status.why_dead().expect("three times is not chance");
-        assert!(why.contains("hourly"), "{why}");
+        let reason = status.why_dead().expect("three times is not chance");
+        assert!(reason.contains("hourly"), "{reason}");
+
         status.tick();
         let later = Instant::now() + Duration::from_secs(901);
-        *status.turned.lock().unwrap() = later;
-        assert_eq!(status.why_dead_at(later), None, "it has run since");
+        *status.last_activity.lock().unwrap() = later;
+        assert_eq!(status.liveness_failure_at(later), None, "it has run since");
     }
 }

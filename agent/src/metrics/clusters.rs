@@ -1,5 +1,5 @@
-//! Metrics of an agent without etcd. They are made anew for each scrape, so a cluster that is
-//! forgotten takes its series with it.
+//! Exports the metrics of monitor-only mode. They are rebuilt for each scrape, so the series of a
+//! cluster that is no longer monitored disappear.
 
 use std::sync::atomic::AtomicU64;
 
@@ -9,75 +9,86 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::{Row, by, encode, gauge};
+use super::{Row, encode, gauge, with_labels};
 
-const CLUSTER: &[&str] = &["repository", "etcd_cluster"];
+const CLUSTER_LABELS: &[&str] = &["repository", "etcd_cluster"];
 
-/// All metrics of an agent without etcd.
+/// The definitions of all metrics in monitor-only mode.
 #[rustfmt::skip]
 pub const CLUSTERS_TABLE: [Row; 12] = [
-    by(&["repository"], gauge("etcdr_watch_repository_up",
+    with_labels(&["repository"], gauge("etcdr_watch_repository_up",
         "1 if the last listing of the repository succeeded")),
-    by(&["repository", "etcd_cluster", "problem"], gauge("etcdr_watch_problem",
+    with_labels(&["repository", "etcd_cluster", "problem"], gauge("etcdr_watch_problem",
         "1 if the cluster has this problem: gone, damaged, stale, two_clusters, unreadable, \
          shrunk, unproven")),
-    by(CLUSTER, gauge("etcdr_watch_snapshot_age_seconds",
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_snapshot_age_seconds",
         "Age of the newest snapshot with no known problem; +Inf if there is none")),
-    by(CLUSTER, gauge("etcdr_watch_target_age_seconds", "Target for the maximum snapshot age")),
-    by(CLUSTER, gauge("etcdr_watch_loss_seconds",
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_target_age_seconds",
+        "Target for the maximum snapshot age")),
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_loss_seconds",
         "Upper bound on the potential data loss; +Inf if nothing can be restored")),
-    by(CLUSTER, gauge("etcdr_watch_proven_timestamp_seconds",
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_proven_timestamp_seconds",
         "Unix time of the last successful drill; 0 if none has passed")),
-    by(CLUSTER, gauge("etcdr_watch_audited_timestamp_seconds",
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_audited_timestamp_seconds",
         "Unix time of the last audit report; 0 if there is none")),
-    by(CLUSTER, gauge("etcdr_watch_unsigned",
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_unsigned",
         "1 if the newest snapshot is unsigned; always 0 for external snapshots")),
-    by(CLUSTER, gauge("etcdr_watch_snapshots", "Number of snapshots of the cluster")),
-    by(CLUSTER, gauge("etcdr_watch_unreadable_snapshots",
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_snapshots",
+        "Number of snapshots of the cluster")),
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_unreadable_snapshots",
         "Number of recent snapshots that are corrupt or unreadable")),
-    by(CLUSTER, gauge("etcdr_watch_newest_bytes", "Stored size of the newest snapshot")),
-    by(CLUSTER, gauge("etcdr_watch_stored_bytes", "Stored size of all backups of the cluster")),
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_newest_bytes",
+        "Stored size of the newest snapshot")),
+    with_labels(CLUSTER_LABELS, gauge("etcdr_watch_stored_bytes",
+        "Stored size of all backups of the cluster")),
 ];
 
-/// The values of a cluster, in the order of the table.
-fn values(one: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() - 2] {
+/// Returns a cluster's metric values, in the order of [`CLUSTERS_TABLE`] without its first two
+/// rows.
+fn cluster_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() - 2] {
     let age = |seconds: Option<u64>| seconds.map_or(f64::INFINITY, |seconds| seconds as f64);
-    let time = |at: Option<DateTime<Utc>>| at.map_or(0.0, |at| at.timestamp() as f64);
+    let timestamp = |time: Option<DateTime<Utc>>| time.map_or(0.0, |time| time.timestamp() as f64);
     [
-        age(one.age_seconds),
-        one.target_age_seconds as f64,
-        age(one.loss_seconds),
-        time(one.proven_at),
-        time(one.audited_at),
-        one.unsigned.into(),
-        one.snapshots as f64,
-        one.unreadable as f64,
-        one.newest_bytes.unwrap_or(0) as f64,
-        one.bytes as f64,
+        age(cluster.age_seconds),
+        cluster.target_age_seconds as f64,
+        age(cluster.loss_seconds),
+        timestamp(cluster.proven_at),
+        timestamp(cluster.audited_at),
+        cluster.unsigned.into(),
+        cluster.snapshots as f64,
+        cluster.unreadable as f64,
+        cluster.newest_bytes.unwrap_or(0) as f64,
+        cluster.bytes as f64,
     ]
 }
 
-/// All of them in OpenMetrics text.
+/// Encodes the metrics of all clusters in the OpenMetrics text format.
 #[must_use]
 pub fn of_clusters(report: &ClustersReport) -> String {
     let mut registry = Registry::default();
-    let [up, problem, others @ ..] = CLUSTERS_TABLE.map(|row| {
+    let [set_up, set_problem, other_setters @ ..] = CLUSTERS_TABLE.map(|row| {
         let family = Family::<Vec<(&str, String)>, Gauge<f64, AtomicU64>>::default();
         registry.register(row.name, row.help, family.clone());
         move |labels: &[&str], value: f64| {
-            let labels = row.labels.iter().zip(labels).map(|(name, is)| (*name, (*is).to_owned()));
+            let labels =
+                row.labels.iter().zip(labels).map(|(name, label)| (*name, (*label).to_owned()));
             family.get_or_create(&labels.collect()).set(value);
         }
     });
-    for one in &report.repositories {
-        up(&[&one.name], one.error.is_none().into());
+
+    for repository in &report.repositories {
+        set_up(&[&repository.name], repository.error.is_none().into());
     }
-    for one in &report.clusters {
-        let (repository, cluster) = (one.repository.as_str(), one.cluster.as_str());
+    for cluster in &report.clusters {
+        let repository = cluster.repository.as_str();
+        let name = cluster.cluster.as_str();
         for kind in ProblemKind::ALL {
-            problem(&[repository, cluster, kind.name()], one.has(kind).into());
+            set_problem(&[repository, name, kind.name()], cluster.has(kind).into());
         }
-        others.iter().zip(values(one)).for_each(|(set, value)| set(&[repository, cluster], value));
+        for (set, value) in other_setters.iter().zip(cluster_values(cluster)) {
+            set(&[repository, name], value);
+        }
     }
+
     encode(&registry)
 }

@@ -1,4 +1,4 @@
-//! The pages of an agent without etcd: all clusters, the worst first.
+//! Serves the pages of monitor-only mode, which list all clusters in order of severity.
 
 use std::sync::Arc;
 
@@ -14,38 +14,50 @@ use super::format::{bytes, clusters_summary, moment, problem, relative, span};
 use super::html::Html;
 use crate::metrics;
 
-/// How all clusters are now; `None` before the repositories were first listed.
+/// A callback that returns the current report on all clusters, or `None` before the repositories
+/// have been listed.
 pub type ClusterPages = Arc<dyn Fn() -> Option<ClustersReport> + Send + Sync>;
 
 pub(super) fn router(pages: ClusterPages) -> Router {
-    let json =
+    let render_json =
         |report: ClustersReport| serde_json::to_string_pretty(&report.report()).unwrap_or_default();
     Router::new()
-        .route("/", page("text/html; charset=utf-8", |report| render(&report)))
-        .route("/status.json", page("application/json", json))
-        .route("/metrics", page(metrics::CONTENT_TYPE, |report| metrics::of_clusters(&report)))
-        .route("/readyz", page("text/plain", |_| "ready\n".to_owned()))
+        .route("/", report_route("text/html; charset=utf-8", |report| render(&report)))
+        .route("/status.json", report_route("application/json", render_json))
+        .route(
+            "/metrics",
+            report_route(metrics::CONTENT_TYPE, |report| metrics::of_clusters(&report)),
+        )
+        .route("/readyz", report_route("text/plain", |_| "ready\n".to_owned()))
         .route("/livez", get("alive\n"))
         .with_state(pages)
 }
 
-fn page(kind: &'static str, text: fn(ClustersReport) -> String) -> MethodRouter<ClusterPages> {
+/// Returns a GET route that renders the current report, or responds with 503 if there is none yet.
+fn report_route(
+    content_type: &'static str,
+    render_body: fn(ClustersReport) -> String,
+) -> MethodRouter<ClusterPages> {
     get(async move |State(pages): State<ClusterPages>| -> Response {
-        let waiting =
+        let not_listed_yet =
             (StatusCode::SERVICE_UNAVAILABLE, "the repositories have not been listed yet\n");
-        let answer = pages().map(|report| ([(header::CONTENT_TYPE, kind)], text(report)));
-        answer.ok_or(waiting).into_response()
+        let response =
+            pages().map(|report| ([(header::CONTENT_TYPE, content_type)], render_body(report)));
+        response.ok_or(not_listed_yet).into_response()
     })
 }
 
 fn render(report: &ClustersReport) -> String {
-    let (mut html, summary) = (Html::default(), clusters_summary(report));
+    let mut html = Html::default();
+    let summary = clusters_summary(report);
+
     html.raw("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
     html.raw("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
     html.put("<meta http-equiv=\"refresh\" content=\"60\"><title>", &summary, " · etcdr</title>");
     html.raw("<style>").raw(include_str!("style.css")).raw("</style></head><body><main>");
     html.put("<header><h1>etcdr · all clusters</h1><span>", moment(report.at), "</span></header>");
-    headline(&mut html, report, &summary);
+
+    write_headline(&mut html, report, &summary);
     html.raw(
         "<section><h2>Clusters by severity</h2><div class=\"scroll\"><table><thead><tr><th \
          scope=\"col\">Cluster</th><th scope=\"col\" class=\"wide\">Newest snapshot</th><th \
@@ -53,76 +65,96 @@ fn render(report: &ClustersReport) -> String {
          scope=\"col\" class=\"wide\">Last audit</th><th scope=\"col\" class=\"num \
          wide\">Snapshots</th><th scope=\"col\" class=\"num wide\">Size</th></tr></thead><tbody>",
     );
-    report.clusters.iter().for_each(|one| row(&mut html, one, report.at));
+    for cluster in &report.clusters {
+        write_cluster_rows(&mut html, cluster, report.at);
+    }
+
     html.raw("</tbody></table></div></section><section><h2>Repositories</h2><dl>");
-    for one in &report.repositories {
-        html.put("<dt>", &one.name, "</dt><dd>");
-        html.raw(if one.files { "external snapshots" } else { "etcdr repository" });
-        html.put(", last listed: ", when(one.listed_at, report.at), "");
-        one.notes.iter().for_each(|note| _ = html.put("<p class=\"soft\">", note, "</p>"));
+    for repository in &report.repositories {
+        html.put("<dt>", &repository.name, "</dt><dd>");
+        html.raw(if repository.files { "external snapshots" } else { "etcdr repository" });
+        html.put(", last listed: ", relative_or_never(repository.listed_at, report.at), "");
+        for note in &repository.notes {
+            html.put("<p class=\"soft\">", note, "</p>");
+        }
         html.raw("</dd>");
     }
+
     html.raw("</dl></section><footer><a href=\"status.json\">status.json</a>");
     html.raw("<a href=\"metrics\">metrics</a></footer></main></body></html>");
     html.finish()
 }
 
-fn headline(html: &mut Html, report: &ClustersReport, summary: &str) {
-    let silent = report.repositories.iter().any(|one| one.error.is_some());
-    let worst = report.clusters.first().and_then(|one| one.problems.first());
-    let overall = if silent { "bad" } else { worst.map_or("good", |worst| tone(worst.kind)) };
-    html.put("<section class=\"head ", overall, "\">").put("<p class=\"age\">", summary, "</p>");
+fn write_headline(html: &mut Html, report: &ClustersReport, summary: &str) {
+    let has_listing_error = report.repositories.iter().any(|repository| repository.error.is_some());
+    let worst = report.clusters.first().and_then(|cluster| cluster.problems.first());
+    let class = if has_listing_error {
+        "bad"
+    } else {
+        worst.map_or("good", |worst| problem_class(worst.kind))
+    };
+    html.put("<section class=\"head ", class, "\">").put("<p class=\"age\">", summary, "</p>");
+
     html.raw("<p class=\"row what\">");
     for kind in ProblemKind::ALL {
-        let count = report.clusters.iter().filter(|one| one.has(kind)).count();
+        let count = report.clusters.iter().filter(|cluster| cluster.has(kind)).count();
         if count > 0 {
-            html.put("<span class=\"pill ", tone(kind), "\">").text(problem(kind));
+            html.put("<span class=\"pill ", problem_class(kind), "\">").text(problem(kind));
             html.put(": ", count, "</span>");
         }
     }
     html.raw("</p>");
-    for one in &report.repositories {
-        if let Some(error) = &one.error {
-            html.put("<p class=\"what\"><b>", &one.name, "</b>: ").put("", error, "</p>");
+
+    for repository in &report.repositories {
+        if let Some(error) = &repository.error {
+            html.put("<p class=\"what\"><b>", &repository.name, "</b>: ").put("", error, "</p>");
         }
     }
     html.raw("</section>");
 }
 
-fn row(html: &mut Html, one: &ClusterStatus, now: DateTime<Utc>) {
-    html.put("<tr><td><span class=\"soft\">", &one.repository, " /</span> ");
-    html.put("<b>", &one.cluster, "</b>");
-    if one.problems.is_empty() {
+/// Writes the table row of a cluster, followed by one row for each of its problems and notes.
+fn write_cluster_rows(html: &mut Html, cluster: &ClusterStatus, now: DateTime<Utc>) {
+    html.put("<tr><td><span class=\"soft\">", &cluster.repository, " /</span> ");
+    html.put("<b>", &cluster.cluster, "</b>");
+    if cluster.problems.is_empty() {
         html.raw(" <span class=\"pill good\">OK</span>");
     }
-    if one.unsigned {
+    if cluster.unsigned {
         html.raw(" <span class=\"soft\">unsigned</span>");
     }
-    html.put("</td><td class=\"wide\" title=\"", one.newest.as_deref().unwrap_or_default(), "\">");
-    html.text(one.taken_at.map_or("none".to_owned(), |at| relative(at, now)));
-    html.put("</td><td>", one.loss_seconds.map_or("everything".to_owned(), span), "</td>");
-    html.put("<td>", when(one.proven_at, now), "</td>");
-    html.put("<td class=\"wide\">", when(one.audited_at, now), "</td>");
-    html.put("<td class=\"num wide\">", one.snapshots, "</td>");
-    html.put("<td class=\"num wide\">", bytes(one.bytes), "</td></tr>");
-    for found in &one.problems {
+
+    html.put(
+        "</td><td class=\"wide\" title=\"",
+        cluster.newest.as_deref().unwrap_or_default(),
+        "\">",
+    );
+    html.text(cluster.taken_at.map_or("none".to_owned(), |time| relative(time, now)));
+    html.put("</td><td>", cluster.loss_seconds.map_or("everything".to_owned(), span), "</td>");
+    html.put("<td>", relative_or_never(cluster.proven_at, now), "</td>");
+    html.put("<td class=\"wide\">", relative_or_never(cluster.audited_at, now), "</td>");
+    html.put("<td class=\"num wide\">", cluster.snapshots, "</td>");
+    html.put("<td class=\"num wide\">", bytes(cluster.bytes), "</td></tr>");
+
+    for finding in &cluster.problems {
         html.put(
             "<tr class=\"more\"><td colspan=\"7\"><span class=\"pill ",
-            tone(found.kind),
+            problem_class(finding.kind),
             "\">",
         );
-        html.text(problem(found.kind)).put("</span> ", &found.text, "</td></tr>");
+        html.text(problem(finding.kind)).put("</span> ", &finding.text, "</td></tr>");
     }
-    for note in one.notices.iter().filter(|notice| !notice.is_warning()) {
+    for note in cluster.notices.iter().filter(|notice| !notice.is_warning()) {
         html.put("<tr class=\"more\"><td colspan=\"7\" class=\"soft\">", &note.text, "</td></tr>");
     }
 }
 
-fn when(at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> String {
-    at.map_or("never".to_owned(), |at| relative(at, now))
+fn relative_or_never(time: Option<DateTime<Utc>>, now: DateTime<Utc>) -> String {
+    time.map_or("never".to_owned(), |time| relative(time, now))
 }
 
-fn tone(kind: ProblemKind) -> &'static str {
+/// Returns the CSS class for the severity of a problem.
+fn problem_class(kind: ProblemKind) -> &'static str {
     if kind <= ProblemKind::TwoClusters { "bad" } else { "near" }
 }
 
@@ -131,11 +163,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_file_is_no_markup() {
+    fn file_names_are_html_escaped() {
         let name = "\"><script>\u{1b}.db";
-        let mut one = ClusterStatus { newest: Some(name.to_owned()), ..ClusterStatus::default() };
-        one.add(ProblemKind::Unreadable, name);
-        let page = render(&ClustersReport { clusters: vec![one], ..ClustersReport::default() });
+        let mut cluster =
+            ClusterStatus { newest: Some(name.to_owned()), ..ClusterStatus::default() };
+        cluster.add(ProblemKind::Unreadable, name);
+        let page = render(&ClustersReport { clusters: vec![cluster], ..ClustersReport::default() });
         assert_eq!(page.matches("&quot;&gt;&lt;script&gt;").count(), 2);
         assert!(!page.contains("<script") && !page.contains('\u{1b}'));
     }

@@ -1,5 +1,5 @@
-//! The page of a drill: one document that needs nothing else, for somebody who never saw a
-//! terminal. The verdict comes first, in a sentence; then what it rests on.
+//! Renders a drill report as a self-contained HTML page for nontechnical readers. The verdict comes
+//! first, followed by the evidence.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::report::{
@@ -9,42 +9,44 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{Subcommand, message};
 
 use super::format::{bytes, grouped, moment, relative, seconds, span};
-use super::html::{CROSS, DIAMOND, DOT, Html, SQUARE, prose, round};
+use super::html::{CROSS, DIAMOND, DOT, Html, SQUARE, round_coordinate, write_message};
 
-/// The whole page. `now` is when it was made.
+/// Renders a drill report as a complete HTML document. `now` is the page's generation time.
 #[must_use]
 pub fn render_drill(report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) -> String {
     let mut html = Html::default();
     html.raw("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
     html.raw("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
-    // The page is sent around as a file, without the headers of the agent.
+    // The page is also shared as a file, without the agent's HTTP headers, so it embeds its policy.
     html.raw(
         "<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src \
          'unsafe-inline'\"><title>",
     );
-    html.text(word(report.verdict)).raw(" · ").text(&report.cluster);
+    html.text(verdict_label(report.verdict)).raw(" · ").text(&report.cluster);
     html.raw(" · recovery drill</title><style>");
     html.raw(include_str!("style.css")).raw(include_str!("drill/style.css"));
     html.raw("</style></head><body><main>");
-    header(&mut html, report);
-    verdict(&mut html, report, history, now);
+
+    write_header(&mut html, report);
+    write_verdict(&mut html, report, history, now);
     if let Some(proven) = report.proven() {
-        facts(&mut html, &proven);
+        write_key_figures(&mut html, &proven);
     }
-    for run in report.scenarios.iter().take(MAX_RUNS) {
-        rehearsed(&mut html, run, report.deciding_run() != Some(run));
+    for run in report.scenarios.iter().take(MAX_SCENARIOS) {
+        write_scenario(&mut html, run, report.deciding_run() != Some(run));
     }
-    draw_history(&mut html, report, history, now);
-    footer(&mut html, report, now);
+    write_history(&mut html, report, history, now);
+    write_footer(&mut html, report, now);
+
     html.raw("</main></body></html>");
     html.finish()
 }
 
-/// Scenarios that are shown: more than there are kinds.
-const MAX_RUNS: usize = 20;
+/// The maximum number of scenarios on the page, which exceeds the number of scenario kinds.
+const MAX_SCENARIOS: usize = 20;
 
-/// The verdict in a word or two.
-const fn word(verdict: DrillVerdict) -> &'static str {
+/// Returns a short label for a verdict.
+const fn verdict_label(verdict: DrillVerdict) -> &'static str {
     match verdict {
         DrillVerdict::Proven => "Passed",
         DrillVerdict::ProvenWithWarnings => "Passed with warnings",
@@ -53,7 +55,8 @@ const fn word(verdict: DrillVerdict) -> &'static str {
     }
 }
 
-const fn tone(verdict: DrillVerdict) -> &'static str {
+/// Returns the CSS class that colors a verdict.
+const fn verdict_class(verdict: DrillVerdict) -> &'static str {
     match verdict {
         DrillVerdict::Proven => "good",
         DrillVerdict::ProvenWithWarnings | DrillVerdict::NotCarriedOut => "near",
@@ -61,7 +64,7 @@ const fn tone(verdict: DrillVerdict) -> &'static str {
     }
 }
 
-const fn sentence(verdict: DrillVerdict) -> &'static str {
+const fn verdict_sentence(verdict: DrillVerdict) -> &'static str {
     match verdict {
         DrillVerdict::Proven => "The backup was restored successfully.",
         DrillVerdict::ProvenWithWarnings => {
@@ -74,8 +77,8 @@ const fn sentence(verdict: DrillVerdict) -> &'static str {
     }
 }
 
-/// What was rehearsed, for somebody who does not know the names.
-const fn title(scenario: DrillScenario) -> &'static str {
+/// Returns a plain-language title for a scenario.
+const fn scenario_title(scenario: DrillScenario) -> &'static str {
     match scenario {
         DrillScenario::Latest => "Loss of the whole cluster",
         DrillScenario::RandomSecond => "Restore to a random point in time",
@@ -90,17 +93,25 @@ const fn title(scenario: DrillScenario) -> &'static str {
     }
 }
 
-fn header(html: &mut Html, report: &DrillReport) {
+fn write_header(html: &mut Html, report: &DrillReport) {
     html.put("<header><h1>Recovery drill · ", &report.cluster, "</h1>");
     html.put("<span>", moment(report.started_at), "</span></header>");
 }
 
-fn verdict(html: &mut Html, report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) {
-    html.put("<section class=\"head ", tone(report.verdict), "\"><span class=\"pill\">");
-    html.put("", word(report.verdict), "</span><p class=\"verdict\">");
-    html.put("", sentence(report.verdict), "</p>");
-    html.put("<p class=\"soft\">", clipped(&report.summary), "</p>");
-    let next = match report.verdict {
+/// Writes the verdict. If the drill did not pass, adds advice and the time of the last successful
+/// drill.
+fn write_verdict(
+    html: &mut Html,
+    report: &DrillReport,
+    history: &DrillHistory,
+    now: DateTime<Utc>,
+) {
+    html.put("<section class=\"head ", verdict_class(report.verdict), "\"><span class=\"pill\">");
+    html.put("", verdict_label(report.verdict), "</span><p class=\"verdict\">");
+    html.put("", verdict_sentence(report.verdict), "</p>");
+    html.put("<p class=\"soft\">", truncate_text(&report.summary), "</p>");
+
+    let advice = match report.verdict {
         DrillVerdict::BackupBad => {
             message![
                 "Take a new snapshot now. Then check the other snapshots with ",
@@ -114,113 +125,123 @@ fn verdict(html: &mut Html, report: &DrillReport, history: &DrillHistory, now: D
             return;
         }
     };
+
     html.raw("<div class=\"state\"><p>");
-    prose(html, &next);
-    let earlier =
-        history.drills.iter().find(|one| one.proven.is_some() && one.drill < report.drill);
-    match earlier {
-        Some(one) => html.put(" The last successful drill was ", relative(one.ended_at, now), "."),
+    write_message(html, &advice);
+    let last_passed =
+        history.drills.iter().find(|drill| drill.proven.is_some() && drill.drill < report.drill);
+    match last_passed {
+        Some(drill) => {
+            html.put(" The last successful drill was ", relative(drill.ended_at, now), ".")
+        }
         None => html.raw(" No earlier drill has passed."),
     };
     html.raw("</p></div></section>");
 }
 
-/// What somebody who answers for the cluster asks first.
-fn facts(html: &mut Html, proven: &ProvenRestore) {
+/// Writes the key figures: recovery time, potential data loss, verification result and snapshot
+/// time.
+fn write_key_figures(html: &mut Html, proven: &ProvenRestore) {
     html.raw("<div class=\"cards\">");
-    card(
+    write_card(
         html,
         "Recovery time",
         &seconds(proven.rto_seconds),
         "from the start of the restore to a healthy cluster",
     );
+
     let age = proven.rpo.and_then(|rpo| rpo.age_seconds);
     let behind = match proven.rpo.and_then(|rpo| rpo.revisions_behind) {
         Some(1) => "; 1 revision behind".to_owned(),
         Some(count @ 0..) => format!("; {} revisions behind", grouped(count.unsigned_abs())),
         _ => String::new(),
     };
-    let lost = age.map_or_else(|| "Unknown".to_owned(), span);
-    let more = format!("age of the backup when the drill started{behind}");
-    card(html, "Potential data loss", &lost, &more);
-    let main = match proven.differences {
+    let data_loss = age.map_or_else(|| "Unknown".to_owned(), span);
+    let detail = format!("age of the backup when the drill started{behind}");
+    write_card(html, "Potential data loss", &data_loss, &detail);
+
+    let value = match proven.differences {
         0 => "No differences".to_owned(),
         1 => "1 difference".to_owned(),
         count => format!("{count} differences"),
     };
-    card(html, "Verification", &main, &format!("checks run: {}", proven.checks));
+    write_card(html, "Verification", &value, &format!("checks run: {}", proven.checks));
+
     let snapshot = &proven.snapshot;
-    let taken = snapshot.taken_at.map(|at| at.format("%b %-d, %H:%M UTC").to_string());
+    let taken = snapshot.taken_at.map(|time| time.format("%b %-d, %H:%M UTC").to_string());
     let taken = taken.unwrap_or_else(|| "Unknown".to_owned());
-    let more = format!("{}, revision {}", bytes(snapshot.db_size), snapshot.revision);
-    card(html, "Snapshot time", &taken, &more);
+    let detail = format!("{}, revision {}", bytes(snapshot.db_size), snapshot.revision);
+    write_card(html, "Snapshot time", &taken, &detail);
     html.raw("</div>");
 }
 
-fn card(html: &mut Html, title: &'static str, main: &str, more: &str) {
-    html.put("<section><h2>", title, "</h2><b>").put("", main, "</b><p>");
-    html.put("", more, "</p></section>");
+fn write_card(html: &mut Html, title: &'static str, value: &str, detail: &str) {
+    html.put("<section><h2>", title, "</h2><b>").put("", value, "</b><p>");
+    html.put("", detail, "</p></section>");
 }
 
-/// One scenario: what came of it, how long each step took, and what was compared.
-fn rehearsed(html: &mut Html, run: &DrillRun, summary: bool) {
-    html.put("<section class=\"run ", tone(run.verdict), "\"><div class=\"row\"><h3>");
-    html.put("", title(run.scenario), "</h3><span class=\"pill\">");
-    html.put("", word(run.verdict), "</span></div>");
-    // That of the page may be its own.
-    if summary {
-        html.put("<p class=\"soft\">", clipped(&run.summary), "</p>");
+/// Writes the section for one scenario: its verdict, step durations and checks.
+fn write_scenario(html: &mut Html, run: &DrillRun, show_summary: bool) {
+    html.put("<section class=\"run ", verdict_class(run.verdict), "\"><div class=\"row\"><h3>");
+    html.put("", scenario_title(run.scenario), "</h3><span class=\"pill\">");
+    html.put("", verdict_label(run.verdict), "</span></div>");
+    // The scenario that decided the verdict already has its summary at the top of the page.
+    if show_summary {
+        html.put("<p class=\"soft\">", truncate_text(&run.summary), "</p>");
     }
-    draw_way_back(html, run);
-    checks_table(html, run);
+
+    write_recovery_steps(html, run);
+    write_checks_table(html, run);
+
     let members = match run.members {
         0 => None,
         1 => Some("1 member".to_owned()),
         count => Some(format!("{count} members")),
     };
-    let etcd = run.etcd_version.as_ref().map(|version| format!("etcd {}", clipped(version)));
+    let etcd = run.etcd_version.as_ref().map(|version| format!("etcd {}", truncate_text(version)));
     let snapshot = run.snapshot.as_ref().map(|snapshot| snapshot.id.to_string());
-    let moment = run.snapshot.as_ref().and_then(|one| one.moment.as_deref()).map(clipped);
-    let about: Vec<_> = [members, etcd, moment, snapshot].into_iter().flatten().collect();
-    if !about.is_empty() {
-        html.put("<p class=\"mono soft about\">", about.join(" · "), "</p>");
+    let point_in_time =
+        run.snapshot.as_ref().and_then(|snapshot| snapshot.moment.as_deref()).map(truncate_text);
+    let details: Vec<_> = [members, etcd, point_in_time, snapshot].into_iter().flatten().collect();
+    if !details.is_empty() {
+        html.put("<p class=\"mono soft about\">", details.join(" · "), "</p>");
     }
     html.raw("</section>");
 }
 
-fn footer(html: &mut Html, report: &DrillReport, now: DateTime<Utc>) {
+fn write_footer(html: &mut Html, report: &DrillReport, now: DateTime<Utc>) {
     html.put("<footer><span>drill ", report.drill, "</span><span>etcdr ");
-    html.put("", clipped(&report.tool_version), "</span>");
+    html.put("", truncate_text(&report.tool_version), "</span>");
     if let Some(agent) = &report.by {
-        html.put("<span>by agent ", clipped(agent), "</span>");
+        html.put("<span>by agent ", truncate_text(agent), "</span>");
     }
-    html.put("<span>took ", took(report), "</span>");
+    html.put("<span>took ", format_drill_duration(report), "</span>");
     html.put("<span>page generated ", moment(now), "</span></footer>");
 }
 
-fn took(report: &DrillReport) -> String {
+fn format_drill_duration(report: &DrillReport) -> String {
     span((report.ended_at - report.started_at).num_seconds().max(0).unsigned_abs())
 }
 
-/// Characters of a text that are shown: a command of the user's may have said much.
-const MAX_TEXT: usize = 600;
+/// The maximum number of characters shown per text. The output of a custom check can be long.
+const MAX_TEXT_CHARS: usize = 600;
 
-fn clipped(text: &str) -> String {
-    match text.char_indices().nth(MAX_TEXT) {
-        Some((at, _)) => {
-            format!("{}… (truncated; see the JSON report)", text.get(..at).unwrap_or(text))
+fn truncate_text(text: &str) -> String {
+    match text.char_indices().nth(MAX_TEXT_CHARS) {
+        Some((end, _)) => {
+            format!("{}… (truncated; see the JSON report)", text.get(..end).unwrap_or(text))
         }
         None => text.to_owned(),
     }
 }
 
-// What was compared. What differs comes first.
+// The table of checks, with failures first.
 
-/// Checks that are shown.
+/// The maximum number of checks shown per scenario.
 const MAX_CHECKS: usize = 200;
 
-/// Greater is shown earlier.
-const fn weight(outcome: DrillOutcome) -> u8 {
+/// Returns the sort rank of a check outcome. Higher ranks are listed first.
+const fn severity_rank(outcome: DrillOutcome) -> u8 {
     match outcome {
         DrillOutcome::Failed => 3,
         DrillOutcome::Warning => 2,
@@ -229,7 +250,7 @@ const fn weight(outcome: DrillOutcome) -> u8 {
     }
 }
 
-const fn outcome_words(outcome: DrillOutcome) -> (&'static str, &'static str) {
+const fn outcome_class_and_label(outcome: DrillOutcome) -> (&'static str, &'static str) {
     match outcome {
         DrillOutcome::Passed => ("good", "Passed"),
         DrillOutcome::Warning => ("near", "Warning"),
@@ -238,8 +259,8 @@ const fn outcome_words(outcome: DrillOutcome) -> (&'static str, &'static str) {
     }
 }
 
-/// What each check asks, for somebody who does not know the names.
-const TITLES: [(&str, &str); 29] = [
+/// The plain-language title of each check, by check name.
+const CHECK_TITLES: [(&str, &str); 29] = [
     ("sandbox", "A private sandbox can be created"),
     ("space", "Enough disk space is available"),
     ("limit.size", "The backup is within the size limit"),
@@ -271,52 +292,53 @@ const TITLES: [(&str, &str); 29] = [
     ("kubernetes", "Kubernetes objects can be decoded"),
 ];
 
-fn checks_table(html: &mut Html, run: &DrillRun) {
+fn write_checks_table(html: &mut Html, run: &DrillRun) {
     if run.checks.is_empty() {
         return;
     }
+
     let mut checks: Vec<&DrillCheck> = run.checks.iter().collect();
-    // In order otherwise.
-    checks.sort_by_key(|check| std::cmp::Reverse(weight(check.outcome)));
+    // The sort is stable, so checks with the same outcome keep their order.
+    checks.sort_by_key(|check| std::cmp::Reverse(severity_rank(check.outcome)));
+
     html.raw("<div class=\"scroll\"><table class=\"checks\"><caption>Checks</caption>");
     html.raw("<thead><tr><th scope=\"col\">Check</th><th scope=\"col\">Result</th>");
     html.raw("<th scope=\"col\">Details</th></tr></thead><tbody>");
     for check in checks.iter().take(MAX_CHECKS) {
-        check_row(html, check);
+        write_check_row(html, check);
     }
     html.raw("</tbody></table></div>");
+
     if checks.len() > MAX_CHECKS {
-        let rest = checks.len() - MAX_CHECKS;
-        html.put("<p class=\"soft\">… and ", rest, " more in the report</p>");
+        let omitted = checks.len() - MAX_CHECKS;
+        html.put("<p class=\"soft\">… and ", omitted, " more in the report</p>");
     }
 }
 
-fn check_row(html: &mut Html, check: &DrillCheck) {
-    let (tone, word) = outcome_words(check.outcome);
-    let title = TITLES.iter().find(|(name, _)| *name == check.name).map(|(_, title)| *title);
-    html.raw("<tr><td class=\"name\">").text(title.unwrap_or(&clipped(&check.name)));
+fn write_check_row(html: &mut Html, check: &DrillCheck) {
+    let (class, label) = outcome_class_and_label(check.outcome);
+    let title = CHECK_TITLES.iter().find(|(name, _)| *name == check.name).map(|(_, title)| *title);
+    html.raw("<tr><td class=\"name\">").text(title.unwrap_or(&truncate_text(&check.name)));
     if title.is_some() {
         html.put("<br><span class=\"mono soft\">", &check.name, "</span>");
     }
-    html.put("</td><td class=\"", tone, "\"><span class=\"tone\">").put(
-        "",
-        word,
-        "</span></td><td>",
-    );
-    html.text(clipped(&check.found));
+
+    html.put("</td><td class=\"", class, "\"><span class=\"tone\">");
+    html.put("", label, "</span></td><td>");
+    html.text(truncate_text(&check.found));
     if matches!(check.outcome, DrillOutcome::Warning | DrillOutcome::Failed) {
-        html.put("<br><span class=\"soft\">expected: ", clipped(&check.expected), "</span>");
+        html.put("<br><span class=\"soft\">expected: ", truncate_text(&check.expected), "</span>");
     }
     if let Some(note) = &check.note {
-        html.put("<br><span class=\"soft\">", clipped(note), "</span>");
+        html.put("<br><span class=\"soft\">", truncate_text(note), "</span>");
     }
     html.raw("</td></tr>");
 }
 
-// The way back, step by step: each bar begins where the one before it ends, so that the longest
-// one shows what an hour of work would shorten.
+// The recovery steps as a waterfall chart. Each bar starts where the previous one ends, so the
+// longest bar shows which step is most worth optimizing.
 
-/// Steps that are shown: a run has each of them once.
+/// The maximum number of steps shown. Each step normally occurs once per scenario.
 const MAX_STEPS: usize = 20;
 
 const fn stage_title(stage: DrillStage) -> &'static str {
@@ -331,67 +353,87 @@ const fn stage_title(stage: DrillStage) -> &'static str {
     }
 }
 
-fn draw_way_back(html: &mut Html, run: &DrillRun) {
-    let way_back = |one: &&DrillStep| one.step.is_way_back();
-    let steps: Vec<_> = run.steps.iter().filter(way_back).take(MAX_STEPS).collect();
-    let whole: f64 = steps.iter().map(|one| one.seconds).sum();
+fn write_recovery_steps(html: &mut Html, run: &DrillRun) {
+    let is_recovery_step = |step: &&DrillStep| step.step.is_way_back();
+    let steps: Vec<_> = run.steps.iter().filter(is_recovery_step).take(MAX_STEPS).collect();
+    let total_seconds: f64 = steps.iter().map(|step| step.seconds).sum();
     if steps.is_empty() {
         return;
     }
+
     html.raw("<table class=\"steps\"><caption>Recovery steps</caption><tbody>");
-    let mut begins = 0.0;
-    for one in steps {
-        let share = |part: f64| round((part / whole.max(f64::MIN_POSITIVE) * 100.0).min(100.0));
-        html.put("<tr><th scope=\"row\">", stage_title(one.step), "</th><td aria-hidden=\"true\">");
+    let mut elapsed = 0.0;
+    for step in steps {
+        let percent = |part: f64| {
+            round_coordinate((part / total_seconds.max(f64::MIN_POSITIVE) * 100.0).min(100.0))
+        };
+        html.put(
+            "<tr><th scope=\"row\">",
+            stage_title(step.step),
+            "</th><td aria-hidden=\"true\">",
+        );
         html.raw("<svg width=\"100%\" height=\"14\"><rect class=\"rail\" width=\"100%\" ");
         html.raw("height=\"14\" rx=\"3\"/>");
-        // A step of a moment is still a step: it gets a line.
-        html.put("<rect class=\"bar\" height=\"14\" rx=\"3\" x=\"", share(begins), "%\" width=\"");
-        html.put("", share(one.seconds).max(0.4), "%\"/></svg></td>");
-        html.put("<td class=\"num\">", seconds(one.seconds), "</td></tr>");
-        begins += one.seconds;
+        // The minimum width keeps very short steps visible.
+        html.put(
+            "<rect class=\"bar\" height=\"14\" rx=\"3\" x=\"",
+            percent(elapsed),
+            "%\" width=\"",
+        );
+        html.put("", percent(step.seconds).max(0.4), "%\"/></svg></td>");
+        html.put("<td class=\"num\">", seconds(step.seconds), "</td></tr>");
+        elapsed += step.seconds;
     }
     html.raw("</tbody>");
+
     if let Some(rto) = run.rto_seconds {
-        // A cluster that serves wrong data is not back.
-        let what =
+        // A cluster that serves wrong data has not recovered.
+        let label =
             if run.verdict.is_proven() { "Recovery time" } else { "Time until etcd was serving" };
-        html.put("<tfoot><tr><th scope=\"row\">", what, "</th><td></td><td class=\"num\">");
+        html.put("<tfoot><tr><th scope=\"row\">", label, "</th><td></td><td class=\"num\">");
         html.put("", seconds(rto), "</td></tr></tfoot>");
     }
     html.raw("</table>");
 }
 
-// Drills over time: what each came to, and how long the way back took.
+// The drill history: the verdict and recovery time of each drill.
 
-/// Drills that are shown.
-const MAX_SHOWN: usize = 60;
-/// Drills that stand in the table.
-const MAX_ROWS: usize = 20;
-/// The chart, in pixels from the top.
-const TOP: f64 = 16.0;
-const HEIGHT: f64 = 110.0;
+/// The maximum number of drills in the history chart.
+const MAX_CHART_DRILLS: usize = 60;
+/// The maximum number of drills in the history table.
+const MAX_TABLE_DRILLS: usize = 20;
+/// The distance from the top of the SVG to the plot area, in pixels.
+const PLOT_TOP: f64 = 16.0;
+/// The height of the plot area, in pixels.
+const PLOT_HEIGHT: f64 = 110.0;
 
-fn draw_history(html: &mut Html, report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) {
-    // Its own report may not be in the repository yet, or never get there.
-    let own = report.summarised();
-    let others = history.drills.iter().filter(|one| one.drill != own.drill);
-    let mut drills: Vec<&DrillSummary> = others.chain([&own]).collect();
-    drills.sort_by_key(|one| std::cmp::Reverse(one.drill));
-    drills.truncate(MAX_SHOWN);
+fn write_history(
+    html: &mut Html,
+    report: &DrillReport,
+    history: &DrillHistory,
+    now: DateTime<Utc>,
+) {
+    // This drill's report may not be in the repository yet, or may never be stored there.
+    let current = report.summarised();
+    let others = history.drills.iter().filter(|drill| drill.drill != current.drill);
+    let mut drills: Vec<&DrillSummary> = others.chain([&current]).collect();
+    drills.sort_by_key(|drill| std::cmp::Reverse(drill.drill));
+    drills.truncate(MAX_CHART_DRILLS);
+
     html.raw("<section><h2>Drill history</h2>");
-    let good = drills.iter().filter(|one| one.verdict.is_proven()).count();
+    let passed = drills.iter().filter(|drill| drill.verdict.is_proven()).count();
     match drills.as_slice() {
         [_] => {
             html.raw("<p class=\"soft\">This is the first drill.</p></section>");
             return;
         }
         all => {
-            let line = format!("{good} of the last {} drills passed.", all.len());
+            let line = format!("{passed} of the last {} drills passed.", all.len());
             html.put("<p>", line, "</p>");
         }
     }
-    let times = drills.iter().filter_map(|one| Some(one.proven.as_ref()?.rto_seconds));
+
+    let times = drills.iter().filter_map(|drill| Some(drill.proven.as_ref()?.rto_seconds));
     if let Some(longest) = times.reduce(f64::max) {
         html.put(
             "<p class=\"soft\">The chart shows the recovery time of each drill. The longest was ",
@@ -400,65 +442,88 @@ fn draw_history(html: &mut Html, report: &DrillReport, history: &DrillHistory, n
         );
         html.raw(".</p>");
     }
-    history_chart(html, &drills);
-    history_table(html, &drills, now);
+
+    write_history_chart(html, &drills);
+    write_history_table(html, &drills, now);
     if !history.doubtful.is_empty() {
         let count = history.doubtful.len();
-        let what = if count == 1 { "report was" } else { "reports were" };
-        html.put("<p class=\"soft\">", format!("{count} untrusted {what} ignored: "), "");
+        let noun_and_verb = if count == 1 { "report was" } else { "reports were" };
+        html.put("<p class=\"soft\">", format!("{count} untrusted {noun_and_verb} ignored: "), "");
         html.put("", &history.doubtful[0].reason, ".</p>");
     }
     html.raw("</section>");
 }
 
-/// The newest drill is the first.
-fn history_chart(html: &mut Html, drills: &[&DrillSummary]) {
-    let (Some(last), Some(first)) = (drills.first(), drills.last()) else { return };
-    let (from, to) = (first.started_at, last.started_at.max(first.started_at));
-    let whole = (to - from).max(TimeDelta::hours(1)).num_seconds() as f64;
-    let rto = |one: &DrillSummary| one.proven.as_ref().map(|proven| proven.rto_seconds);
-    let top = drills.iter().filter_map(|one| rto(one)).fold(0.0, f64::max).max(1.0);
-    // Marks at the edges are whole.
-    let x = |at: DateTime<Utc>| round(1.5 + (at - from).num_seconds() as f64 / whole * 97.0);
-    let y = |seconds: f64| round(TOP + HEIGHT * (1.0 - seconds / (top * 1.1)));
+/// Writes a chart of the recovery times. `drills` must be sorted newest first.
+fn write_history_chart(html: &mut Html, drills: &[&DrillSummary]) {
+    let (Some(newest), Some(oldest)) = (drills.first(), drills.last()) else { return };
+    let from = oldest.started_at;
+    let to = newest.started_at.max(oldest.started_at);
+    let period_seconds = (to - from).max(TimeDelta::hours(1)).num_seconds() as f64;
+    let recovery_time =
+        |drill: &DrillSummary| drill.proven.as_ref().map(|proven| proven.rto_seconds);
+    let axis_max =
+        drills.iter().filter_map(|drill| recovery_time(drill)).fold(0.0, f64::max).max(1.0);
+
+    // The margin keeps the markers at the edges fully visible.
+    let x = |time: DateTime<Utc>| {
+        round_coordinate(1.5 + (time - from).num_seconds() as f64 / period_seconds * 97.0)
+    };
+    let y = |seconds: f64| {
+        round_coordinate(PLOT_TOP + PLOT_HEIGHT * (1.0 - seconds / (axis_max * 1.1)))
+    };
+
     html.put(
         "<svg role=\"img\" width=\"100%\" height=\"158\" aria-label=\"",
         chart_label(drills),
         "\">",
     );
-    for level in [0.0, top] {
+    for level in [0.0, axis_max] {
         html.put("<line class=\"grid\" x1=\"0\" x2=\"100%\" y1=\"", y(level), "\" y2=\"");
         html.put("", y(level), "\"/>");
     }
-    let mut before = None;
-    for one in drills.iter().rev() {
-        let Some(took) = rto(one) else { continue };
-        let here = (x(one.started_at), y(took));
-        if let Some((x, y)) = before.replace(here) {
+
+    let mut previous_point = None;
+    for drill in drills.iter().rev() {
+        let Some(duration) = recovery_time(drill) else { continue };
+        let point = (x(drill.started_at), y(duration));
+        if let Some((x, y)) = previous_point.replace(point) {
             html.put("<line class=\"saw\" x1=\"", x, "%\" y1=\"").put("", y, "\" x2=\"");
-            html.put("", here.0, "%\" y2=\"").put("", here.1, "\"/>");
+            html.put("", point.0, "%\" y2=\"").put("", point.1, "\"/>");
         }
     }
-    for one in drills.iter().rev() {
-        html.put("<svg x=\"", x(one.started_at), "%\" y=\"");
-        html.put("", y(rto(one).unwrap_or_default()), "\" width=\"1\" height=\"1\">");
-        html.raw(verdict_mark(one.verdict)).put("<title>", moment(one.started_at), ": ");
-        html.raw(word(one.verdict)).put(". ", clipped(&one.summary), "</title></svg>");
+
+    for drill in drills.iter().rev() {
+        html.put("<svg x=\"", x(drill.started_at), "%\" y=\"");
+        html.put("", y(recovery_time(drill).unwrap_or_default()), "\" width=\"1\" height=\"1\">");
+        html.raw(verdict_marker(drill.verdict)).put("<title>", moment(drill.started_at), ": ");
+        html.raw(verdict_label(drill.verdict)).put(
+            ". ",
+            truncate_text(&drill.summary),
+            "</title></svg>",
+        );
     }
-    let days = |at: DateTime<Utc>| at.format("%b %-d").to_string();
-    html.put("<text class=\"lab\" x=\"0\" y=\"150\">", days(from), "</text>");
-    html.put("<text class=\"lab\" x=\"100%\" y=\"150\" text-anchor=\"end\">", days(to), "</text>");
+
+    let format_day = |time: DateTime<Utc>| time.format("%b %-d").to_string();
+    html.put("<text class=\"lab\" x=\"0\" y=\"150\">", format_day(from), "</text>");
+    html.put(
+        "<text class=\"lab\" x=\"100%\" y=\"150\" text-anchor=\"end\">",
+        format_day(to),
+        "</text>",
+    );
     html.raw("</svg>");
-    history_legend(html, drills);
+    write_history_legend(html, drills);
 }
 
+/// Returns a text summary of the history chart for screen readers.
 fn chart_label(drills: &[&DrillSummary]) -> String {
-    let count = |verdict| drills.iter().filter(|one| one.verdict == verdict).count();
-    let counted = DrillVerdict::ALL.map(|verdict| format!("{} {}", count(verdict), word(verdict)));
-    format!("{} drills: {}", drills.len(), counted.join(", "))
+    let count = |verdict| drills.iter().filter(|drill| drill.verdict == verdict).count();
+    let counts =
+        DrillVerdict::ALL.map(|verdict| format!("{} {}", count(verdict), verdict_label(verdict)));
+    format!("{} drills: {}", drills.len(), counts.join(", "))
 }
 
-const fn verdict_mark(verdict: DrillVerdict) -> &'static str {
+const fn verdict_marker(verdict: DrillVerdict) -> &'static str {
     match verdict {
         DrillVerdict::Proven => DOT,
         DrillVerdict::ProvenWithWarnings => DIAMOND,
@@ -467,35 +532,36 @@ const fn verdict_mark(verdict: DrillVerdict) -> &'static str {
     }
 }
 
-/// The marks that there are.
-fn history_legend(html: &mut Html, drills: &[&DrillSummary]) {
+/// Writes a legend for the verdicts that occur in `drills`.
+fn write_history_legend(html: &mut Html, drills: &[&DrillSummary]) {
     html.raw("<p class=\"key\" aria-hidden=\"true\">");
     for verdict in DrillVerdict::ALL {
-        if drills.iter().any(|one| one.verdict == verdict) {
+        if drills.iter().any(|drill| drill.verdict == verdict) {
             html.raw("<span><svg width=\"12\" height=\"12\" viewBox=\"-6 -6 12 12\">");
-            html.raw(verdict_mark(verdict)).put("</svg>", word(verdict), "</span>");
+            html.raw(verdict_marker(verdict)).put("</svg>", verdict_label(verdict), "</span>");
         }
     }
     html.raw("</p>");
 }
 
-fn history_table(html: &mut Html, drills: &[&DrillSummary], now: DateTime<Utc>) {
+fn write_history_table(html: &mut Html, drills: &[&DrillSummary], now: DateTime<Utc>) {
     html.raw("<details><summary>Show as a table</summary><div class=\"scroll\"><table><thead><tr>");
     html.raw("<th scope=\"col\">Time</th><th scope=\"col\">Result</th>");
     html.raw("<th scope=\"col\" class=\"num\">Recovery time</th>");
     html.raw("<th scope=\"col\" class=\"num wide\">Backup age</th></tr></thead><tbody>");
-    for one in drills.iter().take(MAX_ROWS) {
-        html.put("<tr><td class=\"when\">", moment(one.started_at), "<br>");
-        html.put("<span class=\"soft\">", relative(one.started_at, now), "</span></td>");
-        html.put("<td class=\"", tone(one.verdict), "\"><span class=\"tone\">");
-        html.put("", word(one.verdict), "</span>");
-        if one.verdict != DrillVerdict::Proven {
-            html.put("<br><span class=\"soft\">", clipped(&one.summary), "</span>");
+    for drill in drills.iter().take(MAX_TABLE_DRILLS) {
+        html.put("<tr><td class=\"when\">", moment(drill.started_at), "<br>");
+        html.put("<span class=\"soft\">", relative(drill.started_at, now), "</span></td>");
+        html.put("<td class=\"", verdict_class(drill.verdict), "\"><span class=\"tone\">");
+        html.put("", verdict_label(drill.verdict), "</span>");
+        if drill.verdict != DrillVerdict::Proven {
+            html.put("<br><span class=\"soft\">", truncate_text(&drill.summary), "</span>");
         }
-        let proven = one.proven.as_ref();
-        let rto = proven.map_or("–".to_owned(), |proven| seconds(proven.rto_seconds));
+
+        let proven = drill.proven.as_ref();
+        let recovery_time = proven.map_or("–".to_owned(), |proven| seconds(proven.rto_seconds));
         let age = proven.and_then(|proven| proven.rpo?.age_seconds);
-        html.put("</td><td class=\"num\">", rto, "</td><td class=\"num wide\">");
+        html.put("</td><td class=\"num\">", recovery_time, "</td><td class=\"num wide\">");
         html.put("", age.map_or("–".to_owned(), span), "</td></tr>");
     }
     html.raw("</tbody></table></div></details>");

@@ -1,5 +1,5 @@
-//! The first card and the list below it: the worst that is the matter, then everything else that
-//! needs a look. What the card says is not said again.
+//! Renders the top of the status page: a card with the most severe problem, and a list of the
+//! remaining warnings. A problem shown in the card is not repeated in the list.
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{
@@ -7,10 +7,11 @@ use etcdr_schemas::report::{
 };
 
 use super::format::{self, relative, span};
-use super::html::{Html, prose};
-use crate::status::loss;
+use super::html::{Html, write_message};
+use crate::status::summarize_data_loss;
 
-const fn tone(health: &Health) -> &'static str {
+/// Returns the CSS class that colors the health card.
+const fn health_class(health: &Health) -> &'static str {
     match health.level {
         HealthLevel::Good => "good",
         HealthLevel::Warning => "near",
@@ -18,57 +19,57 @@ const fn tone(health: &Health) -> &'static str {
     }
 }
 
-/// The first card: the overall health, then the potential data loss, then the details.
-pub(super) fn card(html: &mut Html, report: &StatusReport, health: &Health) {
+/// Writes the health card: the overall health, then the potential data loss, then the details.
+pub(super) fn write_health_card(html: &mut Html, report: &StatusReport, health: &Health) {
     // Milder problems are listed below the card.
     let is_urgent = health.level >= HealthLevel::Urgent;
 
-    html.put("<section class=\"head ", tone(health), "\">");
+    html.put("<section class=\"head ", health_class(health), "\">");
     html.put("<p class=\"health\">", &health.title, "</p>");
     if is_urgent {
         html.raw("<p class=\"what\">");
-        prose(html, &health.message());
+        write_message(html, &health.message());
         html.raw("</p>");
     }
 
-    data_loss(html, report);
+    write_data_loss(html, report);
 
     html.raw("<dl>");
     if is_urgent {
-        advice(html, health);
+        write_advice(html, health);
     }
     // A snapshot that disappeared with its repository cannot be restored.
     if health.state != HealthState::RepositoryGone || report.newest.repository.is_some() {
-        newest(html, report);
+        write_newest_snapshot(html, report);
     }
 
     html.raw("</dl><div class=\"state\">");
-    ready(html, report);
+    write_readiness(html, report);
     if let Some(drills) = &report.drills {
-        drilled(html, drills, report.at);
+        write_drill_status(html, drills, report.at);
     }
     html.raw("</div></section>");
 }
 
-fn data_loss(html: &mut Html, report: &StatusReport) {
-    let loss = loss(report);
+fn write_data_loss(html: &mut Html, report: &StatusReport) {
+    let loss = summarize_data_loss(report);
     html.raw("<div class=\"loss\"><h2>Potential data loss if etcd were destroyed now</h2>");
     html.put("<div class=\"row\"><p class=\"age\">", loss.amount, "</p>");
     html.put("<p class=\"soft\">", loss.basis, "</p></div></div>");
 }
 
-fn advice(html: &mut Html, health: &Health) {
+fn write_advice(html: &mut Html, health: &Health) {
     if let Some(command) = &health.command {
         html.put("<dt>Suggested command</dt><dd><code>", command, "</code></dd>");
     }
     if !health.next.is_empty() {
         html.raw("<dt>What to do</dt><dd>");
-        prose(html, &health.advice());
+        write_message(html, &health.advice());
         html.raw("</dd>");
     }
 }
 
-fn newest(html: &mut Html, report: &StatusReport) {
+fn write_newest_snapshot(html: &mut Html, report: &StatusReport) {
     let newest = &report.newest;
     html.raw("<dt>Newest restorable snapshot</dt><dd>");
     match (newest.age_seconds, newest.id) {
@@ -77,6 +78,7 @@ fn newest(html: &mut Html, report: &StatusReport) {
         (None, None) if report.stored.is_none() => html.raw("not known yet"),
         (None, None) => html.raw("none"),
     };
+
     html.put(" <span class=\"soft\">(target age ", span(newest.target_age_seconds), ")</span>");
     if let Some(id) = newest.id {
         html.put("<br><span class=\"mono soft\">", id, "</span>");
@@ -87,12 +89,12 @@ fn newest(html: &mut Html, report: &StatusReport) {
     html.raw("</dd>");
 }
 
-/// Whether the next snapshot can be taken, and when it will be.
-fn ready(html: &mut Html, report: &StatusReport) {
+/// Writes whether a snapshot can be taken, and when the next one is due.
+fn write_readiness(html: &mut Html, report: &StatusReport) {
     html.raw("<div class=\"row\">");
     if report.ready {
         html.raw("<span class=\"good\"><span class=\"pill\">Ready</span></span>");
-        html.raw(if report.members.iter().all(|one| one.answered) {
+        html.raw(if report.members.iter().all(|member| member.answered) {
             "<span>etcd and the repository are reachable</span>"
         } else {
             "<span>snapshots can be taken</span>"
@@ -106,6 +108,7 @@ fn ready(html: &mut Html, report: &StatusReport) {
             }
         }
     }
+
     if let Some(capture) = &report.capture {
         html.put(
             "<span>snapshot in progress, started ",
@@ -114,29 +117,30 @@ fn ready(html: &mut Html, report: &StatusReport) {
         );
     } else if report.paused {
         html.raw("<span class=\"near\"><span class=\"pill\">Paused</span></span>");
-    } else if let Some(next) = report.schedules.iter().filter_map(|one| one.next).min() {
+    } else if let Some(next) = report.schedules.iter().filter_map(|schedule| schedule.next).min() {
         html.put("<span>next snapshot ", relative(next, report.at), "</span>");
     }
     html.raw("</div>");
 }
 
-/// What drills say of the backups; the page of the last one says more.
-fn drilled(html: &mut Html, drills: &DrillStatus, now: DateTime<Utc>) {
-    let (tone, word) = match drills.last.as_ref().map(|last| last.verdict) {
+/// Writes the drill status, with a link to the report of the last drill.
+fn write_drill_status(html: &mut Html, drills: &DrillStatus, now: DateTime<Utc>) {
+    let (class, label) = match drills.last.as_ref().map(|last| last.verdict) {
         Some(DrillVerdict::BackupBad) => ("bad", "Drill failed"),
         _ if drills.on_target => ("good", "Restore tested"),
         _ => ("near", "Drill overdue"),
     };
-    html.put("<div class=\"row drilled\"><span class=\"", tone, "\"><span class=\"pill\">");
-    html.put("", word, "</span></span><span>").put("", format::proven(drills, now), "</span>");
+
+    html.put("<div class=\"row drilled\"><span class=\"", class, "\"><span class=\"pill\">");
+    html.put("", label, "</span></span><span>").put("", format::proven(drills, now), "</span>");
     if drills.last.is_some() {
         html.raw("<a href=\"/drill\">drill report</a>");
     }
     html.raw("</div>");
 }
 
-/// Everything that needs a look, but for what the card says.
-pub(super) fn warnings(html: &mut Html, report: &StatusReport, health: &Health) {
+/// Writes the list of warnings, except those already shown in the health card.
+pub(super) fn write_warnings(html: &mut Html, report: &StatusReport, health: &Health) {
     let others = if health.level >= HealthLevel::Urgent {
         report.warnings_besides(health)
     } else {
@@ -145,27 +149,29 @@ pub(super) fn warnings(html: &mut Html, report: &StatusReport, health: &Health) 
     if others.is_empty() {
         return;
     }
+
     let title = if others.len() < report.warnings.len() { "Other warnings" } else { "Warnings" };
     html.put("<section><h2>", title, " (").put("", others.len(), ")</h2><ul class=\"warn\">");
-    for one in others {
-        warning(html, one, report.at);
+    for warning in others {
+        write_warning(html, warning, report.at);
     }
     html.raw("</ul></section>");
 }
 
-fn warning(html: &mut Html, one: &StatusWarning, now: DateTime<Utc>) {
-    let (tone, word) = if one.urgent { ("bad", "Urgent") } else { ("near", "Warning") };
-    html.put("<li class=\"", tone, "\"><span class=\"pill\">").put("", word, "</span><strong>");
-    prose(html, &one.message());
+fn write_warning(html: &mut Html, warning: &StatusWarning, now: DateTime<Utc>) {
+    let (class, label) = if warning.urgent { ("bad", "Urgent") } else { ("near", "Warning") };
+    html.put("<li class=\"", class, "\"><span class=\"pill\">").put("", label, "</span><strong>");
+    write_message(html, &warning.message());
     html.raw("</strong> <span class=\"soft\">");
-    match (now - one.since).num_seconds().max(0).unsigned_abs() {
+
+    match (now - warning.since).num_seconds().max(0).unsigned_abs() {
         0..5 => html.raw("just now"),
         seconds => html.put("active for ", span(seconds), ""),
     };
-    if one.count > 1 {
-        html.put(", seen ", one.count, " times");
+    if warning.count > 1 {
+        html.put(", seen ", warning.count, " times");
     }
     html.raw("</span><p>");
-    prose(html, &one.advice());
+    write_message(html, &warning.advice());
     html.raw("</p></li>");
 }

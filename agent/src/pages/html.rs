@@ -1,5 +1,5 @@
-//! HTML that cannot be broken out of: markup is text of ours, known when this is compiled;
-//! everything else is escaped on its way in.
+//! Builds HTML that is safe from injection. Markup must be a `&'static str`, and all other content
+//! is escaped.
 
 use std::fmt::{self, Display, Write as _};
 
@@ -7,25 +7,25 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::escape::{escape, is_hidden};
 use etcdr_schemas::{Message, MessagePart};
 
-/// A document that grows.
+/// An HTML document under construction.
 #[derive(Debug, Default)]
 pub(super) struct Html(String);
 
 impl Html {
-    /// Markup of ours.
+    /// Appends trusted markup without escaping it.
     pub(super) fn raw(&mut self, markup: &'static str) -> &mut Self {
         self.0.push_str(markup);
         self
     }
 
-    /// Text of anybody's, also inside a quoted attribute.
+    /// Appends escaped text, which is also safe inside a quoted attribute.
     pub(super) fn text(&mut self, text: impl Display) -> &mut Self {
         // Writing to a `String` does not fail.
-        let _ = write!(Escape(&mut self.0), "{text}");
+        let _ = write!(EscapingWriter(&mut self.0), "{text}");
         self
     }
 
-    /// Markup around text.
+    /// Appends escaped `text` between the markup `before` and `after`.
     pub(super) fn put(
         &mut self,
         before: &'static str,
@@ -40,8 +40,8 @@ impl Html {
     }
 }
 
-/// Renders a message, with its commands and inline code as `<code>` elements.
-pub(super) fn prose(html: &mut Html, message: &Message) {
+/// Writes a message, with its commands and inline code as `<code>` elements.
+pub(super) fn write_message(html: &mut Html, message: &Message) {
     for part in message.parts() {
         match part {
             MessagePart::Text(text) => html.text(text),
@@ -51,9 +51,10 @@ pub(super) fn prose(html: &mut Html, message: &Message) {
     }
 }
 
-struct Escape<'a>(&'a mut String);
+/// A writer that HTML-escapes everything that it appends to the string.
+struct EscapingWriter<'a>(&'a mut String);
 
-impl fmt::Write for Escape<'_> {
+impl fmt::Write for EscapingWriter<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for char in text.chars() {
             match char {
@@ -63,7 +64,7 @@ impl fmt::Write for Escape<'_> {
                 '"' => self.0.push_str("&quot;"),
                 '\'' => self.0.push_str("&#39;"),
                 '\n' => self.0.push('\n'),
-                // Not allowed in HTML, or turns the direction of what follows.
+                // These characters are invalid in HTML, or change the text direction.
                 hidden if is_hidden(hidden) => {
                     self.0.push_str(&escape(hidden.encode_utf8(&mut [0; 4])));
                 }
@@ -74,58 +75,67 @@ impl fmt::Write for Escape<'_> {
     }
 }
 
-// What charts have in common.
+// Shared chart elements.
 
-/// Something good.
+/// The chart marker for a success.
 pub(super) const DOT: &str = "<circle class=\"dot\" r=\"4.5\"/>";
-/// Something that needs a look.
+/// The chart marker for a warning.
 pub(super) const DIAMOND: &str = "<path class=\"sus\" d=\"M0-5 5 0 0 5-5 0Z\"/>";
-/// Something bad.
+/// The chart marker for a failure.
 pub(super) const CROSS: &str = "<path class=\"fail\" d=\"M-4-4 4 4M4-4-4 4\"/>";
-/// Something that did not happen.
+/// The chart marker for an operation that could not run.
 pub(super) const SQUARE: &str = "<path class=\"none\" d=\"M-4-4H4V4H-4Z\"/>";
 
-/// The time that a chart shows, up to now.
-pub(super) struct Window {
+/// The time range that a chart covers, ending at the current time.
+pub(super) struct TimeWindow {
     pub(super) from: DateTime<Utc>,
     pub(super) now: DateTime<Utc>,
 }
 
-impl Window {
-    /// Where a time is: 0 at the left edge, 1 at the right one.
-    pub(super) fn x(&self, at: DateTime<Utc>) -> f64 {
-        let whole = (self.now - self.from).num_milliseconds().max(1) as f64;
-        ((at - self.from).num_milliseconds() as f64 / whole).clamp(0.0, 1.0)
+impl TimeWindow {
+    /// Returns the horizontal position of `time`, from 0 at the left edge to 1 at the right edge.
+    pub(super) fn x_fraction(&self, time: DateTime<Utc>) -> f64 {
+        let total_millis = (self.now - self.from).num_milliseconds().max(1) as f64;
+        ((time - self.from).num_milliseconds() as f64 / total_millis).clamp(0.0, 1.0)
     }
 
-    /// Writes the times below a chart, at this height.
-    pub(super) fn times(&self, html: &mut Html, y: u32) {
-        let window = self.now - self.from;
-        let format = if window > TimeDelta::days(2) { "%b %-d" } else { "%H:%M" };
-        for (share, anchor) in [(0, "start"), (25, "middle"), (50, "middle"), (75, "middle")] {
-            let at = self.from + window * share / 100;
-            html.put("<text class=\"lab\" y=\"", y, "\" x=\"").put("", share, "%\" text-anchor=\"");
-            html.put("", anchor, "\">").put("", at.format(format), "</text>");
+    /// Writes the labels of the time axis at the vertical position `y`.
+    pub(super) fn write_time_labels(&self, html: &mut Html, y: u32) {
+        let duration = self.now - self.from;
+        let format = if duration > TimeDelta::days(2) { "%b %-d" } else { "%H:%M" };
+        for (percent, anchor) in [(0, "start"), (25, "middle"), (50, "middle"), (75, "middle")] {
+            let time = self.from + duration * percent / 100;
+            html.put("<text class=\"lab\" y=\"", y, "\" x=\"").put(
+                "",
+                percent,
+                "%\" text-anchor=\"",
+            );
+            html.put("", anchor, "\">").put("", time.format(format), "</text>");
         }
         html.put("<text class=\"lab\" y=\"", y, "\" x=\"100%\" text-anchor=\"end\">now</text>");
     }
 }
 
-/// A line through points of a stretched picture of 1000 by 1000, and the area below it.
-pub(super) fn line(html: &mut Html, points: &[(f64, f64)]) {
+/// Writes a line through `points` and shades the area below it. Coordinates refer to a 1000 by 1000
+/// view box that is stretched to fit.
+pub(super) fn write_area_line(html: &mut Html, points: &[(f64, f64)]) {
     let (Some(first), Some(last)) = (points.first(), points.last()) else { return };
-    let line: String =
-        points.iter().map(|(x, y)| format!("{},{} ", round(*x), round(*y))).collect();
-    html.put("<polygon class=\"area\" points=\"", round(first.0), ",1000 ").text(&line);
-    html.put("", round(last.0), ",1000\"/>");
+    let coordinates: String = points
+        .iter()
+        .map(|(x, y)| format!("{},{} ", round_coordinate(*x), round_coordinate(*y)))
+        .collect();
+
+    html.put("<polygon class=\"area\" points=\"", round_coordinate(first.0), ",1000 ")
+        .text(&coordinates);
+    html.put("", round_coordinate(last.0), ",1000\"/>");
     html.put(
         "<polyline class=\"saw\" vector-effect=\"non-scaling-stroke\" points=\"",
-        line,
+        coordinates,
         "\"/>",
     );
 }
 
-/// Two digits after the point are finer than any screen.
-pub(super) fn round(value: f64) -> f64 {
+/// Rounds a coordinate to two decimal places, which is finer than any screen can show.
+pub(super) fn round_coordinate(value: f64) -> f64 {
     (value * 100.0).round() / 100.0
 }

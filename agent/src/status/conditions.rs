@@ -1,5 +1,6 @@
-//! What is wrong now: conditions that events raise and clear. One that is raised again is counted,
-//! and not listed twice.
+//! Tracks the active warning conditions, which events raise and clear.
+//!
+//! Raising an active condition again increments its count instead of adding a duplicate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,58 +9,62 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::report::StatusWarning;
 use etcdr_schemas::{Message, Subcommand, message};
 
-/// A kind of condition.
+/// A kind of warning condition, with its code, urgency and default advice.
 #[derive(Debug)]
 pub(super) struct ConditionKind {
-    /// Part of the report contract: codes are added, never changed.
+    /// The stable identifier in reports. Codes may be added, but never changed.
     pub(super) code: &'static str,
-    /// Whether backups are at risk while it lasts.
+    /// Whether backups are at risk while the condition is active.
     pub(super) urgent: bool,
-    /// What to do about it, as a sentence.
-    pub(super) next: fn() -> Message,
-    /// Seconds after which it counts as over, for a condition that no event ends.
-    pub(super) fades: Option<u64>,
-    /// What else this condition brings about: while it lasts, conditions that have one of these
-    /// causes are not listed beside it. One cause is one item, with the advice that helps.
+    /// Builds the default advice on how to resolve the condition.
+    pub(super) advice: fn() -> Message,
+    /// The lifetime of a condition that no event clears, counted from when it was last raised.
+    pub(super) expires_after_seconds: Option<u64>,
+    /// The causes that this condition accounts for. While it is active, other conditions with one
+    /// of these causes are hidden, so that each root cause yields one warning with the right
+    /// advice.
     pub(super) explains: &'static [Cause],
 }
 
-/// What brings a condition about.
+/// The root cause of a condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
     /// The cluster has no quorum.
     NoQuorum,
-    /// The member beside this agent does not answer.
-    OwnSilent,
-    /// A member does not answer.
-    Silent,
-    /// No member gives its data.
+    /// The local member is unreachable.
+    LocalMemberDown,
+    /// Another member is unreachable.
+    OtherMemberDown,
+    /// An operation on etcd failed, or no member is reachable.
     Etcd,
-    /// The store fails.
+    /// The storage backend is failing.
     Store,
 }
 
-const fn urgent(code: &'static str, next: fn() -> Message) -> ConditionKind {
-    ConditionKind { code, urgent: true, next, fades: None, explains: &[] }
+/// Defines a kind of condition that puts backups at risk.
+const fn urgent(code: &'static str, advice: fn() -> Message) -> ConditionKind {
+    ConditionKind { code, urgent: true, advice, expires_after_seconds: None, explains: &[] }
 }
 
-const fn mild(code: &'static str, next: fn() -> Message) -> ConditionKind {
-    ConditionKind { code, urgent: false, next, fades: None, explains: &[] }
+/// Defines a kind of condition that does not put backups at risk.
+const fn mild(code: &'static str, advice: fn() -> Message) -> ConditionKind {
+    ConditionKind { code, urgent: false, advice, expires_after_seconds: None, explains: &[] }
 }
 
 impl ConditionKind {
-    /// As a warning that no event raises: it follows from what is known.
-    pub(super) fn shown(
+    /// Builds a warning with the default advice, for a condition that is derived from the state
+    /// instead of raised by an event.
+    pub(super) fn warning(
         &self,
         since: DateTime<Utc>,
         now: DateTime<Utc>,
         text: impl Into<Message>,
     ) -> StatusWarning {
-        self.shown_with(since, now, text.into(), (self.next)())
+        self.warning_with_advice(since, now, text.into(), (self.advice)())
     }
 
-    /// Like [`Self::shown`], with specific advice.
-    pub(super) fn shown_with(
+    /// Like [`Self::warning`], but with custom advice.
+    pub(super) fn warning_with_advice(
         &self,
         since: DateTime<Utc>,
         now: DateTime<Utc>,
@@ -81,12 +86,13 @@ impl ConditionKind {
         }
     }
 
+    /// Sets the causes that this kind of condition accounts for.
     const fn explaining(self, explains: &'static [Cause]) -> Self {
         Self { explains, ..self }
     }
 
-    /// What can bring any condition of this kind about.
-    fn causes(&self) -> &'static [Cause] {
+    /// Returns the possible causes of every condition of this kind.
+    fn implied_causes(&self) -> &'static [Cause] {
         match self.code {
             "stream.late" | "prune.failed" => &[Cause::Etcd, Cause::Store],
             _ => &[],
@@ -94,9 +100,10 @@ impl ConditionKind {
     }
 }
 
-pub(super) static OVER_AGE: ConditionKind =
+pub(super) static SNAPSHOT_OVERDUE: ConditionKind =
     urgent("age.over_target", || message!["Check the other active warnings for the cause."]);
-pub(super) static WENT_BACK: ConditionKind = urgent("revision.went_back", || {
+
+pub(super) static ROLLED_BACK: ConditionKind = urgent("revision.went_back", || {
     message![
         "If etcd lost data, restore it with the command above; ",
         Subcommand::Timeline,
@@ -104,7 +111,8 @@ pub(super) static WENT_BACK: ConditionKind = urgent("revision.went_back", || {
          clears automatically after a day or after 32 more snapshots."
     ]
 });
-pub(super) static STORE: ConditionKind = urgent("store.failed", || {
+
+pub(super) static STORE_FAILED: ConditionKind = urgent("store.failed", || {
     message![
         "Check the storage endpoint, credentials and network. Run ",
         Subcommand::ConfigCheck,
@@ -112,6 +120,7 @@ pub(super) static STORE: ConditionKind = urgent("store.failed", || {
     ]
 })
 .explaining(&[Cause::Store]);
+
 pub(super) static FAILOVER: ConditionKind = mild("store.failover", || {
     message![
         Subcommand::Restore.args(["now"]),
@@ -119,49 +128,56 @@ pub(super) static FAILOVER: ConditionKind = mild("store.failover", || {
          the primary repository when that repository is available again."
     ]
 });
-pub(super) static CONDITION: ConditionKind = mild("store.unconditional", || {
+
+pub(super) static NO_CONDITIONAL_WRITES: ConditionKind = mild("store.unconditional", || {
     message![
         "Run only one agent, or use a storage backend that supports If-None-Match. Without \
          If-None-Match, agents cannot use locks to coordinate, and scheduled defragmentation is \
          disabled."
     ]
 });
-pub(super) const NOT_KEPT: &str = "The storage backend does not support conditional writes.";
-pub(super) const KEPT_NO_MORE: &str =
+pub(super) const CONDITIONAL_WRITES_UNSUPPORTED_TEXT: &str =
+    "The storage backend does not support conditional writes.";
+pub(super) const CONDITIONAL_WRITES_BROKEN_TEXT: &str =
     "The storage backend no longer honors conditional writes: it overwrote an existing object.";
-pub(super) static TASK: ConditionKind = ConditionKind {
+
+pub(super) static TASK_PANICKED: ConditionKind = ConditionKind {
     code: "agent.task_failed",
     urgent: true,
-    next: || {
+    advice: || {
         message![
             "Report this bug, and include the surrounding log lines. The task restarts \
              automatically. If the task keeps failing, the /livez check fails, so that systemd or \
              Kubernetes restarts the agent."
         ]
     },
-    fades: Some(3600),
+    expires_after_seconds: Some(3600),
     explains: &[],
 };
-pub(super) static CAPTURE: ConditionKind = urgent("capture.failed", || {
+
+pub(super) static SNAPSHOT_FAILED: ConditionKind = urgent("capture.failed", || {
     message![
         "The agent retries at the next scheduled run. Run ",
         Subcommand::ConfigCheck,
         " to test etcd, the repository and the keys."
     ]
 });
-pub(super) static CLAIM: ConditionKind = urgent("claim.failed", || {
+
+pub(super) static LOCK_FAILED: ConditionKind = urgent("claim.failed", || {
     message![
         "Check that the agent's credentials allow creating objects under the cluster's claims/ \
          prefix."
     ]
 });
-pub(super) static SUSPECT: ConditionKind = urgent("snapshot.suspect", || {
+
+pub(super) static SNAPSHOT_SUSPECT: ConditionKind = urgent("snapshot.suspect", || {
     message![
         "If you have to restore, use the previous snapshot unless you need the changes made since \
          then. This warning clears with the next snapshot that is not suspect."
     ]
 });
-pub(super) static TWO_CLUSTERS: ConditionKind = urgent("cluster.interleaved", || {
+
+pub(super) static MULTIPLE_CLUSTERS: ConditionKind = urgent("cluster.interleaved", || {
     message![
         "Give each cluster a unique ",
         Message::code("cluster"),
@@ -169,7 +185,8 @@ pub(super) static TWO_CLUSTERS: ConditionKind = urgent("cluster.interleaved", ||
          snapshot chain and retention. To restore, specify the cluster: now@<cluster ID>."
     ]
 });
-pub(super) static RECIPIENTS: ConditionKind = urgent("repository.changed", || {
+
+pub(super) static RECIPIENTS_CHANGED: ConditionKind = urgent("repository.changed", || {
     message![
         "Find out who changed etcdr.json in the repository. If the change was intended, accept it \
          on each host. ",
@@ -178,7 +195,8 @@ pub(super) static RECIPIENTS: ConditionKind = urgent("repository.changed", || {
          the previously trusted recipients."
     ]
 });
-pub(super) static MISSING: ConditionKind = urgent("snapshots.missing", || {
+
+pub(super) static SNAPSHOTS_MISSING: ConditionKind = urgent("snapshots.missing", || {
     message![
         "Recover the missing data from earlier object versions in the bucket, and review who has \
          permission to delete objects. If the deletion was intended, run ",
@@ -186,25 +204,30 @@ pub(super) static MISSING: ConditionKind = urgent("snapshots.missing", || {
         "."
     ]
 });
-pub(super) static DISSENT: ConditionKind = urgent("members.dissent", || {
+
+pub(super) static HASH_MISMATCH: ConditionKind = urgent("members.dissent", || {
     message!["Remove the member from the cluster, then add it back with an empty data directory."]
 });
-pub(super) static DAMAGED: ConditionKind = urgent("verify.failed", || {
+
+pub(super) static SNAPSHOT_CORRUPT: ConditionKind = urgent("verify.failed", || {
     message![
         "Take a new snapshot now, and check the storage backend, because it may be returning \
          corrupt data."
     ]
 });
-pub(super) static UNCHECKED: ConditionKind = mild("verify.unchecked", || {
+
+pub(super) static VERIFY_INCOMPLETE: ConditionKind = mild("verify.unchecked", || {
     message![
         "The snapshot was read back after upload, and no corruption was found. Check \
          restore.identities and the storage backend. The next snapshot will be verified as \
          usual."
     ]
 });
-pub(super) static MEMBER: ConditionKind =
+
+pub(super) static MEMBER_DOWN: ConditionKind =
     mild("member.down", || message!["Check that member's process, network and certificates."]);
-pub(super) static OWN_MEMBER: ConditionKind = urgent("member.own_down", || {
+
+pub(super) static LOCAL_MEMBER_DOWN: ConditionKind = urgent("member.own_down", || {
     message![
         "Run ",
         Subcommand::Recover,
@@ -213,7 +236,8 @@ pub(super) static OWN_MEMBER: ConditionKind = urgent("member.own_down", || {
     ]
 })
 .explaining(&[Cause::Etcd]);
-/// The advice when no member responds.
+
+/// Returns the advice to show when no member responds.
 pub(super) fn no_member_advice() -> Message {
     message![
         "Run ",
@@ -230,12 +254,15 @@ pub(super) static NO_QUORUM: ConditionKind = urgent("cluster.no_quorum", || {
         " on a surviving host. Until then, snapshots are still taken and are marked suspect."
     ]
 })
-.explaining(&[Cause::NoQuorum, Cause::OwnSilent, Cause::Silent, Cause::Etcd]);
+.explaining(&[Cause::NoQuorum, Cause::LocalMemberDown, Cause::OtherMemberDown, Cause::Etcd]);
+
 pub(super) static MEMBER_ERRORS: ConditionKind =
     mild("member.errors", || message!["Check that member's etcd log."]);
-pub(super) static ALARM: ConditionKind =
+
+pub(super) static ETCD_ALARM: ConditionKind =
     urgent("etcd.alarm", || message!["Run ", Subcommand::Recover, " on an etcd host."]);
-pub(super) static QUOTA: ConditionKind = mild("quota.soon", || {
+
+pub(super) static QUOTA_NEAR: ConditionKind = mild("quota.soon", || {
     message![
         "Compact and defragment etcd, or raise --quota-backend-bytes. To find out what is growing, \
          run ",
@@ -243,24 +270,28 @@ pub(super) static QUOTA: ConditionKind = mild("quota.soon", || {
         "."
     ]
 });
-pub(super) static STREAM: ConditionKind = mild("stream.late", || {
+
+pub(super) static ARCHIVE_LATE: ConditionKind = mild("stream.late", || {
     message![
         "Check the etcd member and the storage backend. Until archiving resumes, newer changes are \
          backed up only by snapshots. Snapshots also depend on the storage backend."
     ]
 });
-pub(super) static CERTIFICATE: ConditionKind = mild("certificate.expires", || {
+
+pub(super) static CERTIFICATE_EXPIRING: ConditionKind = mild("certificate.expires", || {
     message![
         "Renew the certificate and replace the file. etcdr and etcd reload the file \
          automatically."
     ]
 });
-pub(super) static CERTIFICATE_OVER: ConditionKind = urgent("certificate.expired", || {
+
+pub(super) static CERTIFICATE_EXPIRED: ConditionKind = urgent("certificate.expired", || {
     message![
         "Renew the certificate and replace the file now. Connections that use the expired \
          certificate are rejected."
     ]
 });
+
 pub(super) static BACKUP_BAD: ConditionKind = urgent("drill.backup_bad", || {
     message![
         "Take a new snapshot now, then test it with ",
@@ -272,14 +303,16 @@ pub(super) static BACKUP_BAD: ConditionKind = urgent("drill.backup_bad", || {
         " checks the other snapshots."
     ]
 });
-pub(super) static NOT_DRILLED: ConditionKind = mild("drill.not_carried_out", || {
+
+pub(super) static DRILL_INCOMPLETE: ConditionKind = mild("drill.not_carried_out", || {
     message![
         "This does not mean that the backup is bad. Run ",
         Subcommand::Drill.args(["--last"]),
         " to see what stopped the drill."
     ]
 });
-pub(super) static NOT_PROVEN: ConditionKind = mild("drill.overdue", || {
+
+pub(super) static DRILL_OVERDUE: ConditionKind = mild("drill.overdue", || {
     message![
         "Check the job that runs the drills. ",
         Subcommand::DrillHistory,
@@ -288,47 +321,55 @@ pub(super) static NOT_PROVEN: ConditionKind = mild("drill.overdue", || {
         " runs one now."
     ]
 });
-pub(super) static PRUNE: ConditionKind = mild("prune.failed", || {
+
+pub(super) static PRUNE_FAILED: ConditionKind = mild("prune.failed", || {
     message![
         "Check that the agent's credentials allow listing and deleting objects. No backups are \
          at risk, but storage use keeps growing."
     ]
 });
-pub(super) static DEFRAGMENT: ConditionKind = mild("defragment.failed", || {
+
+pub(super) static DEFRAGMENT_FAILED: ConditionKind = mild("defragment.failed", || {
     message!["Check the member's health. The agent retries at the next scheduled run."]
 });
-pub(super) static COMPACT: ConditionKind = mild("compact.failed", || {
+
+pub(super) static COMPACT_FAILED: ConditionKind = mild("compact.failed", || {
     message!["Check the member's health. The agent retries at the next scheduled run."]
 });
-pub(super) static HEARTBEAT: ConditionKind = mild("heartbeat.failed", || {
+
+pub(super) static HEARTBEAT_FAILED: ConditionKind = mild("heartbeat.failed", || {
     message!["Check that watch.heartbeat_url is correct and reachable. Snapshots are not affected."]
 });
-pub(super) static CONFIG: ConditionKind = mild("config.refused", || {
+
+pub(super) static CONFIG_REJECTED: ConditionKind = mild("config.refused", || {
     message![
         "The previous configuration remains in use. Fix the file (",
         Subcommand::ConfigCheck,
         " lists the invalid settings) and reload the agent."
     ]
 });
-pub(super) static NAME_TWICE: ConditionKind = ConditionKind {
+
+pub(super) static DUPLICATE_AGENT_NAME: ConditionKind = ConditionKind {
     code: "agent.name_twice",
     urgent: true,
-    next: || {
+    advice: || {
         message![
             "Set a unique agent.name on each agent, so that you can tell them apart in logs and \
              warnings."
         ]
     },
-    fades: Some(600),
+    expires_after_seconds: Some(600),
     explains: &[],
 };
+
 pub(super) static CLOCK_SKEW: ConditionKind = mild("clock.skew", || {
     message![
         "Synchronize this host's clock with NTP. Snapshot IDs and schedules depend on an \
          accurate clock."
     ]
 });
-/// So far off that ages are wrong, and snapshots are dated wrongly.
+
+/// A clock skew so large that reported ages and snapshot timestamps are wrong.
 pub(super) static CLOCK_WRONG: ConditionKind = urgent("clock.skew", || {
     message![
         "Synchronize this host's clock with NTP, then restart the agent. Until then, the ages that \
@@ -337,7 +378,8 @@ pub(super) static CLOCK_WRONG: ConditionKind = urgent("clock.skew", || {
         " skips snapshots dated in the future."
     ]
 });
-pub(super) static COPIES_LATE: ConditionKind = mild("copies.late", || {
+
+pub(super) static REPLICATION_LATE: ConditionKind = mild("copies.late", || {
     message![
         "Check that the secondary repository is reachable. Snapshots are still saved to the \
          primary repository. To replicate manually, run ",
@@ -345,9 +387,11 @@ pub(super) static COPIES_LATE: ConditionKind = mild("copies.late", || {
         "."
     ]
 });
+
 pub(super) static PAUSED: ConditionKind = mild("schedule.paused", || {
     message!["To resume scheduled snapshots on this agent, run ", Subcommand::AgentResume, "."]
 });
+
 pub(super) static PAUSED_FOR_ALL: ConditionKind = mild("schedule.paused_for_all", || {
     message![
         "To resume scheduled snapshots, run ",
@@ -355,34 +399,40 @@ pub(super) static PAUSED_FOR_ALL: ConditionKind = mild("schedule.paused_for_all"
         " against any agent. On-demand snapshots still work."
     ]
 });
-pub(super) static CAPTURE_WARNING: ConditionKind = mild("capture.warning", || {
+
+pub(super) static SNAPSHOT_WARNING: ConditionKind = mild("capture.warning", || {
     message!["The snapshot was saved. Review this warning before you rely on the snapshot."]
 });
 
-/// Most conditions that are kept; the least recent mild ones are dropped first.
-const MAX_KEPT: usize = 40;
-/// Most conditions that are shown.
-pub(super) const MAX_SHOWN: usize = 20;
-/// Characters of one text.
-const MAX_TEXT: usize = 500;
+/// The maximum number of stored conditions. The least recent non-urgent ones are evicted first.
+const MAX_CONDITIONS: usize = 40;
+/// The maximum number of warnings in a report.
+pub(super) const MAX_WARNINGS: usize = 20;
+/// The maximum length of a condition's subject, text or advice, in characters.
+const MAX_TEXT_CHARS: usize = 500;
 
-/// The conditions that last.
+/// The active conditions, keyed by code and subject.
 #[derive(Debug, Default)]
-pub(super) struct Conditions(BTreeMap<(&'static str, String), Held>);
+pub(super) struct Conditions(BTreeMap<(&'static str, String), ActiveCondition>);
 
+/// A condition that has been raised and not yet cleared.
 #[derive(Debug)]
-struct Held {
+struct ActiveCondition {
     kind: &'static ConditionKind,
+    /// The time at which the condition was first raised.
     since: DateTime<Utc>,
-    last: DateTime<Utc>,
+    /// The time at which the condition was most recently raised.
+    last_raised_at: DateTime<Utc>,
+    /// The number of times that the condition was raised.
     count: u64,
     text: Message,
-    next: Message,
+    advice: Message,
     cause: Option<Cause>,
 }
 
 impl Conditions {
-    /// Raises a condition; `subject` distinguishes those of one kind.
+    /// Raises a condition. `subject` distinguishes conditions of the same kind, such as one per
+    /// member.
     pub(super) fn raise(
         &mut self,
         kind: &'static ConditionKind,
@@ -390,26 +440,27 @@ impl Conditions {
         text: impl Into<Message>,
         now: DateTime<Utc>,
     ) {
-        self.raise_with(kind, subject, text, (kind.next)(), now);
+        self.raise_with_advice(kind, subject, text, (kind.advice)(), now);
     }
 
-    /// Raises a condition with advice of its own.
-    pub(super) fn raise_with(
+    /// Raises a condition with custom advice.
+    pub(super) fn raise_with_advice(
         &mut self,
         kind: &'static ConditionKind,
         subject: impl ToString,
         text: impl Into<Message>,
-        next: impl Into<Message>,
+        advice: impl Into<Message>,
         now: DateTime<Utc>,
     ) {
-        let held = self.held(kind, subject, text.into(), now);
-        held.next = next.into().truncated(MAX_TEXT);
-        held.cause = None;
-        self.bound();
+        let condition = self.record_occurrence(kind, subject, text.into(), now);
+        condition.advice = advice.into().truncated(MAX_TEXT_CHARS);
+        condition.cause = None;
+        self.evict_excess();
     }
 
-    /// Raises a condition that has a known cause, which may be a condition itself.
-    pub(super) fn raise_by(
+    /// Raises a condition with a known cause. It is hidden while another condition explains that
+    /// cause.
+    pub(super) fn raise_with_cause(
         &mut self,
         kind: &'static ConditionKind,
         subject: impl ToString,
@@ -417,41 +468,46 @@ impl Conditions {
         cause: Option<Cause>,
         now: DateTime<Utc>,
     ) {
-        let held = self.held(kind, subject, text.into(), now);
-        held.next = (kind.next)();
-        held.cause = cause;
-        self.bound();
+        let condition = self.record_occurrence(kind, subject, text.into(), now);
+        condition.advice = (kind.advice)();
+        condition.cause = cause;
+        self.evict_excess();
     }
 
-    /// The condition, seen once more.
-    fn held(
+    /// Inserts or updates a condition, and increments its count.
+    fn record_occurrence(
         &mut self,
         kind: &'static ConditionKind,
         subject: impl ToString,
         text: Message,
         now: DateTime<Utc>,
-    ) -> &mut Held {
-        let key = (kind.code, subject.to_string().chars().take(MAX_TEXT).collect());
-        let held = self.0.entry(key).or_insert_with(|| Held {
+    ) -> &mut ActiveCondition {
+        let key = (kind.code, subject.to_string().chars().take(MAX_TEXT_CHARS).collect());
+        let condition = self.0.entry(key).or_insert_with(|| ActiveCondition {
             kind,
             since: now,
-            last: now,
+            last_raised_at: now,
             count: 0,
             text: Message::default(),
-            next: Message::default(),
+            advice: Message::default(),
             cause: None,
         });
-        held.kind = kind;
-        held.last = now;
-        held.text = text.truncated(MAX_TEXT);
-        held.count = held.count.saturating_add(1);
-        held
+
+        condition.kind = kind;
+        condition.last_raised_at = now;
+        condition.text = text.truncated(MAX_TEXT_CHARS);
+        condition.count = condition.count.saturating_add(1);
+        condition
     }
 
-    fn bound(&mut self) {
-        while self.0.len() > MAX_KEPT {
-            let least = self.0.iter().min_by_key(|(_, held)| (held.kind.urgent, held.last));
-            let Some(key) = least.map(|(key, _)| key.clone()) else { break };
+    /// Evicts conditions until at most [`MAX_CONDITIONS`] remain.
+    fn evict_excess(&mut self) {
+        while self.0.len() > MAX_CONDITIONS {
+            let least_important = self
+                .0
+                .iter()
+                .min_by_key(|(_, condition)| (condition.kind.urgent, condition.last_raised_at));
+            let Some(key) = least_important.map(|(key, _)| key.clone()) else { break };
             self.0.remove(&key);
         }
     }
@@ -463,57 +519,72 @@ impl Conditions {
         subject: String,
         text: Message,
     ) {
-        if let Some(held) = self.0.get_mut(&(kind.code, subject)) {
-            held.text = text.truncated(MAX_TEXT);
+        if let Some(condition) = self.0.get_mut(&(kind.code, subject)) {
+            condition.text = text.truncated(MAX_TEXT_CHARS);
         }
     }
 
-    /// Whether any condition of a kind lasts.
+    /// Returns `true` if any condition of this kind is active.
     pub(super) fn has(&self, kind: &'static ConditionKind) -> bool {
         self.0.keys().any(|(code, _)| *code == kind.code)
     }
 
-    /// Ends a condition.
+    /// Clears the condition with this kind and subject.
     pub(super) fn clear(&mut self, kind: &'static ConditionKind, subject: impl ToString) {
         self.0.remove(&(kind.code, subject.to_string()));
     }
 
-    /// Ends all conditions of a kind but those whose subject `stays` accepts.
-    pub(super) fn retain(&mut self, kind: &'static ConditionKind, stays: impl Fn(&str) -> bool) {
-        self.0.retain(|(code, subject), _| *code != kind.code || stays(subject));
+    /// Clears the conditions of this kind, except those for whose subject `keep` returns `true`.
+    pub(super) fn retain(&mut self, kind: &'static ConditionKind, keep: impl Fn(&str) -> bool) {
+        self.0.retain(|(code, subject), _| *code != kind.code || keep(subject));
     }
 
-    /// Ends all conditions of a kind.
+    /// Clears all conditions of this kind.
     pub(super) fn clear_all(&mut self, kind: &'static ConditionKind) {
         self.retain(kind, |_| false);
     }
 
-    /// Urgent ones first, then the most recent.
-    pub(super) fn shown(&self, now: DateTime<Utc>) -> Vec<StatusWarning> {
-        let lasts = |held: &&Held| match held.kind.fades {
+    /// Returns the warnings to display: urgent ones first, then the most recent. Omits conditions
+    /// that have expired or that another condition explains.
+    pub(super) fn warnings(&self, now: DateTime<Utc>) -> Vec<StatusWarning> {
+        let is_active = |condition: &&ActiveCondition| match condition.kind.expires_after_seconds {
             Some(seconds) => {
-                let past = (now - held.last).to_std().unwrap_or_default();
-                past < Duration::from_secs(seconds)
+                let elapsed = (now - condition.last_raised_at).to_std().unwrap_or_default();
+                elapsed < Duration::from_secs(seconds)
             }
             None => true,
         };
-        let explained = |held: &&Held| {
-            let mut others =
-                self.0.values().filter(|other| other.kind.code != held.kind.code).filter(lasts);
-            let causes = || held.cause.iter().chain(held.kind.causes());
+        let is_explained = |condition: &&ActiveCondition| {
+            let mut others = self
+                .0
+                .values()
+                .filter(|other| other.kind.code != condition.kind.code)
+                .filter(is_active);
+            let causes = || condition.cause.iter().chain(condition.kind.implied_causes());
             others.any(|other| causes().any(|cause| other.kind.explains.contains(cause)))
         };
-        let mut all: Vec<&Held> =
-            self.0.values().filter(lasts).filter(|held| !explained(held)).collect();
-        all.sort_by_key(|held| (!held.kind.urgent, std::cmp::Reverse(held.last)));
-        all.into_iter().take(MAX_SHOWN).map(Held::warning).collect()
+
+        let mut visible: Vec<&ActiveCondition> = self
+            .0
+            .values()
+            .filter(is_active)
+            .filter(|condition| !is_explained(condition))
+            .collect();
+        visible.sort_by_key(|condition| {
+            (!condition.kind.urgent, std::cmp::Reverse(condition.last_raised_at))
+        });
+        visible.into_iter().take(MAX_WARNINGS).map(ActiveCondition::to_warning).collect()
     }
 }
 
-impl Held {
-    fn warning(&self) -> StatusWarning {
-        let warning =
-            self.kind.shown_with(self.since, self.last, self.text.clone(), self.next.clone());
+impl ActiveCondition {
+    fn to_warning(&self) -> StatusWarning {
+        let warning = self.kind.warning_with_advice(
+            self.since,
+            self.last_raised_at,
+            self.text.clone(),
+            self.advice.clone(),
+        );
         StatusWarning { count: self.count, ..warning }
     }
 }

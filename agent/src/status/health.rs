@@ -1,5 +1,7 @@
-//! Decides what is the worst that is the matter. The page, `etcdr status`, its exit code and
-//! `status.json` all ask here.
+//! Determines the overall health of an agent from its most severe problem.
+//!
+//! The status page, `status.json`, and the output and exit code of `etcdr status` all use this
+//! result.
 
 use std::fmt;
 
@@ -12,50 +14,54 @@ use etcdr_schemas::{Subcommand, SuggestedCommand};
 
 use crate::format::{moment, span};
 
-/// Share of the target from which it is near, in percent.
-const NEAR_PERCENT: u64 = 80;
+/// The percentage of the target age at which a snapshot counts as near the target.
+const NEAR_TARGET_PERCENT: u64 = 80;
 
-/// How it is, from a report alone. `agent` is where that agent takes orders: for the commands that
-/// it has to carry out.
+/// Computes the overall health from a status report.
+///
+/// `agent` is the address of the agent's admin API, for suggested commands that the agent must run.
 #[must_use]
 pub fn health(report: &StatusReport, agent: Option<&str>) -> Health {
-    let of = |one| (state_of(report, one), Some(one));
-    let worst = report.warnings.iter().map(of).min_by_key(|(state, _)| *state);
+    let with_state = |warning| (state_for_warning(report, warning), Some(warning));
+    let worst = report.warnings.iter().map(with_state).min_by_key(|(state, _)| *state);
     let (state, warning) = worst
         .into_iter()
-        .chain([(without_warning(report), None)])
+        .chain([(state_without_warnings(report), None)])
         .min_by_key(|(state, _)| *state)
         .unwrap_or((HealthState::Starting, None));
 
-    let message = warning.map_or_else(|| described(state, report).into(), StatusWarning::message);
+    let message =
+        warning.map_or_else(|| describe_state(state, report).into(), StatusWarning::message);
     let advice = warning.map(StatusWarning::advice).unwrap_or_default();
-    let command = command(state, report, agent).or_else(|| advice.commands().next().cloned());
+    let command =
+        suggest_command(state, report, agent).or_else(|| advice.commands().next().cloned());
 
     let (text, text_parts) = message.into_fields();
     let (next, next_parts) = advice.into_fields();
     Health {
         state,
-        level: level(state),
-        title: title(state).to_owned(),
+        level: health_level(state),
+        title: health_title(state).to_owned(),
         text,
         text_parts,
-        loss: loss(report).to_string(),
+        loss: summarize_data_loss(report).to_string(),
         next,
         next_parts,
         command: command.as_ref().map(ToString::to_string),
         suggested_command: command,
-        code: warning.map(|one| one.code.clone()),
+        code: warning.map(|warning| warning.code.clone()),
     }
 }
 
-/// What a warning says of the whole.
-pub(super) fn state_of(report: &StatusReport, warning: &StatusWarning) -> HealthState {
-    let silent = report.members.iter().all(|one| !one.answered);
-    let gone = report.store.as_ref().is_some_and(|store| store.gone);
+/// Returns the health state that a warning implies.
+pub(super) fn state_for_warning(report: &StatusReport, warning: &StatusWarning) -> HealthState {
+    let all_unreachable = report.members.iter().all(|member| !member.answered);
+    let is_gone = report.store.as_ref().is_some_and(|store| store.gone);
+
     match warning.code.as_str() {
-        "member.own_down" if silent => HealthState::EtcdDown,
+        "member.own_down" if all_unreachable => HealthState::EtcdDown,
         "cluster.no_quorum" => HealthState::NoQuorum,
-        "store.failed" if gone => HealthState::RepositoryGone,
+        "store.failed" if is_gone => HealthState::RepositoryGone,
         "revision.went_back" => HealthState::WentBack,
         "store.failed" => HealthState::StoreFailed,
         "snapshots.missing" => HealthState::SnapshotsMissing,
@@ -67,21 +73,27 @@ pub(super) fn state_of(report: &StatusReport, warning: &StatusWarning) -> Health
     }
 }
 
-/// What is the matter where no warning says so.
-fn without_warning(report: &StatusReport) -> HealthState {
+/// Returns the health state that the report implies when its warnings are ignored.
+fn state_without_warnings(report: &StatusReport) -> HealthState {
     let NewestStatus { id, age_seconds, target_age_seconds: target, on_target, .. } = report.newest;
-    let near = age_seconds
-        .is_some_and(|age| age.saturating_mul(100) >= target.saturating_mul(NEAR_PERCENT));
-    match report.stored.is_none() && id.is_none() || report.members_at.is_none() {
-        true => HealthState::Starting,
-        false if !report.ready => HealthState::CannotSave,
-        false if !on_target => HealthState::OverTarget,
-        false if near => HealthState::NearTarget,
-        false => HealthState::OnTarget,
+    let is_near_target = age_seconds
+        .is_some_and(|age| age.saturating_mul(100) >= target.saturating_mul(NEAR_TARGET_PERCENT));
+    let is_starting = report.stored.is_none() && id.is_none() || report.members_at.is_none();
+
+    if is_starting {
+        HealthState::Starting
+    } else if !report.ready {
+        HealthState::CannotSave
+    } else if !on_target {
+        HealthState::OverTarget
+    } else if is_near_target {
+        HealthState::NearTarget
+    } else {
+        HealthState::OnTarget
     }
 }
 
-const fn level(state: HealthState) -> HealthLevel {
+const fn health_level(state: HealthState) -> HealthLevel {
     use HealthState as S;
     match state {
         S::EtcdDown | S::NoQuorum | S::RepositoryGone => HealthLevel::Lost,
@@ -98,7 +110,7 @@ const fn level(state: HealthState) -> HealthLevel {
     }
 }
 
-const fn title(state: HealthState) -> &'static str {
+const fn health_title(state: HealthState) -> &'static str {
     match state {
         HealthState::EtcdDown => "etcd is down",
         HealthState::NoQuorum => "No quorum",
@@ -118,22 +130,22 @@ const fn title(state: HealthState) -> &'static str {
     }
 }
 
-/// A sentence for a state that no warning describes.
-fn described(state: HealthState, report: &StatusReport) -> String {
+/// Returns a one-sentence description of a health state that has no corresponding warning.
+fn describe_state(state: HealthState, report: &StatusReport) -> String {
     let target = span(report.newest.target_age_seconds);
     match state {
         HealthState::OnTarget | HealthState::NearTarget => {
             format!("The newest restorable snapshot is within the target age of {target}.")
         }
         HealthState::OverTarget => {
-            // Where only this machine's clock makes it look old.
+            // Without a warning, the snapshot only appears old because of this host's clock.
             format!("According to this host's clock, the newest snapshot is older than {target}.")
         }
         _ => format!("{}.", report.not_ready.join("; ")),
     }
 }
 
-/// The potential data loss in words.
+/// A human-readable description of the potential data loss.
 #[derive(Debug)]
 pub(crate) struct LossSummary {
     /// The age of the newest recovery point, `unknown` or `everything`.
@@ -149,9 +161,9 @@ impl fmt::Display for LossSummary {
 }
 
 /// Describes how much data would be lost if etcd were destroyed at the time of the report.
-pub(crate) fn loss(report: &StatusReport) -> LossSummary {
+pub(crate) fn summarize_data_loss(report: &StatusReport) -> LossSummary {
     let is_gone = report.store.as_ref().is_some_and(|store| store.gone);
-    let repositories = backups(report, is_gone);
+    let repositories = restorable_backups(report, is_gone);
     if let Some(loss) = potential_data_loss(repositories.iter().copied(), report.at) {
         let basis = describe_recovery_point(&loss, &repositories, report.at);
         return LossSummary { amount: span(loss.period.as_secs()), basis };
@@ -183,9 +195,9 @@ fn describe_recovery_point(
     format!("{source} {}{}", moment(loss.since), place.unwrap_or_default())
 }
 
-/// Returns what each repository can restore. Copies count only if the primary repository is gone:
-/// otherwise it has them too, and its checks of them apply.
-fn backups(report: &StatusReport, is_gone: bool) -> Vec<Backups<'_>> {
+/// Returns the recovery points of each repository. Replicated snapshots count only if the primary
+/// repository is gone. Otherwise the primary has them too, and its verification results apply.
+fn restorable_backups(report: &StatusReport, is_gone: bool) -> Vec<Backups<'_>> {
     let newest = &report.newest;
     let age = newest.age_seconds.and_then(|age| Duration::try_seconds(i64::try_from(age).ok()?));
     let snapshot_at = age.and_then(|age| report.at.checked_sub_signed(age));
@@ -211,8 +223,9 @@ fn backups(report: &StatusReport, is_gone: bool) -> Vec<Backups<'_>> {
     [primary].into_iter().chain(in_secondary).collect()
 }
 
-/// The command to begin with, where it is another than the advice names.
-fn command(
+/// Returns the first command to run in this state, or `None` to use the one in the warning's
+/// advice.
+fn suggest_command(
     state: HealthState,
     report: &StatusReport,
     agent: Option<&str>,
@@ -221,16 +234,18 @@ fn command(
         Some(agent) => Subcommand::SnapshotSave.args(["--agent"]).value(agent),
         None => Subcommand::SnapshotSave.command(),
     };
-    let copies = report.copies.iter().filter(|copy| copy.newest.is_some());
-    let copy = report.newest.repository.iter().chain(copies.map(|copy| &copy.repository)).next();
+    let replicas = report.copies.iter().filter(|copy| copy.newest.is_some());
+    let replica_names = replicas.map(|copy| &copy.repository);
+    let secondary = report.newest.repository.iter().chain(replica_names).next();
+
     Some(match state {
         HealthState::EtcdDown | HealthState::NoQuorum => Subcommand::Recover.command(),
         HealthState::NoSnapshot | HealthState::OverTarget => save(),
         HealthState::WentBack => Subcommand::Timeline.command(),
         HealthState::StoreFailed => Subcommand::ConfigCheck.command(),
-        HealthState::RepositoryGone => match copy {
-            Some(copy) => Subcommand::SnapshotList.args(["--repository"]).value(copy),
-            // etcd itself has the only copy.
+        HealthState::RepositoryGone => match secondary {
+            Some(secondary) => Subcommand::SnapshotList.args(["--repository"]).value(secondary),
+            // etcd holds the only remaining copy of the data.
             None => Subcommand::SnapshotSave.args(["etcd-now.db"]),
         },
         HealthState::SnapshotsMissing => Subcommand::SnapshotList.command(),

@@ -1,5 +1,4 @@
-//! The snapshots and failures that are known of, newest first, and which snapshot a restore would
-//! take.
+//! Tracks recent snapshots and failed attempts, and determines which snapshot a restore would use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,121 +9,146 @@ use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use crate::event::{Captured, CatalogSeen, SnapshotSeen};
 
-/// Points of the timeline that are kept.
+/// The maximum number of entries in the snapshot history.
 const MAX_ENTRIES: usize = 200;
-/// Snapshots found damaged that are remembered.
-const MAX_DAMAGED: usize = 200;
-/// Snapshots that are remembered to find the newest.
+/// The maximum number of snapshots that are remembered as corrupt.
+const MAX_CORRUPT_IDS: usize = 200;
+/// The maximum number of snapshots that are tracked as candidates for the newest one.
 const MAX_CANDIDATES: usize = 400;
-/// A list that was begun before a snapshot was recorded may lack it.
-const LISTING_TIME: TimeDelta = TimeDelta::seconds(60);
+/// The time for which a newly saved snapshot may be absent from a listing, because the listing may
+/// have started before the save.
+const LISTING_GRACE_PERIOD: TimeDelta = TimeDelta::seconds(60);
 
-/// The timeline.
+/// The recent snapshots and failed attempts of a cluster.
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(super) struct SnapshotHistory {
+    /// The entries to display, newest first.
     entries: Vec<TimelineEntry>,
-    /// Apart from the entries, since failures may push those out.
+    /// The known snapshots. Stored separately because failures can push snapshots out of `entries`.
     candidates: BTreeMap<SnapshotId, Candidate>,
-    damaged: BTreeSet<SnapshotId>,
+    /// The snapshots that this agent has found to be corrupt.
+    corrupt_ids: BTreeSet<SnapshotId>,
     clusters: Clusters,
-    /// When this agent last recorded a snapshot.
-    recorded: Option<(SnapshotId, DateTime<Utc>)>,
-    /// That snapshot, while it is only in a secondary repository.
+    /// The last snapshot that this agent saved, and the time of the save.
+    last_saved: Option<(SnapshotId, DateTime<Utc>)>,
+    /// The last snapshot that this agent saved, while it exists only in a secondary repository.
     failed_over: Option<SnapshotId>,
 }
 
-impl History {
+impl SnapshotHistory {
     pub(super) fn entries(&self) -> &[TimelineEntry] {
         &self.entries
     }
 
-    /// The newest snapshot of an etcd cluster that exists, is not suspect, and was not found
-    /// damaged. While nobody knows which cluster is this agent's, that of the newest one counts.
-    pub(super) fn newest(&self, own: Option<ClusterId>) -> Option<Candidate> {
-        let all: Vec<_> = self.candidates.values().map(|one| self.judged(one)).collect();
-        let cluster_id = own.or_else(|| Clusters::of(&all).current);
-        newest::restorable(&all, cluster_id).copied()
+    /// Returns the newest snapshot of an etcd cluster that is neither suspect nor known to be
+    /// corrupt. If `local_cluster_id` is `None`, uses the cluster of the newest snapshot.
+    pub(super) fn newest(&self, local_cluster_id: Option<ClusterId>) -> Option<Candidate> {
+        let candidates: Vec<_> =
+            self.candidates.values().map(|candidate| self.with_local_verdict(candidate)).collect();
+        let cluster_id = local_cluster_id.or_else(|| Clusters::of(&candidates).current);
+        newest::restorable(&candidates, cluster_id).copied()
     }
 
-    /// Returns whether the primary repository lists a snapshot, or it was deleted on purpose.
+    /// Returns `true` if the primary repository lists the snapshot, or it was deliberately deleted.
     pub(super) fn is_in_primary(&self, id: &SnapshotId) -> bool {
         let is_deleted = || self.entries.iter().any(|entry| entry.deleted && entry.id == Some(*id));
         self.candidates.contains_key(id) && self.failed_over != Some(*id) || is_deleted()
     }
 
-    /// The earlier snapshot that shows that the cluster of this one went back.
-    pub(super) fn went_back(&self, one: &Candidate) -> Option<SnapshotId> {
-        newest::went_back(&self.sorted(), one).map(|earlier| earlier.id)
+    /// Returns an earlier snapshot with a higher revision than `snapshot`, which indicates a
+    /// rollback.
+    pub(super) fn rolled_back_from(&self, snapshot: &Candidate) -> Option<SnapshotId> {
+        newest::went_back(&self.sorted_candidates(), snapshot).map(|earlier| earlier.id)
     }
 
-    /// The newest snapshot of an etcd cluster, where it is known to be damaged.
-    pub(super) fn newest_is_damaged(&self, own: Option<ClusterId>) -> Option<SnapshotId> {
-        let all = self.sorted();
-        let newest = all.iter().find(|one| own.is_none_or(|own| one.cluster_id == Some(own)));
-        newest.filter(|one| one.proof == Proof::Damaged).map(|one| one.id)
+    /// Returns the ID of an etcd cluster's newest snapshot if that snapshot is known to be corrupt.
+    pub(super) fn newest_if_corrupt(&self, cluster_id: Option<ClusterId>) -> Option<SnapshotId> {
+        let candidates = self.sorted_candidates();
+        let newest = candidates.iter().find(|candidate| {
+            cluster_id.is_none_or(|cluster_id| candidate.cluster_id == Some(cluster_id))
+        });
+        newest.filter(|candidate| candidate.proof == Proof::Damaged).map(|candidate| candidate.id)
     }
 
-    /// The snapshot that shows that a cluster went back which is at `revision` now.
-    pub(super) fn beyond(&self, cluster_id: ClusterId, revision: Revision) -> Option<SnapshotId> {
-        newest::beyond(&self.sorted(), cluster_id, revision).map(|earlier| earlier.id)
+    /// Returns a snapshot with a higher revision than the cluster's current `revision`, which
+    /// indicates a rollback.
+    pub(super) fn snapshot_ahead_of(
+        &self,
+        cluster_id: ClusterId,
+        revision: Revision,
+    ) -> Option<SnapshotId> {
+        newest::beyond(&self.sorted_candidates(), cluster_id, revision).map(|earlier| earlier.id)
     }
 
-    fn sorted(&self) -> Vec<Candidate> {
-        let mut all: Vec<_> = self.candidates.values().map(|one| self.judged(one)).collect();
-        newest::sort(&mut all);
-        all
+    fn sorted_candidates(&self) -> Vec<Candidate> {
+        let mut candidates: Vec<_> =
+            self.candidates.values().map(|candidate| self.with_local_verdict(candidate)).collect();
+        newest::sort(&mut candidates);
+        candidates
     }
 
-    /// The etcd clusters behind the name, when it was last listed.
+    /// Returns the etcd clusters that had snapshots under this cluster name at the last listing.
     pub(super) const fn clusters(&self) -> &Clusters {
         &self.clusters
     }
 
-    /// A snapshot, with what this agent found itself.
-    fn judged(&self, one: &Candidate) -> Candidate {
-        let damaged = self.damaged.contains(&one.id);
-        Candidate { proof: if damaged { Proof::Damaged } else { one.proof }, ..*one }
+    /// Returns a copy of `candidate` that is marked corrupt if this agent found it to be corrupt.
+    fn with_local_verdict(&self, candidate: &Candidate) -> Candidate {
+        let is_corrupt = self.corrupt_ids.contains(&candidate.id);
+        Candidate { proof: if is_corrupt { Proof::Damaged } else { candidate.proof }, ..*candidate }
     }
 
-    fn remember(&mut self, one: Candidate) {
-        self.candidates.insert(one.id, one);
+    /// Inserts or replaces a candidate, and evicts the oldest one if there are too many.
+    fn insert_candidate(&mut self, candidate: Candidate) {
+        self.candidates.insert(candidate.id, candidate);
+
         if self.candidates.len() > MAX_CANDIDATES {
             let oldest = self.candidates.values().min_by(|a, b| newest::order(a, b));
-            let oldest = oldest.map(|one| one.id);
-            oldest.map(|id| self.candidates.remove(&id));
+            if let Some(id) = oldest.map(|oldest| oldest.id) {
+                self.candidates.remove(&id);
+            }
         }
     }
 
-    pub(super) fn captured(&mut self, captured: &Captured, now: DateTime<Utc>) {
+    /// Records a snapshot that this agent has saved.
+    pub(super) fn record_snapshot(&mut self, captured: &Captured, now: DateTime<Utc>) {
         let manifest = &captured.manifest;
         let seconds = (manifest.finished_at - manifest.started_at).num_milliseconds() as f64 / 1e3;
         let candidate = Candidate::of(manifest, Some(now), now);
-        self.put(TimelineEntry {
+
+        self.insert_entry(TimelineEntry {
             seconds: Some(seconds.max(0.0)),
-            ..self.entry(&candidate, captured.schedule.as_deref())
+            ..self.build_entry(&candidate, captured.schedule.as_deref())
         });
-        self.recorded = Some((manifest.id, now));
+
+        self.last_saved = Some((manifest.id, now));
         self.failed_over = captured.failed_over.then_some(manifest.id);
-        self.remember(candidate);
+        self.insert_candidate(candidate);
     }
 
-    fn entry(&self, one: &Candidate, schedule: Option<&str>) -> TimelineEntry {
+    fn build_entry(&self, candidate: &Candidate, schedule: Option<&str>) -> TimelineEntry {
         TimelineEntry {
-            at: one.taken.time().unwrap_or_else(|| one.id.time()),
-            outcome: outcome(&self.judged(one)),
-            id: Some(one.id),
+            at: candidate.taken.time().unwrap_or_else(|| candidate.id.time()),
+            outcome: timeline_outcome(&self.with_local_verdict(candidate)),
+            id: Some(candidate.id),
             schedule: schedule.map(str::to_owned),
-            stored_size: Some(one.stored_size),
+            stored_size: Some(candidate.stored_size),
             seconds: None,
             error: None,
-            undated: one.taken.time().is_none(),
-            cluster_id: one.cluster_id,
+            undated: candidate.taken.time().is_none(),
+            cluster_id: candidate.cluster_id,
             deleted: false,
         }
     }
 
-    pub(super) fn failed(&mut self, schedule: Option<&str>, error: &str, now: DateTime<Utc>) {
-        self.put(TimelineEntry {
+    /// Records a failed attempt to take a snapshot.
+    pub(super) fn record_failure(
+        &mut self,
+        schedule: Option<&str>,
+        error: &str,
+        now: DateTime<Utc>,
+    ) {
+        self.insert_entry(TimelineEntry {
             at: now,
             outcome: TimelineOutcome::Failed,
             id: None,
@@ -138,56 +162,67 @@ impl History {
         });
     }
 
-    /// A snapshot was verified. One that was found damaged is none that a restore would take.
-    pub(super) fn verified(&mut self, id: SnapshotId, is_intact: bool) {
-        let changed = if is_intact { self.damaged.remove(&id) } else { self.damaged.insert(id) };
-        while self.damaged.len() > MAX_DAMAGED {
-            self.damaged.pop_first();
+    /// Records the result of a verification. A corrupt snapshot no longer counts as restorable.
+    pub(super) fn record_verification(&mut self, id: SnapshotId, is_intact: bool) {
+        let has_changed =
+            if is_intact { self.corrupt_ids.remove(&id) } else { self.corrupt_ids.insert(id) };
+        while self.corrupt_ids.len() > MAX_CORRUPT_IDS {
+            self.corrupt_ids.pop_first();
         }
-        if !changed {
+
+        if !has_changed {
             return;
         }
-        let known = self.candidates.get(&id).map(|one| self.judged(one));
-        let found = match known {
-            Some(known) => outcome(&known),
+
+        let candidate =
+            self.candidates.get(&id).map(|candidate| self.with_local_verdict(candidate));
+        let outcome = match candidate {
+            Some(candidate) => timeline_outcome(&candidate),
             None if is_intact => TimelineOutcome::Snapshot,
             None => TimelineOutcome::Suspect,
         };
         for entry in self.entries.iter_mut().filter(|entry| entry.id == Some(id)) {
-            entry.outcome = found;
+            entry.outcome = outcome;
         }
     }
 
-    /// The repository was listed: snapshots that were lost are removed, those that were deleted on
-    /// purpose are marked, and those of other agents are added.
-    pub(super) fn listed(&mut self, seen: &CatalogSeen, now: DateTime<Utc>) {
-        self.clusters = seen.clusters.clone();
-        let there: BTreeMap<SnapshotId, &SnapshotSeen> =
-            seen.newest.iter().map(|one| (one.candidate.id, one)).collect();
-        self.failed_over = self.failed_over.filter(|id| !there.contains_key(id));
-        let complete = seen.snapshots <= there.len() as u64;
-        let dated = seen.newest.iter().filter_map(|one| one.candidate.taken.time());
-        let oldest = dated.min();
-        let recorded =
-            self.recorded.filter(|(_, at)| (now - *at).abs() < LISTING_TIME).map(|one| one.0);
-        // Of what is older than the list reaches, the list says nothing.
-        let stays = |id: SnapshotId| {
-            there.contains_key(&id)
-                || recorded == Some(id)
-                || (!complete && oldest.is_some_and(|oldest| id.time() < oldest))
+    /// Merges a listing of the repository into the history. Removes lost snapshots, marks
+    /// deliberately deleted ones, and adds those taken by other agents.
+    pub(super) fn merge_listing(&mut self, catalog: &CatalogSeen, now: DateTime<Utc>) {
+        self.clusters = catalog.clusters.clone();
+        let listed: BTreeMap<SnapshotId, &SnapshotSeen> =
+            catalog.newest.iter().map(|snapshot| (snapshot.candidate.id, snapshot)).collect();
+        self.failed_over = self.failed_over.filter(|id| !listed.contains_key(id));
+
+        let is_complete = catalog.snapshots <= listed.len() as u64;
+        let snapshot_times =
+            catalog.newest.iter().filter_map(|snapshot| snapshot.candidate.taken.time());
+        let oldest = snapshot_times.min();
+        let just_saved = self
+            .last_saved
+            .filter(|(_, saved_at)| (now - *saved_at).abs() < LISTING_GRACE_PERIOD)
+            .map(|(id, _)| id);
+        // A partial listing has no information about snapshots older than its oldest entry.
+        let may_exist = |id: SnapshotId| {
+            listed.contains_key(&id)
+                || just_saved == Some(id)
+                || (!is_complete && oldest.is_some_and(|oldest| id.time() < oldest))
         };
-        // What was deleted on purpose was a backup at its time: the timeline keeps it.
+
+        // A deliberately deleted snapshot was a valid backup at the time, so its entry is kept.
         let deleted: BTreeMap<SnapshotId, Option<ClusterId>> =
-            seen.deleted.iter().map(|one| (one.id, one.cluster_id)).collect();
+            catalog.deleted.iter().map(|snapshot| (snapshot.id, snapshot.cluster_id)).collect();
         self.entries
-            .retain(|entry| entry.id.is_none_or(|id| stays(id) || deleted.contains_key(&id)));
+            .retain(|entry| entry.id.is_none_or(|id| may_exist(id) || deleted.contains_key(&id)));
         for entry in &mut self.entries {
             entry.deleted = entry.id.is_some_and(|id| deleted.contains_key(&id));
         }
-        self.candidates.retain(|id, _| stays(*id));
-        let known: BTreeSet<SnapshotId> = self.entries.iter().filter_map(|one| one.id).collect();
-        for (id, cluster_id) in deleted.into_iter().filter(|(id, _)| !known.contains(id)) {
-            self.put(TimelineEntry {
+        self.candidates.retain(|id, _| may_exist(*id));
+
+        let existing_ids: BTreeSet<SnapshotId> =
+            self.entries.iter().filter_map(|entry| entry.id).collect();
+        for (id, cluster_id) in deleted.into_iter().filter(|(id, _)| !existing_ids.contains(id)) {
+            self.insert_entry(TimelineEntry {
                 at: id.time(),
                 outcome: TimelineOutcome::Snapshot,
                 id: Some(id),
@@ -200,33 +235,37 @@ impl History {
                 deleted: true,
             });
         }
-        for one in &seen.newest {
-            self.remember(one.candidate);
-            let entry = self.entry(&one.candidate, one.schedule.as_deref());
-            if !known.contains(&one.candidate.id) {
-                self.put(entry);
-            } else if let Some(known) = self.entries.iter_mut().find(|e| e.id == entry.id) {
-                // An audit may have found something since.
-                known.outcome = entry.outcome;
+
+        for snapshot in &catalog.newest {
+            self.insert_candidate(snapshot.candidate);
+            let entry = self.build_entry(&snapshot.candidate, snapshot.schedule.as_deref());
+            if !existing_ids.contains(&snapshot.candidate.id) {
+                self.insert_entry(entry);
+            } else if let Some(existing) =
+                self.entries.iter_mut().find(|other| other.id == entry.id)
+            {
+                // An audit may have changed the verdict since the entry was added.
+                existing.outcome = entry.outcome;
             }
         }
     }
 
-    /// When the newest snapshot of a schedule was taken, as far as is known.
-    pub(super) fn last_of(&self, schedule: &str) -> Option<DateTime<Utc>> {
-        let its = |entry: &&TimelineEntry| {
+    /// Returns the time of the newest known snapshot that was taken for `schedule`.
+    pub(super) fn last_snapshot_time(&self, schedule: &str) -> Option<DateTime<Utc>> {
+        let is_match = |entry: &&TimelineEntry| {
             entry.id.is_some() && !entry.undated && entry.schedule.as_deref() == Some(schedule)
         };
-        self.entries.iter().find(its).map(|entry| entry.at)
+        self.entries.iter().find(is_match).map(|entry| entry.at)
     }
 
-    fn put(&mut self, entry: TimelineEntry) {
-        let at = self.entries.partition_point(|other| other.at > entry.at);
-        self.entries.insert(at, entry);
+    /// Inserts an entry in newest-first order, and drops the oldest entries beyond the limit.
+    fn insert_entry(&mut self, entry: TimelineEntry) {
+        let index = self.entries.partition_point(|other| other.at > entry.at);
+        self.entries.insert(index, entry);
         self.entries.truncate(MAX_ENTRIES);
     }
 }
 
-const fn outcome(judged: &Candidate) -> TimelineOutcome {
-    if judged.proof.is_sound() { TimelineOutcome::Snapshot } else { TimelineOutcome::Suspect }
+const fn timeline_outcome(candidate: &Candidate) -> TimelineOutcome {
+    if candidate.proof.is_sound() { TimelineOutcome::Snapshot } else { TimelineOutcome::Suspect }
 }

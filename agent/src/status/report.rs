@@ -1,4 +1,4 @@
-//! Makes a report of what is known.
+//! Builds a status report from the agent's observed state.
 
 use std::time::Duration;
 
@@ -14,41 +14,46 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, message};
 
 use super::conditions::{
-    ALARM, COPIES_LATE, DAMAGED, MAX_SHOWN, OVER_AGE, OWN_MEMBER, QUOTA, STORE, WENT_BACK,
+    ETCD_ALARM, LOCAL_MEMBER_DOWN, MAX_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK,
+    SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, STORE_FAILED,
 };
-use super::health::{health, state_of};
-use super::state::State;
+use super::health::{health, state_for_warning};
+use super::state::ObservedState;
 use super::{About, Limits};
 use crate::event::{ChangesSeen, CopiesSeen, MemberSeen, ScheduleSeen};
 
-pub(super) fn report(
-    about: &About,
-    state: &State,
+/// Builds the full status report as of `now`, with the warnings sorted by severity.
+pub(super) fn build_report(
+    agent: &About,
+    state: &ObservedState,
     alive: bool,
     now: DateTime<Utc>,
 ) -> StatusReport {
-    let reasons = not_ready(state, alive, now);
-    let (found, repository) = newest_anywhere(state);
-    let newest = NewestStatus { repository, ..newest(state, found, now) };
-    let over_age = over_age(about, state, found, &newest, now);
-    let mut warnings: Vec<StatusWarning> =
-        over_age.into_iter().chain(went_back(state, &newest, now)).collect();
-    warnings.extend(damaged(state, now));
-    warnings.extend(state.copies.values().filter_map(|one| late(one, now)));
-    warnings.extend(state.changes.values().filter_map(|one| changes_late(state, one, now)));
+    let reasons = not_ready_reasons(state, alive, now);
+    let (newest_snapshot, repository) = newest_in_any_repository(state);
+    let newest = NewestStatus { repository, ..newest_status(state, newest_snapshot, now) };
     let drills = super::drill_status(state, now);
-    warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(about, drills, now)));
-    warnings.extend(state.conditions.shown(now));
+
+    let mut warnings = Vec::new();
+    warnings.extend(overdue_warning(agent, state, newest_snapshot, &newest, now));
+    warnings.extend(rollback_warning(state, &newest, now));
+    warnings.extend(audit_corruption_warning(state, now));
+    warnings.extend(replication_warnings(state, now));
+    warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
+    warnings.extend(state.conditions.warnings(now));
+
+    let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
+    let replicas = state.replicas.values().map(|replica| replica_status(state, replica, now));
     let report = StatusReport {
-        agent: about.name.clone(),
-        version: about.version.clone(),
-        cluster: about.cluster.clone(),
-        cluster_id: state.own_cluster,
-        repository: about.repository.clone(),
+        agent: agent.name.clone(),
+        version: agent.version.clone(),
+        cluster: agent.cluster.clone(),
+        cluster_id: state.local_cluster_id,
+        repository: agent.repository.clone(),
         recipients: state.recipients.own.clone(),
         other_recipients: state.recipients.others.clone(),
         live_clusters: state.live_clusters(),
-        started_at: about.started_at,
+        started_at: agent.started_at,
         at: now,
         health: None,
         alive,
@@ -58,14 +63,15 @@ pub(super) fn report(
         newest,
         stored: state.stored.clone(),
         timeline: state.history.entries().to_vec(),
-        schedules: state.schedules.iter().map(|one| schedule(state, one)).collect(),
-        paused: !state.schedules.is_empty() && state.schedules.iter().all(|one| one.paused),
-        members: state.members.iter().map(|one| member(state, one)).collect(),
-        members_at: state.members_at,
+        schedules: schedules.collect(),
+        paused: !state.schedules.is_empty()
+            && state.schedules.iter().all(|schedule| schedule.paused),
+        members: state.members.iter().map(|member| member_status(state, member)).collect(),
+        members_at: state.members_polled_at,
         quorum: state.quorum,
         compared_at: state.compared_at,
         alarms: state.alarms.clone(),
-        store: Some(store(state)),
+        store: Some(store_status(state)),
         capture: state.capture.clone(),
         last_failure: state.last_failure.clone(),
         last_verify: state.last_verify.clone(),
@@ -74,21 +80,38 @@ pub(super) fn report(
         quota: state.quota.clone(),
         stream: state.stream.clone(),
         certificates: state.certificates.clone(),
-        copies: state.copies.values().map(|one| copies(state, one, now)).collect(),
-        refused_config: state.refused.clone(),
+        copies: replicas.collect(),
+        refused_config: state.config_problems.clone(),
         warnings: Vec::new(),
     };
-    warnings.sort_by_key(|one| (state_of(&report, one), one.code != ALARM.code));
-    warnings.truncate(MAX_SHOWN);
+
+    warnings.sort_by_key(|warning| {
+        (state_for_warning(&report, warning), warning.code != ETCD_ALARM.code)
+    });
+    warnings.truncate(MAX_WARNINGS);
     let report = without_outdated_forecast(StatusReport { warnings, ..report });
-    StatusReport { health: Some(health(&report, about.admin.as_deref())), ..report }
+    StatusReport { health: Some(health(&report, agent.admin.as_deref())), ..report }
 }
 
+/// Returns the warnings about lagging replication of snapshots, then of the change archive.
+fn replication_warnings(state: &ObservedState, now: DateTime<Utc>) -> Vec<StatusWarning> {
+    let mut warnings = Vec::new();
+    for replica in state.replicas.values() {
+        warnings.extend(snapshot_lag_warning(replica, now));
+    }
+    for changes in state.replicated_changes.values() {
+        warnings.extend(archive_lag_warning(state, changes, now));
+    }
+    warnings
+}
+
+/// Overrides the quota forecast while etcd refuses writes.
+///
 /// etcd raises the NOSPACE alarm before the database reaches the quota, and keeps it after the
-/// database has shrunk. Until it is disarmed, no time is left, whatever the size.
+/// database has shrunk. Until the alarm is disarmed, no time is left, regardless of the size.
 fn without_outdated_forecast(mut report: StatusReport) -> StatusReport {
     if report.refuses_writes() {
-        report.warnings.retain(|warning| warning.code != QUOTA.code);
+        report.warnings.retain(|warning| warning.code != QUOTA_NEAR.code);
         if let Some(quota) = &mut report.quota {
             quota.seconds_left = Some(0);
         }
@@ -97,41 +120,55 @@ fn without_outdated_forecast(mut report: StatusReport) -> StatusReport {
 }
 
 /// The code and the text of a reason why the agent is not ready.
-type Reason = (&'static str, String);
+type NotReadyReason = (&'static str, String);
 
-/// Reasons why nothing can be saved now. A reason that a warning also reports has its code.
-fn not_ready(state: &State, alive: bool, now: DateTime<Utc>) -> Vec<Reason> {
+/// Returns the reasons why the agent cannot take a snapshot now. A reason that is also reported as
+/// a warning uses that warning's code.
+fn not_ready_reasons(
+    state: &ObservedState,
+    alive: bool,
+    now: DateTime<Utc>,
+) -> Vec<NotReadyReason> {
     let Limits { member_timeout, store_timeout, .. } = state.limits;
     let mut reasons = Vec::new();
     if !alive {
         reasons.push(("agent.hung", "the agent's main loop is stuck".to_owned()));
     }
-    if state.stopping {
+    if state.is_stopping {
         reasons.push(("agent.stopping", "the agent is stopping".to_owned()));
     }
-    reasons.extend(no_member(state, member_timeout, now));
-    if let Some(since) = state.store_waits_since {
-        let why = state.store_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+
+    reasons.extend(no_reachable_member(state, member_timeout, now));
+    if let Some(since) = state.store_waiting_since {
+        let detail =
+            state.store_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
         reasons.push((
-            STORE.code,
-            format!("waiting for the storage backend since {}{why}", clock(since)),
+            STORE_FAILED.code,
+            format!("waiting for the storage backend since {}{detail}", format_time(since)),
         ));
     } else if let Some(error) = state.write_error.as_ref().filter(|_| state.store_error.is_none()) {
-        reasons.push((STORE.code, format!("cannot write snapshots to the repository: {error}")));
+        reasons.push((
+            STORE_FAILED.code,
+            format!("cannot write snapshots to the repository: {error}"),
+        ));
     }
-    let waits = state.store_waits_since.is_some();
-    match (&state.store_error, state.store_at) {
-        _ if waits => {}
+
+    let is_waiting = state.store_waiting_since.is_some();
+    match (&state.store_error, state.store_responded_at) {
+        _ if is_waiting => {}
         (Some(error), _) => {
-            reasons.push((STORE.code, format!("cannot access the repository: {error}")));
+            reasons.push((STORE_FAILED.code, format!("cannot access the repository: {error}")));
         }
         (None, None) => {
             reasons.push(("store.pending", "the storage backend has not responded yet".to_owned()));
         }
-        (None, Some(at)) if since(at, now) > store_timeout => {
+        (None, Some(responded_at)) if elapsed_since(responded_at, now) > store_timeout => {
             reasons.push((
                 "store.stale",
-                format!("the storage backend has not responded since {}", clock(at)),
+                format!(
+                    "the storage backend has not responded since {}",
+                    format_time(responded_at)
+                ),
             ));
         }
         _ => {}
@@ -139,259 +176,311 @@ fn not_ready(state: &State, alive: bool, now: DateTime<Utc>) -> Vec<Reason> {
     reasons
 }
 
-/// Why no member can be saved from. While the one beside this agent is silent, another one is.
-fn no_member(state: &State, timeout: Duration, now: DateTime<Utc>) -> Option<Reason> {
-    let answers = |one: &MemberSeen| one.state.is_ok();
-    let Some(at) = state.members_at else {
+/// Returns the reason why no member can provide a snapshot, if any. While the local member is
+/// unreachable, the agent uses another one.
+fn no_reachable_member(
+    state: &ObservedState,
+    timeout: Duration,
+    now: DateTime<Utc>,
+) -> Option<NotReadyReason> {
+    let is_reachable = |member: &MemberSeen| member.state.is_ok();
+    let Some(polled_at) = state.members_polled_at else {
         return Some(("member.pending", "the local etcd member has not responded yet".to_owned()));
     };
-    if since(at, now) > timeout {
-        return Some(("member.stale", format!("etcd has not been polled since {}", clock(at))));
+    if elapsed_since(polled_at, now) > timeout {
+        return Some((
+            "member.stale",
+            format!("etcd has not been polled since {}", format_time(polled_at)),
+        ));
     }
-    if state.members.iter().any(answers) {
+    if state.members.iter().any(is_reachable) {
         return None;
     }
-    let own = state.members.iter().find(|one| one.own);
-    let error =
-        own.and_then(|own| own.state.as_ref().err()).map_or("no status available", String::as_str);
+
+    let local = state.members.iter().find(|member| member.own);
+    let error = local
+        .and_then(|local| local.state.as_ref().err())
+        .map_or("no status available", String::as_str);
     let text = match state.members.len() {
         0 | 1 => format!("the local etcd member is unreachable: {error}"),
         _ => format!("all etcd members are unreachable; local member: {error}"),
     };
-    Some((OWN_MEMBER.code, text))
+    Some((LOCAL_MEMBER_DOWN.code, text))
 }
 
 /// Returns the newest restorable snapshot, and its repository if only a secondary one has it.
-fn newest_anywhere(state: &State) -> (Option<Candidate>, Option<String>) {
-    let primary = state.history.newest(state.own_cluster);
+fn newest_in_any_repository(state: &ObservedState) -> (Option<Candidate>, Option<String>) {
+    let primary = state.history.newest(state.local_cluster_id);
 
     // The primary repository's verdict on a snapshot, such as corrupt, applies to its copies too.
-    let counts = |snapshot: &Candidate| {
+    let is_eligible = |snapshot: &Candidate| {
         let is_new = !state.history.is_in_primary(&snapshot.id)
             && primary.is_none_or(|primary| order(snapshot, &primary).is_ge());
-        let is_ours = state.own_cluster.is_none() || snapshot.cluster_id == state.own_cluster;
-        is_ours && (is_new || state.store_gone)
+        let is_same_cluster =
+            state.local_cluster_id.is_none() || snapshot.cluster_id == state.local_cluster_id;
+        is_same_cluster && (is_new || state.is_repository_gone)
     };
-    let secondaries = state.secondary_snapshots.iter().filter(|(_, snapshot)| counts(snapshot));
+    let secondaries =
+        state.secondary_snapshots.iter().filter(|(_, snapshot)| is_eligible(snapshot));
     match secondaries.max_by(|(_, a), (_, b)| order(a, b)) {
         Some((repository, snapshot)) => (Some(*snapshot), Some(repository.clone())),
         None => (primary, None),
     }
 }
 
-fn newest(state: &State, found: Option<Candidate>, now: DateTime<Utc>) -> NewestStatus {
-    let id = found.map(|one| one.id);
-    let age = found.and_then(|one| one.taken.age(now)).and_then(|age| age.to_std().ok());
+/// Compares the newest restorable snapshot with the target age, and checks for a rollback.
+fn newest_status(
+    state: &ObservedState,
+    snapshot: Option<Candidate>,
+    now: DateTime<Utc>,
+) -> NewestStatus {
+    let id = snapshot.map(|snapshot| snapshot.id);
+    let age =
+        snapshot.and_then(|snapshot| snapshot.taken.age(now)).and_then(|age| age.to_std().ok());
     let target = state.limits.target_age;
-    let went_back_from = found.and_then(|one| state.history.went_back(&one));
-    let went_back_from = went_back_from.or(state.set_back.map(|(earlier, _)| earlier));
-    let is_set_back = went_back_from.is_some() || lost(state, now).is_some();
+    let went_back_from = snapshot.and_then(|snapshot| state.history.rolled_back_from(&snapshot));
+    let went_back_from = went_back_from.or(state.rollback.map(|(earlier, _)| earlier));
+
+    let is_rolled_back = went_back_from.is_some() || lost_change(state, now).is_some();
     NewestStatus {
         id,
         age_seconds: age.map(|age| age.as_secs()),
         target_age_seconds: target.as_secs(),
-        on_target: age.is_some_and(|age| age <= target) && !is_set_back,
+        on_target: age.is_some_and(|age| age <= target) && !is_rolled_back,
         went_back_from,
         repository: None,
     }
 }
 
-/// That the newest snapshot is damaged, where an audit has found it and not this agent.
-fn damaged(state: &State, now: DateTime<Utc>) -> Option<StatusWarning> {
-    let id = state.history.newest_is_damaged(state.own_cluster)?;
+/// Returns a warning if an audit, and not this agent, found the newest snapshot to be corrupt.
+fn audit_corruption_warning(state: &ObservedState, now: DateTime<Utc>) -> Option<StatusWarning> {
+    let id = state.history.newest_if_corrupt(state.local_cluster_id)?;
     let text = format!("An audit found that the newest snapshot, {id}, is corrupt.");
-    (!state.conditions.has(&DAMAGED)).then(|| DAMAGED.shown(id.time(), now, text))
+    (!state.conditions.has(&SNAPSHOT_CORRUPT))
+        .then(|| SNAPSHOT_CORRUPT.warning(id.time(), now, text))
 }
 
-/// The last archived change before the cluster was set back.
-fn lost(state: &State, now: DateTime<Utc>) -> Option<LastChange> {
+/// Returns the last change archived before a rollback, if that rollback must still be reported.
+fn lost_change(state: &ObservedState, now: DateTime<Utc>) -> Option<LastChange> {
     let durable = state.stream.as_ref().and_then(|stream| stream.durable);
-    state.lost.filter(|lost| lost.is_told(durable, now))
+    state.last_change_before_rollback.filter(|change| change.is_told(durable, now))
 }
 
-/// That the cluster holds less than it did, however young its snapshots are, and how to get that
-/// back.
-fn went_back(state: &State, newest: &NewestStatus, now: DateTime<Utc>) -> Option<StatusWarning> {
-    let (was, since, name) = match (lost(state, now), newest.went_back_from) {
-        (Some(lost), _) => {
-            let own = state.own_cluster.unwrap_or(lost.cluster_id);
-            (lost.revision, lost.at, lost.name(own))
-        }
-        (None, Some(earlier)) => (earlier.revision(), earlier.time(), earlier.to_string()),
-        (None, None) => return None,
-    };
-    let is = match (state.set_back, newest.id) {
+/// Returns a warning with a restore command if the cluster was rolled back to an earlier revision.
+/// The warning applies even if the snapshots are recent.
+fn rollback_warning(
+    state: &ObservedState,
+    newest: &NewestStatus,
+    now: DateTime<Utc>,
+) -> Option<StatusWarning> {
+    let (earlier_revision, since, recovery_point) =
+        match (lost_change(state, now), newest.went_back_from) {
+            (Some(lost), _) => {
+                let cluster_id = state.local_cluster_id.unwrap_or(lost.cluster_id);
+                (lost.revision, lost.at, lost.name(cluster_id))
+            }
+            (None, Some(earlier)) => (earlier.revision(), earlier.time(), earlier.to_string()),
+            (None, None) => return None,
+        };
+
+    let current_state = match (state.rollback, newest.id) {
         (Some((_, revision)), _) => format!(", but it is now at revision {revision}"),
-        (None, Some(newest)) if newest.revision() < was => {
+        (None, Some(newest)) if newest.revision() < earlier_revision => {
             format!(", but the newest snapshot is at revision {}", newest.revision())
         }
         _ => String::new(),
     };
-    let at = clock(since);
+
+    let time = format_time(since);
     let text = message![
         format!(
-            "The etcd cluster was rolled back. At {at} it was at revision {was}{is}. To restore \
-             the earlier state, run "
+            "The etcd cluster was rolled back. At {time} it was at revision \
+             {earlier_revision}{current_state}. To restore the earlier state, run "
         ),
-        Subcommand::Restore.command().value(name),
+        Subcommand::Restore.command().value(recovery_point),
         "."
     ];
-    Some(WENT_BACK.shown(since, now, text))
+    Some(ROLLED_BACK.warning(since, now, text))
 }
 
-fn copies(state: &State, seen: &CopiesSeen, now: DateTime<Utc>) -> CopyStatus {
-    let changes = state.changes.get(&seen.repository);
-    let failure = seen.failure.as_ref().map(|failure| &failure.error);
+fn replica_status(state: &ObservedState, replica: &CopiesSeen, now: DateTime<Utc>) -> CopyStatus {
+    let changes = state.replicated_changes.get(&replica.repository);
+    let failure = replica.failure.as_ref().map(|failure| &failure.error);
     CopyStatus {
-        repository: seen.repository.clone(),
-        url: seen.url.clone(),
-        newest: seen.newest,
-        missing: seen.missing,
-        lag_seconds: lag(seen, now).as_secs(),
-        within_seconds: seen.within.as_secs(),
+        repository: replica.repository.clone(),
+        url: replica.url.clone(),
+        newest: replica.newest,
+        missing: replica.missing,
+        lag_seconds: replication_lag(replica, now).as_secs(),
+        within_seconds: replica.within.as_secs(),
         changes_until: changes.and_then(|changes| changes.until),
         error: failure.or(changes.and_then(|changes| changes.error.as_ref())).cloned(),
     }
 }
 
-fn lag(seen: &CopiesSeen, now: DateTime<Utc>) -> Duration {
-    seen.waiting_since.map_or(Duration::ZERO, |waits| since(waits, now))
+fn replication_lag(replica: &CopiesSeen, now: DateTime<Utc>) -> Duration {
+    replica.waiting_since.map_or(Duration::ZERO, |waiting_since| elapsed_since(waiting_since, now))
 }
 
-/// That a new snapshot waits for too long to be copied.
-fn late(seen: &CopiesSeen, now: DateTime<Utc>) -> Option<StatusWarning> {
-    let waits = seen.waiting_since.filter(|_| lag(seen, now) > seen.within)?;
-    let newest = seen.newest.map_or("it has no snapshots yet".to_owned(), |id| {
-        format!("its newest snapshot is from {}", clock(id.time()))
+/// Returns a warning if a new snapshot has waited longer than the target lag to be replicated.
+fn snapshot_lag_warning(replica: &CopiesSeen, now: DateTime<Utc>) -> Option<StatusWarning> {
+    let waiting_since =
+        replica.waiting_since.filter(|_| replication_lag(replica, now) > replica.within)?;
+    let newest = replica.newest.map_or("it has no snapshots yet".to_owned(), |id| {
+        format!("its newest snapshot is from {}", format_time(id.time()))
     });
     let mut text = format!(
         "Replication to {} is behind: {newest}, and a newer snapshot has been waiting since {}",
-        seen.repository,
-        clock(waits)
+        replica.repository,
+        format_time(waiting_since)
     );
-    let begins = TimeDelta::from_std(seen.within).unwrap_or_default();
-    let mut advice = (COPIES_LATE.next)();
-    if let Some(failure) = &seen.failure {
+
+    let target_lag = TimeDelta::from_std(replica.within).unwrap_or_default();
+    let mut advice = (REPLICATION_LATE.advice)();
+    if let Some(failure) = &replica.failure {
         text.push_str(&format!(": {}", failure.error));
         let cause = Message::from_fields(&failure.next, &failure.next_parts);
         advice = cause.then(" Snapshots are still saved to the primary repository.");
     }
-    Some(COPIES_LATE.shown_with(waits + begins, now, message![text, "."], advice))
+    Some(REPLICATION_LATE.warning_with_advice(
+        waiting_since + target_lag,
+        now,
+        message![text, "."],
+        advice,
+    ))
 }
 
-/// That changes between the snapshots wait for too long to be copied.
-fn changes_late(state: &State, seen: &ChangesSeen, now: DateTime<Utc>) -> Option<StatusWarning> {
-    let within = state.copies.get(&seen.repository)?.within;
-    let until = seen.until.filter(|until| since(*until, now) > within)?;
-    let why = seen.error.as_ref().map_or(String::new(), |error| format!(": {error}"));
-    let (repository, copied) = (&seen.repository, clock(until));
+/// Returns a warning if replication of the change archive exceeds the target lag.
+fn archive_lag_warning(
+    state: &ObservedState,
+    changes: &ChangesSeen,
+    now: DateTime<Utc>,
+) -> Option<StatusWarning> {
+    let within = state.replicas.get(&changes.repository)?.within;
+    let until = changes.until.filter(|until| elapsed_since(*until, now) > within)?;
+
+    let detail = changes.error.as_ref().map_or(String::new(), |error| format!(": {error}"));
+    let repository = &changes.repository;
+    let copied = format_time(until);
     let text = format!(
-        "Replication to {repository} is behind: changes are only copied up to {copied}{why}."
+        "Replication to {repository} is behind: changes are only copied up to {copied}{detail}."
     );
-    let begins = TimeDelta::from_std(within).unwrap_or_default();
-    Some(COPIES_LATE.shown(until + begins, now, text))
+    let target_lag = TimeDelta::from_std(within).unwrap_or_default();
+    Some(REPLICATION_LATE.warning(until + target_lag, now, text))
 }
 
-/// That the agent fails its purpose; not before it has listed what is there, and not where this
-/// machine's clock alone makes it look so, which is said by itself.
-fn over_age(
-    about: &About,
-    state: &State,
-    found: Option<Candidate>,
+/// Returns a warning if no restorable snapshot is within the target age.
+///
+/// Returns `None` before the first listing of the repository, and if the snapshot only appears old
+/// because of clock skew, which has its own warning.
+fn overdue_warning(
+    agent: &About,
+    state: &ObservedState,
+    snapshot: Option<Candidate>,
     newest: &NewestStatus,
     now: DateTime<Utc>,
 ) -> Option<StatusWarning> {
-    let young = newest.age_seconds.is_some_and(|age| age <= newest.target_age_seconds);
-    if young || (newest.id.is_none() && state.stored.is_none()) {
+    let is_recent = newest.age_seconds.is_some_and(|age| age <= newest.target_age_seconds);
+    if is_recent || (newest.id.is_none() && state.stored.is_none()) {
         return None;
     }
+
     let target = Span(state.limits.target_age);
-    let by_the_others = found.and_then(|one| by_the_others(&one, state.skew, now));
-    if by_the_others.is_some_and(|age| age <= target.0) {
+    let corrected_age =
+        snapshot.and_then(|snapshot| age_by_store_clock(&snapshot, state.clock_skew, now));
+    if corrected_age.is_some_and(|age| age <= target.0) {
         return None;
     }
-    let dated = newest.id.filter(|_| newest.age_seconds.is_some());
-    let since = dated.map_or(about.started_at, |id| {
+
+    let dated_id = newest.id.filter(|_| newest.age_seconds.is_some());
+    let since = dated_id.map_or(agent.started_at, |id| {
         id.time()
             .checked_add_signed(chrono::Duration::from_std(target.0).unwrap_or_default())
             .unwrap_or(now)
     });
+
     let text = match newest.id {
         Some(id) if newest.age_seconds.is_none() => format!(
             "The age of the newest restorable snapshot is unknown because a clock was wrong: \
              {id} is dated {}.",
-            clock(id.time())
+            format_time(id.time())
         ),
         Some(id) => format!(
             "The newest restorable snapshot was taken at {} and is older than the target age of \
              {target}.",
-            clock(id.time())
+            format_time(id.time())
         ),
         None => "This etcd cluster has no restorable snapshot.".to_owned(),
     };
-    Some(OVER_AGE.shown(since, now, text))
+    Some(SNAPSHOT_OVERDUE.warning(since, now, text))
 }
 
-/// Age of a snapshot by the clock of the others, from which this machine's is apart; `None` where
-/// that clock does not explain the snapshot's date.
-fn by_the_others(one: &Candidate, skew: TimeDelta, now: DateTime<Utc>) -> Option<Duration> {
-    let at = match one.taken {
+/// Returns the age of a snapshot according to the storage backend's clock, given this host's
+/// `skew`. Returns `None` if the snapshot's time is unknown, or the skew does not explain its
+/// future date.
+fn age_by_store_clock(
+    snapshot: &Candidate,
+    skew: TimeDelta,
+    now: DateTime<Utc>,
+) -> Option<Duration> {
+    let taken_at = match snapshot.taken {
         Taken::At(time) => time,
         Taken::Ahead { stored_at } => {
-            let dated = one.id.time().checked_sub_signed(skew)?;
-            stored_at.filter(|stored_at| dated.signed_duration_since(stored_at) <= SKEW)?
+            let corrected_time = snapshot.id.time().checked_sub_signed(skew)?;
+            stored_at.filter(|stored_at| corrected_time.signed_duration_since(stored_at) <= SKEW)?
         }
         Taken::Unknown => return None,
     };
-    Some(now.checked_sub_signed(skew)?.signed_duration_since(at).to_std().unwrap_or_default())
+    Some(now.checked_sub_signed(skew)?.signed_duration_since(taken_at).to_std().unwrap_or_default())
 }
 
-fn store(state: &State) -> StoreStatus {
+fn store_status(state: &ObservedState) -> StoreStatus {
     StoreStatus {
-        answered_at: state.store_at,
-        waiting_since: state.store_waits_since,
+        answered_at: state.store_responded_at,
+        waiting_since: state.store_waiting_since,
         error: state.store_error.clone().or_else(|| state.write_error.clone()),
-        gone: state.store_gone,
+        gone: state.is_repository_gone,
     }
 }
 
-fn schedule(state: &State, seen: &ScheduleSeen) -> ScheduleStatus {
+fn schedule_status(state: &ObservedState, schedule: &ScheduleSeen) -> ScheduleStatus {
     ScheduleStatus {
-        name: seen.name.clone(),
-        cron: seen.cron.clone(),
-        next: seen.next,
-        paused: seen.paused,
-        paused_for_all: seen.paused_for_all.clone(),
-        last: state.history.last_of(&seen.name),
+        name: schedule.name.clone(),
+        cron: schedule.cron.clone(),
+        next: schedule.next,
+        paused: schedule.paused,
+        paused_for_all: schedule.paused_for_all.clone(),
+        last: state.history.last_snapshot_time(&schedule.name),
     }
 }
 
-fn member(state: &State, seen: &MemberSeen) -> MemberStatus {
-    let said = seen.state.as_ref().ok();
+fn member_status(state: &ObservedState, member: &MemberSeen) -> MemberStatus {
+    let response = member.state.as_ref().ok();
     MemberStatus {
-        id: seen.id,
-        name: seen.name.clone(),
-        own: seen.own,
-        answered: said.is_some(),
-        version: said.map(|said| said.version.clone()),
-        leader: said.is_some_and(|said| said.leader),
-        learner: said.is_some_and(|said| said.learner),
-        db_size: said.map(|said| said.db_size),
-        db_size_in_use: said.map(|said| said.db_size_in_use),
-        revision: said.map(|said| said.revision),
-        errors: match &seen.state {
-            Ok(said) => said.errors.clone(),
+        id: member.id,
+        name: member.name.clone(),
+        own: member.own,
+        answered: response.is_some(),
+        version: response.map(|response| response.version.clone()),
+        leader: response.is_some_and(|response| response.leader),
+        learner: response.is_some_and(|response| response.learner),
+        db_size: response.map(|response| response.db_size),
+        db_size_in_use: response.map(|response| response.db_size_in_use),
+        revision: response.map(|response| response.revision),
+        errors: match &member.state {
+            Ok(response) => response.errors.clone(),
             Err(error) => vec![error.clone()],
         },
-        dissents: state.dissenting.contains(&seen.id),
+        dissents: state.inconsistent_members.contains(&member.id),
     }
 }
 
-/// Nothing for a time that is still to come: clocks jump.
-fn since(at: DateTime<Utc>, now: DateTime<Utc>) -> Duration {
-    (now - at).to_std().unwrap_or_default()
+/// Returns the time elapsed since `time`, or zero if `time` is in the future because a clock
+/// jumped.
+fn elapsed_since(time: DateTime<Utc>, now: DateTime<Utc>) -> Duration {
+    (now - time).to_std().unwrap_or_default()
 }
 
-fn clock(at: DateTime<Utc>) -> String {
-    at.format("%Y-%m-%d %H:%M:%S UTC").to_string()
+fn format_time(time: DateTime<Utc>) -> String {
+    time.format("%Y-%m-%d %H:%M:%S UTC").to_string()
 }

@@ -1,4 +1,4 @@
-//! The state of the agent: how each event changes what is known.
+//! Holds the agent's observed state, and updates it for each event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,45 +23,50 @@ mod store;
 
 use super::Limits;
 use super::conditions::{self as kinds, Cause, Conditions};
-use super::history::History;
+use super::history::SnapshotHistory;
 use crate::event::{
-    Captured, ChangesSeen, CopiesSeen, Event, FailureCause, MemberSeen, PruneSeen, ScheduleSeen,
+    Captured, CatalogSeen, ChangesSeen, CopiesSeen, Event, FailureCause, MemberSeen, PruneSeen,
+    ScheduleSeen,
 };
-use store::KnownRecipients;
+use store::EncryptionRecipients;
 
-/// Members, alarms, schedules and problems of a configuration that are kept.
-const MAX_SEEN: usize = 64;
+/// The maximum number of entries stored in each list: members, alarms, schedules and so on.
+const MAX_LIST_ENTRIES: usize = 64;
 
-/// What is known.
+/// The state of etcd, the repositories and the agent itself, as observed through events.
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct ObservedState {
     pub(super) limits: Limits,
     pub(super) members: Vec<MemberSeen>,
-    pub(super) members_at: Option<DateTime<Utc>>,
-    /// Whether the cluster has quorum; `None` while nobody says.
+    /// The time at which the members were last polled.
+    pub(super) members_polled_at: Option<DateTime<Utc>>,
+    /// The quorum state of the cluster, or `None` if it is unknown.
     pub(super) quorum: Option<Quorum>,
     pub(super) alarms: Vec<Alarm>,
     pub(super) schedules: Vec<ScheduleSeen>,
+    /// The totals from the last listing of the repository.
     pub(super) stored: Option<StoredStatus>,
-    /// When the store last answered.
-    pub(super) store_at: Option<DateTime<Utc>>,
-    /// Why it did not, if that was later.
+    /// The time of the last successful request to the storage backend.
+    pub(super) store_responded_at: Option<DateTime<Utc>>,
+    /// The last read error, unless a request has succeeded since.
     pub(super) store_error: Option<String>,
-    /// Whether there is no repository there any more.
-    pub(super) store_gone: bool,
-    /// Why the last snapshot could not be written, until one is.
+    /// Whether the repository no longer exists.
+    pub(super) is_repository_gone: bool,
+    /// The error from the last failed snapshot write, until a snapshot is written again.
     pub(super) write_error: Option<String>,
-    /// Since when requests wait for it.
-    pub(super) store_waits_since: Option<DateTime<Utc>>,
-    pub(super) history: History,
-    /// That the cluster is not as far as it was: an earlier snapshot, and the revision now.
-    pub(super) set_back: Option<(SnapshotId, Revision)>,
-    /// The last archived change before the cluster was set back.
-    pub(super) lost: Option<LastChange>,
-    /// Such a snapshot that was seen once: it may be newer than what the members said.
-    maybe_set_back: Option<SnapshotId>,
-    /// The etcd cluster of the members, as soon as one has said so.
-    pub(super) own_cluster: Option<ClusterId>,
+    /// The time since which requests have been waiting for the storage backend.
+    pub(super) store_waiting_since: Option<DateTime<Utc>>,
+    pub(super) history: SnapshotHistory,
+    /// A confirmed rollback: an earlier snapshot, and the cluster's current, lower revision.
+    pub(super) rollback: Option<(SnapshotId, Revision)>,
+    /// The last change that was archived before the cluster was rolled back.
+    pub(super) last_change_before_rollback: Option<LastChange>,
+    /// A snapshot that was ahead of the cluster at the last poll. One poll does not confirm a
+    /// rollback, because the snapshot may be newer than the members' responses.
+    suspected_rollback: Option<SnapshotId>,
+    /// The ID of the etcd cluster, once a member has reported it.
+    pub(super) local_cluster_id: Option<ClusterId>,
+    /// The snapshot in progress, if any.
     pub(super) capture: Option<CaptureStatus>,
     pub(super) last_failure: Option<FailureStatus>,
     pub(super) last_verify: Option<VerifyStatus>,
@@ -69,49 +74,52 @@ pub(super) struct State {
     pub(super) drills: Arc<KeptDrills>,
     pub(super) quota: Option<QuotaStatus>,
     pub(super) certificates: Vec<CertificateStatus>,
-    /// Whom new snapshots are encrypted to.
-    pub(super) recipients: KnownRecipients,
-    /// Since when members have no agent beside them, by name.
-    without_agent: BTreeMap<String, DateTime<Utc>>,
+    /// The encryption recipients for new snapshots.
+    pub(super) recipients: EncryptionRecipients,
+    /// The time since which each member has had no agent, by member name.
+    without_agent_since: BTreeMap<String, DateTime<Utc>>,
+    /// The state of the change archive.
     pub(super) stream: Option<StreamStatus>,
-    /// How far the copies in further repositories are, by name.
-    pub(super) copies: BTreeMap<String, CopiesSeen>,
-    /// The same of the changes between the snapshots, where this agent copies them.
-    pub(super) changes: BTreeMap<String, ChangesSeen>,
+    /// The progress of snapshot replication, by repository name.
+    pub(super) replicas: BTreeMap<String, CopiesSeen>,
+    /// The progress of change archive replication by this agent, by repository name.
+    pub(super) replicated_changes: BTreeMap<String, ChangesSeen>,
     /// The newest restorable snapshot of each secondary repository, by name.
     pub(super) secondary_snapshots: BTreeMap<String, Candidate>,
-    pub(super) dissenting: BTreeSet<MemberId>,
-    /// When the members were last compared by all their rows.
+    /// The members whose hash differed from the majority's in the last consistency check.
+    pub(super) inconsistent_members: BTreeSet<MemberId>,
+    /// The time of the last full consistency check of the members.
     pub(super) compared_at: Option<DateTime<Utc>>,
-    pub(super) refused: Vec<String>,
-    /// This agent's last snapshot, while there are remarks on it.
-    remarked: Option<SnapshotId>,
-    /// This machine's clock minus that of the others.
-    pub(super) skew: TimeDelta,
-    pub(super) stopping: bool,
+    /// The problems in the last reloaded configuration, if it was rejected.
+    pub(super) config_problems: Vec<String>,
+    /// The last snapshot that this agent saved, to which the snapshot warnings refer.
+    last_saved_snapshot: Option<SnapshotId>,
+    /// This host's time minus the storage backend's time.
+    pub(super) clock_skew: TimeDelta,
+    pub(super) is_stopping: bool,
     pub(super) conditions: Conditions,
 }
 
-impl State {
+impl ObservedState {
     pub(super) fn new(limits: Limits) -> Self {
         Self {
             limits,
             members: Vec::new(),
-            members_at: None,
+            members_polled_at: None,
             quorum: None,
             alarms: Vec::new(),
             schedules: Vec::new(),
             stored: None,
-            store_at: None,
+            store_responded_at: None,
             store_error: None,
-            store_gone: false,
+            is_repository_gone: false,
             write_error: None,
-            store_waits_since: None,
-            history: History::default(),
-            set_back: None,
-            lost: None,
-            maybe_set_back: None,
-            own_cluster: None,
+            store_waiting_since: None,
+            history: SnapshotHistory::default(),
+            rollback: None,
+            last_change_before_rollback: None,
+            suspected_rollback: None,
+            local_cluster_id: None,
             capture: None,
             last_failure: None,
             last_verify: None,
@@ -119,290 +127,346 @@ impl State {
             drills: Arc::default(),
             quota: None,
             certificates: Vec::new(),
-            recipients: KnownRecipients::default(),
-            without_agent: BTreeMap::new(),
+            recipients: EncryptionRecipients::default(),
+            without_agent_since: BTreeMap::new(),
             stream: None,
-            copies: BTreeMap::new(),
-            changes: BTreeMap::new(),
+            replicas: BTreeMap::new(),
+            replicated_changes: BTreeMap::new(),
             secondary_snapshots: BTreeMap::new(),
-            dissenting: BTreeSet::new(),
+            inconsistent_members: BTreeSet::new(),
             compared_at: None,
-            refused: Vec::new(),
-            remarked: None,
-            skew: TimeDelta::zero(),
-            stopping: false,
+            config_problems: Vec::new(),
+            last_saved_snapshot: None,
+            clock_skew: TimeDelta::zero(),
+            is_stopping: false,
             conditions: Conditions::default(),
         }
     }
 
+    /// Updates the state with an event. Events that are not about members, snapshots or the storage
+    /// backend are passed on to [`Self::apply_maintenance_event`].
     pub(super) fn apply(&mut self, event: &Event, now: DateTime<Utc>) {
         match event {
-            Event::Members(members) => self.members(members, now),
-            Event::Quorum(quorum) => self.quorum(*quorum, now),
-            Event::Alarms(alarms) => self.alarms(alarms, now),
-            Event::Schedules(schedules) => self.schedules(schedules, now),
-            Event::Catalog(seen) => {
-                self.stored = Some(StoredStatus {
-                    snapshots: seen.snapshots,
-                    bytes: seen.images.listed,
-                    at: now,
-                    unlisted_images: seen.images.unlisted_count,
-                    unlisted_bytes: seen.images.unlisted,
-                });
-                self.history.listed(seen, now);
-                self.compared(&seen.newest, now);
-                self.judge_clusters(now);
-                self.forget_remarks();
-                self.forget_failures();
-                self.forget_failover(seen);
-                self.store_answered(now);
-            }
+            Event::Members(members) => self.update_members(members, now),
+            Event::Quorum(quorum) => self.update_quorum(*quorum, now),
+            Event::Alarms(alarms) => self.update_alarms(alarms, now),
+            Event::Schedules(schedules) => self.update_schedules(schedules, now),
+            Event::Catalog(catalog) => self.record_listing(catalog, now),
             Event::StoreFailed { error, next, next_parts, write, gone } => {
-                self.store_gone = *gone;
-                self.store_failed(error, Message::from_fields(next, next_parts), *write, now);
+                self.is_repository_gone = *gone;
+                let advice = Message::from_fields(next, next_parts);
+                self.record_store_failure(error, advice, *write, now);
             }
-            Event::FailedOver { repository, id } => self.failed_over(repository, *id, now),
-            Event::StoreAnswered => self.store_answered(now),
-            Event::StoreWait(wait) => self.store_waits(wait, now),
-            Event::Claim { schedule, outcome, .. } => self.claim(schedule, *outcome, now),
+            Event::FailedOver { repository, id } => self.record_failover(repository, *id, now),
+            Event::StoreAnswered => self.record_store_success(now),
+            Event::StoreWait(wait) => self.record_store_wait(wait, now),
+            Event::Claim { schedule, outcome, .. } => {
+                self.record_lock_outcome(schedule, *outcome, now);
+            }
             Event::CaptureBegan { schedule } => {
                 self.capture = Some(CaptureStatus { schedule: schedule.clone(), since: now });
             }
-            Event::Captured(captured) => self.captured(captured, now),
+            Event::Captured(captured) => self.record_snapshot(captured, now),
             Event::CaptureFailed { schedule, error, cause, again } => {
-                self.capture_failed(schedule.as_deref(), error, *cause, *again, now);
+                self.record_snapshot_failure(schedule.as_deref(), error, *cause, *again, now);
             }
             Event::Dissent { members, revision } => {
-                self.dissenting = members.iter().copied().take(MAX_SEEN).collect();
-                self.raise_dissent(&format!("at revision {revision}"), now);
+                self.inconsistent_members =
+                    members.iter().copied().take(MAX_LIST_ENTRIES).collect();
+                self.raise_hash_mismatch(&format!("at revision {revision}"), now);
             }
             Event::Verified { id, level, verdict } => {
-                let seen = |failure| VerifyStatus { at: now, id: *id, level: *level, failure };
+                let status_with =
+                    |failure| VerifyStatus { at: now, id: *id, level: *level, failure };
                 match verdict {
-                    Verdict::Good => self.verified(seen(None), now),
-                    Verdict::Damaged(found) => self.verified(seen(Some(found.clone())), now),
-                    // Nothing was learned of it: what was known of it stays.
+                    Verdict::Good => self.record_verification(status_with(None), now),
+                    Verdict::Damaged(failure) => {
+                        self.record_verification(status_with(Some(failure.clone())), now);
+                    }
+                    // The verification was inconclusive, so the previous result still applies.
                     Verdict::Unchecked(reason) => {
                         let text = format!("Snapshot {id} could not be verified: {reason}");
-                        self.conditions.raise(&kinds::UNCHECKED, "", text, now);
+                        self.conditions.raise(&kinds::VERIFY_INCOMPLETE, "", text, now);
                     }
                 }
             }
-            Event::Pruned(seen) => {
-                self.last_prune = Some(prune(seen, now));
-                self.conditions.clear_all(&kinds::PRUNE);
-                self.store_answered(now);
+            Event::Pruned(totals) => {
+                self.last_prune = Some(prune_status(totals, now));
+                self.conditions.clear_all(&kinds::PRUNE_FAILED);
+                self.record_store_success(now);
             }
             Event::PruneFailed { error } => {
-                let failed = prune(&PruneSeen::default(), now);
-                self.last_prune = Some(PruneStatus { error: Some(error.clone()), ..failed });
-                self.conditions.raise(&kinds::PRUNE, "", format!("Pruning failed: {error}"), now);
+                let empty = prune_status(&PruneSeen::default(), now);
+                self.last_prune = Some(PruneStatus { error: Some(error.clone()), ..empty });
+                let text = format!("Pruning failed: {error}");
+                self.conditions.raise(&kinds::PRUNE_FAILED, "", text, now);
             }
-            other => self.apply_upkeep(other, now),
+            other => self.apply_maintenance_event(other, now),
         }
     }
 
-    /// Events of maintenance and of the agent itself.
-    fn apply_upkeep(&mut self, event: &Event, now: DateTime<Utc>) {
+    /// Applies an event about drills, replication or maintenance. Other events are passed on to
+    /// [`Self::apply_agent_event`].
+    fn apply_maintenance_event(&mut self, event: &Event, now: DateTime<Utc>) {
         let conditions = &mut self.conditions;
         match event {
-            Event::Drills(seen) => {
-                self.drills = Arc::clone(seen);
-                conditions.clear_all(&kinds::NOT_DRILLED);
+            Event::Drills(drills) => {
+                self.drills = Arc::clone(drills);
+                conditions.clear_all(&kinds::DRILL_INCOMPLETE);
             }
             Event::DrillFailed { error } => {
-                conditions.raise(&kinds::NOT_DRILLED, "", error.clone(), now);
+                conditions.raise(&kinds::DRILL_INCOMPLETE, "", error.clone(), now);
             }
-            Event::Copies(seen) => {
-                self.copies.insert(seen.repository.clone(), seen.clone());
+            Event::Copies(replica) => {
+                self.replicas.insert(replica.repository.clone(), replica.clone());
             }
             Event::CopiesForgotten { repository } => {
-                self.copies.remove(repository);
-                self.changes.remove(repository);
+                self.replicas.remove(repository);
+                self.replicated_changes.remove(repository);
                 self.secondary_snapshots.remove(repository);
             }
             Event::NewestInSecondary { repository, snapshot } => {
                 self.secondary_snapshots.remove(repository);
-                self.secondary_snapshots.extend(snapshot.map(|found| (repository.clone(), found)));
+                if let Some(snapshot) = snapshot {
+                    self.secondary_snapshots.insert(repository.clone(), *snapshot);
+                }
             }
-            Event::ChangesCopied(seen) => self.changes_copied(seen),
+            Event::ChangesCopied(changes) => self.update_replicated_changes(changes),
             Event::Defragmented { member, result: Ok(_), .. } => {
-                conditions.clear(&kinds::DEFRAGMENT, member);
+                conditions.clear(&kinds::DEFRAGMENT_FAILED, member);
             }
             Event::Defragmented { member, result: Err(error), .. } => {
                 let text = format!("Defragmentation of member {member} failed: {error}");
-                conditions.raise_by(&kinds::DEFRAGMENT, member, text, Some(Cause::Etcd), now);
+                let kind = &kinds::DEFRAGMENT_FAILED;
+                conditions.raise_with_cause(kind, member, text, Some(Cause::Etcd), now);
             }
-            Event::Compacted { result: Ok(_) } => conditions.clear_all(&kinds::COMPACT),
+            Event::Compacted { result: Ok(_) } => conditions.clear_all(&kinds::COMPACT_FAILED),
             Event::Compacted { result: Err(error) } => {
                 let text = format!("Compaction failed: {error}");
-                conditions.raise_by(&kinds::COMPACT, "", text, Some(Cause::Etcd), now);
+                let kind = &kinds::COMPACT_FAILED;
+                conditions.raise_with_cause(kind, "", text, Some(Cause::Etcd), now);
             }
-            Event::Stream(seen) => self.stream(seen, now),
-            Event::Certificates(seen) => self.certificates(seen, now),
-            Event::Quota { quota, size, left } => self.quota(*quota, *size, *left, now),
-            Event::Heartbeat { failure: None } => conditions.clear_all(&kinds::HEARTBEAT),
-            Event::Heartbeat { failure: Some(error) } => {
-                let text = format!("The heartbeat request failed: {error}");
-                conditions.raise(&kinds::HEARTBEAT, "", text, now);
-            }
-            Event::Reloaded => {
-                self.refused.clear();
-                conditions.clear_all(&kinds::CONFIG);
-            }
-            Event::ReloadRefused { problems } => self.refused(problems, now),
-            Event::NameTwice { name } => {
-                let text = format!("Another agent is also named {name}.");
-                conditions.raise(&kinds::NAME_TWICE, name, text, now);
-            }
-            Event::ClockSkew { seconds } => self.clock(*seconds, now),
-            Event::WriteCondition { kept: true, .. } => conditions.clear_all(&kinds::CONDITION),
-            Event::WriteCondition { kept: false, expected } => {
-                let text = if *expected { kinds::KEPT_NO_MORE } else { kinds::NOT_KEPT };
-                conditions.raise(&kinds::CONDITION, "", text, now);
-            }
-            Event::TaskFailed { task, error } => {
-                let text = format!("Agent task {task} panicked: {error}");
-                conditions.raise(&kinds::TASK, task, text, now);
-            }
-            Event::Stopping => self.stopping = true,
-            other => self.trust(other, now),
+            Event::Stream(update) => self.update_archive(update, now),
+            Event::Certificates(certificates) => self.update_certificates(certificates, now),
+            Event::Quota { quota, size, left } => self.update_quota(*quota, *size, *left, now),
+            other => self.apply_agent_event(other, now),
         }
     }
 
-    fn captured(&mut self, captured: &Captured, now: DateTime<Utc>) {
+    /// Applies an event about the agent itself or its environment. Other events are passed on to
+    /// [`Self::apply_trust_event`].
+    fn apply_agent_event(&mut self, event: &Event, now: DateTime<Utc>) {
+        let conditions = &mut self.conditions;
+        match event {
+            Event::Heartbeat { failure: None } => conditions.clear_all(&kinds::HEARTBEAT_FAILED),
+            Event::Heartbeat { failure: Some(error) } => {
+                let text = format!("The heartbeat request failed: {error}");
+                conditions.raise(&kinds::HEARTBEAT_FAILED, "", text, now);
+            }
+            Event::Reloaded => {
+                self.config_problems.clear();
+                conditions.clear_all(&kinds::CONFIG_REJECTED);
+            }
+            Event::ReloadRefused { problems } => self.record_rejected_config(problems, now),
+            Event::NameTwice { name } => {
+                let text = format!("Another agent is also named {name}.");
+                conditions.raise(&kinds::DUPLICATE_AGENT_NAME, name, text, now);
+            }
+            Event::ClockSkew { seconds } => self.update_clock_skew(*seconds, now),
+            Event::WriteCondition { kept: true, .. } => {
+                conditions.clear_all(&kinds::NO_CONDITIONAL_WRITES);
+            }
+            Event::WriteCondition { kept: false, expected } => {
+                let text = if *expected {
+                    kinds::CONDITIONAL_WRITES_BROKEN_TEXT
+                } else {
+                    kinds::CONDITIONAL_WRITES_UNSUPPORTED_TEXT
+                };
+                conditions.raise(&kinds::NO_CONDITIONAL_WRITES, "", text, now);
+            }
+            Event::TaskFailed { task, error } => {
+                let text = format!("Agent task {task} panicked: {error}");
+                conditions.raise(&kinds::TASK_PANICKED, task, text, now);
+            }
+            Event::Stopping => self.is_stopping = true,
+            other => self.apply_trust_event(other, now),
+        }
+    }
+
+    /// Records a listing of the repository, and clears the conditions that it makes obsolete.
+    fn record_listing(&mut self, catalog: &CatalogSeen, now: DateTime<Utc>) {
+        self.stored = Some(StoredStatus {
+            snapshots: catalog.snapshots,
+            bytes: catalog.images.listed,
+            at: now,
+            unlisted_images: catalog.images.unlisted_count,
+            unlisted_bytes: catalog.images.unlisted,
+        });
+        self.history.merge_listing(catalog, now);
+        self.update_last_comparison(&catalog.newest, now);
+        self.check_for_multiple_clusters(now);
+
+        self.clear_superseded_snapshot_warnings();
+        self.clear_superseded_failures();
+        self.clear_finished_failover(catalog);
+        self.record_store_success(now);
+    }
+
+    /// Records a snapshot that this agent has saved, and raises or clears the related conditions.
+    fn record_snapshot(&mut self, captured: &Captured, now: DateTime<Utc>) {
         self.capture = None;
-        self.history.captured(captured, now);
-        self.own_cluster = captured.manifest.cluster_id.or(self.own_cluster);
+        self.history.record_snapshot(captured, now);
+        self.local_cluster_id = captured.manifest.cluster_id.or(self.local_cluster_id);
         self.compared_at = captured.manifest.last_full().map(|last| last.at).max(self.compared_at);
+
         if let Some(warning) = captured.lineage.notices_at(NoticeLevel::Warning).first() {
-            self.conditions.raise(&kinds::TWO_CLUSTERS, "", warning.message(), now);
+            self.conditions.raise(&kinds::MULTIPLE_CLUSTERS, "", warning.message(), now);
         }
         if !captured.failed_over {
             self.write_error = None;
-            self.store_answered(now);
+            self.record_store_success(now);
             self.conditions.clear_all(&kinds::FAILOVER);
         }
-        self.conditions.clear_all(&kinds::CAPTURE);
-        self.conditions.clear_all(&kinds::CAPTURE_WARNING);
+
+        self.conditions.clear_all(&kinds::SNAPSHOT_FAILED);
+        self.conditions.clear_all(&kinds::SNAPSHOT_WARNING);
         let manifest = &captured.manifest;
         match manifest.suspect.first() {
-            None => self.conditions.clear_all(&kinds::SUSPECT),
+            None => self.conditions.clear_all(&kinds::SNAPSHOT_SUSPECT),
             Some(reason) => {
                 let text = format!("Snapshot {} is suspect: {reason}", manifest.id);
-                // Said by its own name where that is the one reason.
-                let alone = manifest.suspect.len() == 1 && captured.without_quorum;
-                let cause = alone.then_some(Cause::NoQuorum);
-                self.conditions.raise_by(&kinds::SUSPECT, "", text, cause, now);
+                // If lost quorum is the only reason, the no-quorum warning already covers it.
+                let only_lacked_quorum = manifest.suspect.len() == 1 && captured.without_quorum;
+                let cause = only_lacked_quorum.then_some(Cause::NoQuorum);
+                self.conditions.raise_with_cause(&kinds::SNAPSHOT_SUSPECT, "", text, cause, now);
             }
         }
-        self.remarked = Some(manifest.id);
-        let unasked = !manifest.unasked.is_empty();
+
+        self.last_saved_snapshot = Some(manifest.id);
+        let has_unreached_members = !manifest.unasked.is_empty();
         let notices = captured.notices();
-        for notice in
-            notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect)).take(5)
-        {
-            let cause = unasked.then_some(Cause::NoQuorum);
-            self.conditions.raise_by(
-                &kinds::CAPTURE_WARNING,
+        let other_notices = notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
+        for notice in other_notices.take(5) {
+            let cause = has_unreached_members.then_some(Cause::NoQuorum);
+            self.conditions.raise_with_cause(
+                &kinds::SNAPSHOT_WARNING,
                 &notice.text,
                 notice.message(),
                 cause,
                 now,
             );
         }
+
         if let Some(hash_kv) = manifest.compared() {
-            self.dissenting =
-                hash_kv.dissented.iter().map(|one| one.member_id).take(MAX_SEEN).collect();
-            self.raise_dissent(&format!("at revision {}", hash_kv.revision), now);
+            self.inconsistent_members = hash_kv
+                .dissented
+                .iter()
+                .map(|member| member.member_id)
+                .take(MAX_LIST_ENTRIES)
+                .collect();
+            self.raise_hash_mismatch(&format!("at revision {}", hash_kv.revision), now);
         }
     }
 
-    /// Ends what is said of this agent's last snapshot when there is a newer one that is sound,
-    /// whoever took it.
-    fn forget_remarks(&mut self) {
-        let newest = self.history.newest(self.own_cluster).map(|one| one.id);
-        if newest > self.remarked {
-            self.conditions.clear_all(&kinds::SUSPECT);
-            self.conditions.clear_all(&kinds::CAPTURE_WARNING);
+    /// Clears the warnings about this agent's last snapshot once any agent has saved a newer
+    /// restorable one.
+    fn clear_superseded_snapshot_warnings(&mut self) {
+        let newest = self.history.newest(self.local_cluster_id).map(|snapshot| snapshot.id);
+        if newest > self.last_saved_snapshot {
+            self.conditions.clear_all(&kinds::SNAPSHOT_SUSPECT);
+            self.conditions.clear_all(&kinds::SNAPSHOT_WARNING);
         }
     }
 
-    /// Ends what is said of a capture that failed when there is a newer snapshot, whoever took it.
-    fn forget_failures(&mut self) {
-        let newest = self.history.newest(self.own_cluster).map(|one| one.id.time());
+    /// Clears the warnings about failed snapshots once any agent has saved a newer snapshot.
+    fn clear_superseded_failures(&mut self) {
+        let newest = self.history.newest(self.local_cluster_id).map(|snapshot| snapshot.id.time());
         if self.last_failure.as_ref().is_some_and(|failure| newest > Some(failure.at)) {
-            self.conditions.clear_all(&kinds::CAPTURE);
+            self.conditions.clear_all(&kinds::SNAPSHOT_FAILED);
         }
     }
 
-    fn capture_failed(
+    fn record_snapshot_failure(
         &mut self,
         schedule: Option<&str>,
         error: &str,
         cause: FailureCause,
-        again: bool,
+        will_retry: bool,
         now: DateTime<Utc>,
     ) {
         self.capture = None;
-        let (error, owned) = (cut(error), schedule.map(str::to_owned));
-        self.last_failure = Some(FailureStatus { at: now, schedule: owned, error: error.clone() });
-        // A try that is repeated is one failure of the tick, not several.
-        if !again {
-            self.history.failed(schedule, &error, now);
+        let error = truncate_text(error);
+        self.last_failure = Some(FailureStatus {
+            at: now,
+            schedule: schedule.map(str::to_owned),
+            error: error.clone(),
+        });
+        // A scheduled run counts as one failure, however often it is retried.
+        if !will_retry {
+            self.history.record_failure(schedule, &error, now);
         }
-        let whose = schedule.map_or("An on-demand snapshot".to_owned(), |name| {
+
+        let description = schedule.map_or("An on-demand snapshot".to_owned(), |name| {
             format!("A snapshot for schedule {name}")
         });
-        let then = if again { " (retrying)" } else { "" };
-        let text = format!("{whose} failed: {error}{then}");
-        let (kind, subject) = (&kinds::CAPTURE, schedule.unwrap_or_default());
+        let retry_note = if will_retry { " (retrying)" } else { "" };
+        let text = format!("{description} failed: {error}{retry_note}");
+
+        let kind = &kinds::SNAPSHOT_FAILED;
+        let subject = schedule.unwrap_or_default();
         match cause {
-            // The store's own condition says it, with the right advice.
+            // The storage condition reports this error, with more specific advice.
             FailureCause::Store => self.conditions.clear(kind, subject),
             FailureCause::Etcd => {
-                self.conditions.raise_by(kind, subject, text, Some(Cause::Etcd), now);
+                self.conditions.raise_with_cause(kind, subject, text, Some(Cause::Etcd), now);
             }
             FailureCause::Other => self.conditions.raise(kind, subject, text, now),
         }
     }
 
-    fn verified(&mut self, seen: VerifyStatus, now: DateTime<Utc>) {
-        self.conditions.clear_all(&kinds::UNCHECKED);
-        self.history.verified(seen.id, seen.failure.is_none());
-        match &seen.failure {
+    fn record_verification(&mut self, result: VerifyStatus, now: DateTime<Utc>) {
+        self.conditions.clear_all(&kinds::VERIFY_INCOMPLETE);
+        self.history.record_verification(result.id, result.failure.is_none());
+
+        match &result.failure {
             Some(failure) => {
-                let text = format!("Snapshot {} is corrupt: {failure}", seen.id);
-                self.conditions.raise(&kinds::DAMAGED, seen.id, text, now);
+                let text = format!("Snapshot {} is corrupt: {failure}", result.id);
+                self.conditions.raise(&kinds::SNAPSHOT_CORRUPT, result.id, text, now);
             }
-            // A newer one that is sound takes the place of those before it.
+            // An intact snapshot supersedes all older corrupt ones.
             None => {
-                let newer = |one: &str| one.parse().is_ok_and(|id: SnapshotId| id > seen.id);
-                self.conditions.retain(&kinds::DAMAGED, newer);
+                let is_newer =
+                    |subject: &str| subject.parse().is_ok_and(|id: SnapshotId| id > result.id);
+                self.conditions.retain(&kinds::SNAPSHOT_CORRUPT, is_newer);
             }
         }
-        self.last_verify = Some(VerifyStatus { failure: seen.failure.as_deref().map(cut), ..seen });
+
+        self.last_verify =
+            Some(VerifyStatus { failure: result.failure.as_deref().map(truncate_text), ..result });
     }
 
-    fn refused(&mut self, problems: &[Problem], now: DateTime<Utc>) {
-        let sentence = |one: &Problem| cut(&format!("{}: {}", one.path, one.what));
-        self.refused = problems.iter().take(MAX_SEEN).map(sentence).collect();
-        let first = self.refused.first().map_or("no reason given", String::as_str);
+    fn record_rejected_config(&mut self, problems: &[Problem], now: DateTime<Utc>) {
+        let describe =
+            |problem: &Problem| truncate_text(&format!("{}: {}", problem.path, problem.what));
+        self.config_problems = problems.iter().take(MAX_LIST_ENTRIES).map(describe).collect();
+
+        let first = self.config_problems.first().map_or("no reason given", String::as_str);
         let text = format!("The new configuration was rejected: {first}");
-        self.conditions.raise(&kinds::CONFIG, "", text, now);
+        self.conditions.raise(&kinds::CONFIG_REJECTED, "", text, now);
     }
 }
 
-fn cut(text: &str) -> String {
+/// Truncates `text` to 500 characters.
+fn truncate_text(text: &str) -> String {
     text.chars().take(500).collect()
 }
 
-fn prune(seen: &PruneSeen, at: DateTime<Utc>) -> PruneStatus {
-    let PruneSeen { kept, deleted, swept, bytes, withheld } = *seen;
+fn prune_status(totals: &PruneSeen, at: DateTime<Utc>) -> PruneStatus {
+    let PruneSeen { kept, deleted, swept, bytes, withheld } = *totals;
     PruneStatus { at, kept, deleted, swept, bytes, withheld, error: None }
 }
 
-/// A member's name, or its id before it has one.
-fn called(member: &MemberSeen) -> String {
+/// Returns a member's name, or its ID if it has no name yet.
+fn member_display_name(member: &MemberSeen) -> String {
     if member.name.is_empty() { member.id.to_string() } else { member.name.clone() }
 }

@@ -1,4 +1,5 @@
-//! What is known of etcd: its members and its quorum.
+//! Tracks the state of etcd: members, quorum, alarms, quota and certificates. Also tracks clock
+//! skew.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,129 +11,169 @@ use etcdr_schemas::{ClusterId, Quorum};
 
 use super::super::conditions as kinds;
 use super::super::conditions::Cause;
-use super::{MAX_SEEN, State, called};
+use super::{MAX_LIST_ENTRIES, ObservedState, member_display_name};
 use crate::event::{MemberSeen, SnapshotSeen, cluster_of};
 
-impl State {
-    pub(super) fn members(&mut self, members: &[MemberSeen], now: DateTime<Utc>) {
-        self.members = members.iter().take(MAX_SEEN).cloned().collect();
-        self.members_at = Some(now);
-        let ids: BTreeSet<String> = members.iter().map(|one| one.id.to_string()).collect();
-        for kind in [&kinds::MEMBER, &kinds::OWN_MEMBER, &kinds::MEMBER_ERRORS, &kinds::DEFRAGMENT]
-        {
+impl ObservedState {
+    /// Records the result of polling the members, and raises or clears the conditions of each
+    /// member.
+    pub(super) fn update_members(&mut self, members: &[MemberSeen], now: DateTime<Utc>) {
+        self.members = members.iter().take(MAX_LIST_ENTRIES).cloned().collect();
+        self.members_polled_at = Some(now);
+
+        // Forget members that have left the cluster.
+        let ids: BTreeSet<String> = members.iter().map(|member| member.id.to_string()).collect();
+        for kind in [
+            &kinds::MEMBER_DOWN,
+            &kinds::LOCAL_MEMBER_DOWN,
+            &kinds::MEMBER_ERRORS,
+            &kinds::DEFRAGMENT_FAILED,
+        ] {
             self.conditions.retain(kind, |subject| ids.contains(subject));
         }
-        self.dissenting.retain(|id| members.iter().any(|one| one.id == *id));
-        self.own_cluster = cluster_of(members).or(self.own_cluster);
-        self.look_for_set_back();
-        let nobody = self.members.iter().all(|one| one.state.is_err());
-        let all_of_several = nobody && self.members.len() > 1;
-        for one in &self.members {
-            let name = called(one);
-            match &one.state {
+        self.inconsistent_members.retain(|id| members.iter().any(|member| member.id == *id));
+
+        self.local_cluster_id = cluster_of(members).or(self.local_cluster_id);
+        self.detect_rollback();
+
+        let all_unreachable = self.members.iter().all(|member| member.state.is_err());
+        let all_of_several_unreachable = all_unreachable && self.members.len() > 1;
+        for member in &self.members {
+            let name = member_display_name(member);
+            match &member.state {
                 Ok(state) => {
-                    self.conditions.clear(&kinds::MEMBER, one.id);
-                    self.conditions.clear(&kinds::OWN_MEMBER, one.id);
-                    // Alarms have a warning of their own.
+                    self.conditions.clear(&kinds::MEMBER_DOWN, member.id);
+                    self.conditions.clear(&kinds::LOCAL_MEMBER_DOWN, member.id);
+                    // Alarms are reported by a separate warning.
                     let errors = state.errors.iter().filter(|error| !error.contains("alarm:"));
                     let errors: Vec<&str> = errors.map(String::as_str).collect();
                     if errors.is_empty() {
-                        self.conditions.clear(&kinds::MEMBER_ERRORS, one.id);
+                        self.conditions.clear(&kinds::MEMBER_ERRORS, member.id);
                     } else {
                         let text = format!("Member {name} reports: {}", errors.join("; "));
-                        let leaderless = errors.iter().all(|error| error.contains("no leader"));
-                        let cause = leaderless.then_some(Cause::NoQuorum);
-                        self.conditions.raise_by(&kinds::MEMBER_ERRORS, one.id, text, cause, now);
+                        let only_lacks_leader =
+                            errors.iter().all(|error| error.contains("no leader"));
+                        let cause = only_lacks_leader.then_some(Cause::NoQuorum);
+                        self.conditions.raise_with_cause(
+                            &kinds::MEMBER_ERRORS,
+                            member.id,
+                            text,
+                            cause,
+                            now,
+                        );
                     }
                 }
-                Err(error) if one.own && all_of_several => {
+                Err(error) if member.own && all_of_several_unreachable => {
                     let text = format!("All etcd members are unreachable. Local member: {error}");
-                    let next = kinds::no_member_advice();
-                    self.conditions.raise_with(&kinds::OWN_MEMBER, one.id, text, next, now);
+                    let advice = kinds::no_member_advice();
+                    self.conditions.raise_with_advice(
+                        &kinds::LOCAL_MEMBER_DOWN,
+                        member.id,
+                        text,
+                        advice,
+                        now,
+                    );
                 }
                 Err(error) => {
-                    let (kind, cause) = match one.own {
-                        true => (&kinds::OWN_MEMBER, Cause::OwnSilent),
-                        // Where nobody answers, that is one thing.
-                        false if nobody => (&kinds::MEMBER, Cause::Etcd),
-                        false => (&kinds::MEMBER, Cause::Silent),
+                    let (kind, cause) = if member.own {
+                        (&kinds::LOCAL_MEMBER_DOWN, Cause::LocalMemberDown)
+                    } else if all_unreachable {
+                        // A total outage is reported once, by the local member's warning.
+                        (&kinds::MEMBER_DOWN, Cause::Etcd)
+                    } else {
+                        (&kinds::MEMBER_DOWN, Cause::OtherMemberDown)
                     };
                     let text = format!("Member {name} is unreachable: {error}");
-                    self.conditions.raise_by(kind, one.id, text, Some(cause), now);
+                    self.conditions.raise_with_cause(kind, member.id, text, Some(cause), now);
                 }
             }
         }
     }
 
-    /// A cluster that was started on empty disks, or with older ones, has not what it had. This is
-    /// known long before its next snapshots are.
-    fn look_for_set_back(&mut self) {
-        let states = self.members.iter().filter_map(|one| one.state.as_ref().ok());
+    /// Detects a rollback by comparing the leader's revision with the revisions of the snapshots.
+    ///
+    /// This reveals a cluster that was started on empty or outdated disks long before its next
+    /// snapshot would.
+    fn detect_rollback(&mut self) {
+        let states = self.members.iter().filter_map(|member| member.state.as_ref().ok());
         let leader = states.into_iter().find(|state| state.leader);
-        let (Some(leader), Some(own)) = (leader, self.own_cluster) else { return };
+        let (Some(leader), Some(cluster_id)) = (leader, self.local_cluster_id) else { return };
+
         let revision = leader.revision;
-        let beyond = self.history.beyond(own, revision);
-        let before = std::mem::replace(&mut self.maybe_set_back, beyond);
-        self.set_back = beyond.filter(|_| before == beyond).map(|earlier| (earlier, revision));
+        let snapshot_ahead = self.history.snapshot_ahead_of(cluster_id, revision);
+        let previous = std::mem::replace(&mut self.suspected_rollback, snapshot_ahead);
+        let confirmed = snapshot_ahead.filter(|_| previous == snapshot_ahead);
+        self.rollback = confirmed.map(|earlier| (earlier, revision));
     }
 
-    pub(super) fn quorum(&mut self, quorum: Option<Quorum>, now: DateTime<Utc>) {
+    pub(super) fn update_quorum(&mut self, quorum: Option<Quorum>, now: DateTime<Utc>) {
         self.quorum = quorum;
-        let Some(lost) = quorum.filter(|quorum| !quorum.held) else {
+        let Some(lost_quorum) = quorum.filter(|quorum| !quorum.held) else {
             return self.conditions.clear_all(&kinds::NO_QUORUM);
         };
-        let silent = self.members.iter().filter(|one| one.state.is_err());
-        let silent: Vec<String> = silent.map(called).collect();
-        let text = match silent.as_slice() {
-            [] => format!("The cluster has {lost}."),
-            _ => format!("The cluster has {lost}. Unreachable: {}.", silent.join(", ")),
+
+        let unreachable = self.members.iter().filter(|member| member.state.is_err());
+        let unreachable: Vec<String> = unreachable.map(member_display_name).collect();
+        let text = match unreachable.as_slice() {
+            [] => format!("The cluster has {lost_quorum}."),
+            _ => format!("The cluster has {lost_quorum}. Unreachable: {}.", unreachable.join(", ")),
         };
         self.conditions.raise(&kinds::NO_QUORUM, "", text, now);
     }
 
-    pub(super) fn raise_dissent(&mut self, when: &str, now: DateTime<Utc>) {
-        let dissenting = &self.dissenting;
-        let still = |one: &str| dissenting.iter().any(|id| id.to_string() == one);
-        self.conditions.retain(&kinds::DISSENT, still);
-        for id in dissenting {
-            let seen = self.members.iter().find(|one| one.id == *id);
-            let name = seen.map_or_else(|| id.to_string(), called);
+    /// Raises a hash mismatch condition for each inconsistent member, and clears it for all others.
+    pub(super) fn raise_hash_mismatch(&mut self, when: &str, now: DateTime<Utc>) {
+        let inconsistent_members = &self.inconsistent_members;
+        let is_inconsistent =
+            |subject: &str| inconsistent_members.iter().any(|id| id.to_string() == subject);
+        self.conditions.retain(&kinds::HASH_MISMATCH, is_inconsistent);
+
+        for id in inconsistent_members {
+            let member = self.members.iter().find(|member| member.id == *id);
+            let name = member.map_or_else(|| id.to_string(), member_display_name);
             let text = format!(
                 "Hash mismatch: the data of member {name} differed from the majority {when}."
             );
-            self.conditions.raise(&kinds::DISSENT, id, text, now);
+            self.conditions.raise(&kinds::HASH_MISMATCH, id, text, now);
         }
     }
 }
 
-// The alarms that are raised in etcd.
+// etcd alarms.
 
-impl State {
-    pub(super) fn alarms(&mut self, alarms: &[Alarm], now: DateTime<Utc>) {
-        self.alarms = alarms.iter().take(MAX_SEEN).cloned().collect();
-        let subject = |alarm: &Alarm| format!("{} {}", alarm.member_id, alarm.kind);
-        let raised: BTreeSet<String> = self.alarms.iter().map(subject).collect();
-        self.conditions.retain(&kinds::ALARM, |one| raised.contains(one));
+impl ObservedState {
+    pub(super) fn update_alarms(&mut self, alarms: &[Alarm], now: DateTime<Utc>) {
+        self.alarms = alarms.iter().take(MAX_LIST_ENTRIES).cloned().collect();
+        let subject_of = |alarm: &Alarm| format!("{} {}", alarm.member_id, alarm.kind);
+        let active: BTreeSet<String> = self.alarms.iter().map(subject_of).collect();
+        self.conditions.retain(&kinds::ETCD_ALARM, |subject| active.contains(subject));
+
         for alarm in &self.alarms {
-            let seen = self.members.iter().find(|one| one.id == alarm.member_id);
-            let name = seen.map_or_else(|| alarm.member_id.to_string(), called);
+            let member = self.members.iter().find(|member| member.id == alarm.member_id);
+            let name = member.map_or_else(|| alarm.member_id.to_string(), member_display_name);
             let text = if alarm.is_no_space() {
                 format!("etcd is refusing writes: member {name} has raised a NOSPACE alarm.")
             } else {
                 format!("Member {name} has raised a {} alarm.", alarm.kind)
             };
-            self.conditions.raise_with(&kinds::ALARM, subject(alarm), text, alarm.advice(), now);
+            self.conditions.raise_with_advice(
+                &kinds::ETCD_ALARM,
+                subject_of(alarm),
+                text,
+                alarm.advice(),
+                now,
+            );
         }
     }
 }
 
-// When the database reaches its quota.
+// The quota forecast.
 
-/// Time to the quota that leaves hardly any to act.
-const LAST_HOUR: Duration = Duration::from_secs(3600);
+/// The remaining time below which the quota warning reads "within an hour".
+const QUOTA_IMMINENT: Duration = Duration::from_secs(3600);
 
-impl State {
-    pub(super) fn quota(
+impl ObservedState {
+    pub(super) fn update_quota(
         &mut self,
         quota: u64,
         size: u64,
@@ -141,9 +182,10 @@ impl State {
     ) {
         let seconds_left = left.map(|left| left.as_secs());
         self.quota = Some(QuotaStatus { quota, size, seconds_left, at: now });
-        self.conditions.clear_all(&kinds::QUOTA);
+
+        self.conditions.clear_all(&kinds::QUOTA_NEAR);
         if let Some(left) = left.filter(|left| *left < self.limits.quota_warning) {
-            let when = if left < LAST_HOUR {
+            let when = if left < QUOTA_IMMINENT {
                 "within an hour".to_owned()
             } else {
                 format!("in {} h", left.as_secs() / 3600)
@@ -152,99 +194,124 @@ impl State {
                 "The database is projected to reach its quota {when}. etcd will then refuse \
                  writes."
             );
-            self.conditions.raise(&kinds::QUOTA, "", text, now);
+            self.conditions.raise(&kinds::QUOTA_NEAR, "", text, now);
         }
     }
 }
 
-// This machine's clock against those of the others.
+// Clock skew between this host and the storage backend.
 
-/// A difference of clocks that matters, in seconds: claims are taken over after a minute.
-const SKEW: u64 = 10;
-/// One that makes dates wrong: what is dated so far in the future is believed by nobody.
-const FAR: u64 = 300;
+/// The clock skew at which a warning is raised. Skew matters because locks are taken over after a
+/// minute.
+const SKEW_WARNING_SECONDS: u64 = 10;
+/// The clock skew at which the warning becomes urgent. Timestamps this far in the future are not
+/// trusted.
+const SKEW_URGENT_SECONDS: u64 = 300;
 
-impl State {
-    pub(super) fn clock(&mut self, seconds: i64, now: DateTime<Utc>) {
-        self.skew = TimeDelta::try_seconds(seconds).unwrap_or_default();
-        let off = seconds.unsigned_abs();
-        let kind = match off {
-            0..SKEW => return self.conditions.clear_all(&kinds::CLOCK_SKEW),
-            SKEW..FAR => &kinds::CLOCK_SKEW,
-            FAR.. => &kinds::CLOCK_WRONG,
+impl ObservedState {
+    pub(super) fn update_clock_skew(&mut self, seconds: i64, now: DateTime<Utc>) {
+        self.clock_skew = TimeDelta::try_seconds(seconds).unwrap_or_default();
+        let abs_seconds = seconds.unsigned_abs();
+        let kind = match abs_seconds {
+            0..SKEW_WARNING_SECONDS => return self.conditions.clear_all(&kinds::CLOCK_SKEW),
+            SKEW_WARNING_SECONDS..SKEW_URGENT_SECONDS => &kinds::CLOCK_SKEW,
+            SKEW_URGENT_SECONDS.. => &kinds::CLOCK_WRONG,
         };
-        let by = match off {
-            0..120 => format!("{off} s"),
-            _ => format!("{} min", off.saturating_add(30) / 60),
+
+        let amount = match abs_seconds {
+            0..120 => format!("{abs_seconds} s"),
+            _ => format!("{} min", abs_seconds.saturating_add(30) / 60),
         };
-        let side = if seconds > 0 { "ahead of" } else { "behind" };
-        let text = format!("This host's clock is {by} {side} the storage backend's.");
+        let direction = if seconds > 0 { "ahead of" } else { "behind" };
+        let text = format!("This host's clock is {amount} {direction} the storage backend's.");
         self.conditions.raise(kind, "", text, now);
     }
 }
 
-// Certificates that expire.
+// Certificate expiry.
 
-/// Time before the end in which it is said.
-const AHEAD: TimeDelta = TimeDelta::days(30);
+/// The time before a certificate expires at which a warning is raised.
+const EXPIRY_WARNING_PERIOD: TimeDelta = TimeDelta::days(30);
 
-impl State {
-    pub(super) fn certificates(&mut self, seen: &[CertificateStatus], now: DateTime<Utc>) {
-        self.certificates = seen.to_vec();
-        let named = |name: &str| seen.iter().any(|one| one.name == name);
-        for kind in [&kinds::CERTIFICATE, &kinds::CERTIFICATE_OVER] {
-            self.conditions.retain(kind, named);
+impl ObservedState {
+    pub(super) fn update_certificates(
+        &mut self,
+        certificates: &[CertificateStatus],
+        now: DateTime<Utc>,
+    ) {
+        self.certificates = certificates.to_vec();
+        let is_in_use =
+            |name: &str| certificates.iter().any(|certificate| certificate.name == name);
+        for kind in [&kinds::CERTIFICATE_EXPIRING, &kinds::CERTIFICATE_EXPIRED] {
+            self.conditions.retain(kind, is_in_use);
         }
-        for CertificateStatus { name, file, expires_at } in seen {
+
+        for CertificateStatus { name, file, expires_at } in certificates {
             let date = expires_at.format("%Y-%m-%d %H:%M UTC");
-            let (over, soon) = (*expires_at <= now, *expires_at - now < AHEAD);
-            if over {
+            let is_expired = *expires_at <= now;
+            let expires_soon = *expires_at - now < EXPIRY_WARNING_PERIOD;
+
+            if is_expired {
                 let text = format!("The {name} certificate {file} expired on {date}.");
-                self.conditions.raise(&kinds::CERTIFICATE_OVER, name, text, now);
+                self.conditions.raise(&kinds::CERTIFICATE_EXPIRED, name, text, now);
             } else {
-                self.conditions.clear(&kinds::CERTIFICATE_OVER, name);
+                self.conditions.clear(&kinds::CERTIFICATE_EXPIRED, name);
             }
-            if soon && !over {
+
+            if expires_soon && !is_expired {
                 let text = format!("The {name} certificate {file} expires on {date}.");
-                self.conditions.raise(&kinds::CERTIFICATE, name, text, now);
+                self.conditions.raise(&kinds::CERTIFICATE_EXPIRING, name, text, now);
             } else {
-                self.conditions.clear(&kinds::CERTIFICATE, name);
+                self.conditions.clear(&kinds::CERTIFICATE_EXPIRING, name);
             }
         }
     }
 }
 
-// What is known of the etcd clusters that save under this name.
+// The etcd clusters that are backed up under this cluster name.
 
-impl State {
-    /// The clusters that save under this name in turns, where this one is among them.
+impl ObservedState {
+    /// Returns the etcd clusters whose snapshots are interleaved under this cluster name, or an
+    /// empty list if the local cluster is known not to be one of them.
     pub(in crate::status) fn live_clusters(&self) -> Vec<ClusterId> {
         let live = &self.history.clusters().interleaved;
-        let concerned = self.own_cluster.is_none_or(|own| live.contains(&own));
-        live.iter().copied().filter(|_| concerned).collect()
+        let is_affected = self.local_cluster_id.is_none_or(|local_id| live.contains(&local_id));
+        live.iter().copied().filter(|_| is_affected).collect()
     }
 
-    /// When the members were compared, by the snapshots of this cluster that are in the repository.
-    pub(super) fn compared(&mut self, seen: &[SnapshotSeen], now: DateTime<Utc>) {
-        let own = seen
-            .iter()
-            .filter(|one| self.own_cluster.is_none_or(|own| one.candidate.cluster_id == Some(own)));
-        let newest = own.filter_map(|one| one.compared_at).filter(|at| *at <= now).max();
+    /// Updates the time of the last full consistency check from this cluster's listed snapshots.
+    pub(super) fn update_last_comparison(
+        &mut self,
+        snapshots: &[SnapshotSeen],
+        now: DateTime<Utc>,
+    ) {
+        let local_snapshots = snapshots.iter().filter(|snapshot| {
+            self.local_cluster_id
+                .is_none_or(|local_id| snapshot.candidate.cluster_id == Some(local_id))
+        });
+        let check_times = local_snapshots.filter_map(|snapshot| snapshot.compared_at);
+        let newest = check_times.filter(|time| *time <= now).max();
         self.compared_at = self.compared_at.max(newest);
     }
 
-    /// Whether another cluster saves under this name, by the last list.
-    pub(super) fn judge_clusters(&mut self, now: DateTime<Utc>) {
+    /// Raises a condition if the last listing shows another etcd cluster under this cluster name,
+    /// and clears it otherwise.
+    pub(super) fn check_for_multiple_clusters(&mut self, now: DateTime<Utc>) {
         let live = self.live_clusters();
         if live.is_empty() {
-            return self.conditions.clear_all(&kinds::TWO_CLUSTERS);
+            return self.conditions.clear_all(&kinds::MULTIPLE_CLUSTERS);
         }
-        let called = |id: &ClusterId| {
-            if self.own_cluster == Some(*id) { format!("{id} (this one)") } else { id.to_string() }
+
+        let describe = |id: &ClusterId| {
+            if self.local_cluster_id == Some(*id) {
+                format!("{id} (this one)")
+            } else {
+                id.to_string()
+            }
         };
-        let ids: Vec<_> = live.iter().map(called).collect();
+        let ids: Vec<_> = live.iter().map(describe).collect();
         let text =
             format!("Multiple etcd clusters are backed up under this name: {}.", ids.join(", "));
-        self.conditions.raise(&kinds::TWO_CLUSTERS, "", text, now);
+        self.conditions.raise(&kinds::MULTIPLE_CLUSTERS, "", text, now);
     }
 }

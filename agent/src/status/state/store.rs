@@ -1,4 +1,4 @@
-//! What is known of the store, apart from etcd.
+//! Tracks the state of the repository: storage errors, the change archive, recipients and pauses.
 
 use std::collections::BTreeSet;
 
@@ -11,53 +11,66 @@ use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{ClusterId, Message, SnapshotId, Subcommand, message};
 
 use super::kinds::{self, ConditionKind};
-use super::{MAX_SEEN, State, cut};
+use super::{MAX_LIST_ENTRIES, ObservedState, truncate_text};
 use crate::event::{ArchiveSeen, CatalogSeen, ChangesSeen, ClaimOutcome, Event, ScheduleSeen};
 
-impl State {
-    pub(super) fn claim(&mut self, schedule: &str, outcome: ClaimOutcome, now: DateTime<Utc>) {
-        // Another agent's snapshot shows that the store takes them.
+impl ObservedState {
+    pub(super) fn record_lock_outcome(
+        &mut self,
+        schedule: &str,
+        outcome: ClaimOutcome,
+        now: DateTime<Utc>,
+    ) {
+        // If another agent handles the run, the storage backend evidently accepts writes.
         if matches!(outcome, ClaimOutcome::Lost | ClaimOutcome::Done) {
             self.write_error = None;
         }
-        if outcome == ClaimOutcome::Failed && self.conditions.has(&kinds::STORE) {
-            // One cause, one condition.
+
+        if outcome == ClaimOutcome::Failed && self.conditions.has(&kinds::STORE_FAILED) {
+            // The storage warning already reports the cause.
         } else if outcome == ClaimOutcome::Failed {
             let text =
                 format!("Cannot acquire the lock for schedule {schedule} in the repository.");
-            self.conditions.raise(&kinds::CLAIM, schedule, text, now);
+            self.conditions.raise(&kinds::LOCK_FAILED, schedule, text, now);
         } else {
-            self.conditions.clear(&kinds::CLAIM, schedule);
-            self.store_answered(now);
+            self.conditions.clear(&kinds::LOCK_FAILED, schedule);
+            self.record_store_success(now);
         }
     }
 
-    /// One cause is one condition: who takes a tick could not be asked for the same reason.
-    pub(super) fn store_failed(
+    /// Records a storage error. Clears the lock warnings, because they have the same cause.
+    pub(super) fn record_store_failure(
         &mut self,
         error: &str,
-        next: Message,
-        write: bool,
+        advice: Message,
+        is_write: bool,
         now: DateTime<Utc>,
     ) {
-        let kept = Some(error.chars().take(300).collect());
-        *(if write { &mut self.write_error } else { &mut self.store_error }) = kept;
+        let message = Some(error.chars().take(300).collect());
+        if is_write {
+            self.write_error = message;
+        } else {
+            self.store_error = message;
+        }
+
         let text = format!("A storage request failed: {error}");
-        self.conditions.raise_with(&kinds::STORE, "", text, next, now);
-        self.conditions.clear_all(&kinds::CLAIM);
+        self.conditions.raise_with_advice(&kinds::STORE_FAILED, "", text, advice, now);
+        self.conditions.clear_all(&kinds::LOCK_FAILED);
     }
 
-    /// What was read shows nothing of what can be written: a full disk can be listed.
-    pub(super) fn store_answered(&mut self, now: DateTime<Utc>) {
-        self.store_at = Some(now);
-        (self.store_error, self.store_gone) = (None, false);
-        self.store_waits_since = None;
+    /// Records a successful storage request. A write error remains active, because a successful
+    /// read does not show that writes work: a full disk can still be listed.
+    pub(super) fn record_store_success(&mut self, now: DateTime<Utc>) {
+        self.store_responded_at = Some(now);
+        self.store_error = None;
+        self.is_repository_gone = false;
+        self.store_waiting_since = None;
         if self.write_error.is_none() {
-            self.conditions.clear_all(&kinds::STORE);
+            self.conditions.clear_all(&kinds::STORE_FAILED);
         }
     }
 
-    pub(super) fn failed_over(&mut self, repository: &str, id: SnapshotId, now: DateTime<Utc>) {
+    pub(super) fn record_failover(&mut self, repository: &str, id: SnapshotId, now: DateTime<Utc>) {
         self.conditions.clear_all(&kinds::FAILOVER);
         let text = format!(
             "The newest snapshot, {id}, was saved to the secondary repository {repository}."
@@ -65,58 +78,66 @@ impl State {
         self.conditions.raise(&kinds::FAILOVER, id, text, now);
     }
 
-    /// That ends when the first repository has this snapshot, or a newer one.
-    pub(super) fn forget_failover(&mut self, seen: &CatalogSeen) {
-        let newest = seen.newest.first().map(|one| one.candidate.id);
+    /// Clears the failover warning once the primary repository has that snapshot or a newer one.
+    pub(super) fn clear_finished_failover(&mut self, catalog: &CatalogSeen) {
+        let newest = catalog.newest.first().map(|snapshot| snapshot.candidate.id);
         self.conditions.retain(&kinds::FAILOVER, |id| id.parse::<SnapshotId>().ok() > newest);
     }
 
-    pub(super) fn store_waits(&mut self, wait: &StoreWait, now: DateTime<Utc>) {
+    pub(super) fn record_store_wait(&mut self, wait: &StoreWait, now: DateTime<Utc>) {
         match wait {
             StoreWait::Waiting { so_far, why } => {
-                // One request after the other waits for one and the same trouble.
+                // Consecutive requests wait on the same outage, so keep the earliest start time.
                 let since = now - TimeDelta::from_std(*so_far).unwrap_or_default();
-                let since = self.store_waits_since.map_or(since, |before| before.min(since));
-                self.store_waits_since = Some(since);
-                let why = why.as_deref().unwrap_or("no response yet");
-                let at = since.format("%H:%M:%S UTC");
-                let text = format!("Waiting for the storage backend since {at}: {}", cut(why));
-                let next = "Check the storage backend and the network path to it. Pending requests \
-                    continue as soon as the storage backend responds.";
-                self.conditions.raise_with(&kinds::STORE, "", text, next, now);
+                let since = self.store_waiting_since.map_or(since, |previous| previous.min(since));
+                self.store_waiting_since = Some(since);
+
+                let reason = why.as_deref().unwrap_or("no response yet");
+                let time = since.format("%H:%M:%S UTC");
+                let text = format!(
+                    "Waiting for the storage backend since {time}: {}",
+                    truncate_text(reason)
+                );
+                let advice = "Check the storage backend and the network path to it. Pending \
+                    requests continue as soon as the storage backend responds.";
+                self.conditions.raise_with_advice(&kinds::STORE_FAILED, "", text, advice, now);
             }
-            StoreWait::Over { .. } => self.store_answered(now),
-            // Whoever gave up says why; the store has still not answered.
+            StoreWait::Over { .. } => self.record_store_success(now),
+            // The caller that gave up reports the error. The backend has still not responded.
             StoreWait::GivenUp { .. } => {}
         }
     }
 }
 
-// How far the archive of changes is.
+// The progress of the change archive.
 
-/// Time without a word of what is archived after which it is said.
-const LATE: TimeDelta = TimeDelta::minutes(2);
-/// Of each of these times the longest lag is kept, for a day.
-const LAG_EVERY: TimeDelta = TimeDelta::minutes(5);
-const MAX_LAGS: usize = 288;
+/// The archive lag above which a warning is raised.
+const MAX_ARCHIVE_LAG: TimeDelta = TimeDelta::minutes(2);
+/// The length of the intervals for which the maximum lag is recorded.
+const LAG_SAMPLE_INTERVAL: TimeDelta = TimeDelta::minutes(5);
+/// The maximum number of lag samples, which covers one day.
+const MAX_LAG_SAMPLES: usize = 288;
 
-impl State {
-    pub(super) fn stream(&mut self, seen: &ArchiveSeen, now: DateTime<Utc>) {
-        let before = self.stream.take().unwrap_or_default();
-        let mut status = match seen {
-            ArchiveSeen::Off => return self.conditions.clear_all(&kinds::STREAM),
+impl ObservedState {
+    /// Updates the status of the change archive, and raises a condition if archiving is late.
+    pub(super) fn update_archive(&mut self, update: &ArchiveSeen, now: DateTime<Utc>) {
+        let previous = self.stream.take().unwrap_or_default();
+        let mut status = match update {
+            ArchiveSeen::Off => return self.conditions.clear_all(&kinds::ARCHIVE_LATE),
             ArchiveSeen::Kept(ArchivedTimes { periods, lost }) => {
-                let of_ours = |(cluster, _): &(ClusterId, _)| self.own_cluster == Some(*cluster);
-                self.lost = lost.filter(of_ours).map(|(_, last)| last);
-                self.stream = Some(StreamStatus { periods: periods.clone(), ..before });
+                let is_local_cluster =
+                    |(cluster, _): &(ClusterId, _)| self.local_cluster_id == Some(*cluster);
+                self.last_change_before_rollback =
+                    lost.filter(is_local_cluster).map(|(_, change)| change);
+                self.stream = Some(StreamStatus { periods: periods.clone(), ..previous });
                 return;
             }
-            ArchiveSeen::Compared(said) => {
+            ArchiveSeen::Compared(hash) => {
                 let hashed = Some(HashedRevision {
-                    revision: said.revision,
-                    members: said.agreed.len() as u64,
+                    revision: hash.revision,
+                    members: hash.agreed.len() as u64,
                 });
-                self.stream = Some(StreamStatus { hashed, ..before });
+                self.stream = Some(StreamStatus { hashed, ..previous });
                 return;
             }
             ArchiveSeen::Archived(Archived {
@@ -129,76 +150,87 @@ impl State {
             }) => StreamStatus {
                 durable: Some(*durable),
                 behind: u64::try_from(*behind).unwrap_or_default(),
-                until: until.or(before.until),
+                until: until.or(previous.until),
                 writes: *writes,
-                compared: compared.or(before.compared),
+                compared: compared.or(previous.compared),
                 error: None,
-                ..before
+                ..previous
             },
-            ArchiveSeen::Failed(error) => StreamStatus { error: Some(cut(error)), ..before },
-            ArchiveSeen::Lost(error) => {
-                StreamStatus { error: Some(cut(error)), lag: before.lag, ..StreamStatus::default() }
+            ArchiveSeen::Failed(error) => {
+                StreamStatus { error: Some(truncate_text(error)), ..previous }
             }
+            ArchiveSeen::Lost(error) => StreamStatus {
+                error: Some(truncate_text(error)),
+                lag: previous.lag,
+                ..StreamStatus::default()
+            },
         };
-        let late = status.until.is_none_or(|until| now - until > LATE);
+
+        let is_late = status.until.is_none_or(|until| now - until > MAX_ARCHIVE_LAG);
         match &status.error {
-            Some(error) if late => {
+            Some(error) if is_late => {
                 let text = format!("Changes are not being archived: {error}.");
-                self.conditions.raise(&kinds::STREAM, "", text, now);
+                self.conditions.raise(&kinds::ARCHIVE_LATE, "", text, now);
             }
-            None if late && status.until.is_some() => {
+            None if is_late && status.until.is_some() => {
                 let text = "Changes are queued on this host because they cannot be written to the \
                      repository.";
-                self.conditions.raise(&kinds::STREAM, "", text, now);
+                self.conditions.raise(&kinds::ARCHIVE_LATE, "", text, now);
             }
-            _ if !late => self.conditions.clear_all(&kinds::STREAM),
+            _ if !is_late => self.conditions.clear_all(&kinds::ARCHIVE_LATE),
             _ => {}
         }
+
         if let Some(until) = status.until {
-            note(&mut status.lag, (now - until).num_seconds().max(0).unsigned_abs(), now);
+            record_lag(&mut status.lag, (now - until).num_seconds().max(0).unsigned_abs(), now);
         }
         self.stream = Some(status);
     }
 
-    /// Of changes that were not copied now, the time before counts.
-    pub(super) fn changes_copied(&mut self, seen: &ChangesSeen) {
-        let before = self.changes.remove(&seen.repository);
-        if seen.copies {
-            let until = seen.until.or(before.and_then(|before| before.until));
-            self.changes.insert(seen.repository.clone(), ChangesSeen { until, ..seen.clone() });
+    /// Records the progress of change archive replication. If the update has no time, the previous
+    /// time is kept.
+    pub(super) fn update_replicated_changes(&mut self, update: &ChangesSeen) {
+        let previous = self.replicated_changes.remove(&update.repository);
+        if update.copies {
+            let until = update.until.or(previous.and_then(|previous| previous.until));
+            self.replicated_changes
+                .insert(update.repository.clone(), ChangesSeen { until, ..update.clone() });
         }
     }
 }
 
-fn note(lags: &mut Vec<StreamLag>, seconds: u64, now: DateTime<Utc>) {
-    let at = now.duration_trunc(LAG_EVERY).unwrap_or(now);
-    match lags.last_mut().filter(|last| last.at == at) {
+/// Records `seconds` as the lag of the current interval, unless a higher lag is already recorded.
+fn record_lag(lags: &mut Vec<StreamLag>, seconds: u64, now: DateTime<Utc>) {
+    let interval_start = now.duration_trunc(LAG_SAMPLE_INTERVAL).unwrap_or(now);
+    match lags.last_mut().filter(|last| last.at == interval_start) {
         Some(last) => last.seconds = last.seconds.max(seconds),
-        None => lags.push(StreamLag { at, seconds }),
+        None => lags.push(StreamLag { at: interval_start, seconds }),
     }
-    let over = lags.len().saturating_sub(MAX_LAGS);
-    lags.drain(..over);
+
+    let excess = lags.len().saturating_sub(MAX_LAG_SAMPLES);
+    lags.drain(..excess);
 }
 
-// Whether the repository is what this machine knows it to be, and whom its snapshots are encrypted
-// to.
+// Differences between the repository and this host's local state, and encryption recipients.
 
-/// Most missing snapshots that are listed one by one.
-const MAX_MISSING: usize = 5;
+/// The maximum number of missing snapshots, or of agents with different recipients, that each get a
+/// warning.
+const MAX_LISTED_ITEMS: usize = 5;
 
-/// What is saved cannot be restored with the keys of this configuration. Each has its own advice.
-static KEYS: ConditionKind = ConditionKind {
+/// The configured keys cannot restore the snapshots being saved. Each fault supplies its own
+/// advice.
+static KEYS_MISMATCHED: ConditionKind = ConditionKind {
     code: "keys.apart",
     urgent: true,
-    next: Message::default,
-    fades: None,
+    advice: Message::default,
+    expires_after_seconds: None,
     explains: &[],
 };
 
-static OTHER_RECIPIENTS: ConditionKind = ConditionKind {
+static RECIPIENTS_DIFFER: ConditionKind = ConditionKind {
     code: "recipients.differ",
     urgent: false,
-    next: || {
+    advice: || {
         message![
             "Each agent keeps using the recipients in its local state until you accept the new \
              list on its host. Run ",
@@ -207,162 +239,203 @@ static OTHER_RECIPIENTS: ConditionKind = ConditionKind {
              new list."
         ]
     },
-    fades: None,
+    expires_after_seconds: None,
     explains: &[],
 };
 
-static WITHOUT_AGENT: ConditionKind = ConditionKind {
+static MEMBER_WITHOUT_AGENT: ConditionKind = ConditionKind {
     code: "member.without_agent",
     urgent: false,
-    next: || {
+    advice: || {
         message![
             "Start an agent on that member's host. Run the agent in its own pod, because ",
             Message::code("kubeadm upgrade"),
             " regenerates the static pod manifests of the control plane."
         ]
     },
-    fades: None,
+    expires_after_seconds: None,
     explains: &[],
 };
 
-/// Time without an agent after which a member is named: nodes are drained and updated.
-const WITHOUT_AGENT_FOR: TimeDelta = TimeDelta::days(1);
+/// The time that a member may have no agent before a warning is raised. This allows for nodes being
+/// drained and upgraded.
+const WITHOUT_AGENT_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);
 
-/// Whom new snapshots are encrypted to.
+/// The recipients that new snapshots are encrypted to.
 #[derive(Debug, Default)]
-pub(in crate::status) struct KnownRecipients {
-    /// By this agent, once that was decided.
+pub(in crate::status) struct EncryptionRecipients {
+    /// This agent's recipients, once they have been determined.
     pub(in crate::status) own: Option<Vec<String>>,
-    /// By agents that encrypt to others.
+    /// The agents that use different recipients.
     pub(in crate::status) others: Vec<AgentRecipients>,
 }
 
-impl State {
-    /// Events that say what the repository is to this machine.
-    pub(super) fn trust(&mut self, event: &Event, now: DateTime<Utc>) {
+impl ObservedState {
+    /// Applies an event about recipients, keys, absent agents or missing snapshots.
+    pub(super) fn apply_trust_event(&mut self, event: &Event, now: DateTime<Utc>) {
         match event {
             Event::Recipients { used, changed, changed_parts, .. } => {
                 self.recipients.own.clone_from(used);
                 let changed =
                     changed.as_ref().map(|text| Message::from_fields(text, changed_parts));
-                self.recipients_changed(changed, now);
+                self.update_recipients_warning(changed, now);
             }
-            Event::OtherRecipients(others) => self.other_recipients(others, now),
-            Event::WithoutAgent(members) => self.without_agent(members, now),
-            Event::KeyFaults(faults) => self.key_faults(faults, now),
-            Event::SnapshotsMissing(missing) => self.missing(missing, now),
+            Event::OtherRecipients(others) => self.update_other_recipients(others, now),
+            Event::WithoutAgent(members) => self.update_members_without_agent(members, now),
+            Event::KeyFaults(faults) => self.update_key_faults(faults, now),
+            Event::SnapshotsMissing(missing) => self.update_missing_snapshots(missing, now),
             Event::MissingSnapshotNotices(notices) => {
                 for notice in notices {
-                    self.conditions.set_text(&kinds::MISSING, cut(&notice.text), notice.message());
+                    self.conditions.set_text(
+                        &kinds::SNAPSHOTS_MISSING,
+                        truncate_text(&notice.text),
+                        notice.message(),
+                    );
                 }
             }
             _ => {}
         }
     }
 
-    fn recipients_changed(&mut self, changed: Option<Message>, now: DateTime<Utc>) {
+    fn update_recipients_warning(&mut self, changed: Option<Message>, now: DateTime<Utc>) {
         match changed {
-            None => self.conditions.clear_all(&kinds::RECIPIENTS),
-            Some(changed) => self.conditions.raise(&kinds::RECIPIENTS, "", changed, now),
+            None => self.conditions.clear_all(&kinds::RECIPIENTS_CHANGED),
+            Some(changed) => self.conditions.raise(&kinds::RECIPIENTS_CHANGED, "", changed, now),
         }
     }
 
-    fn other_recipients(&mut self, others: &[AgentRecipients], now: DateTime<Utc>) {
-        self.recipients.others = others.iter().take(MAX_SEEN).cloned().collect();
-        let differs = |agent: &str| others.iter().any(|one| cut(&one.agent) == agent);
-        self.conditions.retain(&OTHER_RECIPIENTS, differs);
-        for one in others.iter().take(MAX_MISSING) {
-            let text = format!("{one}. This agent uses different recipients.");
-            self.conditions.raise(&OTHER_RECIPIENTS, cut(&one.agent), text, now);
+    fn update_other_recipients(&mut self, others: &[AgentRecipients], now: DateTime<Utc>) {
+        self.recipients.others = others.iter().take(MAX_LIST_ENTRIES).cloned().collect();
+        let differs = |agent: &str| others.iter().any(|other| truncate_text(&other.agent) == agent);
+        self.conditions.retain(&RECIPIENTS_DIFFER, differs);
+        for other in others.iter().take(MAX_LISTED_ITEMS) {
+            let text = format!("{other}. This agent uses different recipients.");
+            self.conditions.raise(&RECIPIENTS_DIFFER, truncate_text(&other.agent), text, now);
         }
     }
 
-    fn without_agent(&mut self, members: &[(String, Option<DateTime<Utc>>)], now: DateTime<Utc>) {
-        let before = std::mem::take(&mut self.without_agent);
-        for (name, last) in members.iter().take(MAX_SEEN) {
-            let since = last.or_else(|| before.get(name).copied()).unwrap_or(now);
-            self.without_agent.insert(name.clone(), since);
+    fn update_members_without_agent(
+        &mut self,
+        members: &[(String, Option<DateTime<Utc>>)],
+        now: DateTime<Utc>,
+    ) {
+        let previous = std::mem::take(&mut self.without_agent_since);
+        for (name, last_seen) in members.iter().take(MAX_LIST_ENTRIES) {
+            let since = last_seen.or_else(|| previous.get(name).copied()).unwrap_or(now);
+            self.without_agent_since.insert(name.clone(), since);
         }
-        let long = |since: DateTime<Utc>| now - since >= WITHOUT_AGENT_FOR;
-        let without = &self.without_agent;
-        self.conditions.retain(&WITHOUT_AGENT, |one| {
-            without.iter().any(|(name, since)| cut(name) == one && long(*since))
+
+        let is_overdue = |since: DateTime<Utc>| now - since >= WITHOUT_AGENT_GRACE_PERIOD;
+        let without_agent = &self.without_agent_since;
+        self.conditions.retain(&MEMBER_WITHOUT_AGENT, |subject| {
+            without_agent
+                .iter()
+                .any(|(name, since)| truncate_text(name) == subject && is_overdue(*since))
         });
-        for (name, since) in without.iter().filter(|(_, since)| long(**since)) {
+
+        for (name, since) in without_agent.iter().filter(|(_, since)| is_overdue(**since)) {
             let hours = (now - *since).num_hours();
             let text = format!("Member {name} has had no agent for {hours} hours.");
-            self.conditions.raise(&WITHOUT_AGENT, cut(name), text, now);
+            self.conditions.raise(&MEMBER_WITHOUT_AGENT, truncate_text(name), text, now);
         }
     }
 
-    fn key_faults(&mut self, faults: &[KeyFault], now: DateTime<Utc>) {
-        let subject = |pair| match pair {
+    fn update_key_faults(&mut self, faults: &[KeyFault], now: DateTime<Utc>) {
+        let subject_of = |pair| match pair {
             KeyPair::Signing => "signing",
             KeyPair::Encryption => "encryption",
         };
-        self.conditions.retain(&KEYS, |one| faults.iter().any(|fault| subject(fault.pair) == one));
+
+        self.conditions.retain(&KEYS_MISMATCHED, |subject| {
+            faults.iter().any(|fault| subject_of(fault.pair) == subject)
+        });
         for fault in faults {
             let text = format!("{}.", fault.text);
-            self.conditions.raise_with(&KEYS, subject(fault.pair), text, fault.advice(), now);
+            self.conditions.raise_with_advice(
+                &KEYS_MISMATCHED,
+                subject_of(fault.pair),
+                text,
+                fault.advice(),
+                now,
+            );
         }
     }
 
-    fn missing(&mut self, missing: &[String], now: DateTime<Utc>) {
-        let shown = missing.get(..MAX_MISSING).unwrap_or(missing);
-        self.conditions.retain(&kinds::MISSING, |one| shown.iter().any(|text| cut(text) == one));
+    fn update_missing_snapshots(&mut self, missing: &[String], now: DateTime<Utc>) {
+        let shown = missing.get(..MAX_LISTED_ITEMS).unwrap_or(missing);
+        self.conditions.retain(&kinds::SNAPSHOTS_MISSING, |subject| {
+            shown.iter().any(|text| truncate_text(text) == subject)
+        });
         for text in shown {
-            self.conditions.raise(&kinds::MISSING, cut(text), text.clone(), now);
+            self.conditions.raise(
+                &kinds::SNAPSHOTS_MISSING,
+                truncate_text(text),
+                text.clone(),
+                now,
+            );
         }
     }
 }
 
-// What is paused: one pause is one item, whether it is of one schedule or of every one.
+// Paused schedules. Each pause yields one warning, whether it covers one schedule or all.
 
-impl State {
-    pub(super) fn schedules(&mut self, schedules: &[ScheduleSeen], now: DateTime<Utc>) {
-        self.schedules = schedules.iter().take(MAX_SEEN).cloned().collect();
-        let named = |name: &str| schedules.iter().any(|one| one.name == name);
-        self.conditions.retain(&kinds::CLAIM, named);
-        self.paused_here(now);
-        self.paused_for_all(now);
+impl ObservedState {
+    pub(super) fn update_schedules(&mut self, schedules: &[ScheduleSeen], now: DateTime<Utc>) {
+        self.schedules = schedules.iter().take(MAX_LIST_ENTRIES).cloned().collect();
+        let is_configured = |name: &str| schedules.iter().any(|schedule| schedule.name == name);
+        self.conditions.retain(&kinds::LOCK_FAILED, is_configured);
+        self.update_local_pauses(now);
+        self.update_shared_pauses(now);
     }
 
-    fn paused_here(&mut self, now: DateTime<Utc>) {
-        let here = |one: &&ScheduleSeen| one.paused && one.paused_for_all.is_none();
-        let names: Vec<_> =
-            self.schedules.iter().filter(here).map(|one| one.name.as_str()).collect();
-        let every = names.len() > 1 && names.len() == self.schedules.len();
-        let items: BTreeSet<(&str, String)> = names
+    /// Raises a condition for each pause that applies only to this agent.
+    fn update_local_pauses(&mut self, now: DateTime<Utc>) {
+        let is_paused_locally =
+            |schedule: &&ScheduleSeen| schedule.paused && schedule.paused_for_all.is_none();
+        let names: Vec<_> = self
+            .schedules
+            .iter()
+            .filter(is_paused_locally)
+            .map(|schedule| schedule.name.as_str())
+            .collect();
+        let all_paused = names.len() > 1 && names.len() == self.schedules.len();
+        let warnings: BTreeSet<(&str, String)> = names
             .into_iter()
             .map(|name| {
-                if every {
+                if all_paused {
                     ("", "Every schedule is paused on this agent.".to_owned())
                 } else {
                     (name, format!("Schedule {name} is paused on this agent."))
                 }
             })
             .collect();
-        self.conditions.retain(&kinds::PAUSED, |one| items.iter().any(|(name, _)| *name == one));
-        for (name, text) in items {
+
+        self.conditions
+            .retain(&kinds::PAUSED, |subject| warnings.iter().any(|(name, _)| *name == subject));
+        for (name, text) in warnings {
             self.conditions.raise(&kinds::PAUSED, name, text, now);
         }
     }
 
-    fn paused_for_all(&mut self, now: DateTime<Utc>) {
-        let mut items = BTreeSet::new();
-        for pause in self.schedules.iter().filter_map(|one| one.paused_for_all.as_ref()) {
+    /// Raises a condition for each pause that applies to all agents.
+    fn update_shared_pauses(&mut self, now: DateTime<Utc>) {
+        let mut warnings = BTreeSet::new();
+        for pause in self.schedules.iter().filter_map(|schedule| schedule.paused_for_all.as_ref()) {
             let name = pause.schedule.as_deref().unwrap_or_default();
-            let what = match name {
+            let scope = match name {
                 "" => "Every schedule".to_owned(),
                 name => format!("Schedule {name}"),
             };
-            let (since, by) = (pause.since.format("%Y-%m-%d %H:%M:%S UTC"), &pause.by);
-            items.insert((name, format!("{what} was paused on all agents by {by} at {since}.")));
+            let since = pause.since.format("%Y-%m-%d %H:%M:%S UTC");
+            let by = &pause.by;
+            warnings
+                .insert((name, format!("{scope} was paused on all agents by {by} at {since}.")));
         }
-        let raised = &kinds::PAUSED_FOR_ALL;
-        self.conditions.retain(raised, |one| items.iter().any(|(name, _)| *name == one));
-        for (name, text) in items {
-            self.conditions.raise(raised, name, text, now);
+
+        let kind = &kinds::PAUSED_FOR_ALL;
+        self.conditions.retain(kind, |subject| warnings.iter().any(|(name, _)| *name == subject));
+        for (name, text) in warnings {
+            self.conditions.raise(kind, name, text, now);
         }
     }
 }
@@ -375,23 +448,25 @@ mod tests {
     use crate::status::Limits;
 
     #[test]
-    fn a_member_without_an_agent_is_named_after_a_day() {
-        let mut state = State::new(Limits::of(&Config::default()));
-        let at = |hours| DateTime::UNIX_EPOCH + TimeDelta::hours(hours);
-        // When; the members without an agent, with the hour of its last word; who is named.
-        let c = || "c".to_owned();
-        let rows = [
-            (100, vec![(c(), None)], 0),
-            (123, vec![(c(), None)], 0),
-            (124, vec![(c(), None)], 1),
+    fn member_without_an_agent_is_reported_after_a_day() {
+        let mut state = ObservedState::new(Limits::of(&Config::default()));
+        let at_hour = |hours| DateTime::UNIX_EPOCH + TimeDelta::hours(hours);
+        // The current hour, the members without an agent (with last-seen times), and the
+        // expected number of warnings.
+        let member = || "c".to_owned();
+        let cases = [
+            (100, vec![(member(), None)], 0),
+            (123, vec![(member(), None)], 0),
+            (124, vec![(member(), None)], 1),
             (125, vec![], 0),
-            (126, vec![(c(), Some(at(110)))], 0),
-            (134, vec![(c(), Some(at(110)))], 1),
+            (126, vec![(member(), Some(at_hour(110)))], 0),
+            (134, vec![(member(), Some(at_hour(110)))], 1),
         ];
-        for (hour, members, named) in rows {
-            state.trust(&Event::WithoutAgent(members), at(hour));
-            let shown = state.conditions.shown(at(hour)).len();
-            assert_eq!(shown, named, "{hour}");
+
+        for (hour, members, expected_count) in cases {
+            state.apply_trust_event(&Event::WithoutAgent(members), at_hour(hour));
+            let count = state.conditions.warnings(at_hour(hour)).len();
+            assert_eq!(count, expected_count, "{hour}");
         }
     }
 }
