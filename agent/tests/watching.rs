@@ -1,5 +1,5 @@
-//! What a running agent shows, from events to answers over real sockets. The clock is fixed; the
-//! sockets are not.
+//! Tests the agent's status, metrics, pages and admin API, from events to responses over real
+//! sockets. The tests use a fixed clock.
 #![allow(missing_docs, unreachable_pub, clippy::unwrap_used, reason = "a test, its helpers too")]
 
 #[path = "watching/admin.rs"]

@@ -1,4 +1,4 @@
-//! The admin interface over its real socket. A loop is played that answers as the agent's does.
+//! Tests the admin API over real sockets, with a fake main loop that responds to commands.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -15,13 +15,13 @@ use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind, Progre
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::samples::{before, healthy, id, manifest, noon};
+use crate::samples::{healthy_agent, manifest, minutes_ago, noon, snapshot_id};
 
-struct Books;
+struct FakeRepository;
 
-impl RepositoryAccess for Books {
+impl RepositoryAccess for FakeRepository {
     fn list(&self) -> BoxFuture<'_, Result<Vec<SnapshotId>, AnyFailure>> {
-        Box::pin(async { Ok((1..=1500).map(|minute| id(before(minute))).collect()) })
+        Box::pin(async { Ok((1..=1500).map(|minute| snapshot_id(minutes_ago(minute))).collect()) })
     }
 
     fn plan_prune(&self) -> BoxFuture<'_, Result<String, AnyFailure>> {
@@ -29,8 +29,8 @@ impl RepositoryAccess for Books {
     }
 }
 
-/// Answers commands; a save works for a moment.
-async fn play(mut commands: mpsc::Receiver<Command>) {
+/// Responds to commands in place of the agent's main loop. A save takes 600 ms.
+async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>) {
     while let Some(command) = commands.recv().await {
         match command {
             Command::Save { progress, reply, notices } => {
@@ -40,7 +40,7 @@ async fn play(mut commands: mpsc::Receiver<Command>) {
                 tokio::time::sleep(Duration::from_millis(600)).await;
                 progress.advance(60);
                 progress.end();
-                let saved = (vec![manifest(before(0), &[])], vec!["look at this".to_owned()]);
+                let saved = (vec![manifest(minutes_ago(0), &[])], vec!["look at this".to_owned()]);
                 let _ = reply.send(Ok(saved));
             }
             Command::Verify { level, reply, .. } => {
@@ -51,7 +51,7 @@ async fn play(mut commands: mpsc::Receiver<Command>) {
                 let name = schedule.unwrap_or_else(|| "every".to_owned());
                 let _ = reply.send(Ok(vec![format!("{name} {pause} {all}")]));
             }
-            // An error of the loop's.
+            // Simulate an error in the main loop.
             Command::Defragment { reply, .. } => {
                 let _ = reply.send(Err(etcdr_operations::Error::NoEndpoint.into()));
             }
@@ -60,48 +60,50 @@ async fn play(mut commands: mpsc::Receiver<Command>) {
     }
 }
 
-pub struct Running {
+pub struct TestServer {
     pub address: String,
     stop: Option<oneshot::Sender<()>>,
     task: tokio::task::JoinHandle<Result<(), Error>>,
 }
 
-impl Running {
+impl TestServer {
     pub async fn stop(mut self) {
         self.stop.take().unwrap().send(()).unwrap();
-        let ended = tokio::time::timeout(Duration::from_secs(10), self.task).await;
-        ended.expect("it ends").unwrap().unwrap();
+        let result = tokio::time::timeout(Duration::from_secs(10), self.task).await;
+        result.expect("it ends").unwrap().unwrap();
     }
 }
 
-pub fn start(config: &AdminConfig) -> Running {
+pub fn start_server(config: &AdminConfig) -> TestServer {
     let listener = Listener::bind(config).unwrap().expect("it is turned on");
     let address = listener.address().to_owned();
-    let (commands, received) = mpsc::channel(4);
-    tokio::spawn(play(received));
+    let (commands, command_receiver) = mpsc::channel(4);
+    tokio::spawn(run_fake_main_loop(command_receiver));
+
     let admin = Admin {
         commands,
-        status: Arc::new(healthy()),
+        status: Arc::new(healthy_agent()),
         clock: Arc::new(noon),
-        repository: Arc::new(Books),
+        repository: Arc::new(FakeRepository),
         signs: true,
     };
+
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(admin::serve(listener, admin, async {
         let _ = stopped.await;
     }));
-    Running { address, stop: Some(stop), task }
+    TestServer { address, stop: Some(stop), task }
 }
 
-pub fn at(path: &Path) -> AdminConfig {
+pub fn socket_config(path: &Path) -> AdminConfig {
     AdminConfig { listen: format!("unix://{}", path.display()), ..AdminConfig::default() }
 }
 
-/// Writes down what is drawn.
+/// A progress sink that records every call.
 #[derive(Default)]
-struct Written(std::sync::Mutex<Vec<String>>);
+struct RecordedProgress(std::sync::Mutex<Vec<String>>);
 
-impl Progress for Written {
+impl Progress for RecordedProgress {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
         self.0.lock().unwrap().push(format!("{stage} {total:?}"));
     }
@@ -114,23 +116,26 @@ impl Progress for Written {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_is_answered_over_a_private_socket() {
+async fn every_rpc_works_over_an_owner_only_unix_socket() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/agent.sock");
-    let running = start(&at(&path));
+    let server = start_server(&socket_config(&path));
     let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    let left: Vec<_> = path.parent().unwrap().read_dir().unwrap().collect();
-    assert_eq!(left.len(), 1, "{left:?}");
-    let client = Client::connect(&running.address, &Credentials::default()).await.unwrap();
+    let entries: Vec<_> = path.parent().unwrap().read_dir().unwrap().collect();
+    assert_eq!(entries.len(), 1, "{entries:?}");
+
+    let client = Client::connect(&server.address, &Credentials::default()).await.unwrap();
     let status = client.status().await.unwrap();
-    assert!(status.ready && status.newest.id == Some(id(before(12))));
-    let written = Written::default();
-    let saved = client.save(&written).await.unwrap();
-    assert_eq!(saved.snapshots[0].0.id, id(before(0)));
+    assert!(status.ready && status.newest.id == Some(snapshot_id(minutes_ago(12))));
+
+    let progress = RecordedProgress::default();
+    let saved = client.save(&progress).await.unwrap();
+    assert_eq!(saved.snapshots[0].0.id, snapshot_id(minutes_ago(0)));
     assert!(saved.snapshots[0].1 && saved.warnings == ["look at this"]);
     assert_eq!(saved.notices(), [NoticeKind::EtcdAlarm.with("look at this")]);
-    assert_eq!(written.0.lock().unwrap()[..2], ["saving Some(100)", "40"]);
+    assert_eq!(progress.0.lock().unwrap()[..2], ["saving Some(100)", "40"]);
+
     let (ids, total) = client.list(0).await.unwrap();
     assert_eq!((ids.len(), total), (1000, 1500));
     assert_eq!(client.list(3).await.unwrap().0.len(), 3);
@@ -138,15 +143,18 @@ async fn every_call_is_answered_over_a_private_socket() {
     assert_eq!(client.pause(Some("hourly".into()), false).await.unwrap(), ["hourly true false"]);
     assert_eq!(client.resume(None, true).await.unwrap(), ["every false true"]);
     assert!(client.plan_prune().await.unwrap().contains("prune-plan"));
+
     let error = client.defragment(false).await.unwrap_err();
     assert_eq!(error.exit_code(), ExitCode::Usage);
     assert!(
         matches!(error, Error::Refused { .. }) && error.diagnosis().next.contains("--endpoints"),
         "{error}"
     );
-    running.stop().await;
+
+    server.stop().await;
     assert!(!path.exists(), "the socket goes with the agent");
-    let error = Client::connect(&at(&path).listen, &Credentials::default()).await.unwrap_err();
+    let error =
+        Client::connect(&socket_config(&path).listen, &Credentials::default()).await.unwrap_err();
     assert!(
         matches!(error, Error::NotRunning { .. }) && error.diagnosis().next.contains("--config"),
         "{error}"
@@ -158,13 +166,14 @@ async fn a_stale_socket_is_replaced_and_a_live_one_is_not() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-    let running = start(&at(&path));
-    assert!(matches!(Listener::bind(&at(&path)), Err(Error::InUse { .. })));
-    let client = Client::connect(&running.address, &Credentials::default()).await;
+    let server = start_server(&socket_config(&path));
+    assert!(matches!(Listener::bind(&socket_config(&path)), Err(Error::InUse { .. })));
+    let client = Client::connect(&server.address, &Credentials::default()).await;
     client.expect("the first one still answers").status().await.unwrap();
-    running.stop().await;
+    server.stop().await;
+
     std::fs::write(&path, "somebody's file").unwrap();
-    assert!(matches!(Listener::bind(&at(&path)), Err(Error::File { .. })));
+    assert!(matches!(Listener::bind(&socket_config(&path)), Err(Error::File { .. })));
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "somebody's file");
 }
 
@@ -172,26 +181,30 @@ async fn a_stale_socket_is_replaced_and_a_live_one_is_not() {
 async fn tcp_without_certificates_is_refused() {
     let config = AdminConfig { listen: "127.0.0.1:0".into(), ..AdminConfig::default() };
     assert!(matches!(Listener::bind(&config), Err(Error::Address { .. })));
-    let off = AdminConfig { listen: String::new(), ..AdminConfig::default() };
-    assert!(Listener::bind(&off).unwrap().is_none());
+
+    let disabled = AdminConfig { listen: String::new(), ..AdminConfig::default() };
+    assert!(Listener::bind(&disabled).unwrap().is_none());
+
     let error = Client::connect("http://127.0.0.1:1", &Credentials::default()).await.unwrap_err();
     assert_eq!(error.exit_code(), ExitCode::Usage);
 }
 
-/// A CA of a name, and files of a certificate that it signed.
-pub fn certificate(dir: &Path, name: &str) -> Credentials {
+/// Creates a CA called `name` and a certificate signed by it, and writes their PEM files to `dir`.
+pub fn issue_credentials(dir: &Path, name: &str) -> Credentials {
     let ca_key = rcgen::KeyPair::generate().unwrap();
     let mut ca = rcgen::CertificateParams::default();
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     ca.distinguished_name.push(rcgen::DnType::CommonName, name);
     let ca_cert = ca.self_signed(&ca_key).unwrap();
     let issuer = rcgen::Issuer::new(ca, ca_key);
+
     let key = rcgen::KeyPair::generate().unwrap();
     let params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     let cert = params.signed_by(&key, &issuer).unwrap();
-    let file = |kind: &str, text: String| {
+
+    let file = |kind: &str, pem: String| {
         let path = dir.join(format!("{name}-{kind}.pem"));
-        std::fs::write(&path, text).unwrap();
+        std::fs::write(&path, pem).unwrap();
         Some(path)
     };
     Credentials {
@@ -202,41 +215,45 @@ pub fn certificate(dir: &Path, name: &str) -> Credentials {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tcp_takes_only_who_shows_a_certificate_of_its_authority() {
+async fn tcp_requires_a_client_certificate_from_the_configured_ca() {
     let dir = tempfile::tempdir().unwrap();
-    let good = certificate(dir.path(), "good");
-    let other = certificate(dir.path(), "other");
-    let text =
+    let good = issue_credentials(dir.path(), "good");
+    let other = issue_credentials(dir.path(), "other");
+    let path_string =
         |path: &Option<std::path::PathBuf>| path.as_ref().map(|path| path.display().to_string());
     let config = AdminConfig {
         listen: "127.0.0.1:0".into(),
-        cacert: text(&good.cacert),
-        cert: text(&good.cert),
-        key: text(&good.key),
+        cacert: path_string(&good.cacert),
+        cert: path_string(&good.cert),
+        key: path_string(&good.key),
     };
-    let running = start(&config);
-    let address = format!("https://{}", running.address);
+
+    let server = start_server(&config);
+    let address = format!("https://{}", server.address);
     let client = Client::connect(&address, &good).await.unwrap();
     assert!(client.status().await.unwrap().ready);
-    // It trusts the agent, and is not trusted by it.
-    let stranger = Credentials { cacert: good.cacert.clone(), ..other.clone() };
-    // The agent is not the one that it was to be.
-    let deceived = Credentials { cacert: other.cacert.clone(), ..good.clone() };
-    for wrong in [stranger, deceived] {
-        let refused = match Client::connect(&address, &wrong).await {
+
+    // This client trusts the agent, but the agent does not trust the client.
+    let untrusted_client = Credentials { cacert: good.cacert.clone(), ..other.clone() };
+    // This client expects a server certificate from a different CA.
+    let wrong_server_ca = Credentials { cacert: other.cacert.clone(), ..good.clone() };
+    for credentials in [untrusted_client, wrong_server_ca] {
+        let result = match Client::connect(&address, &credentials).await {
             Ok(client) => client.status().await.map(drop),
             Err(error) => Err(error),
         };
-        let error = refused.expect_err("it must be refused");
+        let error = result.expect_err("it must be refused");
         assert!(matches!(error, Error::Unreachable { .. } | Error::Lost { .. }), "{error:?}");
     }
-    // Without one at all: spoken to by a client of the library's own, since ours refuses to try.
+
+    // Connect without a client certificate. This needs a plain tonic client, because etcdr's client
+    // refuses to try.
     let pem = std::fs::read(good.cacert.as_ref().unwrap()).unwrap();
     let tls = tonic::transport::ClientTlsConfig::new()
         .ca_certificate(tonic::transport::Certificate::from_pem(pem));
     let endpoint =
         tonic::transport::Endpoint::from_shared(address).unwrap().tls_config(tls).unwrap();
-    let answer = match endpoint.connect().await {
+    let response = match endpoint.connect().await {
         Ok(channel) => {
             let mut health = tonic_health::pb::health_client::HealthClient::new(channel);
             let request = tonic_health::pb::HealthCheckRequest { service: String::new() };
@@ -244,6 +261,6 @@ async fn tcp_takes_only_who_shows_a_certificate_of_its_authority() {
         }
         Err(error) => Err(error.to_string()),
     };
-    assert!(answer.is_err(), "a caller without a certificate was answered");
-    running.stop().await;
+    assert!(response.is_err(), "a caller without a certificate was answered");
+    server.stop().await;
 }

@@ -1,5 +1,5 @@
-//! Alert rules, dashboard and documentation name metrics that there are, and all of them are
-//! documented.
+//! Checks that the example alert rules and dashboard use only existing metrics, and that every
+//! metric is documented.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,76 +8,85 @@ use etcdr_agent::metrics::{CLUSTERS_TABLE, Row, TABLE};
 use etcdr_schemas::report::ProblemKind;
 use serde_json::Value;
 
-fn root() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn read(path: &str) -> String {
-    std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+fn read_file(path: &str) -> String {
+    std::fs::read_to_string(workspace_root().join(path))
+        .unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Every word of ours in a text: a metric, without what a histogram adds.
-fn named(text: &str) -> BTreeSet<String> {
+/// Returns the etcdr metric names in `text`, without histogram suffixes.
+fn metric_names(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let ours = words.filter(|word| word.starts_with("etcdr_"));
-    ours.map(|word| {
-        let base = ["_bucket", "_sum", "_count"].iter().find_map(|end| word.strip_suffix(end));
-        base.filter(|base| is_histogram(base)).unwrap_or(word).to_owned()
-    })
-    .collect()
+    let names = words.filter(|word| word.starts_with("etcdr_"));
+    names
+        .map(|word| {
+            let base =
+                ["_bucket", "_sum", "_count"].iter().find_map(|suffix| word.strip_suffix(suffix));
+            base.filter(|base| is_histogram(base)).unwrap_or(word).to_owned()
+        })
+        .collect()
 }
 
 fn is_histogram(name: &str) -> bool {
     TABLE.iter().any(|row| row.name == name && row.kind == "histogram")
 }
 
-fn unknown(text: &str) -> Vec<String> {
-    let there: BTreeSet<&str> = TABLE.iter().chain(&CLUSTERS_TABLE).map(|row| row.name).collect();
-    named(text).into_iter().filter(|name| !there.contains(name.as_str())).collect()
+fn unknown_metrics(text: &str) -> Vec<String> {
+    let defined: BTreeSet<&str> = TABLE.iter().chain(&CLUSTERS_TABLE).map(|row| row.name).collect();
+    metric_names(text).into_iter().filter(|name| !defined.contains(name.as_str())).collect()
 }
 
-/// Labels that a query asks for, next to the metric that it asks: `metric{label="…"`.
+/// Returns a message for each label in `query` (`metric{label="…"}`) that its metric does not have.
 fn unknown_labels(query: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    for (at, _) in query.match_indices("etcdr_") {
-        let rest = &query[at..];
+    let mut problems = Vec::new();
+    for (start, _) in query.match_indices("etcdr_") {
+        let rest = &query[start..];
         let name_end =
             rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
         let (name, rest) = rest.split_at(name_end);
-        let Some(inside) = rest.strip_prefix('{').and_then(|rest| rest.split('}').next()) else {
+        let Some(selector) = rest.strip_prefix('{').and_then(|rest| rest.split('}').next()) else {
             continue;
         };
         let Some(row) =
-            TABLE.iter().chain(&CLUSTERS_TABLE).find(|row| named(name).contains(row.name))
+            TABLE.iter().chain(&CLUSTERS_TABLE).find(|row| metric_names(name).contains(row.name))
         else {
             continue;
         };
-        let labels = inside.split(',').filter_map(|pair| pair.split(['=', '!']).next());
-        let strange = labels.filter(|label| *label != "job" && !row.labels.contains(label));
-        found.extend(strange.map(|label| format!("{name} has no label {label}")));
+
+        let labels = selector.split(',').filter_map(|pair| pair.split(['=', '!']).next());
+        let unknown = labels.filter(|label| *label != "job" && !row.labels.contains(label));
+        problems.extend(unknown.map(|label| format!("{name} has no label {label}")));
     }
-    found
+    problems
 }
 
 fn check_query(query: &str) {
-    assert!(!named(query).is_empty(), "{query:?} asks for nothing of ours");
-    assert_eq!(unknown(query), [""; 0], "in {query:?}");
+    assert!(!metric_names(query).is_empty(), "{query:?} asks for nothing of ours");
+    assert_eq!(unknown_metrics(query), [""; 0], "in {query:?}");
     assert_eq!(unknown_labels(query), [""; 0], "in {query:?}");
-    let open = |c| query.matches(c).count();
-    assert_eq!((open('('), open('{'), open('[')), (open(')'), open('}'), open(']')), "{query:?}");
+    let count = |c| query.matches(c).count();
+    assert_eq!(
+        (count('('), count('{'), count('[')),
+        (count(')'), count('}'), count(']')),
+        "{query:?}"
+    );
 }
 
 #[test]
-fn the_rules_are_able_to_fail() {
-    assert_eq!(unknown("sum(etcdr_no_such_total) > etcdr_ready"), ["etcdr_no_such_total"]);
-    assert_eq!(unknown("etcdr_ready_bucket"), ["etcdr_ready_bucket"]);
+fn query_checks_detect_unknown_metrics_and_labels() {
+    assert_eq!(unknown_metrics("sum(etcdr_no_such_total) > etcdr_ready"), ["etcdr_no_such_total"]);
+    assert_eq!(unknown_metrics("etcdr_ready_bucket"), ["etcdr_ready_bucket"]);
     assert_eq!(unknown_labels("etcdr_claims_total{outcom=\"won\"}").len(), 1);
     assert_eq!(unknown_labels("etcdr_claims_total{outcome=\"won\",job=\"x\"}").len(), 0);
 }
 
 #[test]
-fn alert_rules_parse_and_name_metrics_that_there_are() {
-    let rules: Value = serde_saphyr::from_str(&read("examples/prometheus/alerts.yaml")).unwrap();
+fn alert_rules_parse_and_use_existing_metrics() {
+    let rules: Value =
+        serde_saphyr::from_str(&read_file("examples/prometheus/alerts.yaml")).unwrap();
     let mut names = BTreeSet::new();
     for rule in rules["groups"][0]["rules"].as_array().expect("rules") {
         let name = rule["alert"].as_str().expect("a name");
@@ -99,7 +108,7 @@ fn alert_rules_parse_and_name_metrics_that_there_are() {
 
 #[test]
 fn each_problem_of_a_watched_cluster_has_an_alert() {
-    let text = read("examples/prometheus/watch-alerts.yaml");
+    let text = read_file("examples/prometheus/watch-alerts.yaml");
     let rules: Value = serde_saphyr::from_str(&text).unwrap();
     for rule in rules["groups"][0]["rules"].as_array().expect("rules") {
         check_query(rule["expr"].as_str().expect("an expression"));
@@ -110,8 +119,9 @@ fn each_problem_of_a_watched_cluster_has_an_alert() {
 }
 
 #[test]
-fn the_dashboard_parses_and_names_metrics_that_there_are() {
-    let dashboard: Value = serde_json::from_str(&read("examples/grafana/dashboard.json")).unwrap();
+fn dashboard_parses_and_uses_existing_metrics() {
+    let dashboard: Value =
+        serde_json::from_str(&read_file("examples/grafana/dashboard.json")).unwrap();
     let panels = dashboard["panels"].as_array().expect("panels");
     let (rows, panels): (Vec<_>, Vec<_>) = panels.iter().partition(|panel| panel["type"] == "row");
     assert!(panels.len() > 10);
@@ -119,23 +129,24 @@ fn the_dashboard_parses_and_names_metrics_that_there_are() {
     for part in ["Change archive", "Recovery drills"] {
         assert!(titles.contains(&part), "{titles:?}");
     }
+
     for panel in panels {
         for target in panel["targets"].as_array().expect("targets") {
             let query = target["expr"].as_str().expect("a query");
             check_query(query);
             assert!(query.contains("etcd_cluster=\"$cluster\""), "of all clusters: {query}");
         }
-        let shown = &panel["fieldConfig"]["defaults"];
-        assert!(shown["unit"].is_string(), "a number without a unit: {panel}");
-        assert!(panel["type"] != "stat" || shown["thresholds"].is_object(), "{panel}");
-        let place = &panel["gridPos"];
-        assert!(place["x"].as_u64().unwrap() + place["w"].as_u64().unwrap() <= 24, "{panel}");
+        let defaults = &panel["fieldConfig"]["defaults"];
+        assert!(defaults["unit"].is_string(), "a number without a unit: {panel}");
+        assert!(panel["type"] != "stat" || defaults["thresholds"].is_object(), "{panel}");
+        let position = &panel["gridPos"];
+        assert!(position["x"].as_u64().unwrap() + position["w"].as_u64().unwrap() <= 24, "{panel}");
     }
 }
 
 #[test]
 fn every_metric_is_documented() {
-    let mut fresh = String::from(
+    let mut expected = String::from(
         "# Metrics\n\
          \n\
          Each agent serves these metrics at `/metrics` in the OpenMetrics text format. Metric\n\
@@ -158,23 +169,25 @@ fn every_metric_is_documented() {
          | Name | Type | Labels | Description |\n\
          |---|---|---|---|\n",
     );
-    let line = |row: Row| {
+
+    let format_row = |row: Row| {
         let labels: Vec<String> = row.labels.iter().map(|label| format!("`{label}`")).collect();
         format!("| `{}` | {} | {} | {} |\n", row.name, row.kind, labels.join(", "), row.help)
     };
-    fresh.extend(TABLE.map(line));
-    fresh += "\n## Monitor-only mode\n\n\
+    expected.extend(TABLE.map(format_row));
+    expected += "\n## Monitor-only mode\n\n\
         An agent in [monitor-only mode](agent.md#monitor-only-mode) serves these metrics\n\
         instead, and has [its own alert rules](../examples/prometheus/watch-alerts.yaml).\n\n\
         | Name | Type | Labels | Description |\n\
         |---|---|---|---|\n";
-    fresh.extend(CLUSTERS_TABLE.map(line));
-    let path = root().join("docs/metrics.md");
+    expected.extend(CLUSTERS_TABLE.map(format_row));
+
+    let path = workspace_root().join("docs/metrics.md");
     if std::env::var_os("ETCDR_BLESS").is_some() {
-        std::fs::write(&path, &fresh).unwrap();
+        std::fs::write(&path, &expected).unwrap();
     }
     assert!(
-        std::fs::read_to_string(&path).unwrap_or_default() == fresh,
+        std::fs::read_to_string(&path).unwrap_or_default() == expected,
         "docs/metrics.md is stale: run with ETCDR_BLESS=1"
     );
 }

@@ -1,5 +1,5 @@
-//! The worst that is the matter decides: the first card of the page, its colour, the browser's
-//! title, the verdict of `etcdr status` and its exit code.
+//! Tests that the most severe problem determines the overall health: the page's first card, its
+//! color and title, and the output and exit code of `etcdr status`.
 
 use std::time::Duration;
 
@@ -17,33 +17,35 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ClusterId, NoticeKind, Quorum, Revision, Subcommand, message};
 
 use crate::samples::{
-    before, captured, catalog, copies, failed, fresh, healthy, id, members, noon, schedule, seen,
-    store_failed,
+    catalog, healthy_agent, listed_snapshot, members, minutes_ago, new_agent, noon,
+    replica_progress, schedule, snapshot_failed, snapshot_id, snapshot_saved, store_failed,
 };
 
-fn silent(which: &[usize]) -> Event {
-    let refused = |(at, one): (usize, MemberSeen)| {
-        if which.contains(&at) {
-            MemberSeen { state: Err("connection refused".into()), ..one }
+/// Returns a poll result in which the members at `indexes` are unreachable.
+fn members_down(indexes: &[usize]) -> Event {
+    let mark_if_down = |(index, member): (usize, MemberSeen)| {
+        if indexes.contains(&index) {
+            MemberSeen { state: Err("connection refused".into()), ..member }
         } else {
-            one
+            member
         }
     };
-    Event::Members(members().into_iter().enumerate().map(refused).collect())
+    Event::Members(members().into_iter().enumerate().map(mark_if_down).collect())
 }
 
 fn quorum(held: bool, answering: u64) -> Event {
     Event::Quorum(Some(Quorum { held, answering, voters: 3 }))
 }
 
-fn gone() -> Event {
+fn bucket_gone() -> Event {
     let error = "the bucket of s3://backups/etcd does not exist".to_owned();
     let next = "Check the bucket's name, the region and the endpoint.".to_owned();
     Event::StoreFailed { error, next, next_parts: Vec::new(), write: false, gone: true }
 }
 
-fn certificate(days: i64) -> Event {
-    let (name, file) = ("client".to_owned(), "/etc/etcdr/client.crt".to_owned());
+fn certificate_expiring_in(days: i64) -> Event {
+    let name = "client".to_owned();
+    let file = "/etc/etcdr/client.crt".to_owned();
     Event::Certificates(vec![CertificateStatus {
         name,
         file,
@@ -51,166 +53,196 @@ fn certificate(days: i64) -> Event {
     }])
 }
 
-/// What happened to an agent that was well, and what that comes to.
-pub struct Story {
+/// A sequence of events applied to a healthy agent, and the expected health.
+pub struct Scenario {
     pub name: &'static str,
     events: Vec<Event>,
     state: State,
     level: Level,
-    /// What would be lost, and the command to begin with.
-    says: [&'static str; 2],
+    /// Substrings expected in the potential data loss and in the suggested command.
+    expected_texts: [&'static str; 2],
 }
 
-pub fn stories() -> Vec<Story> {
-    let story = |name, events, state, level, says| Story { name, events, state, level, says };
+pub fn scenarios() -> Vec<Scenario> {
+    let scenario = |name, events, state, level, expected_texts| Scenario {
+        name,
+        events,
+        state,
+        level,
+        expected_texts,
+    };
     let save = "etcdr snapshot save --agent unix:///run/etcdr/agent.sock";
-    let old = "12 min (snapshot taken at 2026-11-24 11:48:00 UTC)";
-    let nobody = || vec![silent(&[0, 1, 2]), Event::Quorum(None)];
+    let loss = "12 min (snapshot taken at 2026-11-24 11:48:00 UTC)";
+    let outage = || vec![members_down(&[0, 1, 2]), Event::Quorum(None)];
     let empty = || catalog(Vec::new(), 0);
     let damaged = Verdict::Damaged("bytes differ".to_owned());
-    let damaged = Event::Verified { id: id(before(72)), level: Depth::Object, verdict: damaged };
-    let lower = || {
+    let damaged = Event::Verified {
+        id: snapshot_id(minutes_ago(72)),
+        level: Depth::Object,
+        verdict: damaged,
+    };
+    let rewind = || {
         let mut members = members();
-        members.iter_mut().for_each(|one| one.state.as_mut().unwrap().revision = Revision(3));
+        members.iter_mut().for_each(|member| member.state.as_mut().unwrap().revision = Revision(3));
         Event::Members(members)
     };
     vec![
-        story("all is well", vec![], State::OnTarget, Level::Good, [old, ""]),
-        story("etcd is down", nobody(), State::EtcdDown, Level::Lost, [old, "etcdr recover"]),
-        story(
+        scenario("all is well", vec![], State::OnTarget, Level::Good, [loss, ""]),
+        scenario("etcd is down", outage(), State::EtcdDown, Level::Lost, [loss, "etcdr recover"]),
+        scenario(
             "etcd is down, and the store too",
-            [nobody(), vec![store_failed("503", false)]].concat(),
+            [outage(), vec![store_failed("503", false)]].concat(),
             State::EtcdDown,
             Level::Lost,
-            [old, "etcdr recover"],
+            [loss, "etcdr recover"],
         ),
-        story(
+        scenario(
             "no quorum",
-            vec![silent(&[0, 2]), quorum(false, 1)],
+            vec![members_down(&[0, 2]), quorum(false, 1)],
             State::NoQuorum,
             Level::Lost,
-            [old, "etcdr recover"],
+            [loss, "etcdr recover"],
         ),
-        story(
+        scenario(
             "one member is down",
-            vec![silent(&[1]), quorum(true, 2)],
+            vec![members_down(&[1]), quorum(true, 2)],
             State::Urgent,
             Level::Urgent,
-            [old, ""],
+            [loss, ""],
         ),
-        story(
+        scenario(
             "the bucket is deleted",
-            vec![gone()],
+            vec![bucket_gone()],
             State::RepositoryGone,
             Level::Lost,
             ["everything", "etcdr snapshot save etcd-now.db"],
         ),
-        story(
+        scenario(
             "the bucket is deleted, and there are copies",
-            vec![copies(60, None, None), gone()],
+            vec![replica_progress(60, None, None), bucket_gone()],
             State::RepositoryGone,
             Level::Lost,
             ["11:00:00 UTC, in repository second", "--repository second"],
         ),
-        story(
+        scenario(
             "the store is down",
             vec![store_failed("503 SlowDown", false)],
             State::StoreFailed,
             Level::Urgent,
-            [old, "etcdr config check"],
+            [loss, "etcdr config check"],
         ),
-        story(
+        scenario(
             "the cluster went back",
-            vec![lower(), lower()],
+            vec![rewind(), rewind()],
             State::WentBack,
             Level::Urgent,
-            [old, "etcdr timeline"],
+            [loss, "etcdr timeline"],
         ),
-        story(
+        scenario(
             "all snapshots are deleted",
             vec![empty(), Event::SnapshotsMissing(vec!["x is gone".to_owned()])],
             State::SnapshotsMissing,
             Level::Urgent,
             ["everything", "etcdr snapshot list"],
         ),
-        story("no snapshot", vec![empty()], State::NoSnapshot, Level::Urgent, ["everything", save]),
-        story(
+        scenario(
+            "no snapshot",
+            vec![empty()],
+            State::NoSnapshot,
+            Level::Urgent,
+            ["everything", save],
+        ),
+        scenario(
             "the newest is old",
-            vec![catalog(vec![seen(before(217), false)], 1)],
+            vec![catalog(vec![listed_snapshot(minutes_ago(217), false)], 1)],
             State::OverTarget,
             Level::Urgent,
             ["3 h 37 min (snapshot taken at 2026-11-24 08:23:00 UTC)", save],
         ),
-        story("one is damaged", vec![damaged], State::BackupBad, Level::Urgent, [old, ""]),
-        story(
+        scenario("one is damaged", vec![damaged], State::BackupBad, Level::Urgent, [loss, ""]),
+        scenario(
             "a capture fails",
-            vec![failed("hourly", "no room", false)],
+            vec![snapshot_failed("hourly", "no room", false)],
             State::Urgent,
             Level::Urgent,
-            [old, "etcdr config check"],
+            [loss, "etcdr config check"],
         ),
-        story(
+        scenario(
             "a certificate has 29 days left",
-            vec![certificate(29)],
+            vec![certificate_expiring_in(29)],
             State::Warning,
             Level::Warning,
-            [old, ""],
+            [loss, ""],
         ),
-        story("it has expired", vec![certificate(-1)], State::Urgent, Level::Urgent, [old, ""]),
-        story(
+        scenario(
+            "it has expired",
+            vec![certificate_expiring_in(-1)],
+            State::Urgent,
+            Level::Urgent,
+            [loss, ""],
+        ),
+        scenario(
             "a schedule is paused",
             vec![Event::Schedules(vec![schedule("hourly", "@hourly", 5, true)])],
             State::Warning,
             Level::Warning,
-            [old, "etcdr agent resume"],
+            [loss, "etcdr agent resume"],
         ),
-        story("it stops", vec![Event::Stopping], State::CannotSave, Level::Urgent, [old, ""]),
+        scenario("it stops", vec![Event::Stopping], State::CannotSave, Level::Urgent, [loss, ""]),
     ]
 }
 
-impl Story {
-    pub fn tell(&self) -> AgentStatus {
-        let status = healthy();
+impl Scenario {
+    /// Returns a healthy agent with this scenario's events applied.
+    pub fn build_agent(&self) -> AgentStatus {
+        let status = healthy_agent();
         self.events.iter().for_each(|event| status.apply(event, noon()));
         status
     }
 }
 
-/// The text of the page, without its markup.
-fn plain(html: &str) -> String {
+/// Returns the text of a page without its HTML tags.
+fn strip_markup(html: &str) -> String {
     let parts = html.split('<').filter_map(|part| part.split_once('>'));
     parts.map(|(_, text)| text).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn the_worst_that_is_the_matter_decides_what_everybody_says() {
-    for story in stories() {
-        let name = story.name;
-        let report = story.tell().report(noon());
-        let found = report.health.clone().expect("it is said");
-        assert_eq!((found.state, found.level), (story.state, story.level), "{name}: {found:#?}");
-        let [loss, command] = story.says;
-        assert!(found.loss.contains(loss), "{name}: {}", found.loss);
-        assert!(
-            found.command.as_deref().unwrap_or_default().contains(command),
-            "{name}: {found:?}"
+fn most_severe_problem_determines_health_in_the_report_and_the_page() {
+    for scenario in scenarios() {
+        let name = scenario.name;
+        let report = scenario.build_agent().report(noon());
+        let actual = report.health.clone().expect("it is said");
+        assert_eq!(
+            (actual.state, actual.level),
+            (scenario.state, scenario.level),
+            "{name}: {actual:#?}"
         );
-        // An older agent does not say it: whoever asks finds the same.
-        let asked = StatusReport { health: None, ..report.clone() };
-        assert_eq!(health(&asked, Some("unix:///run/etcdr/agent.sock")), found, "{name}");
+
+        let [loss, command] = scenario.expected_texts;
+        assert!(actual.loss.contains(loss), "{name}: {}", actual.loss);
+        assert!(
+            actual.command.as_deref().unwrap_or_default().contains(command),
+            "{name}: {actual:?}"
+        );
+
+        // An older agent does not report its health, so clients must compute the same result.
+        let without_health = StatusReport { health: None, ..report.clone() };
+        assert_eq!(health(&without_health, Some("unix:///run/etcdr/agent.sock")), actual, "{name}");
 
         let page = pages::render(&report);
-        assert!(page.contains(&format!("<title>{} · prod-eu", found.title)), "{name}");
-        let tone = match found.level {
+        assert!(page.contains(&format!("<title>{} · prod-eu", actual.title)), "{name}");
+        let class = match actual.level {
             Level::Good => "good",
             Level::Warning => "near",
             Level::Urgent | Level::Lost => "bad",
         };
-        assert!(page.contains(&format!("<section class=\"head {tone}\">")), "{name}");
-        let text = plain(&page);
-        let green = text.contains("Healthy");
-        assert_eq!(green, found.level == Level::Good, "{name}: {text}");
-        let urgent: Vec<bool> = report.warnings.iter().map(|one| one.urgent).collect();
+        assert!(page.contains(&format!("<section class=\"head {class}\">")), "{name}");
+        let text = strip_markup(&page);
+        let is_healthy = text.contains("Healthy");
+        assert_eq!(is_healthy, actual.level == Level::Good, "{name}: {text}");
+
+        let urgent: Vec<bool> = report.warnings.iter().map(|warning| warning.urgent).collect();
         assert!(urgent.is_sorted_by(|a, b| a >= b), "{name}: urgent things stand first");
     }
 }
@@ -219,13 +251,13 @@ fn the_worst_that_is_the_matter_decides_what_everybody_says() {
 fn no_forecast_is_shown_while_etcd_refuses_writes() {
     let alarm = Alarm { member_id: members()[0].id, kind: "NOSPACE".to_owned() };
     for left in [None, Some(Duration::from_secs(240))] {
-        let status = healthy();
-        status.apply(&Event::Alarms(vec![alarm.clone()]), before(1));
+        let status = healthy_agent();
+        status.apply(&Event::Alarms(vec![alarm.clone()]), minutes_ago(1));
         status.apply(&Event::Quota { quota: 2 << 30, size: 2000 << 20, left }, noon());
-        status.apply(&certificate(-1), noon());
+        status.apply(&certificate_expiring_in(-1), noon());
 
         let report = status.report(noon());
-        let text = plain(&pages::render(&report));
+        let text = strip_markup(&pages::render(&report));
         assert!(text.contains("etcd is refusing writes") && text.contains("Writes refused"));
         assert!(!text.contains("min left") && !report.has_warning(&["quota.soon"]), "{text}");
         assert_eq!(report.quota.unwrap().seconds_left, Some(0));
@@ -238,22 +270,24 @@ fn no_forecast_is_shown_while_etcd_refuses_writes() {
     }
 }
 
-/// An error of the store or of etcd reaches an agent by many ways.
+/// A storage or etcd error can reach the agent through several events.
 #[test]
-fn one_error_is_said_once() {
-    for (story, error) in [
+fn page_shows_each_error_only_once() {
+    for (scenario, error) in [
         ("etcd is down", "connection refused"),
         ("the bucket is deleted", "s3://backups/etcd does not exist"),
         ("the store is down", "503 SlowDown"),
     ] {
-        let status = stories().into_iter().find(|one| one.name == story).unwrap().tell();
-        if story != "etcd is down" {
+        let status =
+            scenarios().into_iter().find(|other| other.name == scenario).unwrap().build_agent();
+        if scenario != "etcd is down" {
             status.apply(&Event::PruneFailed { error: error.to_owned() }, noon());
             status.apply(&Event::Stream(ArchiveSeen::Failed(error.to_owned())), noon());
         }
-        let text = plain(&pages::render(&status.report(noon())));
+
+        let text = strip_markup(&pages::render(&status.report(noon())));
         let (shown, _) = text.split_once("Snapshot history").expect("the timeline");
-        assert_eq!(shown.matches(error).count(), 1, "{story}: {shown}");
+        assert_eq!(shown.matches(error).count(), 1, "{scenario}: {shown}");
     }
 }
 
@@ -266,7 +300,7 @@ fn the_wording_of_a_warning_changes_neither_the_command_nor_the_markup() {
     ];
 
     for (advice, expected) in cases {
-        let status = healthy();
+        let status = healthy_agent();
         let (next, next_parts) = advice.into_fields();
         let fault = KeyFault {
             pair: KeyPair::Signing,
@@ -288,7 +322,7 @@ fn the_wording_of_a_warning_changes_neither_the_command_nor_the_markup() {
 
 #[test]
 fn the_warning_about_a_missing_snapshot_keeps_its_typed_command() {
-    let status = healthy();
+    let status = healthy_agent();
     let notice = NoticeKind::SnapshotsMissing.with(message!["Run ", Subcommand::RepositoryAccept]);
 
     status.apply(&Event::SnapshotsMissing(vec![notice.text.clone()]), noon());
@@ -298,7 +332,7 @@ fn the_warning_about_a_missing_snapshot_keeps_its_typed_command() {
     assert_eq!((warning.message(), warning.count), (notice.message(), 1));
 }
 
-/// The change archive is complete up to this many seconds before noon.
+/// Returns an event for a change archive that is complete up to `seconds` before noon.
 fn archived(seconds: i64) -> Event {
     let history = etcdr_schemas::stream::HistoryId { cluster_id: ClusterId(7), number: 0 };
     let until = Some(noon() - TimeDelta::seconds(seconds));
@@ -309,10 +343,12 @@ fn archived(seconds: i64) -> Event {
 
 #[test]
 fn the_page_leads_with_the_age_of_the_newest_usable_recovery_point() {
-    let (snapshot, archive) = ("snapshot taken at", "changes archived up to");
-    let failed = || Event::Stream(ArchiveSeen::Failed("503".to_owned()));
-    let deleted = || Event::Stream(ArchiveSeen::Lost("deleted".to_owned()));
-    let listed = |minutes, suspect| catalog(vec![seen(before(minutes), suspect)], 1);
+    let snapshot = "snapshot taken at";
+    let archive = "changes archived up to";
+    let archive_failed = || Event::Stream(ArchiveSeen::Failed("503".to_owned()));
+    let archive_deleted = || Event::Stream(ArchiveSeen::Lost("deleted".to_owned()));
+    let listed =
+        |minutes, suspect| catalog(vec![listed_snapshot(minutes_ago(minutes), suspect)], 1);
     let recent = || listed(12, false);
     let none = "no restorable snapshot";
     let cases = [
@@ -322,20 +358,24 @@ fn the_page_leads_with_the_age_of_the_newest_usable_recovery_point() {
         (vec![catalog(Vec::new(), 0)], "everything", none),
         (vec![listed(12, true)], "everything", none),
         (vec![archived(3), catalog(Vec::new(), 0)], "everything", none),
-        (vec![recent(), archived(3), gone()], "everything", "not found"),
+        (vec![recent(), archived(3), bucket_gone()], "everything", "not found"),
         (vec![recent()], "12 min", snapshot),
-        (vec![recent(), silent(&[0, 1, 2])], "12 min", snapshot),
+        (vec![recent(), members_down(&[0, 1, 2])], "12 min", snapshot),
         (vec![recent(), archived(3)], "3 s", archive),
-        (vec![recent(), archived(300), failed()], "5 min", archive),
-        (vec![recent(), archived(3600), failed()], "12 min", snapshot),
-        (vec![recent(), archived(3), deleted()], "12 min", snapshot),
+        (vec![recent(), archived(300), archive_failed()], "5 min", archive),
+        (vec![recent(), archived(3600), archive_failed()], "12 min", snapshot),
+        (vec![recent(), archived(3), archive_deleted()], "12 min", snapshot),
         (vec![recent(), archived(3), Event::Stream(ArchiveSeen::Off)], "12 min", snapshot),
-        (vec![recent(), archived(3), captured(None, noon(), &[])], "0 s", snapshot),
-        (vec![recent(), copies(60, None, None), gone()], "1 h", "in repository second"),
+        (vec![recent(), archived(3), snapshot_saved(None, noon(), &[])], "0 s", snapshot),
+        (
+            vec![recent(), replica_progress(60, None, None), bucket_gone()],
+            "1 h",
+            "in repository second",
+        ),
     ];
 
     for (case, (events, amount, basis)) in cases.into_iter().enumerate() {
-        let status = fresh("a");
+        let status = new_agent("a");
         status.apply(&Event::Members(members()), noon());
         events.iter().for_each(|event| status.apply(event, noon()));
 
@@ -354,7 +394,7 @@ fn the_page_leads_with_the_age_of_the_newest_usable_recovery_point() {
 
 #[test]
 fn deleted_changes_no_longer_count_as_archived() {
-    let status = healthy();
+    let status = healthy_agent();
     status.apply(&archived(0), noon());
 
     status.apply(&Event::Stream(ArchiveSeen::Lost("deleted".to_owned())), noon());
@@ -366,8 +406,8 @@ fn deleted_changes_no_longer_count_as_archived() {
 }
 
 #[test]
-fn an_agent_that_knows_nothing_yet_claims_nothing() {
-    let found = fresh("a").report(noon()).health.unwrap();
-    assert_eq!((found.state, found.level), (State::Starting, Level::Warning));
-    assert!(found.loss.starts_with("unknown"), "{}", found.loss);
+fn new_agent_is_starting_with_unknown_data_loss() {
+    let actual = new_agent("a").report(noon()).health.unwrap();
+    assert_eq!((actual.state, actual.level), (State::Starting, Level::Warning));
+    assert!(actual.loss.starts_with("unknown"), "{}", actual.loss);
 }

@@ -1,63 +1,66 @@
-//! Certificates that are renewed under an admin interface on TCP.
+//! Tests certificate renewal while the admin API is serving over TCP.
 
 use std::path::Path;
 
 use etcdr_agent::admin::{Client, Credentials};
 use etcdr_schemas::config::AdminConfig;
 
-use crate::admin::{certificate, start};
+use crate::admin::{issue_credentials, start_server};
 
-fn install(from: &Credentials, dir: &Path) {
+fn install_credentials(from: &Credentials, dir: &Path) {
     for (file, name) in [(&from.cacert, "ca"), (&from.cert, "cert"), (&from.key, "key")] {
         std::fs::copy(file.as_ref().unwrap(), dir.join(name)).unwrap();
     }
 }
 
-async fn ask(address: &str, who: &Credentials) -> Result<(), String> {
-    let client = Client::connect(address, who).await.map_err(|error| error.to_string())?;
+async fn request_status(address: &str, credentials: &Credentials) -> Result<(), String> {
+    let client = Client::connect(address, credentials).await.map_err(|error| error.to_string())?;
     client.status().await.map(drop).map_err(|error| error.to_string())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn renewed_certificates_are_used_at_once_and_callers_still_need_one() {
+async fn renewed_certificates_apply_immediately_and_old_ones_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let old = certificate(dir.path(), "old");
-    let new = certificate(dir.path(), "new");
-    install(&old, dir.path());
-    let text = |name: &str| Some(dir.path().join(name).display().to_string());
+    let old = issue_credentials(dir.path(), "old");
+    let new = issue_credentials(dir.path(), "new");
+    install_credentials(&old, dir.path());
+
+    let path_string = |name: &str| Some(dir.path().join(name).display().to_string());
     let config = AdminConfig {
         listen: "127.0.0.1:0".into(),
-        cacert: text("ca"),
-        cert: text("cert"),
-        key: text("key"),
+        cacert: path_string("ca"),
+        cert: path_string("cert"),
+        key: path_string("key"),
     };
-    let running = start(&config);
-    let address = format!("https://{}", running.address);
-    let before = Client::connect(&address, &old).await.unwrap();
-    before.status().await.unwrap();
-    ask(&address, &new).await.expect_err("nobody knows the new authority yet");
+    let server = start_server(&config);
+    let address = format!("https://{}", server.address);
 
-    // In the middle of a renewal: a certificate with the key of another, then half a file.
+    let old_client = Client::connect(&address, &old).await.unwrap();
+    old_client.status().await.unwrap();
+    request_status(&address, &new).await.expect_err("nobody knows the new authority yet");
+
+    // Simulate a renewal in progress: first a certificate with the wrong key, then an empty key
+    // file.
     std::fs::copy(new.cert.as_ref().unwrap(), dir.path().join("cert")).unwrap();
-    ask(&address, &old).await.expect("the old ones stay while the new ones do not fit");
+    request_status(&address, &old).await.expect("the old ones stay while the new ones do not fit");
     std::fs::write(dir.path().join("key"), "").unwrap();
-    ask(&address, &old).await.expect("and while one of them is empty");
+    request_status(&address, &old).await.expect("and while one of them is empty");
 
-    install(&new, dir.path());
-    ask(&address, &new).await.expect("the new ones are shown and believed");
-    ask(&address, &old).await.expect_err("the old authority counts no more");
-    // Trusts the agent and shows what only the old authority signed.
+    install_credentials(&new, dir.path());
+    request_status(&address, &new).await.expect("the new ones are shown and believed");
+    request_status(&address, &old).await.expect_err("the old authority counts no more");
+    // This client trusts the agent, but presents a certificate signed by the old CA.
     let stale = Credentials { cacert: new.cacert.clone(), ..old.clone() };
-    ask(&address, &stale).await.expect_err("its certificate is of the old authority");
-    before.status().await.expect("a connection that stands is not cut");
-    running.stop().await;
+    request_status(&address, &stale).await.expect_err("its certificate is of the old authority");
+    old_client.status().await.expect("a connection that stands is not cut");
+    server.stop().await;
 }
 
-/// One certificate that is its own authority, on both sides: what `openssl req -x509` makes.
+/// Both sides use one certificate that is its own CA, as `openssl req -x509` generates.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_self_signed_certificate_is_accepted_where_it_is_the_given_one() {
+async fn self_signed_certificate_is_accepted_only_if_configured_as_the_ca() {
     let dir = tempfile::tempdir().unwrap();
-    let write = |name: &str| {
+    let self_signed = |name: &str| {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -68,21 +71,28 @@ async fn a_self_signed_certificate_is_accepted_where_it_is_the_given_one() {
         std::fs::write(path("key"), key.serialize_pem()).unwrap();
         Credentials { cacert: Some(path("pem")), cert: Some(path("pem")), key: Some(path("key")) }
     };
-    let (own, other) = (write("own"), write("other"));
-    let text =
+    let own = self_signed("own");
+    let other = self_signed("other");
+
+    let path_string =
         |file: &Option<std::path::PathBuf>| file.as_ref().map(|path| path.display().to_string());
     let config = AdminConfig {
         listen: "127.0.0.1:0".into(),
-        cacert: text(&own.cacert),
-        cert: text(&own.cert),
-        key: text(&own.key),
+        cacert: path_string(&own.cacert),
+        cert: path_string(&own.cert),
+        key: path_string(&own.key),
     };
-    let running = start(&config);
-    let address = format!("https://{}", running.address);
-    ask(&address, &own).await.expect("it is the given one on both sides");
-    let stranger = Credentials { cacert: own.cacert.clone(), ..other.clone() };
-    ask(&address, &stranger).await.expect_err("the agent was not given this one");
-    let deceived = Credentials { cacert: other.cacert.clone(), ..own.clone() };
-    ask(&address, &deceived).await.expect_err("the caller was not given this one");
-    running.stop().await;
+    let server = start_server(&config);
+    let address = format!("https://{}", server.address);
+
+    request_status(&address, &own).await.expect("it is the given one on both sides");
+    let untrusted_client = Credentials { cacert: own.cacert.clone(), ..other.clone() };
+    request_status(&address, &untrusted_client)
+        .await
+        .expect_err("the agent was not given this one");
+    let wrong_server_ca = Credentials { cacert: other.cacert.clone(), ..own.clone() };
+    request_status(&address, &wrong_server_ca)
+        .await
+        .expect_err("the caller was not given this one");
+    server.stop().await;
 }

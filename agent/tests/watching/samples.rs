@@ -1,4 +1,4 @@
-//! An agent that is well and one that is not, each made of events as the loop emits them.
+//! Test fixtures: sample events, and healthy and unhealthy agents built from those events.
 
 use std::time::Duration;
 
@@ -18,22 +18,25 @@ use etcdr_schemas::{
 };
 use serde_json::json;
 
+/// Returns the fixed time that the tests treat as "now".
 pub fn noon() -> DateTime<Utc> {
     "2026-11-24T12:00:00Z".parse().unwrap()
 }
 
-pub fn before(minutes: i64) -> DateTime<Utc> {
+/// Returns the time `minutes` before [`noon`].
+pub fn minutes_ago(minutes: i64) -> DateTime<Utc> {
     noon() - TimeDelta::minutes(minutes)
 }
 
-pub fn fresh(name: &str) -> AgentStatus {
-    let about = About {
+/// Returns the status of an agent that has not emitted any events.
+pub fn new_agent(name: &str) -> AgentStatus {
+    let info = About {
         name: name.to_owned(),
         cluster: "prod-eu".parse().unwrap(),
         repository: Some("s3://backups/etcd".to_owned()),
         admin: Some("unix:///run/etcdr/agent.sock".to_owned()),
         version: "0.1.0".to_owned(),
-        started_at: before(3 * 24 * 60 + 250),
+        started_at: minutes_ago(3 * 24 * 60 + 250),
     };
     let limits = Limits {
         target_age: Duration::from_secs(7200),
@@ -43,17 +46,17 @@ pub fn fresh(name: &str) -> AgentStatus {
         member_timeout: Duration::from_secs(60),
         store_timeout: Duration::from_secs(3600),
     };
-    AgentStatus::new(about, limits)
+    AgentStatus::new(info, limits)
 }
 
-pub fn id(at: DateTime<Utc>) -> SnapshotId {
+pub fn snapshot_id(at: DateTime<Utc>) -> SnapshotId {
     SnapshotId::new(at, Revision(8_412_345), 0x1a2b_3c4d)
 }
 
 pub fn manifest(at: DateTime<Utc>, suspect: &[&str]) -> Manifest {
     let digest = "ab".repeat(32);
     let document = json!({
-        "format": 1, "kind": "full", "cluster_id": "7", "id": id(at).to_string(),
+        "format": 1, "kind": "full", "cluster_id": "7", "id": snapshot_id(at).to_string(),
         "cluster": "prod-eu",
         "members": [], "source": {"endpoint": "https://127.0.0.1:2379"},
         "revision": 8_412_345, "db_size": 512 << 20,
@@ -68,7 +71,8 @@ pub fn manifest(at: DateTime<Utc>, suspect: &[&str]) -> Manifest {
     serde_json::from_value(document).expect("a manifest")
 }
 
-pub fn captured(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str]) -> Event {
+/// Returns the event for a snapshot taken at `at`. `suspect` lists the reasons why it is suspect.
+pub fn snapshot_saved(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str]) -> Event {
     let stages = Stages {
         examine: Duration::from_millis(40),
         agreement: Duration::from_millis(900),
@@ -91,8 +95,9 @@ pub fn captured(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str]) -> 
     Event::Captured(Box::new(captured.with_notices(warnings)))
 }
 
-pub fn failed(schedule: &str, error: &str, again: bool) -> Event {
-    let (schedule, error) = (Some(schedule.to_owned()), error.to_owned());
+pub fn snapshot_failed(schedule: &str, error: &str, again: bool) -> Event {
+    let schedule = Some(schedule.to_owned());
+    let error = error.to_owned();
     Event::CaptureFailed { schedule, error, cause: FailureCause::Other, again }
 }
 
@@ -101,10 +106,10 @@ pub fn store_failed(error: &str, write: bool) -> Event {
     Event::StoreFailed { error: error.to_owned(), next, next_parts: Vec::new(), write, gone: false }
 }
 
-pub fn seen(at: DateTime<Utc>, suspect: bool) -> SnapshotSeen {
+pub fn listed_snapshot(at: DateTime<Utc>, suspect: bool) -> SnapshotSeen {
     let candidate = Candidate {
-        id: id(at),
-        taken: Taken::captured(&id(at), None, noon()),
+        id: snapshot_id(at),
+        taken: Taken::captured(&snapshot_id(at), None, noon()),
         cluster_id: Some(ClusterId(7)),
         imported: false,
         stored_size: 110 << 20,
@@ -114,15 +119,21 @@ pub fn seen(at: DateTime<Utc>, suspect: bool) -> SnapshotSeen {
     SnapshotSeen { candidate, schedule: Some("hourly".into()), compared_at }
 }
 
+/// Returns the event for a listing that contains `newest`, out of `snapshots` in total.
 pub fn catalog(newest: Vec<SnapshotSeen>, snapshots: u64) -> Event {
-    let all: Vec<_> = newest.iter().map(|one| one.candidate).collect();
+    let candidates: Vec<_> = newest.iter().map(|snapshot| snapshot.candidate).collect();
     let images = ImageBytes { listed: snapshots * (118 << 20), ..ImageBytes::default() };
-    let clusters = Clusters::of(&all);
+    let clusters = Clusters::of(&candidates);
     Event::Catalog(CatalogSeen { snapshots, images, deleted: Vec::new(), newest, clusters })
 }
 
-/// Copies whose newest is `newest` minutes old, while a newer snapshot waits for `waits` minutes.
-pub fn copies(newest: i64, waits: Option<i64>, error: Option<&str>) -> Event {
+/// Returns a replication event. The replica's newest snapshot is `newest_minutes` old, and a newer
+/// snapshot has been waiting for `waiting_minutes`.
+pub fn replica_progress(
+    newest_minutes: i64,
+    waiting_minutes: Option<i64>,
+    error: Option<&str>,
+) -> Event {
     let failure = error.map(|error| CopyFailure {
         error: error.to_owned(),
         next: "Look at that store.".to_owned(),
@@ -131,9 +142,9 @@ pub fn copies(newest: i64, waits: Option<i64>, error: Option<&str>) -> Event {
     Event::Copies(CopiesSeen {
         repository: "second".to_owned(),
         url: "s3://second".to_owned(),
-        newest: Some(id(before(newest))),
-        missing: u64::from(waits.is_some()),
-        waiting_since: waits.map(before),
+        newest: Some(snapshot_id(minutes_ago(newest_minutes))),
+        missing: u64::from(waiting_minutes.is_some()),
+        waiting_since: waiting_minutes.map(minutes_ago),
         within: Duration::from_secs(900),
         failure,
     })
@@ -161,6 +172,7 @@ pub fn member(id: u64, name: &str, leader: bool, own: bool) -> MemberSeen {
     }
 }
 
+/// Returns three reachable members. The first is the leader, and the second is the local member.
 pub fn members() -> Vec<MemberSeen> {
     vec![
         member(0x8e9e_05c5_2164_694d, "etcd-0", true, false),
@@ -170,64 +182,82 @@ pub fn members() -> Vec<MemberSeen> {
 }
 
 pub fn schedule(name: &str, cron: &str, in_minutes: i64, paused: bool) -> ScheduleSeen {
-    let next = (!paused).then(|| before(-in_minutes));
+    let next = (!paused).then(|| minutes_ago(-in_minutes));
     ScheduleSeen { name: name.into(), cron: cron.into(), next, paused, paused_for_all: None }
 }
 
-pub fn healthy() -> AgentStatus {
-    let status = fresh("etcd-1");
+/// Returns an agent whose newest snapshot is 12 minutes old and that has no warnings.
+pub fn healthy_agent() -> AgentStatus {
+    let status = new_agent("etcd-1");
     let pruned = PruneSeen { kept: 96, deleted: 3, swept: 0, bytes: 354 << 20, withheld: 0 };
-    status.apply(&Event::Pruned(pruned), before(95));
-    let hours = (1..30).map(|hour| seen(before(hour * 60 + 12), false));
-    status.apply(&catalog(hours.collect(), 96), before(30));
+    status.apply(&Event::Pruned(pruned), minutes_ago(95));
+
+    let hourly = (1..30).map(|hour| listed_snapshot(minutes_ago(hour * 60 + 12), false));
+    status.apply(&catalog(hourly.collect(), 96), minutes_ago(30));
+
     let schedules = vec![
         schedule("hourly", "@hourly", 48, false),
         schedule("nightly", "15 2 * * *", 855, false),
     ];
-    status.apply(&Event::Schedules(schedules), before(30));
-    status.apply(&captured(Some("hourly"), before(12), &[]), before(11));
-    let verified =
-        Event::Verified { id: id(before(12)), level: Level::Object, verdict: Verdict::Good };
-    status.apply(&verified, before(11));
-    status.apply(&Event::Alarms(Vec::new()), before(0));
+    status.apply(&Event::Schedules(schedules), minutes_ago(30));
+
+    status.apply(&snapshot_saved(Some("hourly"), minutes_ago(12), &[]), minutes_ago(11));
+    let verified = Event::Verified {
+        id: snapshot_id(minutes_ago(12)),
+        level: Level::Object,
+        verdict: Verdict::Good,
+    };
+    status.apply(&verified, minutes_ago(11));
+
+    status.apply(&Event::Alarms(Vec::new()), minutes_ago(0));
     let left = Some(Duration::from_secs(41 * 86_400));
-    status.apply(&Event::Quota { quota: 2 << 30, size: 512 << 20, left }, before(0));
-    status.apply(&Event::Members(members()), before(0));
+    status.apply(&Event::Quota { quota: 2 << 30, size: 512 << 20, left }, minutes_ago(0));
+    status.apply(&Event::Members(members()), minutes_ago(0));
     let quorum = Quorum { held: true, answering: 3, voters: 3 };
-    status.apply(&Event::Quorum(Some(quorum)), before(0));
+    status.apply(&Event::Quorum(Some(quorum)), minutes_ago(0));
     status
 }
 
-pub fn unhealthy() -> AgentStatus {
-    let status = fresh("etcd-1<script>alert(1)</script>");
-    let hours = (3..26).map(|hour| seen(before(hour * 60 + 37), hour == 9 || hour == 10));
-    status.apply(&catalog(hours.collect(), 24), before(217));
+/// Returns an agent with many simultaneous problems. Its name and one error contain HTML markup.
+pub fn unhealthy_agent() -> AgentStatus {
+    let status = new_agent("etcd-1<script>alert(1)</script>");
+    let hourly =
+        (3..26).map(|hour| listed_snapshot(minutes_ago(hour * 60 + 37), hour == 9 || hour == 10));
+    status.apply(&catalog(hourly.collect(), 24), minutes_ago(217));
+
     let schedules =
         vec![schedule("hourly", "@hourly", 23, false), schedule("nightly", "15 2 * * *", 0, true)];
-    status.apply(&Event::Schedules(schedules), before(200));
+    status.apply(&Event::Schedules(schedules), minutes_ago(200));
+
     for minutes in [157, 97, 37] {
         let error = "the store refused the upload: 403 AccessDenied <img src=x>";
-        status.apply(&failed("hourly", error, false), before(minutes));
+        status.apply(&snapshot_failed("hourly", error, false), minutes_ago(minutes));
     }
+
     let verdict = Verdict::Damaged("stored SHA-256 differs from the manifest's".to_owned());
-    status
-        .apply(&Event::Verified { id: id(before(277)), level: Level::Object, verdict }, before(20));
-    status.apply(&store_failed("403 AccessDenied", false), before(2));
+    status.apply(
+        &Event::Verified { id: snapshot_id(minutes_ago(277)), level: Level::Object, verdict },
+        minutes_ago(20),
+    );
+    status.apply(&store_failed("403 AccessDenied", false), minutes_ago(2));
+
     let mut members = members();
     members[0].state = Err("connection refused".into());
-    status.apply(&Event::Members(members), before(0));
+    status.apply(&Event::Members(members), minutes_ago(0));
     let dissent = Event::Dissent {
         members: vec![MemberId(0xfd42_2379_fda5_0e48)],
         revision: Revision(8_412_300),
     };
-    status.apply(&dissent, before(36));
+    status.apply(&dissent, minutes_ago(36));
+
     let alarm = Alarm { member_id: MemberId(0x91bc_3c39_8fb3_c146), kind: "NOSPACE".into() };
-    status.apply(&Event::Alarms(vec![alarm]), before(0));
+    status.apply(&Event::Alarms(vec![alarm]), minutes_ago(0));
     let left = Some(Duration::from_secs(5 * 3600));
-    status.apply(&Event::Quota { quota: 2 << 30, size: 1900 << 20, left }, before(0));
+    status.apply(&Event::Quota { quota: 2 << 30, size: 1900 << 20, left }, minutes_ago(0));
+
     let problems =
         vec![Problem::new("schedules[0].cron", "\"61 * * * *\" is not a cron expression")];
-    status.apply(&Event::ReloadRefused { problems }, before(9));
-    status.apply(&Event::PruneFailed { error: "403 AccessDenied".into() }, before(95));
+    status.apply(&Event::ReloadRefused { problems }, minutes_ago(9));
+    status.apply(&Event::PruneFailed { error: "403 AccessDenied".into() }, minutes_ago(95));
     status
 }
