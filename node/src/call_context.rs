@@ -1,4 +1,4 @@
-//! Who asked whom, and what the failure of a call means.
+//! Converts gRPC and transport failures into errors that identify the endpoint and the user.
 
 use std::error::Error as StdError;
 use std::io;
@@ -9,35 +9,38 @@ use tonic::{Code, Status};
 use crate::dial::LastTlsFault;
 use crate::error::{Error, TlsFault};
 
-/// Who asked whom: what a failure is explained with.
+/// The details of a connection that are needed to report a failed call.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CallContext {
     pub(crate) endpoint: String,
     pub(crate) user: Option<String>,
-    /// Whether we can show a client certificate.
-    pub(crate) certified: bool,
-    /// Time limit of a connection attempt.
+    /// Whether a client certificate is configured.
+    pub(crate) has_client_cert: bool,
+    /// The timeout for a connection attempt.
     pub(crate) dial_timeout: Duration,
-    /// What TLS had to say.
+    /// The most recent TLS failure on this connection.
     pub(crate) last_fault: LastTlsFault,
 }
 
 impl CallContext {
-    /// What an error status means. One with a cause was made here, of a broken connection; one
-    /// without came from the server.
+    /// Converts a gRPC error status into an [`Error`].
+    ///
+    /// A status with a source was generated locally for a broken connection. A status without a
+    /// source came from the server.
     pub(crate) fn status_error(&self, call: &'static str, status: &Status) -> Error {
         let endpoint = self.endpoint.clone();
         if let Some(cause) = status.source() {
             return self.connection_error(Some(call), cause);
         }
-        let message = printable(status.message());
+
+        let message = sanitize_text(status.message());
         let contains = |part: &str| status.message().contains(part);
         match status.code() {
             Code::Unauthenticated => {
                 Error::Unauthenticated { endpoint, call, message, stale_token: true }
             }
-            // Texts of etcd; the codes are shared with other errors, and Snapshot and HashKV give
-            // none.
+            // Match on etcd's messages, because unrelated errors share the same status codes, and
+            // Snapshot and HashKV set no code at all.
             _ if contains("permission denied") => {
                 let user = self.user.clone().unwrap_or_else(|| "the client".into());
                 Error::Denied { endpoint, call, user, message }
@@ -46,7 +49,7 @@ impl CallContext {
                 Error::Unauthenticated { endpoint, call, message, stale_token: true }
             }
             _ if contains("user name is empty") => {
-                // Authentication was enabled after we connected; a token may be had now.
+                // Authentication was enabled after the client connected, so logging in may help.
                 Error::Unauthenticated { endpoint, call, message, stale_token: true }
             }
             _ if contains("authentication failed") => {
@@ -60,7 +63,7 @@ impl CallContext {
         }
     }
 
-    /// What a failed connection means; `call` is absent while connecting.
+    /// Converts a transport failure into an [`Error`]. `call` is `None` while connecting.
     pub(crate) fn connection_error(
         &self,
         call: Option<&'static str>,
@@ -68,26 +71,28 @@ impl CallContext {
     ) -> Error {
         let endpoint = self.endpoint.clone();
         if let Some((fault, detail)) = self.last_fault.take() {
-            // To Go's TLS before 1.21, no certificate is a bad one.
+            // Before Go 1.21, the server reports a missing client certificate as a bad one.
             let fault = match fault {
-                TlsFault::ClientCertificateRefused if !self.certified => {
+                TlsFault::ClientCertificateRefused if !self.has_client_cert => {
                     TlsFault::ClientCertificateMissing
                 }
                 other => other,
             };
-            return Error::Tls { endpoint, fault, detail: printable(&detail) };
+            return Error::Tls { endpoint, fault, detail: sanitize_text(&detail) };
         }
-        if elapsed(error) {
-            return self.timed_out(call.unwrap_or("connect"), self.dial_timeout);
+
+        if is_timeout(error) {
+            return self.timeout_error(call.unwrap_or("connect"), self.dial_timeout);
         }
-        let reason = reason(error);
+
+        let reason = describe_causes(error);
         match call {
-            Some(call) if !refused(error) => Error::Lost { endpoint, call, reason },
+            Some(call) if !is_connection_refused(error) => Error::Lost { endpoint, call, reason },
             _ => Error::Connect { endpoint, reason },
         }
     }
 
-    pub(crate) fn timed_out(&self, call: &'static str, after: Duration) -> Error {
+    pub(crate) fn timeout_error(&self, call: &'static str, after: Duration) -> Error {
         Error::Timeout { endpoint: self.endpoint.clone(), call, after }
     }
 
@@ -96,48 +101,54 @@ impl CallContext {
     }
 }
 
-/// The chain of causes, outermost first. An `io::Error` hides what it wraps from `source`.
-fn causes<'e>(error: &'e (dyn StdError + 'static)) -> Vec<&'e (dyn StdError + 'static)> {
+/// Returns `error` and its causes, outermost first. An `io::Error` is unwrapped explicitly, because
+/// its `source` skips the error that it wraps.
+fn cause_chain<'e>(error: &'e (dyn StdError + 'static)) -> Vec<&'e (dyn StdError + 'static)> {
     const MAX_DEPTH: usize = 16;
-    let inner = |error: &'e (dyn StdError + 'static)| -> Option<&'e (dyn StdError + 'static)> {
+
+    let next_cause = |error: &'e (dyn StdError + 'static)| -> Option<&'e (dyn StdError + 'static)> {
         match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
             Some(wrapped) => Some(wrapped),
             None => error.source(),
         }
     };
-    std::iter::successors(Some(error), |error| inner(*error)).take(MAX_DEPTH).collect()
+    std::iter::successors(Some(error), |error| next_cause(*error)).take(MAX_DEPTH).collect()
 }
 
-fn elapsed(error: &(dyn StdError + 'static)) -> bool {
-    causes(error).iter().any(|cause| {
-        cause.downcast_ref::<io::Error>().is_some_and(|io| io.kind() == io::ErrorKind::TimedOut)
+fn is_timeout(error: &(dyn StdError + 'static)) -> bool {
+    cause_chain(error).iter().any(|cause| {
+        cause
+            .downcast_ref::<io::Error>()
+            .is_some_and(|io_error| io_error.kind() == io::ErrorKind::TimedOut)
     })
 }
 
-fn refused(error: &(dyn StdError + 'static)) -> bool {
-    causes(error).iter().any(|cause| {
-        cause.downcast_ref::<io::Error>().is_some_and(|io| {
-            matches!(io.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
+fn is_connection_refused(error: &(dyn StdError + 'static)) -> bool {
+    cause_chain(error).iter().any(|cause| {
+        cause.downcast_ref::<io::Error>().is_some_and(|io_error| {
+            matches!(io_error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
         })
     })
 }
 
-/// The causes from the outermost that says something, each once: wrappers repeat what they wrap.
-fn reason(error: &(dyn StdError + 'static)) -> String {
+/// Joins the messages of `error` and its causes, outermost first. Omits tonic's generic "transport
+/// error" and any message that a wrapper has already included.
+fn describe_causes(error: &(dyn StdError + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
-    for cause in causes(error) {
-        let text = printable(&cause.to_string());
+    for cause in cause_chain(error) {
+        let text = sanitize_text(&cause.to_string());
         if text != "transport error" && !parts.iter().any(|part| part.contains(&text)) {
             parts.push(text);
         }
     }
+
     if parts.is_empty() { "transport error".into() } else { parts.join(": ") }
 }
 
-/// A server's text on one line of bounded length.
-pub(crate) fn printable(text: &str) -> String {
-    const MAX: usize = 300;
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX).collect()
+/// Makes text from a server safe to print, by replacing control characters and limiting the length.
+pub(crate) fn sanitize_text(text: &str) -> String {
+    const MAX_CHARS: usize = 300;
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -158,34 +169,44 @@ mod tests {
     #[test]
     fn etcd_errors_are_distinguished() {
         let denied = status_error(Code::PermissionDenied, "etcdserver: permission denied");
-        let bare = status_error(Code::Unknown, "auth: permission denied");
-        assert!(matches!(bare, Error::Denied { .. }));
+        let denied_without_code = status_error(Code::Unknown, "auth: permission denied");
+        assert!(matches!(denied_without_code, Error::Denied { .. }));
         assert!(
             denied.to_string().contains("bob") && denied.diagnosis().next.contains("root role")
         );
+
         assert!(
             status_error(Code::Unauthenticated, "etcdserver: invalid auth token").is_stale_token()
         );
-        let old = status_error(Code::InvalidArgument, "etcdserver: revision of auth store is old");
-        assert!(old.is_stale_token());
-        let empty = status_error(Code::InvalidArgument, "etcdserver: user name is empty");
-        assert!(empty.is_about_identity() && empty.is_stale_token() && empty.is_permanent());
-        let wrong = status_error(
+        let old_auth_revision =
+            status_error(Code::InvalidArgument, "etcdserver: revision of auth store is old");
+        assert!(old_auth_revision.is_stale_token());
+
+        let empty_user = status_error(Code::InvalidArgument, "etcdserver: user name is empty");
+        assert!(
+            empty_user.is_about_identity()
+                && empty_user.is_stale_token()
+                && empty_user.is_permanent()
+        );
+
+        let wrong_password = status_error(
             Code::InvalidArgument,
             "etcdserver: authentication failed, invalid user ID or password",
         );
-        assert!(wrong.is_about_identity() && !wrong.is_stale_token());
+        assert!(wrong_password.is_about_identity() && !wrong_password.is_stale_token());
+
         let compacted = status_error(
             Code::OutOfRange,
             "etcdserver: mvcc: required revision has been compacted",
         );
         assert!(matches!(compacted, Error::Revision { .. }));
+
         assert!(!status_error(Code::Unavailable, "etcdserver: no leader").is_permanent());
         assert!(status_error(Code::Unimplemented, "unknown service").is_permanent());
     }
 
     #[test]
-    fn a_hostile_message_is_cut_and_kept_to_one_line() {
+    fn server_message_is_truncated_to_a_single_line() {
         let text = status_error(Code::Unknown, &"x\n\u{1b}[2J".repeat(1000)).to_string();
         assert!(text.len() < 500 && !text.contains(['\n', '\u{1b}']), "{text:?}");
     }

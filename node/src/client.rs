@@ -1,4 +1,4 @@
-//! What one etcd member can be asked. Everything here only reads.
+//! The etcd client and its read-only requests.
 
 use std::time::Duration;
 
@@ -8,15 +8,16 @@ use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 use futures_util::{StreamExt as _, stream};
 
 use crate::call;
-use crate::call_context::printable;
+use crate::call_context::sanitize_text;
 use crate::connection::Connection;
 use crate::error::Error;
 use crate::options::ConnectOptions;
 use crate::snapshot::SnapshotStream;
-use crate::watch::{Open, Watch, canceled};
+use crate::watch::{RequestStreamGuard, Watch, cancellation_error};
 use crate::writer::{Maintenance, Membership, Writer};
 
-/// One connection to one etcd member. Cheap to clone; clones share the connection and the token.
+/// A connection to a single etcd member. Clones are cheap, and share the connection and the
+/// authentication token.
 #[derive(Clone)]
 pub struct Client {
     connection: Connection,
@@ -29,74 +30,82 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects, and logs in when the options name a user. An etcd without authentication serves
-    /// a named user too, as it does for etcdctl.
+    /// Connects to the endpoint, and logs in if the options specify a user. As with etcdctl, the
+    /// user is ignored if etcd has authentication disabled.
     ///
-    /// With TLS 1.3 a server judges the client certificate after the handshake; its refusal may
-    /// show at the first call only.
+    /// With TLS 1.3, the server checks the client certificate after the handshake, so a rejected
+    /// certificate may not be reported until the first request.
     ///
     /// # Errors
-    /// [`Error::Config`], [`Error::File`], [`Error::Connect`], [`Error::Tls`], [`Error::Timeout`],
-    /// and [`Error::Unauthenticated`] for a wrong password.
+    /// Returns [`Error::Config`] or [`Error::File`] if the options are unusable,
+    /// [`Error::Connect`], [`Error::Tls`] or [`Error::Timeout`] if the connection fails, and
+    /// [`Error::Unauthenticated`] if the password is wrong.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Error> {
         Ok(Self { connection: Connection::open(options).await? })
     }
 
-    /// The endpoint as it was given.
+    /// Returns the endpoint as specified in the options.
     #[must_use]
     pub fn endpoint(&self) -> &str {
         &self.connection.context().endpoint
     }
 
-    /// The member's own account of itself. It needs no leader.
+    /// Returns the member's status. This request does not require a leader.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn status(&self) -> Result<Status, Error> {
         self.connection.unary(call::STATUS, pb::StatusRequest {}).await.map(Status::new)
     }
 
-    /// The members of the cluster; none through `etcd grpc-proxy`, which lists itself in their
-    /// place, with an id that no member has. A linearizable list needs a leader (etcd 3.5 and
-    /// later; 3.4 always answers from its own memory).
+    /// Returns the members of the cluster.
+    ///
+    /// The list is empty when connected through `etcd grpc-proxy`, which reports only itself, with
+    /// the invalid member ID 0. A linearizable request requires a leader in etcd 3.5 and later,
+    /// whereas etcd 3.4 always responds from its local state.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn member_list(&self, linearizable: bool) -> Result<Vec<Member>, Error> {
         let request = pb::MemberListRequest { linearizable };
         let reply: pb::MemberListResponse =
             self.connection.unary(call::MEMBER_LIST, request).await?;
         let members = reply.members.into_iter().filter(|member| member.id != 0);
-        Ok(members.map(member_of).collect())
+        Ok(members.map(convert_member).collect())
     }
 
-    /// The alarms that are raised.
+    /// Returns the active alarms.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn alarms(&self) -> Result<Vec<Alarm>, Error> {
         let request = pb::AlarmRequest { action: 0, member_id: 0, alarm: 0 };
         let reply: pb::AlarmResponse = self.connection.unary(call::ALARM, request).await?;
-        Ok(reply.alarms.into_iter().map(alarm_of).collect())
+        Ok(reply.alarms.into_iter().map(convert_alarm).collect())
     }
 
-    /// This member's hash of the key space at a revision; `None` for the current one. The member
-    /// reads its whole key space for it. With authentication on, etcd wants a user with the root
-    /// role.
+    /// Returns this member's hash of the key space at `revision`, or at the current revision if
+    /// `None`.
+    ///
+    /// The member reads its entire key space to compute the hash. If authentication is enabled, the
+    /// user must have the root role.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Revision`] when the revision is compacted or still to come.
-    pub async fn hash_kv(&self, at: Option<Revision>) -> Result<HashKvReply, Error> {
-        let at = at.unwrap_or(Revision(0));
-        let reply =
-            self.connection.unary(call::HASH_KV, pb::HashKvRequest { revision: at.0 }).await?;
-        Ok(HashKvReply::new(at, &reply))
+    /// Returns [`Error::Revision`] if the revision has been compacted or does not exist yet, or
+    /// another error if the request fails.
+    pub async fn hash_kv(&self, revision: Option<Revision>) -> Result<HashKvReply, Error> {
+        let revision = revision.unwrap_or(Revision(0));
+        let reply = self
+            .connection
+            .unary(call::HASH_KV, pb::HashKvRequest { revision: revision.0 })
+            .await?;
+        Ok(HashKvReply::new(revision, &reply))
     }
 
-    /// The revision that the cluster, and not only this member, has reached. Needs a leader.
+    /// Returns the cluster's current revision, using a linearizable read that requires a leader.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn current_revision(&self) -> Result<Revision, Error> {
         let request = pb::RangeRequest {
             key: vec![0].into(),
@@ -105,6 +114,7 @@ impl Client {
             ..Default::default()
         };
         let reply = self.range(request).await?;
+
         let header = reply.header.ok_or_else(|| {
             self.connection
                 .context()
@@ -113,29 +123,32 @@ impl Client {
         Ok(Revision(header.revision))
     }
 
-    /// The revision up to which this member has dropped history; `None` when it never has. It needs
-    /// no leader, and no hash is computed for it. Where it is still the one that was `known`, this
-    /// costs one small request.
+    /// Returns the revision up to which this member has compacted its history, or `None` if it has
+    /// never compacted.
+    ///
+    /// This needs no leader and computes no hash. If the compact revision still equals
+    /// `last_known`, it costs a single small request.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if a request fails.
     pub async fn compact_revision(
         &self,
-        known: Option<Revision>,
+        last_known: Option<Revision>,
     ) -> Result<Option<Revision>, Error> {
-        let range = pb::RangeRequest {
+        let request = pb::RangeRequest {
             key: vec![0].into(),
-            revision: known.map_or(1, |known| known.0),
+            revision: last_known.map_or(1, |revision| revision.0),
             serializable: true,
             count_only: true,
             ..Default::default()
         };
-        match self.range(range).await {
+        match self.range(request).await {
             Err(Error::Revision { .. }) => {}
             Err(error) => return Err(error),
-            Ok(_) => return Ok(known),
+            Ok(_) => return Ok(last_known),
         }
-        // The refusal does not name the revision; that of a watch does.
+
+        // The range error does not include the compact revision, but a canceled watch does.
         let attempt = || async {
             let create = pb::WatchCreateRequest {
                 key: vec![0].into(),
@@ -143,42 +156,46 @@ impl Client {
                 ..Default::default()
             };
             let request = pb::WatchRequest { create_request: Some(create) };
-            // The stream of requests stays open, or etcd may end the watch before it answers.
-            let (_open, requests) = Open::with(request);
-            self.compact_revision_of(requests).await
+            // Keep the request stream open, or etcd may end the watch before it responds.
+            let (_guard, requests) = RequestStreamGuard::with_request(request);
+            self.read_compact_revision(requests).await
         };
         self.connection.with_fresh_token(attempt).await.map(Some)
     }
 
-    async fn compact_revision_of(
+    /// Starts a watch at a compacted revision, and returns the compact revision that etcd reports.
+    async fn read_compact_revision(
         &self,
         requests: impl futures_util::Stream<Item = pb::WatchRequest> + Send + 'static,
     ) -> Result<Revision, Error> {
-        let (context, limit) = (self.connection.context(), self.connection.command_timeout());
+        let context = self.connection.context();
+        let timeout = self.connection.command_timeout();
         let name = call::WATCH.name;
-        let answers = async {
-            let mut answers = self.connection.stream(call::WATCH, requests, limit).await?;
-            while let Some(answer) = answers.next().await {
-                let answer: pb::WatchResponse =
-                    answer.map_err(|status| context.status_error(name, &status))?;
-                if answer.compact_revision > 0 {
-                    return Ok(Revision(answer.compact_revision));
+
+        let read_responses = async {
+            let mut responses = self.connection.stream(call::WATCH, requests, timeout).await?;
+            while let Some(response) = responses.next().await {
+                let response: pb::WatchResponse =
+                    response.map_err(|status| context.status_error(name, &status))?;
+                if response.compact_revision > 0 {
+                    return Ok(Revision(response.compact_revision));
                 }
-                if answer.canceled {
-                    return Err(canceled(context, name, &answer.cancel_reason));
+                if response.canceled {
+                    return Err(cancellation_error(context, name, &response.cancel_reason));
                 }
             }
             Err(context
                 .invalid_reply(name, "the watch ended without reporting the compact revision"))
         };
-        let late = |_| context.timed_out(name, limit);
-        tokio::time::timeout(limit, answers).await.map_err(late)?
+
+        let timed_out = |_| context.timeout_error(name, timeout);
+        tokio::time::timeout(timeout, read_responses).await.map_err(timed_out)?
     }
 
-    /// Ids of the leases that are alive.
+    /// Returns the IDs of all active leases.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn lease_ids(&self) -> Result<Vec<i64>, Error> {
         let request = pb::LeaseLeasesRequest {};
         let reply: pb::LeaseLeasesResponse =
@@ -186,140 +203,144 @@ impl Client {
         Ok(reply.leases.into_iter().map(|lease| lease.id).collect())
     }
 
-    /// The time to live that a lease was granted, in seconds; `None` for one that is no more.
+    /// Returns the TTL in seconds with which a lease was granted, or `None` if the lease does not
+    /// exist.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn granted_ttl(&self, lease: i64) -> Result<Option<i64>, Error> {
         let request = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
         let reply: pb::LeaseTimeToLiveResponse =
             self.connection.unary(call::LEASE_TTL, request).await?;
-        // etcd answers with -1 for a lease that it does not know.
+        // etcd reports a TTL of -1 for an unknown lease.
         Ok((reply.ttl >= 0).then_some(reply.granted_ttl))
     }
 
-    /// Names of the users.
+    /// Returns the names of all etcd users.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn users(&self) -> Result<Vec<String>, Error> {
         let reply: pb::UserListResponse =
             self.connection.unary(call::USER_LIST, pb::UserListRequest {}).await?;
         Ok(reply.users)
     }
 
-    /// Roles of a user.
+    /// Returns the names of the roles granted to `user`.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn roles_of(&self, user: &str) -> Result<Vec<String>, Error> {
         let request = pb::UserGetRequest { name: user.to_owned() };
         let reply: pb::UserGetResponse = self.connection.unary(call::USER_GET, request).await?;
         Ok(reply.roles)
     }
 
-    /// Names of the roles.
+    /// Returns the names of all etcd roles.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn roles(&self) -> Result<Vec<String>, Error> {
         let reply: pb::RoleListResponse =
             self.connection.unary(call::ROLE_LIST, pb::RoleListRequest {}).await?;
         Ok(reply.roles)
     }
 
-    /// Whether authentication is on, and how often users and roles were changed: no revision tells
-    /// of that. etcd 3.4 does not know the call.
+    /// Returns whether authentication is enabled, and the auth revision. The auth revision counts
+    /// changes to users and roles, which do not affect the key-value revision.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails. etcd 3.4 does not support this request.
     pub async fn auth_revision(&self) -> Result<(bool, u64), Error> {
         let reply: pb::AuthStatusResponse =
             self.connection.unary(call::AUTH_STATUS, pb::AuthStatusRequest {}).await?;
         Ok((reply.enabled, reply.auth_revision))
     }
 
-    /// Reads a range of keys. An answer of more than 64 MiB is an error: page with `limit`.
+    /// Reads a range of keys. Set `limit` in the request to read a large range in pages.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails or the response exceeds 4 MiB.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.connection.unary(call::RANGE, request).await
     }
 
-    /// Every change from a revision on, as it happens. Who may read all keys may ask.
+    /// Watches all keys for changes, starting at revision `from`. The user must have permission to
+    /// read all keys.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn watch_all(&self, from: Revision) -> Result<Watch, Error> {
         self.connection.with_fresh_token(|| Watch::open(&self.connection, from)).await
     }
 
-    /// Opens a snapshot of this member and waits for its first bytes. `stall` is the longest time
-    /// that the stream may bring nothing while it is waited for. With authentication on, etcd wants
-    /// a user with the root role.
+    /// Opens a snapshot stream from this member, and waits for the first bytes.
+    ///
+    /// The stream fails if a read receives no data for `stall_timeout`. If authentication is
+    /// enabled, the user must have the root role.
     ///
     /// # Errors
-    /// Those of any call, and those of [`SnapshotStream`] for its beginning.
-    pub async fn snapshot(&self, stall: Duration) -> Result<SnapshotStream, Error> {
+    /// Returns an error if the request fails, or if the [`SnapshotStream`] fails before its first
+    /// bytes arrive.
+    pub async fn snapshot(&self, stall_timeout: Duration) -> Result<SnapshotStream, Error> {
         let attempt = || async {
             let request = stream::once(std::future::ready(pb::SnapshotRequest {}));
-            let messages = self.connection.stream(call::SNAPSHOT, request, stall).await?;
+            let messages = self.connection.stream(call::SNAPSHOT, request, stall_timeout).await?;
             let context = self.connection.context().clone();
-            SnapshotStream::begin(messages, context, stall).await
+            SnapshotStream::start(messages, context, stall_timeout).await
         };
         self.connection.with_fresh_token(attempt).await
     }
 
-    /// The calls that change data: for demos, drills and tests.
+    /// Returns a handle for modifying keys and leases, for use in demos, drills and tests.
     #[must_use]
     pub const fn writer(&self) -> Writer<'_> {
         Writer::new(&self.connection)
     }
 
-    /// Who belongs to the cluster.
+    /// Returns a handle for changing the cluster's membership.
     #[must_use]
     pub const fn membership(&self) -> Membership<'_> {
         Membership::new(&self.connection)
     }
 
-    /// Defragmentation and compaction.
+    /// Returns a handle for defragmenting, compacting and disarming alarms.
     #[must_use]
     pub const fn maintenance(&self) -> Maintenance<'_> {
         Maintenance::new(&self.connection)
     }
 }
 
-// Answers of etcd in our own types.
+// Typed versions of etcd's responses.
 
-/// What a member says of itself.
+/// The status that an etcd member reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Id of the cluster.
+    /// The ID of the member's cluster.
     pub cluster_id: ClusterId,
-    /// Id of the member that answered.
+    /// The ID of the member that responded.
     pub member_id: MemberId,
-    /// Its revision when it answered.
+    /// The member's revision at the time of the response.
     pub revision: Revision,
-    /// Its raft term.
+    /// The member's current Raft term.
     pub raft_term: Term,
-    /// Its raft index.
+    /// The member's current Raft index.
     pub raft_index: RaftIndex,
-    /// The last index that it has applied; 0 from servers that do not report it.
+    /// The last Raft index that the member has applied, or 0 if the server does not report it.
     pub raft_applied_index: RaftIndex,
-    /// Whom it takes for the leader; absent when there is none.
+    /// The leader according to this member, or `None` if the member has no leader.
     pub leader: Option<MemberId>,
-    /// Whether it does not vote.
+    /// Whether the member is a learner, which does not vote.
     pub learner: bool,
-    /// Version of the server, e.g. `3.5.30`.
+    /// The etcd server version, such as `3.5.30`.
     pub version: String,
-    /// Storage version of the database, from etcd 3.6 on.
+    /// The storage version of the database, or `None` before etcd 3.6.
     pub storage_version: Option<String>,
-    /// Bytes of the database file.
+    /// The size of the database file in bytes.
     pub db_size: u64,
-    /// Bytes of it that are in use.
+    /// The number of bytes in the database file that are in use.
     pub db_size_in_use: u64,
-    /// What the member complains about, e.g. raised alarms.
+    /// The errors that the member reports, such as active alarms.
     pub errors: Vec<String>,
 }
 
@@ -335,16 +356,16 @@ impl Status {
             raft_applied_index: RaftIndex(reply.raft_applied_index),
             leader: (reply.leader != 0).then_some(MemberId(reply.leader)),
             learner: reply.is_learner,
-            version: printable(&reply.version),
+            version: sanitize_text(&reply.version),
             storage_version: (!reply.storage_version.is_empty())
-                .then(|| printable(&reply.storage_version)),
+                .then(|| sanitize_text(&reply.storage_version)),
             db_size: u64::try_from(reply.db_size).unwrap_or(0),
             db_size_in_use: u64::try_from(reply.db_size_in_use).unwrap_or(0),
-            errors: reply.errors.iter().take(16).map(|error| printable(error)).collect(),
+            errors: reply.errors.iter().take(16).map(|error| sanitize_text(error)).collect(),
         }
     }
 
-    /// Whether this member is the leader.
+    /// Returns `true` if this member is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.leader == Some(self.member_id)
@@ -354,35 +375,36 @@ impl Status {
 /// A member's hash of its key space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HashKvReply {
-    /// The member that answered.
+    /// The ID of the member that responded.
     pub member_id: MemberId,
-    /// The member's revision when it answered.
+    /// The member's revision at the time of the response.
     pub current_revision: Revision,
     /// The revision that was hashed.
     pub revision: Revision,
-    /// The compact revision that the hash depends on; -1 when never compacted.
+    /// The compact revision that the hash depends on, or -1 if the member has never compacted.
     pub compact_revision: i64,
-    /// CRC-32C over the rows.
+    /// The CRC-32C of the MVCC records.
     pub hash: u32,
 }
 
 impl HashKvReply {
-    /// `asked` is what the request named; 0 or less asks for the current revision.
-    pub(crate) fn new(asked: Revision, reply: &pb::HashKvResponse) -> Self {
+    /// Converts a response. `requested` is the revision in the request, where 0 or less means the
+    /// current revision.
+    pub(crate) fn new(requested: Revision, reply: &pb::HashKvResponse) -> Self {
         let header = reply.header.unwrap_or_default();
         let reported = Some(reply.hash_revision).filter(|revision| *revision > 0);
-        let asked = Some(asked.0).filter(|revision| *revision > 0);
+        let requested = Some(requested.0).filter(|revision| *revision > 0);
         Self {
             member_id: MemberId(header.member_id),
             current_revision: Revision(header.revision),
-            revision: Revision(asked.or(reported).unwrap_or(header.revision)),
+            revision: Revision(requested.or(reported).unwrap_or(header.revision)),
             compact_revision: reply.compact_revision,
             hash: reply.hash,
         }
     }
 }
 
-fn member_of(member: pb::Member) -> Member {
+fn convert_member(member: pb::Member) -> Member {
     Member {
         id: MemberId(member.id),
         name: member.name,
@@ -392,8 +414,8 @@ fn member_of(member: pb::Member) -> Member {
     }
 }
 
-/// Numbers of etcd's `AlarmType`.
-fn alarm_of(alarm: pb::AlarmMember) -> Alarm {
+/// Converts an alarm, replacing the numeric `AlarmType` with its name.
+fn convert_alarm(alarm: pb::AlarmMember) -> Alarm {
     let kind = match alarm.alarm {
         1 => "NOSPACE".to_owned(),
         2 => "CORRUPT".to_owned(),

@@ -1,4 +1,4 @@
-//! Real etcd members on this machine, for drills, demos and tests.
+//! Runs a cluster of etcd processes on this host, for drills, demos and tests.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -10,39 +10,43 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::locate::EtcdBinary;
 use crate::options::ConnectOptions;
-use crate::process::{ChildStarter, Process, Surroundings};
+use crate::process::{ChildProcess, ChildStarter, Surroundings};
 
-const PORT_ATTEMPTS: u32 = 5;
-const POLL: Duration = Duration::from_millis(100);
+/// The number of times that a single member is started before a port conflict is reported.
+const MAX_PORT_ATTEMPTS: u32 = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Running members. Dropping it kills them.
+/// A cluster of etcd processes on this host. Dropping the cluster kills the processes.
 #[derive(Debug)]
 pub struct LocalCluster {
     binary: EtcdBinary,
     options: ClusterOptions,
-    members: Vec<RunningMember>,
+    members: Vec<LocalMember>,
 }
 
+/// A member of a [`LocalCluster`], which may be running or stopped.
 #[derive(Debug)]
-struct RunningMember {
+struct LocalMember {
     name: String,
-    /// Where this process reaches it.
+    /// The URL at which this process connects to the member.
     client_url: String,
     peer_url: String,
     args: Vec<String>,
-    process: Option<Process>,
+    process: Option<ChildProcess>,
 }
 
 impl LocalCluster {
-    /// Starts the members and waits until each serves: it knows a leader, and a read that needs the
-    /// agreement of the cluster succeeds, or is refused for want of a user.
+    /// Starts the members, and waits until each one is ready. A member is ready once a linearizable
+    /// read, which needs a leader, succeeds or fails with an authentication error.
     ///
-    /// When a port is taken between being chosen and being used, a single member is tried again on
-    /// others. Several are not: their data directories may already name the first ones.
+    /// If another process takes a chosen port before etcd binds it, a single-member cluster is
+    /// restarted on other ports. A larger cluster is not, because its data directories may already
+    /// contain the original ports.
     ///
     /// # Errors
-    /// [`Error::Died`] and [`Error::NotReady`] with the end of the member's log,
-    /// [`Error::PortTaken`], [`Error::Run`], [`Error::System`]; [`Error::Config`] without members.
+    /// Returns [`Error::Config`] if `specs` is empty, and [`Error::PortTaken`], [`Error::Run`] or
+    /// [`Error::System`] if a member cannot be started. Returns [`Error::Died`] or
+    /// [`Error::NotReady`], with the end of the log, if a member does not become ready.
     pub async fn start(
         binary: &EtcdBinary,
         specs: &[MemberSpec],
@@ -51,11 +55,12 @@ impl LocalCluster {
         if specs.is_empty() {
             return Err(Error::Config { what: "a cluster needs at least one member".into() });
         }
-        let attempts = if specs.len() == 1 { PORT_ATTEMPTS } else { 1 };
+
+        let max_attempts = if specs.len() == 1 { MAX_PORT_ATTEMPTS } else { 1 };
         let mut attempt = 1;
         loop {
             match Self::start_once(binary, specs, options).await {
-                Err(Error::PortTaken { .. }) if attempt < attempts => attempt += 1,
+                Err(Error::PortTaken { .. }) if attempt < max_attempts => attempt += 1,
                 other => return other,
             }
         }
@@ -73,10 +78,10 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Starts the members and waits for nothing.
+    /// Starts the members without waiting for them to become ready.
     ///
     /// # Errors
-    /// [`Error::Run`] and [`Error::System`].
+    /// Returns [`Error::Run`] or [`Error::System`] if a member cannot be started.
     pub fn launch(
         binary: &EtcdBinary,
         specs: &[MemberSpec],
@@ -90,45 +95,49 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Starts another member, which the cluster has been told of, on a directory that etcd makes.
-    /// Gives its number. Nothing is waited for.
+    /// Starts a member that has already been added to the cluster's membership, and returns its
+    /// index without waiting for it to become ready. etcd creates the data directory.
     ///
     /// # Errors
-    /// [`Error::Run`] and [`Error::System`].
+    /// Returns [`Error::Run`] or [`Error::System`] if the member cannot be started.
     pub fn join(&mut self, spec: &MemberSpec) -> Result<usize, Error> {
-        let known: Vec<_> = self.members.iter().map(RunningMember::initial).collect();
-        let joined = plan_members(std::slice::from_ref(spec), &self.options, &known)?;
-        self.members.extend(joined);
+        let existing_members: Vec<_> =
+            self.members.iter().map(LocalMember::initial_cluster_entry).collect();
+        let new_members =
+            plan_members(std::slice::from_ref(spec), &self.options, &existing_members)?;
+        self.members.extend(new_members);
+
         let index = self.members.len() - 1;
         self.spawn(index)?;
         Ok(index)
     }
 
-    /// Forgets a member that the cluster has no more, and kills it if it runs.
+    /// Stops tracking a member that has been removed from the cluster, and kills its process if it
+    /// is still running.
     pub fn forget(&mut self, index: usize) {
         if index < self.members.len() {
             self.members.remove(index);
         }
     }
 
-    /// From now on members are started with this etcd; those that run go on.
+    /// Sets the etcd binary for members that are started later. Running members are not affected.
     pub fn use_binary(&mut self, binary: &EtcdBinary) {
         self.binary = binary.clone();
     }
 
-    /// Client URLs of the members, in the order they were given.
+    /// Returns the members' client URLs, in the order in which the members were specified.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         self.members.iter().map(|member| member.client_url.clone()).collect()
     }
 
-    /// Process ids of the members that run.
+    /// Returns the process IDs of the running members.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         self.members.iter().filter_map(|member| member.process.as_ref()?.id()).collect()
     }
 
-    /// How each member is started: the program and its arguments.
+    /// Returns the command line of each member: the etcd binary, followed by its arguments.
     pub fn command_lines(&self) -> impl Iterator<Item = Vec<String>> {
         let program = self.binary.path().display().to_string();
         self.members
@@ -136,77 +145,81 @@ impl LocalCluster {
             .map(move |member| std::iter::once(&program).chain(&member.args).cloned().collect())
     }
 
-    /// The last lines of a member's log.
+    /// Returns the last lines of a member's log.
     #[must_use]
     pub fn log(&self, index: usize) -> String {
         let process = self.members.get(index).and_then(|member| member.process.as_ref());
-        process.map(Process::last_lines).unwrap_or_default()
+        process.map(ChildProcess::last_lines).unwrap_or_default()
     }
 
-    /// How to connect to a member.
+    /// Returns the options for connecting to a member.
     ///
     /// # Errors
-    /// [`Error::Config`] when there is no such member.
+    /// Returns [`Error::Config`] if `index` is out of range.
     pub fn connect_options(&self, index: usize) -> Result<ConnectOptions, Error> {
-        let member = self.members.get(index).ok_or_else(|| no_member(index))?;
+        let member = self.members.get(index).ok_or_else(|| unknown_member_error(index))?;
         Ok(self.options.connect.at(&member.client_url))
     }
 
     /// Connects to a member.
     ///
     /// # Errors
-    /// Those of [`Client::connect`].
+    /// Returns an error if `index` is out of range or [`Client::connect`] fails.
     pub async fn client(&self, index: usize) -> Result<Client, Error> {
         Client::connect(&self.connect_options(index)?).await
     }
 
-    /// Stops one member and keeps its place.
+    /// Stops a member gracefully. The member keeps its index and can be restarted.
     ///
     /// # Errors
-    /// [`Error::System`]; [`Error::Config`] when there is no such member.
+    /// Returns [`Error::Config`] if `index` is out of range, and [`Error::System`] if the process
+    /// cannot be stopped.
     pub async fn stop_member(&mut self, index: usize) -> Result<(), Error> {
         let grace = self.options.stop_grace;
-        let member = self.members.get_mut(index).ok_or_else(|| no_member(index))?;
+        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
         match member.process.take() {
             Some(mut process) => process.stop(grace).await,
             None => Ok(()),
         }
     }
 
-    /// Kills one member as a power failure would, and keeps its place.
+    /// Kills a member with SIGKILL to simulate a crash. The member keeps its index and can be
+    /// restarted.
     ///
     /// # Errors
-    /// [`Error::System`]; [`Error::Config`] when there is no such member.
+    /// Returns [`Error::Config`] if `index` is out of range, and [`Error::System`] if the process
+    /// cannot be killed.
     pub async fn kill_member(&mut self, index: usize) -> Result<(), Error> {
-        let member = self.members.get_mut(index).ok_or_else(|| no_member(index))?;
+        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
         match member.process.take() {
             Some(mut process) => process.kill().await,
             None => Ok(()),
         }
     }
 
-    /// Halts one member: it lives and answers nobody.
+    /// Suspends a member with SIGSTOP, so that it stays alive but does not respond.
     ///
     /// # Errors
-    /// [`Error::System`]; [`Error::Config`] when there is no such member.
+    /// Returns [`Error::Config`] if `index` is out of range, and [`Error::System`] if the signal
+    /// cannot be sent.
     pub fn freeze_member(&mut self, index: usize) -> Result<(), Error> {
-        let member = self.members.get_mut(index).ok_or_else(|| no_member(index))?;
-        member.process.as_mut().map_or(Ok(()), Process::freeze)
+        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
+        member.process.as_mut().map_or(Ok(()), ChildProcess::freeze)
     }
 
-    /// Starts a stopped member again, on the same ports, and waits until it serves.
+    /// Restarts a stopped member on the same ports, and waits until it is ready.
     ///
     /// # Errors
-    /// Those of [`LocalCluster::start`].
+    /// Returns the same errors as [`LocalCluster::start`].
     pub async fn start_member(&mut self, index: usize) -> Result<(), Error> {
         self.spawn(index)?;
         self.wait_ready(index).await
     }
 
-    /// Stops all members; those that do not end in time are killed.
+    /// Stops all members, killing any that do not exit within the grace period.
     ///
     /// # Errors
-    /// [`Error::System`].
+    /// Returns [`Error::System`] if a process cannot be stopped.
     pub async fn stop(mut self) -> Result<(), Error> {
         for index in 0..self.members.len() {
             self.stop_member(index).await?;
@@ -214,96 +227,110 @@ impl LocalCluster {
         Ok(())
     }
 
+    /// Starts a member's process unless it has already been started.
     fn spawn(&mut self, index: usize) -> Result<(), Error> {
-        let member = self.members.get_mut(index).ok_or_else(|| no_member(index))?;
-        if member.process.is_none() {
-            let surroundings = self.options.surroundings();
-            // etcd 3.4 takes what a killed member left for a socket that is in use.
-            for port in ["2379", "2380"] {
-                let socket = self.options.sockets.as_ref();
-                let socket = socket.map(|dir| dir.join(format!("{}:{port}", member.name)));
-                socket.map(std::fs::remove_file);
-            }
-            let process = Process::spawn(self.binary.path(), &member.args, &surroundings)?;
-            member.process = Some(process);
+        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
+        if member.process.is_some() {
+            return Ok(());
         }
+
+        // Remove the sockets left by a killed member, which etcd 3.4 would treat as still in use.
+        if let Some(socket_dir) = &self.options.sockets {
+            for port in ["2379", "2380"] {
+                let _ = std::fs::remove_file(socket_dir.join(format!("{}:{port}", member.name)));
+            }
+        }
+
+        let spawn_options = self.options.spawn_options();
+        let process = ChildProcess::spawn(self.binary.path(), &member.args, &spawn_options)?;
+        member.process = Some(process);
         Ok(())
     }
 
-    /// Waits until a member answers at all, with a leader or without.
+    /// Waits until a member responds to requests, whether or not it has a leader.
     ///
     /// # Errors
-    /// Those of [`LocalCluster::start`].
+    /// Returns the same errors as [`LocalCluster::start`].
     pub async fn wait_up(&mut self, index: usize) -> Result<(), Error> {
-        self.wait(index, answers).await
+        self.wait_until(index, probe_reachable).await
     }
 
-    /// Waits until a member serves.
+    /// Waits until a member can serve linearizable reads.
     ///
     /// # Errors
-    /// Those of [`LocalCluster::start`].
+    /// Returns the same errors as [`LocalCluster::start`].
     pub async fn wait_ready(&mut self, index: usize) -> Result<(), Error> {
-        self.wait(index, serves).await
+        self.wait_until(index, probe_ready).await
     }
 
-    /// Whether a member that was started still runs.
+    /// Checks that a member's process has not exited unexpectedly.
     ///
     /// # Errors
-    /// [`Error::Died`] and [`Error::PortTaken`]; [`Error::Config`] when there is no such member.
+    /// Returns [`Error::Died`] or [`Error::PortTaken`] if the process has exited, and
+    /// [`Error::Config`] if `index` is out of range.
     pub async fn check_alive(&mut self, index: usize) -> Result<(), Error> {
-        self.members.get_mut(index).ok_or_else(|| no_member(index))?.check_alive().await
+        self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?.check_alive().await
     }
 
-    async fn wait(
+    /// Polls a member until `probe` succeeds, the process exits, or the ready timeout expires.
+    async fn wait_until(
         &mut self,
         index: usize,
-        answers: impl AsyncFn(&ConnectOptions) -> Result<(), Error>,
+        probe: impl AsyncFn(&ConnectOptions) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let options = self.connect_options(index)?;
-        let limit = self.options.ready_timeout;
-        let deadline = Instant::now() + limit;
-        let member = self.members.get_mut(index).ok_or_else(|| no_member(index))?;
+        let timeout = self.options.ready_timeout;
+        let deadline = Instant::now() + timeout;
+        let member = self.members.get_mut(index).ok_or_else(|| unknown_member_error(index))?;
+
         loop {
             member.check_alive().await?;
-            let late = tokio::time::sleep_until(deadline);
-            let answer = tokio::select! {
-                answer = answers(&options) => answer,
-                () = late => Err(Error::Timeout {
+
+            let expired = tokio::time::sleep_until(deadline);
+            let result = tokio::select! {
+                result = probe(&options) => result,
+                () = expired => Err(Error::Timeout {
                     endpoint: options.endpoint.clone(),
                     call: "readiness check",
-                    after: limit,
+                    after: timeout,
                 }),
             };
-            let Err(reason) = answer else { return Ok(()) };
+
+            let Err(reason) = result else { return Ok(()) };
             if Instant::now() >= deadline {
                 return Err(Error::NotReady {
                     member: member.name.clone(),
-                    after: limit,
+                    after: timeout,
                     reason: reason.to_string(),
-                    log: member.log(),
+                    log: member.last_log_lines(),
                 });
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-impl RunningMember {
-    /// As `--initial-cluster` names it.
-    fn initial(&self) -> String {
+impl LocalMember {
+    /// Returns the member's `name=peer-url` entry for `--initial-cluster`.
+    fn initial_cluster_entry(&self) -> String {
         format!("{}={}", self.name, self.peer_url)
     }
 
-    fn log(&self) -> String {
-        self.process.as_ref().map(Process::last_lines).unwrap_or_default()
+    fn last_log_lines(&self) -> String {
+        self.process.as_ref().map(ChildProcess::last_lines).unwrap_or_default()
     }
 
     async fn check_alive(&mut self) -> Result<(), Error> {
-        let Some(status) = self.process.as_mut().and_then(Process::ended) else { return Ok(()) };
-        // Its last words may still be in the pipe.
-        tokio::time::sleep(POLL).await;
-        let (member, log) = (self.name.clone(), self.log());
+        let Some(status) = self.process.as_mut().and_then(ChildProcess::try_exit_status) else {
+            return Ok(());
+        };
+
+        // Give the log reader time to drain the final output from the pipe.
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let member = self.name.clone();
+        let log = self.last_log_lines();
         self.process = None;
+
         if log.contains("address already in use") {
             return Err(Error::PortTaken { member });
         }
@@ -311,18 +338,19 @@ impl RunningMember {
     }
 }
 
-/// Whether a member answers at all. A refusal is an answer, and one that does not vote yet can let
-/// nobody in.
-async fn answers(options: &ConnectOptions) -> Result<(), Error> {
-    let nobody = ConnectOptions { user: None, password: None, ..options.clone() };
-    match Client::connect(&nobody).await?.status().await {
+/// Checks that a member responds to requests. The probe does not log in, because a learner cannot
+/// authenticate users, and it accepts an authentication error as a response.
+async fn probe_reachable(options: &ConnectOptions) -> Result<(), Error> {
+    let anonymous = ConnectOptions { user: None, password: None, ..options.clone() };
+    match Client::connect(&anonymous).await?.status().await {
         Err(error) if !error.is_about_identity() => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Whether a member serves. One that demands a user serves those who are one.
-async fn serves(options: &ConnectOptions) -> Result<(), Error> {
+/// Checks that a member can serve a linearizable read. An authentication error counts as success,
+/// since the member would serve an authorized user.
+async fn probe_ready(options: &ConnectOptions) -> Result<(), Error> {
     let attempt = async {
         let client = Client::connect(options).await?;
         client.current_revision().await
@@ -333,30 +361,31 @@ async fn serves(options: &ConnectOptions) -> Result<(), Error> {
     }
 }
 
-fn no_member(index: usize) -> Error {
+fn unknown_member_error(index: usize) -> Error {
     Error::Config { what: format!("the local cluster has no member with index {index}") }
 }
 
-// Which members to run, and how.
+// Configuration of a local cluster.
 
-/// One member to run.
+/// The name, directories and URLs of a member to start.
 #[derive(Debug, Clone)]
 pub struct MemberSpec {
-    /// Its name; for an existing data directory, the name that the directory was made for.
+    /// The member name. For an existing data directory, this must be the name that the directory
+    /// was created for.
     pub name: String,
-    /// Its data directory: an existing one, or a path where etcd makes one.
+    /// The data directory, which etcd creates if it does not exist.
     pub data_dir: PathBuf,
-    /// Where its WAL is, when not in the data directory.
+    /// The WAL directory, or `None` if the WAL is inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Where clients reach it; a free loopback port when absent.
+    /// The URL for client connections, or `None` to use a free loopback port.
     pub client_url: Option<String>,
-    /// Where its peers reach it; a free loopback port when absent. Members that were restored to
-    /// form one cluster need the URLs that the restore wrote.
+    /// The URL for peer connections, or `None` to use a free loopback port. Members that were
+    /// restored as one cluster must use the URLs that the restore wrote.
     pub peer_url: Option<String>,
 }
 
 impl MemberSpec {
-    /// A member on free ports.
+    /// Creates a spec for a member that listens on free loopback ports.
     pub fn new(name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
         Self {
             name: name.into(),
@@ -368,38 +397,39 @@ impl MemberSpec {
     }
 }
 
-/// Certificates for the client port of the members.
+/// The TLS files with which members serve their client ports.
 #[derive(Debug, Clone)]
 pub struct ServerTls {
-    /// PEM certificate of the server.
+    /// The path of the PEM server certificate.
     pub cert: PathBuf,
-    /// PEM key of the server.
+    /// The path of the server's PEM private key.
     pub key: PathBuf,
-    /// PEM bundle of the authorities of clients; with it, clients must show a certificate.
+    /// The path of the PEM CA bundle for verifying clients. If set, clients must present a
+    /// certificate.
     pub client_ca: Option<PathBuf>,
 }
 
-/// How to run members.
+/// Settings shared by all members of a [`LocalCluster`].
 #[derive(Debug, Clone)]
 pub struct ClusterOptions {
-    /// How long a cluster may take until it serves.
+    /// The maximum time to wait for a member to become ready.
     pub ready_timeout: Duration,
-    /// How long a member may take to end when asked to.
+    /// The time that a member has to exit after SIGTERM before it is killed.
     pub stop_grace: Duration,
-    /// Token for data directories that etcd makes.
+    /// The `--initial-cluster-token` for data directories that etcd creates.
     pub token: String,
-    /// TLS on the client ports.
+    /// The TLS files for the client ports, or `None` to serve plain HTTP.
     pub tls: Option<ServerTls>,
-    /// How to connect, whatever the endpoint: TLS files, user, time limits.
+    /// The TLS files, user and timeouts for connecting to the members. The endpoint is ignored.
     pub connect: ConnectOptions,
-    /// Further flags for every member.
+    /// Additional etcd flags for every member.
     pub extra_args: Vec<String>,
-    /// With a directory here, the members listen on sockets in it and on no port: whoever cannot
-    /// enter the directory reaches neither clients' nor peers' side.
+    /// A directory in which the members listen on Unix sockets instead of TCP ports. Only users
+    /// with access to the directory can then connect, as clients or as peers.
     pub sockets: Option<PathBuf>,
-    /// Makes the members end with this process, whatever ends it.
+    /// A wrapper that makes the members exit with this process, even if this process is killed.
     pub starter: Option<ChildStarter>,
-    /// Their priority, from 0 (ours) to 19 (the lowest). It needs a starter.
+    /// The members' nice value, from 0 (unchanged) to 19 (lowest priority). Requires `starter`.
     pub nice: u8,
 }
 
@@ -420,43 +450,51 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    fn surroundings(&self) -> Surroundings {
-        let (dir, starter) = (self.sockets.clone(), self.starter.clone());
-        Surroundings { dir, starter, nice: self.nice, ..Surroundings::default() }
+    fn spawn_options(&self) -> Surroundings {
+        Surroundings {
+            dir: self.sockets.clone(),
+            starter: self.starter.clone(),
+            nice: self.nice,
+            ..Surroundings::default()
+        }
     }
 }
 
-// Where members listen, and the flags that they are started with.
+// Listen URLs and command-line flags.
 
-/// etcd's advice for the largest database; its default of 2 GiB would raise an alarm over larger
-/// ones.
+/// The backend quota, set to etcd's recommended maximum database size. With the default of 2 GiB, a
+/// larger database would raise a NOSPACE alarm.
 const QUOTA_BYTES: u64 = 8 << 30;
 
-/// The peer URL of a member that listens on sockets. etcd joins host and path of such a URL to the
-/// name of a file, which it looks for in its working directory.
+/// Returns the peer URL of a member that listens on Unix sockets. etcd joins the URL's host and
+/// path into a file name relative to its working directory.
 #[must_use]
 pub fn socket_peer_url(name: &str) -> String {
     format!("unix://{name}:2380")
 }
 
-/// Chooses the URLs that were not given, and writes the command lines. Members that join a cluster
-/// name those that are `known` there.
+/// Assigns any missing URLs, and builds each member's command line. `existing_members` holds the
+/// `--initial-cluster` entries of the cluster to join, and is empty for a new cluster.
 fn plan_members(
     specs: &[MemberSpec],
     options: &ClusterOptions,
-    known: &[String],
-) -> Result<Vec<RunningMember>, Error> {
-    let urls = match &options.sockets {
-        Some(_) => specs.iter().map(|spec| Urls::of_sockets(&spec.name)).collect(),
-        None => Urls::of_ports(specs, options.tls.is_some())?,
+    existing_members: &[String],
+) -> Result<Vec<LocalMember>, Error> {
+    let member_urls = match &options.sockets {
+        Some(_) => specs.iter().map(|spec| ListenUrls::for_sockets(&spec.name)).collect(),
+        None => ListenUrls::for_ports(specs, options.tls.is_some())?,
     };
-    let names = specs.iter().zip(&urls);
-    let own = names.map(|(spec, urls)| format!("{}={}", spec.name, urls.peer));
-    let initial: Vec<String> = known.iter().cloned().chain(own).collect();
-    let initial = InitialCluster { members: initial.join(","), exists: !known.is_empty() };
-    let run = |(spec, urls): (&MemberSpec, Urls)| RunningMember {
+
+    let mut entries = existing_members.to_vec();
+    for (spec, urls) in specs.iter().zip(&member_urls) {
+        entries.push(format!("{}={}", spec.name, urls.peer));
+    }
+    let initial_cluster =
+        InitialCluster { members: entries.join(","), exists: !existing_members.is_empty() };
+
+    let plan_member = |(spec, urls): (&MemberSpec, ListenUrls)| LocalMember {
         name: spec.name.clone(),
-        args: arguments(spec, options, &urls, &initial),
+        args: build_member_args(spec, options, &urls, &initial_cluster),
         client_url: match &options.sockets {
             Some(dir) => format!("unix://{}/{}:2379", dir.display(), spec.name),
             None => urls.client,
@@ -464,46 +502,48 @@ fn plan_members(
         peer_url: urls.peer,
         process: None,
     };
-    Ok(specs.iter().zip(urls).map(run).collect())
+    Ok(specs.iter().zip(member_urls).map(plan_member).collect())
 }
 
-/// Where a member listens.
-struct Urls {
+/// The client and peer URLs on which a member listens.
+struct ListenUrls {
     client: String,
     peer: String,
 }
 
-impl Urls {
-    fn of_sockets(name: &str) -> Self {
+impl ListenUrls {
+    fn for_sockets(name: &str) -> Self {
         Self { client: format!("unix://{name}:2379"), peer: socket_peer_url(name) }
     }
 
-    fn of_ports(specs: &[MemberSpec], tls: bool) -> Result<Vec<Self>, Error> {
-        let mut free = free_urls(specs.len() * 2)?.into_iter();
-        let scheme = if tls { "https://" } else { "http://" };
-        let mut next = |given: &Option<String>, scheme: &str| {
-            let free = free.next().unwrap_or_default().replace("http://", scheme);
-            given.clone().unwrap_or(free)
+    fn for_ports(specs: &[MemberSpec], uses_tls: bool) -> Result<Vec<Self>, Error> {
+        let mut unused_urls = free_urls(specs.len() * 2)?.into_iter();
+        let mut choose_url = |configured: &Option<String>, scheme: &str| {
+            let unused_url = unused_urls.next().unwrap_or_default().replace("http://", scheme);
+            configured.clone().unwrap_or(unused_url)
         };
+
+        let client_scheme = if uses_tls { "https://" } else { "http://" };
         let urls = specs.iter().map(|spec| Self {
-            client: next(&spec.client_url, scheme),
-            peer: next(&spec.peer_url, "http://"),
+            client: choose_url(&spec.client_url, client_scheme),
+            peer: choose_url(&spec.peer_url, "http://"),
         });
         Ok(urls.collect())
     }
 }
 
+/// The values of `--initial-cluster` and `--initial-cluster-state`.
 struct InitialCluster {
     members: String,
-    /// Whether the members join a cluster that is there.
+    /// Whether the members are joining an existing cluster.
     exists: bool,
 }
 
-/// Flags that every etcd from 3.4 to 3.7 knows.
-fn arguments(
+/// Builds a member's etcd arguments, using only flags that etcd 3.4 to 3.7 all support.
+fn build_member_args(
     spec: &MemberSpec,
     options: &ClusterOptions,
-    urls: &Urls,
+    urls: &ListenUrls,
     initial: &InitialCluster,
 ) -> Vec<String> {
     let mut args = vec![
@@ -521,6 +561,7 @@ fn arguments(
         "--log-outputs=stderr".to_owned(),
     ];
     args.extend(spec.wal_dir.iter().map(|dir| format!("--wal-dir={}", dir.display())));
+
     if let Some(tls) = &options.tls {
         args.push(format!("--cert-file={}", tls.cert.display()));
         args.push(format!("--key-file={}", tls.key.display()));
@@ -529,30 +570,36 @@ fn arguments(
             args.push("--client-cert-auth=true".to_owned());
         }
     }
+
     if options.sockets.is_some() {
-        // It would look for the socket at a path that it makes up.
+        // The gRPC gateway would derive the wrong path for the socket.
         args.push("--enable-grpc-gateway=false".to_owned());
     }
+
     args.extend(options.extra_args.iter().cloned());
     args
 }
 
-// Ports that are free on this machine.
+// Free ports.
 
-/// Loopback URLs with ports that were free a moment ago, all different. Another process may take
-/// one before it is used; whoever uses them must be ready for that.
+/// Returns `count` loopback URLs with distinct free ports. The caller must handle the case that
+/// another process takes a port before it is used.
 ///
 /// # Errors
-/// [`Error::System`] when the operating system gives none.
+/// Returns [`Error::System`] if the operating system cannot allocate a port.
 pub fn free_urls(count: usize) -> Result<Vec<String>, Error> {
-    let failed = |source| Error::System { action: "cannot find a free port", source };
-    // All are held until all are known, or the same port could be given twice.
+    let system_error = |source| Error::System { action: "cannot find a free port", source };
+
+    // Keep every listener open until the end, or the same port could be allocated twice.
     let listeners: Result<Vec<_>, _> =
         (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect();
-    let listeners = listeners.map_err(failed)?;
+    let listeners = listeners.map_err(system_error)?;
+
     listeners
         .iter()
-        .map(|listener| listener.local_addr().map(|at| format!("http://{at}")).map_err(failed))
+        .map(|listener| {
+            listener.local_addr().map(|address| format!("http://{address}")).map_err(system_error)
+        })
         .collect()
 }
 
@@ -563,7 +610,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_url_is_given_twice() {
+    fn free_urls_are_distinct() {
         let urls = free_urls(20).unwrap();
         assert_eq!(urls.iter().collect::<BTreeSet<_>>().len(), 20);
     }

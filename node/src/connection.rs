@@ -1,5 +1,5 @@
-//! One connection to one etcd member: its channel, its token, and the three shapes of a call over
-//! it.
+//! A gRPC connection to one etcd member, with authentication and timeouts for unary and streaming
+//! calls.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,20 +20,22 @@ use crate::call::{self, Call};
 use crate::call_context::CallContext;
 use crate::dial::Dialer;
 use crate::error::Error;
-use crate::options::{ConnectOptions, Target};
+use crate::options::{ConnectOptions, DialTarget};
 use crate::tls;
 
-/// How much of a stream may be on its way to us. It bounds the memory of a slow consumer, and it
-/// must be more than a round trip's worth of data, or the stream waits for our acknowledgements.
-const STREAM_WINDOW: u32 = 4 << 20;
-const CONNECTION_WINDOW: u32 = 8 << 20;
-/// Pings find a peer that vanished without a word, which a stream alone would never notice.
-const LEAST_KEEPALIVE: Duration = Duration::from_secs(1);
+/// The HTTP/2 flow-control window of a stream, which bounds memory use with a slow consumer. The
+/// window must exceed the data sent in one round trip, or the sender waits for acknowledgments.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// The minimum time between keepalive pings. Pings detect a peer that has disappeared without
+/// closing the connection, which a stream alone would never notice.
+const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest wait for the log-in of a new connection.
-const FIRST_LOG_IN: Duration = Duration::from_secs(2);
+/// The maximum time that a new connection waits for its first login.
+const INITIAL_LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection. Cheap to clone; clones share the channel and the token.
+/// A gRPC connection to an etcd member. Clones are cheap, and share the channel and the
+/// authentication token.
 #[derive(Clone)]
 pub(crate) struct Connection {
     channel: Channel,
@@ -42,7 +44,7 @@ pub(crate) struct Connection {
 
 struct SharedConnection {
     context: CallContext,
-    auth: Auth,
+    auth: AuthState,
     command_timeout: Duration,
 }
 
@@ -54,11 +56,12 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Connects, and logs in when the options name a user.
+    /// Connects to the endpoint, and logs in if the options specify a user.
     pub(crate) async fn open(options: &ConnectOptions) -> Result<Self, Error> {
-        let target = Target::parse(&options.endpoint, options.has_tls_files())?;
-        let auth = Auth::new(options)?;
-        let tls = if target.is_tls() { Some(tls::config(options).await?) } else { None };
+        let target = DialTarget::parse(&options.endpoint, options.has_tls_files())?;
+        let auth = AuthState::new(options)?;
+
+        let tls = if target.is_tls() { Some(tls::load_config(options).await?) } else { None };
         let server_name = options.server_name.as_deref();
         let dialer =
             Dialer::new(target.clone(), tls, server_name).ok_or_else(|| Error::Config {
@@ -67,99 +70,104 @@ impl Connection {
                     target.label
                 ),
             })?;
+
         let context = CallContext {
             endpoint: target.label.clone(),
             user: auth.credentials().map(|credentials| credentials.name.clone()),
-            certified: options.cert.is_some(),
+            has_client_cert: options.cert.is_some(),
             dial_timeout: options.dial_timeout,
             last_fault: dialer.last_fault(),
         };
-        let pings = options.keepalive_time.max(LEAST_KEEPALIVE);
-        let channel = dial(&target, dialer, &context, pings).await?;
+        let ping_interval = options.keepalive_time.max(MIN_KEEPALIVE_INTERVAL);
+        let channel = open_channel(&target, dialer, &context, ping_interval).await?;
+
         let shared = SharedConnection { context, auth, command_timeout: options.command_timeout };
         let connection = Self { channel, shared: Arc::new(shared) };
-        connection.log_in_first().await?;
+        connection.try_initial_login().await?;
         Ok(connection)
     }
 
-    /// Who asks whom, for messages.
+    /// Returns the endpoint and user details for reporting errors.
     pub(crate) fn context(&self) -> &CallContext {
         &self.shared.context
     }
 
-    /// The time limit of a short call.
+    /// Returns the timeout for calls that do not scan the database.
     pub(crate) fn command_timeout(&self) -> Duration {
         self.shared.command_timeout
     }
 
-    /// One call with one answer. A token that etcd no longer knows (it restarted, or the token's
-    /// time is over) is renewed once.
-    pub(crate) async fn unary<Q, A>(&self, call: Call, request: Q) -> Result<A, Error>
+    /// Makes a unary call. If the token is stale, because it expired or etcd restarted, logs in
+    /// again and retries once.
+    pub(crate) async fn unary<Req, Resp>(&self, call: Call, request: Req) -> Result<Resp, Error>
     where
-        Q: Message + Clone + 'static,
-        A: Message + Default + 'static,
+        Req: Message + Clone + 'static,
+        Resp: Message + Default + 'static,
     {
-        match self.unary_with(call, request.clone(), self.shared.auth.token()).await {
+        match self.unary_with_token(call, request.clone(), self.shared.auth.token()).await {
             Err(error) if error.is_stale_token() && self.log_in().await? => {
-                self.unary_with(call, request, self.shared.auth.token()).await
+                self.unary_with_token(call, request, self.shared.auth.token()).await
             }
             other => other,
         }
     }
 
-    async fn unary_with<Q, A>(
+    async fn unary_with_token<Req, Resp>(
         &self,
         call: Call,
-        request: Q,
+        request: Req,
         token: Option<Token>,
-    ) -> Result<A, Error>
+    ) -> Result<Resp, Error>
     where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
+        Req: Message + 'static,
+        Resp: Message + Default + 'static,
     {
-        let limit = call.limit(self.shared.command_timeout);
+        let timeout = call.timeout(self.shared.command_timeout);
         let path = PathAndQuery::from_static(call.path);
         let exchange = async {
-            let mut grpc = self.grpc(call).await?;
-            let answer = grpc.unary(with_token(request, token), path, ProstCodec::default()).await;
-            answer.map_err(|status| self.shared.context.status_error(call.name, &status))
+            let mut grpc = self.ready_client(call).await?;
+            let response =
+                grpc.unary(request_with_token(request, token), path, ProstCodec::default()).await;
+            response.map_err(|status| self.shared.context.status_error(call.name, &status))
         };
-        let late = |_| self.shared.context.timed_out(call.name, limit);
-        Ok(tokio::time::timeout(limit, exchange).await.map_err(late)??.into_inner())
+
+        let timed_out = |_| self.shared.context.timeout_error(call.name, timeout);
+        Ok(tokio::time::timeout(timeout, exchange).await.map_err(timed_out)??.into_inner())
     }
 
-    /// One call with a stream of answers, to one request or, for a call that takes more while it
-    /// runs, to several: `requests` goes out as it comes. `limit` is the time in which the answers
-    /// must begin.
+    /// Makes a streaming call, sending each of `requests` as soon as it is available. The response
+    /// must start within `timeout`.
     ///
-    /// A stale token is not renewed here, since the requests are gone by then:
-    /// [`Connection::with_fresh_token`] repeats the attempt.
-    pub(crate) async fn stream<Q, A>(
+    /// A stale token is not renewed here, because the requests have already been consumed. Wrap the
+    /// call in [`Connection::with_fresh_token`] to retry it.
+    pub(crate) async fn stream<Req, Resp>(
         &self,
         call: Call,
-        requests: impl Stream<Item = Q> + Send + 'static,
-        limit: Duration,
-    ) -> Result<Streaming<A>, Error>
+        requests: impl Stream<Item = Req> + Send + 'static,
+        timeout: Duration,
+    ) -> Result<Streaming<Resp>, Error>
     where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
+        Req: Message + 'static,
+        Resp: Message + Default + 'static,
     {
-        let mut requests = with_token(requests, self.shared.auth.token());
+        let mut requests = request_with_token(requests, self.shared.auth.token());
         if call.needs_leader {
-            // etcd's name and value (`rpctypes.MetadataRequireLeaderKey`).
+            // etcd defines this metadata key as `rpctypes.MetadataRequireLeaderKey`.
             requests.metadata_mut().insert("hasleader", Token::from_static("true"));
         }
+
         let path = PathAndQuery::from_static(call.path);
         let exchange = async {
-            let mut grpc = self.grpc(call).await?;
-            let answer = grpc.streaming(requests, path, ProstCodec::default()).await;
-            answer.map_err(|status| self.shared.context.status_error(call.name, &status))
+            let mut grpc = self.ready_client(call).await?;
+            let response = grpc.streaming(requests, path, ProstCodec::default()).await;
+            response.map_err(|status| self.shared.context.status_error(call.name, &status))
         };
-        let late = |_| self.shared.context.timed_out(call.name, limit);
-        Ok(tokio::time::timeout(limit, exchange).await.map_err(late)??.into_inner())
+
+        let timed_out = |_| self.shared.context.timeout_error(call.name, timeout);
+        Ok(tokio::time::timeout(timeout, exchange).await.map_err(timed_out)??.into_inner())
     }
 
-    /// Runs an attempt, and once more with a fresh token if etcd did not know the one that we have.
+    /// Runs `attempt`. If etcd rejects the current token, logs in again and retries once.
     pub(crate) async fn with_fresh_token<T, F: Future<Output = Result<T, Error>>>(
         &self,
         attempt: impl Fn() -> F,
@@ -170,19 +178,21 @@ impl Connection {
         }
     }
 
-    async fn grpc(&self, call: Call) -> Result<Grpc<Channel>, Error> {
-        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(call.max_reply);
+    async fn ready_client(&self, call: Call) -> Result<Grpc<Channel>, Error> {
+        let mut grpc =
+            Grpc::new(self.channel.clone()).max_decoding_message_size(call.max_reply_bytes);
         let ready = grpc.ready().await;
         ready.map_err(|error| self.shared.context.connection_error(Some(call.name), &error))?;
         Ok(grpc)
     }
 
-    /// The log-in of a new connection. A wrong password is an error. An etcd that cannot answer now
-    /// (a log-in needs quorum, a snapshot does not) is none: a call that needs a token asks for one
-    /// again, and its error says why there is none.
-    async fn log_in_first(&self) -> Result<(), Error> {
-        let limit = FIRST_LOG_IN.min(self.shared.command_timeout);
-        match tokio::time::timeout(limit, self.log_in()).await {
+    /// Logs in on a new connection, and fails if the password is wrong.
+    ///
+    /// An unavailable member is not an error, because logging in requires quorum but taking a
+    /// snapshot does not. A later call that needs a token logs in again, and reports any failure.
+    async fn try_initial_login(&self) -> Result<(), Error> {
+        let timeout = INITIAL_LOGIN_TIMEOUT.min(self.shared.command_timeout);
+        match tokio::time::timeout(timeout, self.log_in()).await {
             Ok(Err(
                 error @ (Error::Timeout { .. } | Error::Unavailable { .. } | Error::Rpc { .. }),
             )) => {
@@ -199,16 +209,19 @@ impl Connection {
         }
     }
 
-    /// Gets a token for the user, if there is one. Returns whether another try can help.
+    /// Obtains and stores a new token. Returns `false` if no user is configured, in which case
+    /// retrying a call cannot help.
     async fn log_in(&self) -> Result<bool, Error> {
         let Some(credentials) = self.shared.auth.credentials().cloned() else {
             return Ok(false);
         };
+
         let request =
             pb::AuthenticateRequest { name: credentials.name, password: credentials.password };
-        let answer: Result<pb::AuthenticateResponse, Error> =
-            self.unary_with(call::AUTHENTICATE, request, None).await;
-        let token = match answer {
+        let response: Result<pb::AuthenticateResponse, Error> =
+            self.unary_with_token(call::AUTHENTICATE, request, None).await;
+
+        let token = match response {
             Ok(reply) => Some(self.parse_token(&reply.token)?),
             Err(Error::Rpc { message, .. })
                 if message.contains("authentication is not enabled") =>
@@ -222,6 +235,7 @@ impl Connection {
             }
             Err(error) => return Err(error),
         };
+
         self.shared.auth.store_token(token);
         Ok(true)
     }
@@ -238,58 +252,61 @@ impl Connection {
     }
 }
 
-fn with_token<Q>(message: Q, token: Option<Token>) -> Request<Q> {
+fn request_with_token<Req>(message: Req, token: Option<Token>) -> Request<Req> {
     let mut request = Request::new(message);
     if let Some(token) = token {
-        // The name of the metadata is etcd's (`rpctypes.TokenFieldNameGRPC`).
+        // etcd defines this metadata key as `rpctypes.TokenFieldNameGRPC`.
         request.metadata_mut().insert("token", token);
     }
     request
 }
 
-async fn dial(
-    target: &Target,
+async fn open_channel(
+    target: &DialTarget,
     dialer: Dialer,
     context: &CallContext,
-    pings: Duration,
+    ping_interval: Duration,
 ) -> Result<Channel, Error> {
-    // The scheme of its own URI would make tonic set up TLS; requests carry the true one.
-    let mut plain = target.uri.clone().into_parts();
-    plain.scheme = Some(Scheme::HTTP);
-    let plain = Uri::from_parts(plain).unwrap_or_else(|_| target.uri.clone());
-    let endpoint = Endpoint::from(plain)
+    // An `https` URI would make tonic set up TLS, which the dialer already does. Requests still
+    // carry the real scheme, through `origin`.
+    let mut uri_parts = target.uri.clone().into_parts();
+    uri_parts.scheme = Some(Scheme::HTTP);
+    let plaintext_uri = Uri::from_parts(uri_parts).unwrap_or_else(|_| target.uri.clone());
+
+    let endpoint = Endpoint::from(plaintext_uri)
         .origin(target.uri.clone())
         .connect_timeout(context.dial_timeout)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keep_alive_interval(pings)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(PING_TIMEOUT);
+
     let connector = tower::service_fn(move |_| dialer.clone().dial());
-    let dialled = endpoint.connect_with_connector(connector).await;
-    dialled.map_err(|error| context.connection_error(None, &error))
+    let channel = endpoint.connect_with_connector(connector).await;
+    channel.map_err(|error| context.connection_error(None, &error))
 }
 
-// Name and password, and the token that etcd gives for them.
+// Credentials and authentication tokens.
 
-/// A token as the `token` metadata of a request.
+/// An authentication token, encoded as the value of a request's `token` metadata.
 pub(crate) type Token = MetadataValue<Ascii>;
 
-/// What etcd's `Authenticate` wants, and what it gave last.
-pub(crate) struct Auth {
+/// The credentials of a connection and its most recent authentication token.
+pub(crate) struct AuthState {
     credentials: Option<Credentials>,
     token: Mutex<Option<Token>>,
 }
 
-/// Name and password. No `Debug`: a password is not printed.
+/// An etcd user name and password. This type omits `Debug` so that the password cannot be printed.
 #[derive(Clone)]
 pub(crate) struct Credentials {
     pub(crate) name: String,
     pub(crate) password: String,
 }
 
-impl Auth {
-    /// Takes `user` and `password`, or `name:password` in `user`, as etcdctl does. A `token`
-    /// replaces both.
+impl AuthState {
+    /// Reads the credentials from `user` and `password`, or from `name:password` in `user`, as
+    /// etcdctl does. A `token` takes precedence over both.
     pub(crate) fn new(options: &ConnectOptions) -> Result<Self, Error> {
         if let Some(text) = &options.token {
             secrets::remember(text);
@@ -303,9 +320,11 @@ impl Auth {
         let credentials = match (options.user.as_deref(), options.password.as_deref()) {
             (None | Some(""), _) => None,
             (Some(name), Some(password)) => Some((name, password)),
-            (Some(both), None) => Some(both.split_once(':').ok_or_else(|| Error::Config {
-                what: "a user name was specified without a password".into(),
-            })?),
+            (Some(user_and_password), None) => {
+                Some(user_and_password.split_once(':').ok_or_else(|| Error::Config {
+                    what: "a user name was specified without a password".into(),
+                })?)
+            }
         };
         let credentials = credentials.map(|(name, password)| {
             secrets::remember(password);
@@ -332,18 +351,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn user_and_password_come_as_etcdctl_takes_them() {
-        let read = |user: Option<&str>, password: Option<&str>| {
+    fn credentials_are_parsed_like_etcdctl() {
+        let parse_credentials = |user: Option<&str>, password: Option<&str>| {
             let mut options = ConnectOptions::new("h:1");
             options.user = user.map(str::to_owned);
             options.password = password.map(str::to_owned);
-            let auth = Auth::new(&options)?;
-            Ok::<_, Error>(auth.credentials().map(|c| (c.name.clone(), c.password.clone())))
+            let auth = AuthState::new(&options)?;
+            Ok::<_, Error>(
+                auth.credentials().map(|login| (login.name.clone(), login.password.clone())),
+            )
         };
         let pair = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
-        assert_eq!(read(None, None).unwrap(), None);
-        assert_eq!(read(Some("root:a:b"), None).unwrap(), pair("root", "a:b"));
-        assert_eq!(read(Some("root:x"), Some("y")).unwrap(), pair("root:x", "y"));
-        assert!(matches!(read(Some("root"), None), Err(Error::Config { .. })));
+
+        assert_eq!(parse_credentials(None, None).unwrap(), None);
+        assert_eq!(parse_credentials(Some("root:a:b"), None).unwrap(), pair("root", "a:b"));
+        assert_eq!(parse_credentials(Some("root:x"), Some("y")).unwrap(), pair("root:x", "y"));
+        assert!(matches!(parse_credentials(Some("root"), None), Err(Error::Config { .. })));
     }
 }

@@ -1,8 +1,9 @@
-//! Makes connections: TCP or a Unix socket, and TLS over it.
+//! Opens TCP and Unix socket connections, optionally with TLS.
 //!
-//! We do the handshake ourselves and listen in on the stream, since HTTP/2 forgets why a connection
-//! ended: with TLS 1.3 a server judges the client certificate after our side of the handshake is
-//! over, and its verdict arrives while nobody is waiting for it.
+//! This module performs the TLS handshake itself and records errors on the stream, because the
+//! HTTP/2 layer discards the reason that a connection ended. With TLS 1.3, the server checks the
+//! client certificate after the client has finished its handshake, so a rejection can arrive while
+//! no request is waiting for it.
 
 use std::io;
 use std::pin::Pin;
@@ -17,23 +18,23 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use crate::error::TlsFault;
-use crate::options::Target;
+use crate::options::DialTarget;
 use crate::tls;
 
-/// Connects to one target, as often as it is asked.
+/// A reusable connector for one endpoint.
 #[derive(Clone)]
 pub(crate) struct Dialer {
-    target: Target,
+    target: DialTarget,
     tls: Option<(TlsConnector, ServerName<'static>)>,
     last_fault: LastTlsFault,
 }
 
-/// Why TLS failed the last time, until someone asks.
+/// A shared slot that holds the kind and message of the most recent TLS failure.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LastTlsFault(Arc<Mutex<Option<(TlsFault, String)>>>);
 
 impl LastTlsFault {
-    /// Takes the fault out.
+    /// Removes and returns the recorded failure, if any.
     pub(crate) fn take(&self) -> Option<(TlsFault, String)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -47,16 +48,18 @@ impl LastTlsFault {
     }
 }
 
-/// What a connection is, whatever it runs over.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+/// A bidirectional byte stream over TCP, a Unix socket or TLS.
+pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Transport for S {}
 
 impl Dialer {
-    /// A dialer that speaks TLS when there is a configuration. The certificate must contain
-    /// `server_name`, or else the target's host. `None` when no certificate can contain that name.
+    /// Creates a dialer, which uses TLS if `tls` is set. The server's certificate must be valid for
+    /// `server_name`, which defaults to the target's host.
+    ///
+    /// Returns `None` if that name is not a valid TLS server name.
     pub(crate) fn new(
-        target: Target,
+        target: DialTarget,
         tls: Option<Arc<ClientConfig>>,
         server_name: Option<&str>,
     ) -> Option<Self> {
@@ -71,58 +74,61 @@ impl Dialer {
         Some(Self { target, tls, last_fault: LastTlsFault::default() })
     }
 
-    /// Where the reasons of failed handshakes are.
+    /// Returns a handle to the slot in which this dialer records TLS failures.
     pub(crate) fn last_fault(&self) -> LastTlsFault {
         self.last_fault.clone()
     }
 
-    /// Connects.
-    pub(crate) async fn dial(self) -> io::Result<TokioIo<Box<dyn Stream>>> {
+    /// Opens a connection, and performs the TLS handshake if TLS is configured.
+    pub(crate) async fn dial(self) -> io::Result<TokioIo<Box<dyn Transport>>> {
         self.last_fault.set(None);
-        let stream: Box<dyn Stream> = match &self.target.socket {
+
+        let stream: Box<dyn Transport> = match &self.target.socket {
             Some(path) => Box::new(UnixStream::connect(path).await?),
             None => {
                 let stream = TcpStream::connect((self.target.host(), self.target.port())).await?;
-                // Requests are small and wait for their answers: nothing to collect.
+                // Requests are small and wait for a response, so batching would only add latency.
                 stream.set_nodelay(true)?;
                 Box::new(stream)
             }
         };
+
         let Some((connector, name)) = self.tls else { return Ok(TokioIo::new(stream)) };
         let stream = connector.connect(name, stream).await.inspect_err(|error| {
-            self.last_fault.record(tls::handshake_fault(error));
+            self.last_fault.record(tls::classify_handshake_error(error));
         })?;
         Ok(TokioIo::new(Box::new(FaultRecorder {
             stream,
             last_fault: self.last_fault,
-            broken: None,
+            write_error: None,
         })))
     }
 }
 
-/// A TLS stream that notes the peer's verdict before the error is passed on.
+/// A TLS stream that records TLS errors, such as an alert from the peer, before returning them.
 struct FaultRecorder<S> {
     stream: S,
     last_fault: LastTlsFault,
-    /// The error of a failed write, while the reasons are looked for.
-    broken: Option<io::Error>,
+    /// The error from a failed write, deferred until the remaining input has been read.
+    write_error: Option<io::Error>,
 }
 
-impl<S: Stream> FaultRecorder<S> {
-    fn after_write<T>(
+impl<S: Transport> FaultRecorder<S> {
+    fn check_write_result<T>(
         &mut self,
         cx: &mut Context<'_>,
-        written: Poll<io::Result<T>>,
+        result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        let Poll::Ready(Err(error)) = written else { return written };
-        self.broken = Some(error);
-        self.poll_broken(cx)
+        let Poll::Ready(Err(error)) = result else { return result };
+        self.write_error = Some(error);
+        self.poll_drain_and_fail(cx)
     }
 
-    /// A write failed, so the peer has hung up, and the alert that says why came before and is
-    /// perhaps unread. The failure waits until all is read, which a closed connection ends soon;
-    /// data is of no use any more.
-    fn poll_broken<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+    /// Discards the remaining input, then returns the deferred write error.
+    ///
+    /// A failed write means that the peer has closed the connection, and the TLS alert with the
+    /// reason may still be unread. Reading a closed connection ends quickly.
+    fn poll_drain_and_fail<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         let mut scratch = [0; 4096];
         loop {
             let mut buffer = ReadBuf::new(&mut scratch);
@@ -132,53 +138,54 @@ impl<S: Stream> FaultRecorder<S> {
                 Poll::Ready(_) => break,
             }
         }
-        let gone = || io::ErrorKind::BrokenPipe.into();
-        Poll::Ready(Err(self.broken.take().unwrap_or_else(gone)))
+
+        let broken_pipe = || io::ErrorKind::BrokenPipe.into();
+        Poll::Ready(Err(self.write_error.take().unwrap_or_else(broken_pipe)))
     }
 }
 
-impl<S: Stream> AsyncRead for FaultRecorder<S> {
+impl<S: Transport> AsyncRead for FaultRecorder<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        if let Poll::Ready(Err(error)) = &read
-            && let Some(fault) = tls::fault(error)
+        let result = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        if let Poll::Ready(Err(error)) = &result
+            && let Some(fault) = tls::classify_stream_error(error)
         {
             self.last_fault.record(fault);
         }
-        read
+        result
     }
 }
 
-impl<S: Stream> AsyncWrite for FaultRecorder<S> {
+impl<S: Transport> AsyncWrite for FaultRecorder<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.broken.is_some() {
-            return self.poll_broken(cx);
+        if self.write_error.is_some() {
+            return self.poll_drain_and_fail(cx);
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.after_write(cx, written)
+        self.check_write_result(cx, written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.broken.is_some() {
-            return self.poll_broken(cx);
+        if self.write_error.is_some() {
+            return self.poll_drain_and_fail(cx);
         }
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        self.after_write(cx, flushed)
+        self.check_write_result(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.broken.is_some() {
-            return self.poll_broken(cx);
+        if self.write_error.is_some() {
+            return self.poll_drain_and_fail(cx);
         }
         let closed = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.after_write(cx, closed)
+        self.check_write_result(cx, closed)
     }
 }

@@ -10,11 +10,12 @@ use resolver::Resolver;
 /// TLS, and `_etcd-client._tcp.DOMAIN` for the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SrvDiscovery {
-    /// The domain. The search list of `/etc/resolv.conf` applies unless it ends with a dot.
+    /// The domain to query. The search list in `/etc/resolv.conf` applies unless the domain ends
+    /// with a dot.
     pub domain: String,
-    /// Distinguishes clusters in one domain: `_etcd-client-SUFFIX._tcp.DOMAIN`.
+    /// A suffix that distinguishes clusters in the same domain: `_etcd-client-SUFFIX._tcp.DOMAIN`.
     pub service_suffix: Option<String>,
-    /// Whether endpoints without TLS are left out.
+    /// Whether to exclude endpoints without TLS.
     pub requires_tls: bool,
 }
 
@@ -22,7 +23,7 @@ impl SrvDiscovery {
     /// Returns the URLs of the endpoints, those with TLS first. `query_id` should be random.
     ///
     /// # Errors
-    /// [`Error::Discovery`] when no endpoint is found.
+    /// Returns [`Error::Discovery`] if no endpoint is found.
     pub async fn endpoints(&self, query_id: u16) -> Result<Vec<String>, Error> {
         let resolver = Resolver::from_system().await;
         let suffix = self.service_suffix.as_ref().map(|name| format!("-{name}"));
@@ -50,8 +51,8 @@ impl SrvDiscovery {
         Ok(endpoints)
     }
 
-    /// The name that the members' certificates must contain in place of their host names. DNS is
-    /// not authenticated, so a discovered host name proves nothing.
+    /// Returns the name to verify the members' certificates against, or `None` if TLS is not
+    /// required. DNS is not authenticated, so the discovered host names cannot be trusted.
     #[must_use]
     pub fn server_name(&self) -> Option<String> {
         self.requires_tls.then(|| self.domain.trim_end_matches('.').to_owned())

@@ -1,4 +1,4 @@
-//! What can go wrong with a node: its connection, its answers, its snapshot stream, its process.
+//! Errors from etcd connections, requests, snapshot streams and child processes.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,256 +10,256 @@ use rustls::pki_types::pem;
 use tokio::task::JoinError;
 use tonic::Code;
 
-/// Everything that this crate can fail with.
+/// The error type of this crate.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Options that cannot be used, or contradict each other.
+    /// The options are invalid or contradict each other.
     #[error("{what}")]
     Config {
-        /// What is wrong with them.
+        /// A description of the problem.
         what: String,
     },
-    /// A file that the options name cannot be read.
+    /// A file specified in the options cannot be read.
     #[error("cannot read {path}: {source}")]
     File {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
 
     /// DNS discovery found no endpoint.
     #[error("cannot discover the etcd endpoints for domain {domain}: {reason}")]
     Discovery {
-        /// The domain.
+        /// The domain that was queried.
         domain: String,
-        /// The failure of each lookup.
+        /// The error messages of the failed lookups.
         reason: String,
     },
-    /// No connection.
+    /// The connection could not be established.
     #[error("cannot connect to etcd at {endpoint}: {reason}")]
     Connect {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The innermost causes.
+        /// The messages of the underlying errors.
         reason: String,
     },
-    /// A connection, but no TLS.
+    /// A TLS session could not be established.
     #[error("cannot establish a TLS connection to etcd at {endpoint}: {fault} ({detail})")]
     Tls {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The cause, as far as it is known.
+        /// The kind of TLS failure.
         fault: TlsFault,
-        /// The TLS library's words.
+        /// The error message from the TLS library.
         detail: String,
     },
-    /// The connection broke during a call.
+    /// The connection was lost during a request.
     #[error("lost the connection to etcd at {endpoint} during the {call} request: {reason}")]
     Lost {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The call.
+        /// The name of the failed RPC.
         call: &'static str,
-        /// The innermost causes.
+        /// The messages of the underlying errors.
         reason: String,
     },
-    /// No answer in time.
+    /// etcd did not respond in time.
     #[error("timed out after {} s waiting for etcd at {endpoint} ({call})", after.as_secs_f32())]
     Timeout {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The call, or `connect`.
+        /// The name of the RPC, or `connect` if the connection attempt timed out.
         call: &'static str,
-        /// The time limit.
+        /// The timeout that expired.
         after: Duration,
     },
 
-    /// etcd does not know who we are.
+    /// etcd could not authenticate the client.
     #[error("etcd at {endpoint} could not authenticate the {call} request: {message}")]
     Unauthenticated {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The call.
+        /// The name of the failed RPC.
         call: &'static str,
-        /// etcd's words.
+        /// The error message from etcd.
         message: String,
-        /// Whether a token was refused, which a fresh one may cure.
+        /// Whether the token was rejected or missing, so that logging in again may help.
         stale_token: bool,
     },
-    /// etcd knows who we are, and that is not enough.
+    /// The user does not have permission to make the request.
     #[error("etcd at {endpoint} denied the {call} request from {user}: {message}")]
     Denied {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The call.
+        /// The name of the denied RPC.
         call: &'static str,
-        /// Who asked.
+        /// The name of the etcd user, or `the client` if no user is configured.
         user: String,
-        /// etcd's words.
+        /// The error message from etcd.
         message: String,
     },
-    /// The revision is older than the last compaction, or newer than the store.
+    /// The requested revision has been compacted or does not exist yet.
     #[error(
         "etcd at {endpoint} does not have the revision needed for the {call} request: {message}"
     )]
     Revision {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The call.
+        /// The name of the failed RPC.
         call: &'static str,
-        /// etcd's words.
+        /// The error message from etcd.
         message: String,
     },
-    /// etcd is there and cannot answer now: no leader, too busy, stopping.
+    /// etcd is reachable, but has no leader, is overloaded or is shutting down.
     #[error("etcd at {endpoint} is temporarily unable to serve the {call} request: {message}")]
     Unavailable {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The call.
+        /// The name of the failed RPC.
         call: &'static str,
-        /// etcd's words.
+        /// The error message from etcd.
         message: String,
     },
-    /// Any other answer that is an error.
+    /// etcd returned an error that no other variant covers.
     #[error("the {call} request to etcd at {endpoint} failed: {message} ({code:?})")]
     Rpc {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The call.
+        /// The name of the failed RPC.
         call: &'static str,
-        /// gRPC's code.
+        /// The gRPC status code.
         code: Code,
-        /// etcd's words.
+        /// The error message from etcd.
         message: String,
     },
-    /// An answer that etcd never gives.
+    /// The response is malformed or violates etcd's protocol.
     #[error("etcd at {endpoint} sent an unexpected response to the {call} request: {what}")]
     InvalidReply {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// The call.
+        /// The name of the RPC.
         call: &'static str,
-        /// What is wrong with it.
+        /// A description of the problem with the response.
         what: String,
     },
 
-    /// The snapshot stream ended before the digest.
+    /// The snapshot stream ended before its trailing checksum.
     #[error(
         "the snapshot stream from etcd at {endpoint} ended after {got} of {expected} bytes{}",
         cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default()
     )]
     SnapshotTruncated {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// Bytes that came.
+        /// The number of bytes received.
         got: u64,
-        /// Bytes that etcd announced, digest included.
+        /// The number of bytes that etcd announced, including the checksum.
         expected: u64,
-        /// Why, when it did not just end.
+        /// The error that ended the stream, or `None` if the stream closed without an error.
         cause: Option<Box<Error>>,
     },
-    /// The snapshot stream stays open and brings nothing.
+    /// The snapshot stream is still open, but has stopped delivering data.
     #[error(
         "the snapshot stream from etcd at {endpoint} stalled after {got} of {expected} bytes: no \
          data received for {} s",
         after.as_secs_f32()
     )]
     SnapshotStalled {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// Bytes that came.
+        /// The number of bytes received.
         got: u64,
-        /// Bytes that etcd announced, digest included.
+        /// The number of bytes that etcd announced, including the checksum.
         expected: u64,
-        /// How long was waited.
+        /// The stall timeout that expired.
         after: Duration,
     },
-    /// The snapshot stream contradicts itself.
+    /// The messages of the snapshot stream are inconsistent with each other.
     #[error(
         "etcd at {endpoint} sent an invalid snapshot stream (detected after {got} bytes): {what}"
     )]
     SnapshotFraming {
-        /// The endpoint.
+        /// The etcd endpoint.
         endpoint: String,
-        /// Bytes that came before.
+        /// The number of bytes received before the invalid message.
         got: u64,
-        /// What does not fit.
+        /// A description of the inconsistency.
         what: String,
     },
 
-    /// There is no etcd to run.
+    /// The etcd binary or one of its tools was not found.
     #[error("cannot find the {tool} binary in {searched}")]
     BinaryMissing {
-        /// `etcd`, `etcdctl` or `etcdutl`.
+        /// The name of the binary: `etcd`, `etcdctl` or `etcdutl`.
         tool: &'static str,
-        /// Where it was looked for.
+        /// The directory that was searched, or `PATH`.
         searched: String,
     },
-    /// A program that does not start, or does not do what was asked of it.
+    /// A program could not be started, timed out, or produced unusable output.
     #[error("cannot run {program}: {reason}")]
     Run {
-        /// The program.
+        /// The path of the program.
         program: PathBuf,
-        /// Why.
+        /// A description of the failure.
         reason: String,
     },
-    /// Our etcd ended by itself.
+    /// A locally started etcd member exited unexpectedly.
     #[error("etcd member {member} exited unexpectedly ({status}); its last log lines were:\n{log}")]
     Died {
-        /// Name of the member.
+        /// The name of the member.
         member: String,
-        /// How it ended.
+        /// The exit status of the process.
         status: String,
-        /// The end of its log.
+        /// The last lines of the member's log.
         log: String,
     },
-    /// Our etcd runs and does not serve.
+    /// A locally started etcd member is running, but did not become ready in time.
     #[error(
         "etcd member {member} did not become ready within {} s: {reason}; its last log lines \
          were:\n{log}",
         after.as_secs_f32()
     )]
     NotReady {
-        /// Name of the member.
+        /// The name of the member.
         member: String,
-        /// How long was waited.
+        /// The timeout that expired.
         after: Duration,
-        /// What was missing.
+        /// The error from the last readiness check.
         reason: String,
-        /// The end of its log.
+        /// The last lines of the member's log.
         log: String,
     },
-    /// A port was taken by another process between being found free and being used.
+    /// Another process took a member's port after it was chosen, but before etcd could bind it.
     #[error("cannot start etcd member {member}: its port is already in use by another process")]
     PortTaken {
-        /// Name of the member.
+        /// The name of the member.
         member: String,
     },
-    /// The operating system gives no port, or refuses a signal.
+    /// A system call failed, such as allocating a port or sending a signal.
     #[error("{action}: {source}")]
     System {
-        /// What was tried.
+        /// A description of the failed action, such as `cannot find a free port`.
         action: &'static str,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl Error {
-    /// Whether a fresh token may cure it.
+    /// Returns `true` if a new authentication token may fix this error.
     pub(crate) const fn is_stale_token(&self) -> bool {
         matches!(self, Self::Unauthenticated { stale_token: true, .. })
     }
 
-    /// The same for a stream: of a watch, etcd before 3.6 says "permission denied" also where it
-    /// does not know the token.
+    /// Returns `true` if a new authentication token may fix this error on a stream. For a watch,
+    /// etcd before 3.6 reports a stale token as "permission denied".
     pub(crate) const fn may_need_fresh_token(&self) -> bool {
         self.is_stale_token() || matches!(self, Self::Denied { .. })
     }
 
-    /// Whether this is about who asks: etcd answered and would serve someone else.
+    /// Returns `true` if etcd responded, but could not authenticate or authorize the user.
     #[must_use]
     pub const fn is_about_identity(&self) -> bool {
         matches!(self, Self::Unauthenticated { .. } | Self::Denied { .. })
@@ -281,14 +281,16 @@ impl Error {
     }
 }
 
-/// What is safe, in the words that several errors share.
-const NOT_ASKED: &str = "No requests were sent to etcd.";
-const ONLY_READ: &str = "No data in etcd was modified.";
+// Statements of what is safe after an error, shared by several diagnoses.
+
+const NO_REQUESTS_SENT: &str = "No requests were sent to etcd.";
+const NO_DATA_MODIFIED: &str = "No data in etcd was modified.";
 const DIRECTORIES_KEPT: &str =
     "The data directories were left in place, and no other etcd instance was affected.";
 const WRITE_UNCERTAIN: &str = "The request may have been applied despite this error.";
 
-/// The next step for each kind of error.
+// Advice on what to do next, for each kind of error.
+
 const CHECK_DISCOVERY: &str =
     "Check --discovery-srv and the domain's SRV records, or pass --endpoints instead.";
 const CHECK_ADDRESS: &str = "Check that etcd is running and that the host and port are correct \
@@ -311,7 +313,7 @@ const RETRY_SNAPSHOT: &str =
 const CHECK_PROXY: &str = "Try another etcd member, and check whether a proxy in front of etcd is \
     altering the snapshot stream.";
 
-/// The calls that change keys, leases or the membership.
+/// The RPCs that modify keys, leases or the membership.
 const WRITE_CALLS: [&str; 9] = [
     "Put",
     "DeleteRange",
@@ -341,19 +343,20 @@ impl Error {
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         let diagnosis = match self {
-            Self::Config { .. } => {
-                Diagnosis::permanent(ExitCode::Usage, NOT_ASKED, "Correct the flag or setting.")
-            }
-            Self::File { .. } => {
-                permanent("Check that the path points to a readable PEM file.").with_safe(NOT_ASKED)
-            }
+            Self::Config { .. } => Diagnosis::permanent(
+                ExitCode::Usage,
+                NO_REQUESTS_SENT,
+                "Correct the flag or setting.",
+            ),
+            Self::File { .. } => permanent("Check that the path points to a readable PEM file.")
+                .with_safe(NO_REQUESTS_SENT),
             Self::Discovery { .. } => transient(CHECK_DISCOVERY),
             Self::Connect { .. } => transient(CHECK_ADDRESS),
-            Self::Tls { fault, .. } => permanent(fault.next()),
-            // The reason that etcd gives is often lost with the connection.
+            Self::Tls { fault, .. } => permanent(fault.advice()),
+            // When etcd closes the connection, the reason that it sends is often lost.
             Self::Lost { call: "Watch", .. } => transient(keepalive_advice()),
             Self::Lost { .. } => transient(CHECK_CONNECTION),
-            // That of a member that has answered nothing else.
+            // A snapshot request times out if the member is not responding to any requests.
             Self::Timeout { call: "Snapshot", .. } => transient(unresponsive_member_advice()),
             Self::Timeout { .. } | Self::Unavailable { .. } => transient(CHECK_LEADER),
             Self::Unauthenticated { .. } => permanent(PASS_CREDENTIALS),
@@ -404,31 +407,32 @@ fn unresponsive_member_advice() -> Message {
     ]
 }
 
-// Why a TLS connection could not be made.
+// TLS errors.
 
-/// Why a TLS connection could not be made.
+/// The reason that a TLS connection could not be established.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TlsFault {
-    /// None of the authorities that we trust signed the server's certificate.
+    /// The server's certificate is not signed by a trusted CA.
     UnknownIssuer,
     /// The server's certificate has expired.
     ServerExpired,
-    /// The server's certificate is not valid yet, or the clock here is wrong.
+    /// The server's certificate is not valid yet, or the local clock is wrong.
     ServerNotYetValid,
-    /// The server's certificate does not name the host that was asked for.
+    /// The server's certificate is not valid for the requested host name.
     NameMismatch,
     /// The key of the server's certificate is too short.
     ShortKey,
-    /// The server wants a client certificate and got none.
+    /// The server requires a client certificate, but none was presented.
     ClientCertificateMissing,
-    /// The server refused the client certificate: expired, or of an authority it does not trust.
+    /// The server rejected the client certificate, for example because it has expired or its CA is
+    /// not trusted.
     ClientCertificateRefused,
-    /// What answers there does not speak TLS, or hangs up on it.
+    /// The server does not use TLS, or closed the connection during the handshake.
     NotTls,
-    /// The certificate, the key or the authority given here cannot be used.
+    /// The local certificate, private key or CA file cannot be used.
     OwnFiles,
-    /// Anything else; the detail says it in the TLS library's words.
+    /// Any other failure. [`Error::Tls`] includes the TLS library's message.
     Other,
 }
 
@@ -452,8 +456,8 @@ impl fmt::Display for TlsFault {
 }
 
 impl TlsFault {
-    /// What to do about it.
-    pub(crate) const fn next(self) -> &'static str {
+    /// Returns advice on how to fix this failure.
+    pub(crate) const fn advice(self) -> &'static str {
         match self {
             Self::UnknownIssuer => {
                 "Pass --cacert with the CA certificate that signed etcd's server certificate."
@@ -488,52 +492,51 @@ impl TlsFault {
     }
 }
 
-// Why certificates and keys that were given cannot be used.
-
-/// Why certificates and keys that were given cannot be used.
+/// An error loading a certificate, private key or CA bundle.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsFilesError {
-    /// A certificate is not PEM.
+    /// A certificate is not valid PEM.
     #[error(transparent)]
     Certificate(#[from] pem::Error),
-    /// No certificate at all.
+    /// The file contains no certificate.
     #[error("the file contains no certificate")]
     NoCertificate,
-    /// The private key is not PEM.
+    /// The private key is not valid PEM.
     #[error("cannot parse the private key: {0}")]
     Key(pem::Error),
-    /// The private key is encrypted: nobody is there to type a passphrase.
+    /// The private key is encrypted, and etcdr cannot prompt for a passphrase.
     #[error(
         "passphrase-protected private keys are not supported; create a decrypted copy with \
          `openssl pkey -in KEY -out KEY.plain`"
     )]
     Encrypted,
-    /// The private key is of a kind or length that TLS does not use here.
+    /// The private key has an unsupported type or length.
     #[error(
         "unsupported private key: use an RSA key of at least 2048 bits or an elliptic curve key"
     )]
     KeyKind,
-    /// Nothing says which authorities are to be trusted.
+    /// No CA bundle was specified, and the system has no CA certificates.
     #[error("no system CA certificates were found and --cacert is not set")]
     NoAuthority,
-    /// The authorities of this machine were not read.
+    /// The task that loads the system's CA certificates failed.
     #[error(transparent)]
     NotRead(#[from] JoinError),
-    /// There is no authority to check the other side's certificate with.
+    /// A verifier for the peer's certificate cannot be built, for example because there is no
+    /// usable CA certificate.
     #[error(transparent)]
     Authorities(#[from] VerifierBuilderError),
-    /// An authority, a certificate or a key cannot be used, or the last two are no pair.
+    /// rustls rejected a CA, certificate or key, or the key does not match the certificate.
     #[error(transparent)]
     Library(#[from] rustls::Error),
 }
 
 fn permanent(next: impl Into<Message>) -> Diagnosis {
-    Diagnosis::permanent(ExitCode::Failed, ONLY_READ, next)
+    Diagnosis::permanent(ExitCode::Failed, NO_DATA_MODIFIED, next)
 }
 
 fn transient(next: impl Into<Message>) -> Diagnosis {
-    Diagnosis::transient(ExitCode::Failed, ONLY_READ, next)
+    Diagnosis::transient(ExitCode::Failed, NO_DATA_MODIFIED, next)
 }
 
 #[cfg(test)]
@@ -542,7 +545,7 @@ mod tests {
 
     #[test]
     fn a_write_that_timed_out_is_not_reported_as_safe() {
-        for (call, safe) in [("Txn", WRITE_UNCERTAIN), ("Range", ONLY_READ)] {
+        for (call, safe) in [("Txn", WRITE_UNCERTAIN), ("Range", NO_DATA_MODIFIED)] {
             let error = Error::Timeout { endpoint: String::new(), call, after: Duration::ZERO };
             assert_eq!(error.diagnosis().safe, safe);
         }
@@ -550,14 +553,17 @@ mod tests {
 
     #[test]
     fn only_a_write_that_cannot_have_been_applied_is_a_rejection() {
-        let (endpoint, call) = (String::new, "Txn");
+        let endpoint = String::new;
+        let call = "Txn";
         let rpc = |code, message: &str| Error::Rpc {
             endpoint: endpoint(),
             call,
             code,
             message: message.to_owned(),
         };
-        let (user, message) = (String::new(), String::new);
+        let user = String::new();
+        let message = String::new;
+
         for (error, is_rejection) in [
             (rpc(Code::InvalidArgument, "etcdserver: request is too large"), true),
             (

@@ -12,23 +12,23 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::leftovers::{entries, of, processes};
+use crate::leftovers::{dir_entries, other_processes, proc_dir};
 
 const MAX_COMMAND_LINE_BYTES: u64 = 64 << 10;
 /// The state of a listening socket in `/proc/net/tcp`.
-const LISTEN: &str = "0A";
+const TCP_STATE_LISTEN: &str = "0A";
 
-/// Selects the processes that run `program` and meet at least one of the other conditions.
+/// A filter for the processes that run `program` and meet at least one of the other conditions.
 #[derive(Debug, Clone, Default)]
 pub struct ProcessFilter {
     /// The file name of the executable.
     pub program: String,
     /// A file that the process has open, under any path.
     pub open_file: Option<PathBuf>,
-    /// Addresses of which the process listens on at least one.
+    /// Socket addresses, at least one of which the process listens on.
     pub listen_addresses: Vec<SocketAddr>,
-    /// Arguments that the process has, all of them, while running in the host's network namespace.
-    /// An empty list matches every process there.
+    /// Arguments that must all be on the command line of a process in the host's network namespace.
+    /// An empty list matches every process in that namespace.
     pub arguments: Option<Vec<String>>,
 }
 
@@ -42,13 +42,16 @@ impl ProcessFilter {
     /// Returns whether any process matches.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        processes().any(|pid| self.matches(pid))
+        other_processes().any(|pid| self.matches(pid))
     }
 
     /// Returns the IDs of the matching processes.
     #[must_use]
     pub fn pids(&self) -> Vec<i32> {
-        processes().filter(|pid| self.matches(*pid)).map(|pid| pid.as_raw_nonzero().get()).collect()
+        other_processes()
+            .filter(|pid| self.matches(*pid))
+            .map(|pid| pid.as_raw_nonzero().get())
+            .collect()
     }
 
     /// Sends SIGTERM to the matching processes.
@@ -62,7 +65,7 @@ impl ProcessFilter {
     }
 
     fn signal(&self, signal: Signal) {
-        for pid in processes().filter(|pid| self.matches(*pid)) {
+        for pid in other_processes().filter(|pid| self.matches(*pid)) {
             // A PID can be reused before the signal is sent, but a pidfd cannot.
             let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
             if self.matches(pid) {
@@ -81,12 +84,14 @@ impl ProcessFilter {
         let has_arguments = self.arguments.as_ref().is_some_and(|arguments| {
             arguments.iter().all(|argument| command_line.contains(argument))
         });
-        has_arguments && is_in_host_network(pid) || self.has_open_file(pid) || self.listens(pid)
+        has_arguments && is_in_host_network(pid)
+            || self.has_open_file(pid)
+            || self.is_listening(pid)
     }
 
     fn has_program(&self, pid: Pid, command_line: &[String]) -> bool {
-        let executable = fs::read_link(of(pid).join("exe")).unwrap_or_default();
-        // The kernel appends this after a package upgrade has replaced the file.
+        let executable = fs::read_link(proc_dir(pid).join("exe")).unwrap_or_default();
+        // The kernel appends " (deleted)" if the file was replaced, such as by a package upgrade.
         let executable = executable.as_os_str().as_bytes();
         let executable = executable.strip_suffix(b" (deleted)").unwrap_or(executable);
 
@@ -96,11 +101,12 @@ impl ProcessFilter {
     }
 
     fn has_open_file(&self, pid: Pid) -> bool {
-        let Some(wanted) = self.open_file.as_deref().and_then(file_id) else { return false };
-        entries(&of(pid).join("fd")).any(|descriptor| file_id(&descriptor) == Some(wanted))
+        let Some(wanted_id) = self.open_file.as_deref().and_then(file_id) else { return false };
+        dir_entries(&proc_dir(pid).join("fd"))
+            .any(|descriptor| file_id(&descriptor) == Some(wanted_id))
     }
 
-    fn listens(&self, pid: Pid) -> bool {
+    fn is_listening(&self, pid: Pid) -> bool {
         if self.listen_addresses.is_empty() {
             return false;
         }
@@ -109,45 +115,49 @@ impl ProcessFilter {
         let sockets: Vec<PathBuf> = tables
             .iter()
             .flatten()
-            .flat_map(|table| table.lines().filter_map(listening_socket))
-            .filter(|(bound, _)| self.listen_addresses.iter().any(|own| conflicts(*own, *bound)))
+            .flat_map(|table| table.lines().filter_map(parse_listening_socket))
+            .filter(|(bound, _)| {
+                self.listen_addresses.iter().any(|address| addresses_conflict(*address, *bound))
+            })
             .map(|(_, inode)| format!("socket:[{inode}]").into())
             .collect();
 
-        let mut targets = entries(&of(pid).join("fd")).filter_map(|fd| fs::read_link(fd).ok());
+        let mut targets =
+            dir_entries(&proc_dir(pid).join("fd")).filter_map(|fd| fs::read_link(fd).ok());
         targets.any(|target| sockets.contains(&target))
     }
 }
 
 fn command_line(pid: Pid) -> Vec<String> {
     let mut bytes = Vec::new();
-    if let Ok(file) = File::open(of(pid).join("cmdline")) {
-        // A process that exits meanwhile has no command line.
+    if let Ok(file) = File::open(proc_dir(pid).join("cmdline")) {
+        // Ignore errors: a process that has just exited has no command line.
         let _ = file.take(MAX_COMMAND_LINE_BYTES).read_to_end(&mut bytes);
     }
     bytes.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
+/// Returns the device and inode numbers of a file.
 fn file_id(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 fn is_in_host_network(pid: Pid) -> bool {
-    let own = file_id(Path::new("/proc/self/ns/net"));
-    own.is_some() && own == file_id(&of(pid).join("ns/net"))
+    let own_namespace = file_id(Path::new("/proc/self/ns/net"));
+    own_namespace.is_some() && own_namespace == file_id(&proc_dir(pid).join("ns/net"))
 }
 
 /// Returns whether two servers could not listen on these addresses at the same time.
-fn conflicts(first: SocketAddr, second: SocketAddr) -> bool {
+fn addresses_conflict(first: SocketAddr, second: SocketAddr) -> bool {
     let [first_ip, second_ip] = [first, second].map(|address| address.ip().to_canonical());
     first.port() == second.port()
         && (first_ip == second_ip || first_ip.is_unspecified() || second_ip.is_unspecified())
 }
 
 /// Parses a line of `/proc/net/tcp` or `tcp6` into the address and inode of a listening socket.
-fn listening_socket(line: &str) -> Option<(SocketAddr, &str)> {
+fn parse_listening_socket(line: &str) -> Option<(SocketAddr, &str)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { return None };
+    let [_, local, _, TCP_STATE_LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { return None };
     let (address, port) = local.split_once(':')?;
 
     let mut bytes = Vec::new();
@@ -174,14 +184,14 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "the test needs a process to find")]
     fn a_process_is_identified_by_more_than_its_name() {
-        let [held, other] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let [held_file, other_file] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
         let [listener, unrelated] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let address = listener.local_addr().unwrap();
         let seconds = format!("600.{}", address.port());
         let mut child = Command::new("sleep")
             .arg(&seconds)
             .stdin(OwnedFd::from(listener))
-            .stdout(held.reopen().unwrap())
+            .stdout(held_file.reopen().unwrap())
             .spawn()
             .unwrap();
 
@@ -190,11 +200,11 @@ mod tests {
         let listening = |address| ProcessFilter { listen_addresses: vec![address], ..sleep() };
         let argument = |text: &str| ProcessFilter { arguments: Some(vec![text.into()]), ..sleep() };
         let with_ip = |ip: &str| SocketAddr::new(ip.parse().unwrap(), address.port());
-        let rows = [
+        let cases = [
             (sleep(), false),
-            (file(held.path()), true),
-            (file(other.path()), false),
-            (ProcessFilter { program: "etcd".into(), ..file(held.path()) }, false),
+            (file(held_file.path()), true),
+            (file(other_file.path()), false),
+            (ProcessFilter { program: "etcd".into(), ..file(held_file.path()) }, false),
             (listening(address), true),
             (listening(with_ip("::")), true),
             (listening(with_ip("127.0.0.2")), false),
@@ -202,10 +212,10 @@ mod tests {
             (argument(&seconds), true),
             (argument("--no-such-flag"), false),
         ];
-        let found = rows.each_ref().map(|(filter, _)| filter.is_running());
+        let results = cases.each_ref().map(|(filter, _)| filter.is_running());
 
-        file(held.path()).kill();
+        file(held_file.path()).kill();
         assert!(!child.wait().unwrap().success());
-        assert_eq!(found, rows.map(|(_, expected)| expected));
+        assert_eq!(results, cases.map(|(_, expected)| expected));
     }
 }

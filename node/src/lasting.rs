@@ -1,10 +1,11 @@
-//! A member that people depend on. It outlives whoever started it, and there is never a second one
-//! on its data directory.
+//! Starts and adopts production etcd members, which can outlive the process that started them.
 //!
-//! The member holds a lock on its data directory: we take it and pass it on as its standard input.
-//! So the lock is there from before its first moment until etcd has ended, whatever becomes of us.
-//! Safe Rust runs no code between fork and exec, so a program of ours makes the last settings and
-//! then becomes etcd.
+//! A lock on the data directory ensures that only one member uses it. This process acquires the
+//! lock and passes it to the member as standard input. The lock is therefore held from before etcd
+//! starts until etcd exits, even if this process dies.
+//!
+//! Safe Rust cannot run code between fork and exec, so a wrapper program ([`MemberStarter`])
+//! applies the final process settings and then executes etcd.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -25,115 +26,125 @@ use rustix::process::{
 use tokio::process::Child;
 
 use crate::error::Error;
-use crate::leftovers::{entries, of, processes};
-use crate::process::spawn_lasting;
+use crate::leftovers::{dir_entries, other_processes, proc_dir};
+use crate::process::spawn_detached;
 
-/// How often the lock is tried: whoever looks whether it is held, holds it for a moment.
-const LOCK_TRIES: u32 = 50;
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+/// The number of attempts to lock a data directory. Retries are needed because checking whether the
+/// lock is held acquires it briefly.
+const MAX_LOCK_ATTEMPTS: u32 = 50;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often it is looked whether a member lives that somebody else started.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The time between checks for whether a member started by another process has exited.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Longest command line that is read.
-const MAX_COMMAND_LINE: usize = 1 << 20;
+/// The length at which a member's command line is truncated.
+const MAX_COMMAND_LINE_BYTES: usize = 1 << 20;
 
-/// The program that becomes a member: `<program> <word> <our process id> <stop|run-on> <etcd> <its
-/// arguments…>`.
+/// A wrapper program that configures its own process and then executes etcd.
+///
+/// It is run as `<program> <subcommand> <parent PID> <stop|run-on> <etcd> <etcd arguments…>`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStarter {
     program: PathBuf,
-    word: OsString,
+    subcommand: OsString,
 }
 
 impl MemberStarter {
-    /// `program` must call [`become_member`] with what follows `word`.
-    pub fn new(program: impl Into<PathBuf>, word: impl Into<OsString>) -> Self {
-        Self { program: program.into(), word: word.into() }
+    /// Creates a starter. `program` must call [`become_member`] with the arguments that follow
+    /// `subcommand`.
+    pub fn new(program: impl Into<PathBuf>, subcommand: impl Into<OsString>) -> Self {
+        Self { program: program.into(), subcommand: subcommand.into() }
     }
 }
 
-/// What to start, and where.
+/// The command line, data directory and environment for starting a [`LastingMember`].
 #[derive(Debug, Clone)]
 pub struct LastingStart<'a> {
-    /// The etcd program.
+    /// The path of the etcd binary.
     pub etcd: &'a Path,
-    /// Its arguments.
+    /// The arguments to pass to etcd.
     pub args: &'a [String],
-    /// Its data directory, which exists.
+    /// The member's data directory, which must already exist.
     pub data_dir: &'a Path,
-    /// Its environment: ours is not passed on.
+    /// The member's environment variables. This process's environment is not inherited.
     pub environment: &'a [(OsString, OsString)],
-    /// Whether it gets SIGTERM when we die.
+    /// Whether the member receives SIGTERM when this process dies.
     pub stops_with_us: bool,
 }
 
-/// A member that runs, started by us or by one before us. Dropping this leaves it running.
+/// A running etcd member, started by this process or an earlier one. Dropping the handle leaves the
+/// member running.
 #[derive(Debug)]
 pub struct LastingMember {
     pid: Pid,
-    /// When it was started, in ticks since the machine was: another process may get its number.
-    started: Option<u64>,
-    process: OwnedFd,
+    /// The process start time in clock ticks since boot, which is used to detect PID reuse.
+    start_time: Option<u64>,
+    pidfd: OwnedFd,
+    /// The child handle, or `None` if the member was adopted rather than started.
     child: Option<Child>,
 }
 
-/// Who works on a data directory.
+/// The holder of the lock on a data directory.
 #[derive(Debug)]
 pub enum Holder {
-    /// Nobody that was started as a [`LastingMember`].
+    /// The directory is not locked, so no [`LastingMember`] is using it.
     Nobody,
-    /// A member that was.
+    /// A running [`LastingMember`] holds the lock.
     Member(Box<LastingMember>),
-    /// Somebody who holds the lock, and whom this process cannot see: another user's process, or
-    /// one of another container or machine.
+    /// The lock is held by a process that cannot be inspected, because it belongs to another user,
+    /// container or host.
     Unseen,
 }
 
 impl LastingMember {
-    /// Starts a member.
+    /// Locks the data directory and starts a member on it.
     ///
     /// # Errors
-    /// [`Error::Run`], and [`Error::System`] when another etcd has the lock or the new one cannot
-    /// be watched.
-    pub fn start(starter: &MemberStarter, start: &LastingStart<'_>) -> Result<Self, Error> {
-        let ends = if start.stops_with_us { "stop" } else { "run-on" };
-        let mut words = vec![starter.word.clone(), std::process::id().to_string().into()];
-        words.extend([ends.into(), start.etcd.into()]);
-        words.extend(start.args.iter().map(OsString::from));
+    /// Returns [`Error::Run`] if the process cannot be started, and [`Error::System`] if another
+    /// etcd holds the lock or the new process cannot be monitored.
+    pub fn start(starter: &MemberStarter, spec: &LastingStart<'_>) -> Result<Self, Error> {
+        let on_parent_exit = if spec.stops_with_us { "stop" } else { "run-on" };
+        let mut args = vec![starter.subcommand.clone(), std::process::id().to_string().into()];
+        args.extend([on_parent_exit.into(), spec.etcd.into()]);
+        args.extend(spec.args.iter().map(OsString::from));
+
         let action = "cannot lock the data directory";
-        let lock = lock(start.data_dir).map_err(|source| Error::System { action, source })?;
-        let child = spawn_lasting(&starter.program, &words, start.environment, lock)?;
+        let lock =
+            lock_data_dir(spec.data_dir).map_err(|source| Error::System { action, source })?;
+        let child = spawn_detached(&starter.program, &args, spec.environment, lock)?;
+
         let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         let pid = pid.ok_or_else(|| Error::Run {
-            program: start.etcd.to_owned(),
+            program: spec.etcd.to_owned(),
             reason: "the process exited immediately".to_owned(),
         })?;
-        Self::of(pid, Some(child))
+        Self::from_pid(pid, Some(child))
     }
 
-    fn of(pid: Pid, child: Option<Child>) -> Result<Self, Error> {
-        let system = |source| Error::System { action: "cannot monitor the etcd process", source };
-        let process = pidfd_open(pid, PidfdFlags::empty()).map_err(|error| system(error.into()))?;
-        Ok(Self { pid, started: started(pid), process, child })
+    fn from_pid(pid: Pid, child: Option<Child>) -> Result<Self, Error> {
+        let system_error =
+            |source| Error::System { action: "cannot monitor the etcd process", source };
+        let pidfd =
+            pidfd_open(pid, PidfdFlags::empty()).map_err(|error| system_error(error.into()))?;
+        Ok(Self { pid, start_time: read_start_time(pid), pidfd, child })
     }
 
-    /// Its process id.
+    /// Returns the member's process ID.
     #[must_use]
     pub fn id(&self) -> i32 {
         self.pid.as_raw_nonzero().get()
     }
 
-    /// Its command line; empty when it cannot be read.
+    /// Returns the member's command line, which is blank if it cannot be read.
     #[must_use]
     pub fn command_line(&self) -> Vec<OsString> {
-        let line = fs::read(of(self.pid).join("cmdline")).unwrap_or_default();
-        let line = line.get(..line.len().min(MAX_COMMAND_LINE)).unwrap_or_default();
+        let line = fs::read(proc_dir(self.pid).join("cmdline")).unwrap_or_default();
+        let line = line.get(..line.len().min(MAX_COMMAND_LINE_BYTES)).unwrap_or_default();
         let line = line.strip_suffix(b"\0").unwrap_or(line);
-        line.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec())).collect()
+        line.split(|byte| *byte == 0).map(|arg| OsString::from_vec(arg.to_vec())).collect()
     }
 
-    /// Waits for its end, and says how it ended as far as that is known.
+    /// Waits for the member to exit, and returns a description of its exit status.
     pub async fn ended(&mut self) -> String {
         match &mut self.child {
             Some(child) => match child.wait().await {
@@ -141,10 +152,11 @@ impl LastingMember {
                 Err(error) => format!("exit status unavailable: {error}"),
             },
             None => {
-                while started(self.pid).is_some_and(|now| Some(now) == self.started) {
-                    tokio::time::sleep(LOOK_EVERY).await;
+                while read_start_time(self.pid).is_some_and(|time| Some(time) == self.start_time) {
+                    tokio::time::sleep(EXIT_POLL_INTERVAL).await;
                 }
-                // It is our child all the same where this process has become another program.
+
+                // The member is still a child if this process started it and then called exec.
                 match reap(self.pid).await {
                     Some(status) => status.to_string(),
                     None => {
@@ -155,12 +167,14 @@ impl LastingMember {
         }
     }
 
-    /// Asks it to end. It hands leadership over and ends its requests first.
+    /// Sends SIGTERM to the member, which transfers leadership and finishes its requests before it
+    /// exits.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// Asks it to end, waits for `grace`, then ends it.
+    /// Sends SIGTERM and waits for the member to exit. Kills the member if it is still running
+    /// after `grace`.
     pub async fn stop(&mut self, grace: Duration) {
         self.terminate();
         if tokio::time::timeout(grace, self.ended()).await.is_err() {
@@ -170,31 +184,36 @@ impl LastingMember {
     }
 
     fn signal(&self, signal: Signal) {
-        // One that has ended needs none.
-        let _ = pidfd_send_signal(&self.process, signal);
+        // Ignore the error: a process that has already exited needs no signal.
+        let _ = pidfd_send_signal(&self.pidfd, signal);
     }
 }
 
 impl Holder {
-    /// Who holds the lock on a data directory.
+    /// Finds the holder of the lock on `data_dir`.
     ///
     /// # Errors
-    /// [`Error::System`] when that cannot be found out, above all because the file system has no
-    /// locks.
+    /// Returns [`Error::System`] if the lock cannot be tested, typically because the file system
+    /// does not support locks.
     pub fn of(data_dir: &Path) -> Result<Self, Error> {
-        let system = |source| Error::System { action: "cannot lock the data directory", source };
+        let system_error =
+            |source| Error::System { action: "cannot lock the data directory", source };
         let dir = match File::open(data_dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::Nobody),
-            other => other.map_err(system)?,
+            other => other.map_err(system_error)?,
         };
+
         match rustix::fs::flock(&dir, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(Self::Nobody),
             Err(Errno::WOULDBLOCK) => {}
-            Err(error) => return Err(system(error.into())),
+            Err(error) => return Err(system_error(error.into())),
         }
-        let path = data_dir.canonicalize().map_err(system)?;
-        match processes().find(|pid| locks(*pid, &path)) {
-            Some(pid) => LastingMember::of(pid, None).map(|member| Self::Member(Box::new(member))),
+
+        let path = data_dir.canonicalize().map_err(system_error)?;
+        match other_processes().find(|pid| holds_lock(*pid, &path)) {
+            Some(pid) => {
+                LastingMember::from_pid(pid, None).map(|member| Self::Member(Box::new(member)))
+            }
             None => Ok(Self::Unseen),
         }
     }
@@ -215,66 +234,77 @@ async fn reap(pid: Pid) -> Option<ExitStatus> {
     None
 }
 
-/// When a process was started; `None` for one that has ended. proc(5): field 3 of `stat` is the
-/// state, field 22 the start.
-fn started(pid: Pid) -> Option<u64> {
-    let text = fs::read_to_string(of(pid).join("stat")).ok()?;
-    let (_, after_name) = text.rsplit_once(')')?;
+/// Returns the start time of a process in clock ticks since boot, or `None` if it has exited.
+fn read_start_time(pid: Pid) -> Option<u64> {
+    let stat = fs::read_to_string(proc_dir(pid).join("stat")).ok()?;
+    let (_, after_name) = stat.rsplit_once(')')?;
+
+    // According to proc(5), field 3 is the process state and field 22 is the start time.
     let mut fields = after_name.split_whitespace();
-    let ended = matches!(fields.next()?, "Z" | "X");
-    fields.nth(18)?.parse().ok().filter(|_| !ended)
+    let has_exited = matches!(fields.next()?, "Z" | "X");
+    fields.nth(18)?.parse().ok().filter(|_| !has_exited)
 }
 
-/// Whether a process holds a lock on a directory. The kernel shows locks beside each descriptor.
-fn locks(pid: Pid, dir: &Path) -> bool {
-    let mut open = entries(&of(pid).join("fd"));
-    open.any(|link| {
-        let number = link.file_name().map(|number| of(pid).join("fdinfo").join(number));
-        let info = || number.and_then(|info| fs::read_to_string(info).ok());
-        fs::read_link(&link).is_ok_and(|path| path == dir)
-            && info().is_some_and(|info| info.contains("FLOCK"))
+/// Returns `true` if a process holds a lock on `dir`, according to `/proc/<pid>/fdinfo`.
+fn holds_lock(pid: Pid, dir: &Path) -> bool {
+    dir_entries(&proc_dir(pid).join("fd")).any(|descriptor| {
+        let Some(fd_number) = descriptor.file_name() else { return false };
+        let fdinfo_path = proc_dir(pid).join("fdinfo").join(fd_number);
+        fs::read_link(&descriptor).is_ok_and(|path| path == dir)
+            && fs::read_to_string(fdinfo_path).is_ok_and(|fdinfo| fdinfo.contains("FLOCK"))
     })
 }
 
-/// Becomes the member that the arguments name. Returns only when that fails.
+/// Replaces this process with the etcd member specified by `args` (see [`MemberStarter`]). Returns
+/// only on failure.
 #[must_use]
 pub fn become_member(args: impl IntoIterator<Item = OsString>) -> io::Error {
-    match prepare(args) {
+    match prepare_member_command(args) {
         Ok(mut command) => command.exec(),
         Err(error) => error,
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "it takes this process's place and starts none")]
-fn prepare(args: impl IntoIterator<Item = OsString>) -> io::Result<std::process::Command> {
-    let misused = || io::Error::other("invalid arguments for this internal command");
+/// Parses the wrapper's arguments, configures this process, and returns the etcd command to
+/// execute.
+#[expect(clippy::disallowed_methods, reason = "the command replaces this process through exec")]
+fn prepare_member_command(
+    args: impl IntoIterator<Item = OsString>,
+) -> io::Result<std::process::Command> {
+    let usage_error = || io::Error::other("invalid arguments for this internal command");
     let mut args = args.into_iter();
     let parent = args.next().and_then(|text| text.to_str()?.parse().ok()).and_then(Pid::from_raw);
-    let parent = parent.ok_or_else(misused)?;
-    let stops = args.next().ok_or_else(misused)?.as_bytes() == b"stop";
-    let program = args.next().ok_or_else(misused)?;
-    if stops {
+    let parent = parent.ok_or_else(usage_error)?;
+    let stops_with_parent = args.next().ok_or_else(usage_error)?.as_bytes() == b"stop";
+    let program = args.next().ok_or_else(usage_error)?;
+
+    if stops_with_parent {
         rustix::process::set_parent_process_death_signal(Some(Signal::TERM))?;
-        // Had the parent ended before, nobody would send the signal.
+        // If the parent exited before the call above, the signal will never be sent.
         if rustix::process::getppid() != Some(parent) {
             return Err(io::Error::other("the parent process has already exited"));
         }
     }
-    // A Ctrl-C at our terminal is for us: what becomes of the member is our decision.
+
+    // Start a new session, so that Ctrl-C reaches only the parent, which decides whether to stop
+    // the member.
     let _ = rustix::process::setsid();
+
     let mut command = std::process::Command::new(program);
     command.args(args);
     Ok(command)
 }
 
-fn lock(data_dir: &Path) -> io::Result<File> {
+/// Locks a data directory exclusively, and returns the open file that holds the lock.
+fn lock_data_dir(data_dir: &Path) -> io::Result<File> {
     let dir = File::open(data_dir)?;
-    for _ in 0..LOCK_TRIES {
+    for _ in 0..MAX_LOCK_ATTEMPTS {
         match rustix::fs::flock(&dir, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) => std::thread::sleep(LOCK_PAUSE),
+            Err(Errno::WOULDBLOCK) => std::thread::sleep(LOCK_RETRY_INTERVAL),
             other => return other.map(|()| dir).map_err(io::Error::from),
         }
     }
-    let place = data_dir.display();
-    Err(io::Error::other(format!("{place} is locked by another etcd process")))
+
+    let path = data_dir.display();
+    Err(io::Error::other(format!("{path} is locked by another etcd process")))
 }

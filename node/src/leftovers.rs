@@ -1,5 +1,4 @@
-//! Processes of this machine: those that a run of ours left behind when it was killed, those that
-//! use a database, and those that run a program.
+//! Finds processes through `/proc`, by working directory, open database or command line.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -10,99 +9,109 @@ use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-/// How often it is looked whether they are gone.
-const POLL: Duration = Duration::from_millis(10);
-/// What SIGKILL takes at most, where the disk is slow.
-const PATIENCE: u32 = 1000;
+/// The time between checks for whether killed processes have exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The maximum number of checks for killed processes, which can take seconds to exit on a slow
+/// disk.
+const MAX_POLLS: u32 = 1000;
 
-/// Kills the processes that work in a directory or below it, and waits until they are gone. Those
-/// of other users are left alone. Gives how many there were.
+/// Kills the processes whose working directory is in `dir`, waits for them to exit, and returns
+/// their number.
+///
+/// This cleans up after an etcdr process that was killed. Other users' processes are left alone.
 pub async fn end_processes_in(dir: &Path) -> usize {
-    let mut ended = 0;
-    for _ in 0..PATIENCE {
-        let found: Vec<Pid> = processes().filter(|pid| works_in(*pid, dir)).collect();
-        if found.is_empty() {
+    let mut killed_count = 0;
+    for _ in 0..MAX_POLLS {
+        let pids: Vec<Pid> = other_processes().filter(|pid| has_cwd_in(*pid, dir)).collect();
+        if pids.is_empty() {
             break;
         }
-        ended = ended.max(found.len());
-        for pid in found {
-            // The number may be another process's by the time of the signal; a handle is not.
+        killed_count = killed_count.max(pids.len());
+
+        for pid in pids {
+            // A PID can be reused before the signal is sent, but a pidfd cannot.
             let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
-            if works_in(pid, dir) {
+            if has_cwd_in(pid, dir) {
                 let _ = pidfd_send_signal(process, Signal::KILL);
             }
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    ended
+    killed_count
 }
 
-/// Databases of members that run on this machine, as far as this process may look.
+/// Returns the paths of the etcd databases that are open on this host. Only processes that the
+/// current user may inspect are searched.
 #[must_use]
 pub fn databases_in_use() -> Vec<PathBuf> {
-    let files = processes().flat_map(|pid| entries(&of(pid).join("fd")));
-    let mut found: Vec<_> = files
-        .filter_map(|file| fs::read_link(file).ok())
+    let descriptors = other_processes().flat_map(|pid| dir_entries(&proc_dir(pid).join("fd")));
+    let mut databases: Vec<_> = descriptors
+        .filter_map(|descriptor| fs::read_link(descriptor).ok())
         .filter(|path| path.ends_with("member/snap/db"))
         .collect();
-    found.sort();
-    found.dedup();
-    found
+
+    databases.sort();
+    databases.dedup();
+    databases
 }
 
-/// Whether a process runs a program of this name with this argument, in a container or outside.
+/// Returns `true` if any process, inside or outside a container, runs `program` with `argument`.
 #[must_use]
 #[deprecated(note = "use `ProcessFilter::is_running`")]
 pub fn runs(program: &str, argument: &str) -> bool {
-    processes().any(|pid| has_command(pid, program, argument))
+    other_processes().any(|pid| has_command(pid, program, argument))
 }
 
-/// Asks the processes that run a program with this argument to end (SIGTERM). Gives how many there
-/// were.
+/// Sends SIGTERM to the processes that run `program` with `argument`, and returns their number.
 #[must_use]
 #[deprecated(note = "use `ProcessFilter::terminate`")]
 pub fn ask_to_end(program: &str, argument: &str) -> usize {
-    let asked = |pid: &Pid| {
-        // The number may be another process's by the time of the signal; a handle is not.
+    let terminate_if_matching = |pid: &Pid| {
+        // A PID can be reused before the signal is sent, but a pidfd cannot.
         let Ok(process) = pidfd_open(*pid, PidfdFlags::empty()) else { return false };
         has_command(*pid, program, argument) && pidfd_send_signal(process, Signal::TERM).is_ok()
     };
-    processes().filter(asked).count()
+    other_processes().filter(terminate_if_matching).count()
 }
 
 fn has_command(pid: Pid, program: &str, argument: &str) -> bool {
-    /// More than any command line has, in bytes.
-    const MOST: u64 = 64 << 10;
+    const MAX_COMMAND_LINE_BYTES: u64 = 64 << 10;
+
     let mut bytes = Vec::new();
-    let read = File::open(of(pid).join("cmdline"))
-        .and_then(|file| file.take(MOST).read_to_end(&mut bytes));
-    let mut words = bytes.split(|byte| *byte == 0);
-    let name = words.next().map(|word| Path::new(OsStr::from_bytes(word)).file_name());
-    read.is_ok()
-        && name == Some(Some(program.as_ref()))
-        && words.any(|word| word == argument.as_bytes())
+    let read_result = File::open(proc_dir(pid).join("cmdline"))
+        .and_then(|file| file.take(MAX_COMMAND_LINE_BYTES).read_to_end(&mut bytes));
+
+    let mut args = bytes.split(|byte| *byte == 0);
+    let program_name = args.next().map(|arg| Path::new(OsStr::from_bytes(arg)).file_name());
+    read_result.is_ok()
+        && program_name == Some(Some(program.as_ref()))
+        && args.any(|arg| arg == argument.as_bytes())
 }
 
-fn works_in(pid: Pid, dir: &Path) -> bool {
-    let Ok(place) = fs::read_link(of(pid).join("cwd")) else { return false };
-    // The kernel adds this to the name of a directory that was removed.
-    let name = place.as_os_str().as_bytes();
-    let name = name.strip_suffix(b" (deleted)").unwrap_or(name);
-    Path::new(OsStr::from_bytes(name)).starts_with(dir)
+/// Returns `true` if the working directory of a process is `dir` or one of its subdirectories.
+fn has_cwd_in(pid: Pid, dir: &Path) -> bool {
+    let Ok(cwd) = fs::read_link(proc_dir(pid).join("cwd")) else { return false };
+
+    // The kernel appends " (deleted)" to the path of a directory that has been removed.
+    let cwd = cwd.as_os_str().as_bytes();
+    let cwd = cwd.strip_suffix(b" (deleted)").unwrap_or(cwd);
+    Path::new(OsStr::from_bytes(cwd)).starts_with(dir)
 }
 
-pub(crate) fn of(pid: Pid) -> PathBuf {
+/// Returns the path `/proc/<pid>`.
+pub(crate) fn proc_dir(pid: Pid) -> PathBuf {
     Path::new("/proc").join(pid.as_raw_nonzero().to_string())
 }
 
-/// All others than this one.
-pub(crate) fn processes() -> impl Iterator<Item = Pid> {
-    let own = rustix::process::getpid();
-    entries(Path::new("/proc"))
+/// Returns the IDs of all visible processes except the current one.
+pub(crate) fn other_processes() -> impl Iterator<Item = Pid> {
+    let own_pid = rustix::process::getpid();
+    dir_entries(Path::new("/proc"))
         .filter_map(|path| path.file_name()?.to_str()?.parse().ok().and_then(Pid::from_raw))
-        .filter(move |pid| *pid != own)
+        .filter(move |pid| *pid != own_pid)
 }
 
-pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+/// Returns the paths of the entries in a directory, ignoring any I/O errors.
+pub(crate) fn dir_entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }

@@ -1,48 +1,48 @@
-//! One etcd node, remote or ours: talk to it, run it.
+//! An etcd client, and a manager for local etcd processes.
 //!
-//! This is the only crate that speaks gRPC to etcd and the only one that starts processes. A
-//! [`Client`] holds one connection to one endpoint, on purpose: whoever takes a backup must know
-//! which member answered, so there is no balancing and no failover here.
+//! This is the only crate that sends gRPC requests to etcd, and the only one that starts processes.
+//! A [`Client`] connects to exactly one endpoint. There is deliberately no load balancing or
+//! failover, because a backup must record which member it came from.
 //!
-//! The layers, in reading order:
+//! # Layers
 //!
-//! - [`ConnectOptions`] are what etcdctl takes as flags. `endpoint` parses where to connect, `tls`
-//!   reads the files, `dial` connects and remembers why TLS failed.
-//! - `connection` is one channel with its login token and the shapes of a call; `call` is the table
-//!   of the calls that we use, each with the limit of its answer; `call_context` turns a failure
-//!   into an [`Error`] that names the endpoint and the cause.
-//! - [`Client`] only reads. Keys are written by a [`Writer`], which demos and drills ask for and
-//!   the agent never does; [`Maintenance`] defragments and compacts. [`Metrics`] reads a few of the
-//!   member's Prometheus metrics.
-//! - [`SnapshotStream`] gives the bytes of a snapshot file, and fails on every stream that is cut,
-//!   stuck or out of step.
-//!   [`Membership`] changes who belongs to the cluster.
-//! - [`EtcdBinary`] finds the etcd programs of this machine, and [`LocalCluster`] runs real members
-//!   from data directories that exist or that etcd makes. A [`LastingMember`] is one that people
-//!   depend on: it outlives us, and is found again.
+//! - [`ConnectOptions`] mirrors the connection flags of etcdctl. `options` parses the endpoint,
+//!   `tls` loads the certificate files, and `dial` connects and records the cause of a TLS failure.
+//! - `connection` holds a gRPC channel and its authentication token. `call` lists the RPCs and
+//!   their response size limits. `call_context` converts a failure into an [`Error`] that includes
+//!   the endpoint and the cause.
+//! - [`Client`] only reads. [`Writer`] writes keys; demos and drills use it, but the agent never
+//!   does. [`Maintenance`] defragments and compacts, and [`Membership`] adds and removes members.
+//!   [`Metrics`] reads a few of a member's Prometheus metrics.
+//! - [`SnapshotStream`] yields the bytes of a snapshot file. It fails if the stream is truncated,
+//!   stalled or inconsistent.
+//! - [`EtcdBinary`] finds the etcd binaries on this host, and [`LocalCluster`] runs members on new
+//!   or existing data directories. A [`LastingMember`] is a production member, which can outlive
+//!   this process and be adopted by a later one.
 //!
-//! What always holds:
+//! # Invariants
 //!
-//! - Every call has a time limit, and every answer a limit of its size. A stream has no limit of
-//!   its length, but it must progress.
-//! - A login token that etcd no longer knows is renewed once, and no other failure is repeated
-//!   here: only the caller knows whether another try is of use.
-//! - Certificates are read at each connection, so that rotated files are followed. Passwords and
+//! - Every request has a timeout, and every response has a size limit. A stream may have any
+//!   length, but it must make progress.
+//! - A stale authentication token is renewed once. No other failed request is retried, because only
+//!   the caller can decide whether a retry is useful.
+//! - Certificates are read for each new connection, so rotated files take effect. Passwords and
 //!   tokens are never printed.
-//! - A process that is started here is killed when its handle is dropped, with a [`ChildStarter`]
-//!   also when this process is killed (a [`LastingMember`] runs on), and gets none of the caller's
-//!   environment: `ETCDCTL_*` variables are for the cluster that is backed up.
+//! - A child process other than a [`LastingMember`] is killed when its handle is dropped. With a
+//!   [`ChildStarter`], the child is also killed when this process is killed.
+//! - A child process does not inherit this process's environment, whose `ETCDCTL_*` variables refer
+//!   to the cluster that is being backed up.
 //!
-//! Begin with [`Client::connect`] and [`Client::snapshot`].
+//! Start with [`Client::connect`] and [`Client::snapshot`].
 //!
 //! ```
 //! use etcdr_node::ConnectOptions;
 //!
-//! // Endpoints are spelled as for etcdctl; nothing is connected yet.
-//! for good in ["127.0.0.1:2379", "https://etcd-0.example:2379", "unix:///run/etcd.sock"] {
-//!     assert!(ConnectOptions::new(good).check().is_ok(), "{good}");
+//! // Endpoints use etcdctl's syntax. Checking an endpoint does not connect to it.
+//! for endpoint in ["127.0.0.1:2379", "https://etcd-0.example:2379", "unix:///run/etcd.sock"] {
+//!     assert!(ConnectOptions::new(endpoint).check().is_ok(), "{endpoint}");
 //! }
-//! // What would mislead is refused, and a password in it is not repeated.
+//! // Credentials in an endpoint are rejected, and the error does not reveal the password.
 //! let error = ConnectOptions::new("http://root:secret@127.0.0.1:2379").check().unwrap_err();
 //! assert!(error.to_string().contains("--user"));
 //! assert!(!error.to_string().contains("secret"));
@@ -94,7 +94,7 @@ pub use process::{ShellOutput, Surroundings, ToolOutput, shell};
 pub use snapshot::SnapshotStream;
 pub use tls::{client_config, private_key};
 pub use trust::certificate_expires;
-pub use trust::of_clients as trust_of_clients;
+pub use trust::client_cert_verifier as trust_of_clients;
 pub use watch::{Change, Watch, Watched};
 pub use writer::GuardedChange;
 pub use writer::Maintenance;

@@ -1,4 +1,4 @@
-//! Finds the etcd programs of this machine.
+//! Finds the etcd binaries on this host.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use etcdr_schemas::EtcdVersion;
 use crate::error::Error;
 use crate::process::{self, ToolOutput};
 
-/// An etcd server program and the tools beside it.
+/// An etcd server binary and the tools installed alongside it.
 #[derive(Debug, Clone)]
 pub struct EtcdBinary {
     etcd: PathBuf,
@@ -18,12 +18,12 @@ pub struct EtcdBinary {
     version: EtcdVersion,
 }
 
-/// The tools that come with etcd.
+/// A command-line tool that ships with etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tool {
-    /// The client.
+    /// The command-line client.
     Etcdctl,
-    /// The offline tool, from etcd 3.5 on.
+    /// The offline utility, available since etcd 3.5.
     Etcdutl,
 }
 
@@ -36,80 +36,90 @@ impl Tool {
     }
 }
 
-/// Folders with an etcd that are asked for their version.
+/// The maximum number of etcd versions that [`EtcdBinary::locate_all`] inspects.
 const MAX_VERSIONS: usize = 64;
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl EtcdBinary {
-    /// Finds `etcd` in a directory, or, when none is given, in a search path as the `PATH` variable
-    /// holds it, and asks for its version. The tools are taken from the same directory only, so
-    /// that their version is that of the server.
+    /// Finds `etcd` and queries its version. Searches `dir` if it is set, and otherwise `path`,
+    /// which has the format of the `PATH` variable.
+    ///
+    /// The tools are taken only from the same directory, so that their version matches the
+    /// server's.
     ///
     /// # Errors
-    /// [`Error::BinaryMissing`], and [`Error::Run`] for a program that is not an etcd.
+    /// Returns [`Error::BinaryMissing`] if there is no `etcd` binary, and [`Error::Run`] if the
+    /// binary does not report an etcd version.
     pub async fn locate(dir: Option<&Path>, path: Option<&OsStr>) -> Result<Self, Error> {
         let dirs: Vec<PathBuf> = match (dir, path) {
             (Some(dir), _) => vec![dir.to_owned()],
-            // Relative entries would run whatever is in the working directory.
+            // Skip relative entries, which could run any file in the working directory.
             (None, Some(path)) => {
                 std::env::split_paths(path).filter(|dir| dir.is_absolute()).collect()
             }
             (None, None) => Vec::new(),
         };
+
         let bin_dir = dirs.iter().find(|dir| is_program(&dir.join("etcd")));
         let bin_dir = bin_dir.ok_or_else(|| Error::BinaryMissing {
             tool: "etcd",
             searched: dir.map_or_else(|| "PATH".into(), |dir| dir.display().to_string()),
         })?;
-        let tool = |tool: Tool| Some(bin_dir.join(tool.name())).filter(|path| is_program(path));
+
+        let find_tool =
+            |tool: Tool| Some(bin_dir.join(tool.name())).filter(|path| is_program(path));
         let etcd = bin_dir.join("etcd");
         Ok(Self {
-            version: ask_version(&etcd).await?,
-            etcdctl: tool(Tool::Etcdctl),
-            etcdutl: tool(Tool::Etcdutl),
+            version: query_version(&etcd).await?,
+            etcdctl: find_tool(Tool::Etcdctl),
+            etcdutl: find_tool(Tool::Etcdutl),
             etcd,
         })
     }
 
-    /// All that a directory holds: in itself, or in folders of its own, one for each version.
+    /// Finds the etcd binary in `dir` or, if there is none, the binaries in its subdirectories,
+    /// each of which holds one version.
     ///
     /// # Errors
-    /// [`Error::BinaryMissing`] when there is none, and [`Error::Run`] for a program that is not an
-    /// etcd.
+    /// Returns [`Error::BinaryMissing`] if there is no `etcd` binary, and [`Error::Run`] if a
+    /// binary does not report an etcd version.
     pub async fn locate_all(dir: &Path) -> Result<Vec<Self>, Error> {
         if is_program(&dir.join("etcd")) {
             return Ok(vec![Self::locate(Some(dir), None).await?]);
         }
-        let mut folders: Vec<PathBuf> =
+
+        let mut version_dirs: Vec<PathBuf> =
             dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-        folders.retain(|folder| is_program(&folder.join("etcd")));
-        folders.sort();
-        folders.truncate(MAX_VERSIONS);
-        let mut found = Vec::new();
-        for folder in folders {
-            found.push(Self::locate(Some(&folder), None).await?);
+        version_dirs.retain(|version_dir| is_program(&version_dir.join("etcd")));
+        version_dirs.sort();
+        version_dirs.truncate(MAX_VERSIONS);
+
+        let mut binaries = Vec::new();
+        for version_dir in version_dirs {
+            binaries.push(Self::locate(Some(&version_dir), None).await?);
         }
+
         let searched = dir.display().to_string();
-        if found.is_empty() {
+        if binaries.is_empty() {
             Err(Error::BinaryMissing { tool: "etcd", searched })
         } else {
-            Ok(found)
+            Ok(binaries)
         }
     }
 
-    /// Version of the server program.
+    /// Returns the version of the server binary.
     #[must_use]
     pub const fn version(&self) -> EtcdVersion {
         self.version
     }
 
-    /// Path of the server program.
+    /// Returns the path of the server binary.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.etcd
     }
 
-    /// Path of a tool, if it is there.
+    /// Returns the path of a tool, or `None` if it is not installed.
     #[must_use]
     pub fn tool(&self, tool: Tool) -> Option<&Path> {
         match tool {
@@ -118,13 +128,18 @@ impl EtcdBinary {
         }
     }
 
-    /// Runs a tool to its end, with an environment that carries no etcd settings.
+    /// Runs a tool to completion, without inheriting any etcd settings from the environment.
     ///
     /// # Errors
-    /// [`Error::BinaryMissing`] without that tool; [`Error::Run`] when it does not start, takes
-    /// longer than `limit`, or prints more than 64 MiB. A tool that fails is not an error here: see
-    /// [`ToolOutput::success`].
-    pub async fn run<I, S>(&self, tool: Tool, args: I, limit: Duration) -> Result<ToolOutput, Error>
+    /// Returns [`Error::BinaryMissing`] if the tool is not installed, and [`Error::Run`] if it
+    /// cannot be started, exceeds `timeout`, or prints more than 64 MiB. A nonzero exit status is
+    /// not an error; see [`ToolOutput::success`].
+    pub async fn run<I, S>(
+        &self,
+        tool: Tool,
+        args: I,
+        timeout: Duration,
+    ) -> Result<ToolOutput, Error>
     where
         I: IntoIterator<Item = S>,
         S: AsRef<OsStr>,
@@ -133,7 +148,7 @@ impl EtcdBinary {
             tool: tool.name(),
             searched: self.etcd.parent().unwrap_or(&self.etcd).display().to_string(),
         })?;
-        process::run(path, args, limit).await
+        process::run_to_completion(path, args, timeout).await
     }
 }
 
@@ -141,15 +156,15 @@ fn is_program(path: &Path) -> bool {
     path.is_file()
 }
 
-async fn ask_version(etcd: &Path) -> Result<EtcdVersion, Error> {
-    let output = process::run(etcd, ["--version"], VERSION_TIMEOUT).await?;
+async fn query_version(etcd: &Path) -> Result<EtcdVersion, Error> {
+    let output = process::run_to_completion(etcd, ["--version"], VERSION_TIMEOUT).await?;
     parse_version(&output.stdout).ok_or_else(|| Error::Run {
         program: etcd.to_owned(),
         reason: "its --version output does not contain an etcd version".into(),
     })
 }
 
-/// `etcd Version: 3.5.30`, on the first line.
+/// Parses the output of `etcd --version`, which starts with a line like `etcd Version: 3.5.30`.
 fn parse_version(stdout: &str) -> Option<EtcdVersion> {
     stdout.lines().next()?.strip_prefix("etcd Version: ")?.trim().parse().ok()
 }
@@ -159,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_etcd_prints_its_version_like_etcd() {
+    fn parse_version_accepts_only_etcd_output() {
         let version = parse_version("etcd Version: 3.4.23\nGit SHA: x\n").unwrap();
         assert_eq!(version, "3.4.23".parse().unwrap());
         assert!(parse_version("GNU coreutils 9.1").is_none());
@@ -167,10 +182,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_there_is_none_says_so() {
+    async fn locate_reports_a_missing_binary() {
         let dir = tempfile::tempdir().unwrap();
         let error = EtcdBinary::locate(Some(dir.path()), None).await.unwrap_err();
         assert!(error.to_string().contains(&dir.path().display().to_string()), "{error}");
+
         let path = Some(OsStr::new("relative:"));
         let error = EtcdBinary::locate(None, path).await.unwrap_err();
         assert!(matches!(error, Error::BinaryMissing { .. }), "{error}");

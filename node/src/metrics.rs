@@ -1,5 +1,5 @@
-//! The few of a member's Prometheus metrics that show how fast its disk is, and whether it streams
-//! a snapshot. Names and units are facts of etcd.
+//! Reads a member's Prometheus metrics for disk latency, backend quota and open snapshot streams.
+//! etcd defines the metric names and units.
 
 use std::time::Duration;
 
@@ -9,100 +9,114 @@ use crate::error::Error;
 use crate::http;
 use crate::options::ConnectOptions;
 
-/// Most buckets that a histogram is read with; etcd has fourteen.
+/// The maximum number of buckets in a histogram. etcd's histograms have 14.
 const MAX_BUCKETS: usize = 64;
-/// Longest line, in bytes: etcd's labels are short.
-const MAX_LINE: usize = 16 << 10;
+/// The maximum length of a line in the metrics output. etcd's lines are far shorter.
+const MAX_LINE_BYTES: usize = 16 << 10;
 
-const WAL_FSYNC: &str = "etcd_disk_wal_fsync_duration_seconds_bucket";
-const BACKEND_COMMIT: &str = "etcd_disk_backend_commit_duration_seconds_bucket";
-const QUOTA: &str = "etcd_server_quota_backend_bytes";
-/// Calls that began and calls that ended, in all versions from 3.4 on, with any `--metrics`. Both
-/// begin at 0 with the process.
-const STARTED: &str = "grpc_server_started_total";
-const HANDLED: &str = "grpc_server_handled_total";
-/// The label of the one call that is counted.
-const SNAPSHOT: &str = "grpc_method=\"Snapshot\"";
+const WAL_FSYNC_METRIC: &str = "etcd_disk_wal_fsync_duration_seconds_bucket";
+const BACKEND_COMMIT_METRIC: &str = "etcd_disk_backend_commit_duration_seconds_bucket";
+const QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
+/// The counter of started RPCs. etcd 3.4 and later export it with any `--metrics` setting, and it
+/// starts at 0 with the process.
+const RPCS_STARTED_METRIC: &str = "grpc_server_started_total";
+/// The counter of completed RPCs, which etcd exports alongside the counter of started RPCs.
+const RPCS_HANDLED_METRIC: &str = "grpc_server_handled_total";
+/// The label that selects the Snapshot RPC in the RPC counters.
+const SNAPSHOT_METHOD_LABEL: &str = "grpc_method=\"Snapshot\"";
 
-/// What a member's metrics say at one moment.
+/// A sample of an etcd member's metrics.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Metrics {
-    /// Times of the write-ahead log's fsync, since the member started.
+    /// The durations of WAL fsync calls since the member started.
     pub wal_fsync: Histogram,
-    /// Times of the database's commits, since the member started.
+    /// The durations of database commits since the member started.
     pub backend_commit: Histogram,
-    /// The database's quota in bytes; absent where the member does not report it.
+    /// The backend quota in bytes, or `None` if the member does not report it.
     pub quota: Option<u64>,
-    /// Snapshot streams that it has open, to any client; absent where the member does not report
-    /// them. One that has just ended may still be counted for a moment.
+    /// The number of snapshot streams open to any client, or `None` if the member does not report
+    /// it. A stream that has just ended may still be counted briefly.
     pub snapshot_streams: Option<u64>,
 }
 
-/// Counts of times, by upper bounds.
+/// A cumulative Prometheus histogram of durations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Histogram {
-    /// Upper bound in seconds, and the number of all times up to it. Both rise.
+    /// The upper bound in seconds and the cumulative count of each bucket, in ascending order.
     buckets: Vec<(f64, u64)>,
 }
 
-/// What is wrong with a line that is needed.
+/// An error parsing Prometheus metrics.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
-    /// It is too long.
+    /// A line exceeds the length limit.
     #[error("a line in the metrics output is too long")]
     LongLine,
-    /// It has no value, or no bound.
+    /// The named metric has a missing or invalid value or bucket bound.
     #[error("the metric {0} is malformed")]
     Malformed(String),
-    /// It is one bucket too many.
+    /// A histogram has too many buckets.
     #[error("a histogram in the metrics output has too many buckets")]
     ManyBuckets,
-    /// Its bound or its count is below the one before.
+    /// A histogram's bucket bounds or counts are not in ascending order.
     #[error("the metrics output contains a histogram whose buckets are not in ascending order")]
     NotRising,
 }
 
 impl Metrics {
-    /// Reads Prometheus' text format. Other metrics are skipped.
+    /// Parses metrics in the Prometheus text format, ignoring those that etcdr does not use.
     ///
     /// # Errors
-    /// What is wrong with a line that is needed.
+    /// Returns an error if a line is too long or a metric that etcdr uses is malformed.
     pub fn parse(text: &[u8]) -> Result<Self, MetricsError> {
         let mut metrics = Self::default();
-        let (mut started, mut handled) = (None::<u64>, 0u64);
+        let mut started = None::<u64>;
+        let mut handled = 0u64;
+
         for line in text.split(|byte| *byte == b'\n') {
-            if line.len() > MAX_LINE {
+            if line.len() > MAX_LINE_BYTES {
                 return Err(MetricsError::LongLine);
             }
             let Ok(line) = std::str::from_utf8(line) else { continue };
             let line = line.trim();
             let name = line.split(['{', ' ', '\t']).next().unwrap_or_default();
-            let wrong = || MetricsError::Malformed(name.to_owned());
+
+            let malformed = || MetricsError::Malformed(name.to_owned());
             match name {
-                WAL_FSYNC => metrics.wal_fsync.add(bucket(line).ok_or_else(wrong)?)?,
-                BACKEND_COMMIT => metrics.backend_commit.add(bucket(line).ok_or_else(wrong)?)?,
-                QUOTA => {
-                    let quota = whole(value(line).ok_or_else(wrong)?);
+                WAL_FSYNC_METRIC => {
+                    let bucket = parse_bucket(line).ok_or_else(malformed)?;
+                    metrics.wal_fsync.push_bucket(bucket)?;
+                }
+                BACKEND_COMMIT_METRIC => {
+                    let bucket = parse_bucket(line).ok_or_else(malformed)?;
+                    metrics.backend_commit.push_bucket(bucket)?;
+                }
+                QUOTA_METRIC => {
+                    let quota = float_to_count(parse_value(line).ok_or_else(malformed)?);
                     metrics.quota = quota.filter(|quota| *quota > 0);
                 }
-                STARTED | HANDLED if line.contains(SNAPSHOT) => {
-                    let count = value(line).and_then(whole).ok_or_else(wrong)?;
-                    match name {
-                        STARTED => started = Some(started.unwrap_or(0).saturating_add(count)),
-                        _ => handled = handled.saturating_add(count),
+                RPCS_STARTED_METRIC | RPCS_HANDLED_METRIC
+                    if line.contains(SNAPSHOT_METHOD_LABEL) =>
+                {
+                    let count = parse_value(line).and_then(float_to_count).ok_or_else(malformed)?;
+                    if name == RPCS_STARTED_METRIC {
+                        started = Some(started.unwrap_or(0).saturating_add(count));
+                    } else {
+                        handled = handled.saturating_add(count);
                     }
                 }
                 _ => {}
             }
         }
-        // The lines are not read at one instant: more may have ended than had begun.
+
+        // The counters are not sampled atomically, so `handled` may exceed `started`.
         metrics.snapshot_streams = started.map(|started| started.saturating_sub(handled));
         Ok(metrics)
     }
 }
 
 impl Histogram {
-    fn add(&mut self, (bound, count): (f64, u64)) -> Result<(), MetricsError> {
+    fn push_bucket(&mut self, (bound, count): (f64, u64)) -> Result<(), MetricsError> {
         if self.buckets.len() == MAX_BUCKETS {
             return Err(MetricsError::ManyBuckets);
         }
@@ -115,99 +129,109 @@ impl Histogram {
         Ok(())
     }
 
-    /// How many times were counted.
+    /// Returns the total number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.last().map_or(0, |(_, count)| *count)
     }
 
-    /// What was counted since an earlier reading of the same member; `None` when it was restarted
-    /// in between.
+    /// Returns the observations made since an `earlier` sample from the same member. Returns `None`
+    /// if the buckets differ or a count has decreased, which indicates a restart.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Option<Self> {
         if self.buckets.len() != earlier.buckets.len() {
             return None;
         }
-        let pairs = self.buckets.iter().zip(&earlier.buckets);
-        let rest = pairs.map(|((bound, now), (old, before))| {
-            if (bound - old).abs() > f64::EPSILON && bound != old {
+
+        let mut buckets = Vec::new();
+        for ((bound, count), (earlier_bound, earlier_count)) in
+            self.buckets.iter().zip(&earlier.buckets)
+        {
+            if (bound - earlier_bound).abs() > f64::EPSILON && bound != earlier_bound {
                 return None;
             }
-            Some((*bound, now.checked_sub(*before)?))
-        });
-        rest.collect::<Option<Vec<_>>>().map(|buckets| Self { buckets })
+            buckets.push((*bound, count.checked_sub(*earlier_count)?));
+        }
+        Some(Self { buckets })
     }
 
-    /// The time that a share of all, e.g. 0.99, did not exceed, evenly spread within its bucket, as
-    /// Prometheus computes it; `None` when nothing was counted. Times above the last bound count as
-    /// that bound.
+    /// Estimates the duration that a `fraction` of the observations, such as 0.99, did not exceed.
+    /// Returns `None` if there are no observations.
+    ///
+    /// Like Prometheus, this interpolates linearly within a bucket, and treats observations above
+    /// the highest finite bound as equal to that bound.
     #[must_use]
-    pub fn quantile(&self, share: f64) -> Option<Duration> {
+    pub fn quantile(&self, fraction: f64) -> Option<Duration> {
         let total = self.count();
         if total == 0 {
             return None;
         }
-        let rank = share.clamp(0.0, 1.0) * total as f64;
-        let (mut low, mut below) = (0.0f64, 0u64);
+
+        let rank = fraction.clamp(0.0, 1.0) * total as f64;
+        let mut lower_bound = 0.0f64;
+        let mut count_below = 0u64;
         for (bound, count) in &self.buckets {
-            if *count as f64 >= rank && *count > below {
+            if *count as f64 >= rank && *count > count_below {
                 if bound.is_infinite() {
                     break;
                 }
-                let part = (rank - below as f64) / (*count - below) as f64;
-                return Duration::try_from_secs_f64(low + (bound - low) * part.clamp(0.0, 1.0))
-                    .ok();
+                let position = (rank - count_below as f64) / (*count - count_below) as f64;
+                let seconds = lower_bound + (bound - lower_bound) * position.clamp(0.0, 1.0);
+                return Duration::try_from_secs_f64(seconds).ok();
             }
             if bound.is_finite() {
-                (low, below) = (*bound, *count);
+                (lower_bound, count_below) = (*bound, *count);
             }
         }
-        Duration::try_from_secs_f64(low).ok()
+        Duration::try_from_secs_f64(lower_bound).ok()
     }
 }
 
-/// Upper bound and count of a line such as `name_bucket{le="0.001"} 12`.
-fn bucket(line: &str) -> Option<(f64, u64)> {
+/// Parses the upper bound and count from a line such as `name_bucket{le="0.001"} 12`.
+fn parse_bucket(line: &str) -> Option<(f64, u64)> {
     let (_, rest) = line.split_once("le=\"")?;
     let (bound, _) = rest.split_once('"')?;
     let bound = if bound == "+Inf" { f64::INFINITY } else { bound.parse().ok()? };
-    let fits = !bound.is_nan() && bound > 0.0;
-    fits.then_some((bound, whole(value(line)?)?))
+    let is_valid_bound = !bound.is_nan() && bound > 0.0;
+    is_valid_bound.then_some((bound, float_to_count(parse_value(line)?)?))
 }
 
-/// The value of a line; a time stamp may follow it.
-fn value(line: &str) -> Option<f64> {
-    let after = line.rsplit_once('}').map_or_else(|| line.split_once([' ', '\t']), Some)?.1;
-    after.split_whitespace().next()?.parse().ok()
+/// Parses the value of a metric line, ignoring any timestamp after it.
+fn parse_value(line: &str) -> Option<f64> {
+    let (_, rest) = line.rsplit_once('}').or_else(|| line.split_once([' ', '\t']))?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
-/// Counts are printed as floating point numbers.
+/// Converts a count from the floating-point form in which Prometheus prints it. Returns `None` if
+/// the value is negative or too large to be exact.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
-fn whole(value: f64) -> Option<u64> {
-    const EXACT: f64 = 9_007_199_254_740_992.0;
-    (0.0..=EXACT).contains(&value).then_some(value as u64)
+fn float_to_count(value: f64) -> Option<u64> {
+    const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
+    (0.0..=MAX_EXACT_INTEGER).contains(&value).then_some(value as u64)
 }
 
-// Asks a member for its metrics: one HTTP/1.1 request, with the TLS files of its clients.
+// Fetching metrics over HTTP.
 
-const CALL: &str = "/metrics";
+const METRICS_PATH: &str = "/metrics";
 
 impl Metrics {
-    /// Reads the metrics of a member: those at `url` (`http://127.0.0.1:2381/metrics`), or at
-    /// `/metrics` of the endpoint. Limited to the time of a short call and to 8 MiB.
+    /// Fetches a member's metrics from `url`, such as `http://127.0.0.1:2381/metrics`, or from
+    /// `/metrics` on the client endpoint if `url` is `None`. The command timeout applies, and the
+    /// response is limited to 8 MiB.
     ///
     /// # Errors
-    /// [`Error::Config`] for a URL that is none, those of connecting, and [`Error::InvalidReply`]
-    /// for an answer that is not etcd's metrics.
+    /// Returns [`Error::Config`] if the URL is invalid, [`Error::InvalidReply`] if the response is
+    /// not valid metrics, or another error if the connection fails.
     pub async fn read(options: &ConnectOptions, url: Option<&str>) -> Result<Self, Error> {
         let (endpoint, path) = match url {
-            None => (options.endpoint.as_str(), CALL),
+            None => (options.endpoint.as_str(), METRICS_PATH),
             Some(url) => split_url(url),
         };
-        let response = http::get(options, endpoint, path, CALL).await?;
+        let response = http::get(options, endpoint, path, METRICS_PATH).await?;
+
         let invalid_reply = |what: String| Error::InvalidReply {
             endpoint: response.endpoint.clone(),
-            call: CALL,
+            call: METRICS_PATH,
             what,
         };
         if response.status != StatusCode::OK {
@@ -217,12 +241,12 @@ impl Metrics {
     }
 }
 
-/// Endpoint and path of a URL.
+/// Splits a URL into its endpoint and path. The path defaults to `/metrics`.
 fn split_url(url: &str) -> (&str, &str) {
-    let host = url.find("://").map_or(0, |at| at + 3);
-    match url.get(host..).and_then(|rest| rest.find('/')) {
-        Some(slash) => url.split_at(host + slash),
-        None => (url, CALL),
+    let host_start = url.find("://").map_or(0, |index| index + 3);
+    match url.get(host_start..).and_then(|rest| rest.find('/')) {
+        Some(slash) => url.split_at(host_start + slash),
+        None => (url, METRICS_PATH),
     }
 }
 
@@ -230,7 +254,7 @@ fn split_url(url: &str) -> (&str, &str) {
 mod tests {
     use super::*;
 
-    const TEXT: &str = "\
+    const SAMPLE_METRICS: &str = "\
 # HELP etcd_disk_wal_fsync_duration_seconds The latency.
 # TYPE etcd_disk_wal_fsync_duration_seconds histogram
 etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"} 90
@@ -244,17 +268,18 @@ go_info{version=\"a } b\"} 1
 ";
 
     #[test]
-    fn what_is_asked_for_is_read() {
-        let metrics = Metrics::parse(TEXT.as_bytes()).unwrap();
+    fn parse_reads_quota_and_histograms() {
+        let metrics = Metrics::parse(SAMPLE_METRICS.as_bytes()).unwrap();
         assert_eq!(metrics.quota, Some(2 << 30));
         assert_eq!(metrics.wal_fsync.count(), 100);
-        let near = |share, wanted: f64| {
-            let seconds = metrics.wal_fsync.quantile(share).unwrap().as_secs_f64();
-            assert!((seconds - wanted).abs() < 1e-9, "{share}: {seconds}");
+
+        let assert_quantile = |fraction, expected: f64| {
+            let seconds = metrics.wal_fsync.quantile(fraction).unwrap().as_secs_f64();
+            assert!((seconds - expected).abs() < 1e-9, "{fraction}: {seconds}");
         };
-        near(0.99, 0.003);
-        near(0.5, 0.001 * 50.0 / 90.0);
-        near(1.0, 0.004);
+        assert_quantile(0.99, 0.003);
+        assert_quantile(0.5, 0.001 * 50.0 / 90.0);
+        assert_quantile(1.0, 0.004);
         assert_eq!(metrics.backend_commit.quantile(0.99), None);
     }
 
@@ -264,41 +289,56 @@ go_info{version=\"a } b\"} 1
             let service = "grpc_service=\"etcdserverpb.Maintenance\",grpc_type=\"server_stream\"";
             format!("{name}{{{code}grpc_method=\"{method}\",{service}}} {count}\n")
         };
-        let (ok, canceled) = ("grpc_code=\"OK\",", "grpc_code=\"Canceled\",");
-        let streams = |lines: &[String]| Metrics::parse(lines.concat().as_bytes()).unwrap();
-        let handled = [line(HANDLED, ok, "Snapshot", 2), line(HANDLED, canceled, "Snapshot", 1)];
-        let [two, one] = handled;
-        let began = |count| line(STARTED, "", "Snapshot", count);
-        let others = [line(STARTED, "", "Watch", 9), line(HANDLED, ok, "Watch", 1)].concat();
-        let all = |count| streams(&[others.clone(), two.clone(), one.clone(), began(count)]);
-        assert_eq!(all(3).snapshot_streams, Some(0));
-        assert_eq!(all(5).snapshot_streams, Some(2));
-        assert_eq!(all(2).snapshot_streams, Some(0), "read between two counts");
-        assert_eq!(streams(&[others.clone(), two.clone()]).snapshot_streams, None);
-        let bad = format!("{STARTED}{{{SNAPSHOT}}} x");
-        assert!(Metrics::parse(bad.as_bytes()).is_err());
+        let ok = "grpc_code=\"OK\",";
+        let canceled = "grpc_code=\"Canceled\",";
+        let parse_lines = |lines: &[String]| Metrics::parse(lines.concat().as_bytes()).unwrap();
+        let handled_ok = line(RPCS_HANDLED_METRIC, ok, "Snapshot", 2);
+        let handled_canceled = line(RPCS_HANDLED_METRIC, canceled, "Snapshot", 1);
+        let started = |count| line(RPCS_STARTED_METRIC, "", "Snapshot", count);
+        let watch_lines =
+            [line(RPCS_STARTED_METRIC, "", "Watch", 9), line(RPCS_HANDLED_METRIC, ok, "Watch", 1)]
+                .concat();
+        let metrics_with_started = |count| {
+            parse_lines(&[
+                watch_lines.clone(),
+                handled_ok.clone(),
+                handled_canceled.clone(),
+                started(count),
+            ])
+        };
+
+        assert_eq!(metrics_with_started(3).snapshot_streams, Some(0));
+        assert_eq!(metrics_with_started(5).snapshot_streams, Some(2));
+        assert_eq!(metrics_with_started(2).snapshot_streams, Some(0), "read between two counts");
+        assert_eq!(parse_lines(&[watch_lines.clone(), handled_ok.clone()]).snapshot_streams, None);
+
+        let malformed = format!("{RPCS_STARTED_METRIC}{{{SNAPSHOT_METHOD_LABEL}}} x");
+        assert!(Metrics::parse(malformed.as_bytes()).is_err());
     }
 
     #[test]
-    fn only_what_came_since_counts() {
+    fn since_excludes_earlier_observations() {
         let histogram = |counts: [u64; 3]| {
             let bounds = [0.1, 1.0, f64::INFINITY];
             Histogram { buckets: bounds.into_iter().zip(counts).collect() }
         };
-        let (before, now) = (histogram([1000, 1000, 1000]), histogram([1000, 1010, 1010]));
+        let before = histogram([1000, 1000, 1000]);
+        let now = histogram([1000, 1010, 1010]);
+
         assert!(now.quantile(0.99).unwrap() < Duration::from_millis(100));
         assert!(now.since(&before).unwrap().quantile(0.99).unwrap() > Duration::from_millis(900));
         assert_eq!(before.since(&now), None, "it was restarted");
         assert_eq!(now.since(&Histogram::default()), None);
         assert_eq!(now.since(&now).unwrap().quantile(0.99), None);
-        // Above the last bound.
+
+        // Observations above the highest finite bound count as that bound.
         assert_eq!(histogram([0, 0, 7]).quantile(0.99), Some(Duration::from_secs(1)));
     }
 
     #[test]
-    fn what_is_malformed_is_refused() {
+    fn parse_rejects_malformed_metrics() {
         let name = "etcd_disk_wal_fsync_duration_seconds_bucket";
-        let bad = [
+        let cases = [
             format!("{name} 3"),
             format!("{name}{{le=\"x\"}} 3"),
             format!("{name}{{le=\"NaN\"}} 3"),
@@ -306,10 +346,10 @@ go_info{version=\"a } b\"} 1
             format!("{name}{{le=\"1\"}}"),
             format!("{name}{{le=\"1\"}} 3\n{name}{{le=\"1\"}} 3"),
             format!("{name}{{le=\"1\"}} 3\n{name}{{le=\"2\"}} 2"),
-            "x".repeat(MAX_LINE + 1),
+            "x".repeat(MAX_LINE_BYTES + 1),
             (1..100).map(|n| format!("{name}{{le=\"{n}\"}} {n}\n")).collect(),
         ];
-        for text in bad {
+        for text in cases {
             assert!(Metrics::parse(text.as_bytes()).is_err(), "{text}");
         }
         assert_eq!(Metrics::parse(b"\xff\xfe\n{}{ \n").unwrap(), Metrics::default());

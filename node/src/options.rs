@@ -1,4 +1,4 @@
-//! How to reach an etcd: what etcdctl takes as flags.
+//! Options for connecting to etcd, and parsing of endpoints.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,50 +8,50 @@ use tonic::codegen::http::Uri;
 
 use crate::error::Error;
 
-/// Connection options, named as etcdctl names its flags.
+/// Options for connecting to etcd, named after the corresponding etcdctl flags.
 ///
-/// Certificates are read when a connection is made; a long-running caller that connects again for
-/// every task thereby follows rotated files.
+/// Certificates are read for each new connection, so a long-running caller that reconnects for
+/// every task picks up rotated files.
 #[derive(Clone)]
 pub struct ConnectOptions {
-    /// One endpoint as etcd spells it: `127.0.0.1:2379`, `http://…`, `https://…`, `unix://…`,
-    /// `unixs://…`. Without a scheme, TLS is used when one of `cacert`, `cert` and `key` is given.
+    /// A single endpoint in etcd's syntax: `127.0.0.1:2379`, `http://…`, `https://…`, `unix://…` or
+    /// `unixs://…`. An endpoint without a scheme uses TLS if `cacert`, `cert` or `key` is set.
     pub endpoint: String,
-    /// PEM bundle of the authorities that may have signed the server's certificate. Without it,
-    /// those of the operating system.
+    /// The PEM CA bundle for verifying the server's certificate, or `None` to use the system's CAs.
     pub cacert: Option<PathBuf>,
-    /// PEM certificate to present to the server.
+    /// The PEM client certificate to present to the server.
     pub cert: Option<PathBuf>,
-    /// PEM key of `cert`.
+    /// The PEM private key for `cert`.
     pub key: Option<PathBuf>,
-    /// Name of an etcd user, or `name:password`.
+    /// The name of an etcd user, or `name:password`.
     pub user: Option<String>,
-    /// Its password.
+    /// The password for `user`.
     pub password: Option<String>,
     /// An authentication token, such as a JWT. It replaces `user` and `password`, and is never
     /// renewed.
     pub token: Option<String>,
-    /// The name that the server's certificate must contain, in place of the endpoint's host.
+    /// The name to verify the server's certificate against, or `None` to use the endpoint's host.
     pub server_name: Option<String>,
-    /// Time limit for connecting, TLS handshake included.
+    /// The timeout for connecting, including the TLS handshake.
     pub dial_timeout: Duration,
-    /// Time limit for a short call. Calls that walk the whole database (HashKV, defragment,
-    /// compaction) get thirty times as long.
+    /// The timeout for a request. Requests that scan the entire database (HashKV, defragmentation
+    /// and compaction) get 30 times as long.
     pub command_timeout: Duration,
-    /// Time between two pings of a connection with calls on it, at least 1 s. etcd hangs up where
-    /// they come more often than its `--grpc-keepalive-min-time` allows.
+    /// The time between keepalive pings while requests are active, at least 1 second. etcd closes
+    /// the connection if pings are more frequent than its `--grpc-keepalive-min-time` allows.
     pub keepalive_time: Duration,
 }
 
 impl ConnectOptions {
-    /// More than etcdctl's 2 s: a busy machine, a slow name server and a TLS handshake add up.
+    /// The default dial timeout. It exceeds etcdctl's 2 seconds to allow for a busy host, a slow
+    /// name server and the TLS handshake.
     pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-    /// Long enough for a leader election to end.
+    /// The default command timeout, which is long enough for a leader election to finish.
     pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-    /// Twice what etcd allows by default.
+    /// The default keepalive interval, which is twice the minimum that etcd allows by default.
     pub const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 
-    /// Options with the default time limits, without TLS files and without a user.
+    /// Creates options with the default timeouts, no TLS files and no user.
     #[must_use]
     pub fn new(endpoint: impl Into<String>) -> Self {
         Self {
@@ -69,15 +69,15 @@ impl ConnectOptions {
         }
     }
 
-    /// Whether the endpoint can be parsed; nothing is connected.
+    /// Validates the endpoint's syntax without connecting.
     ///
     /// # Errors
-    /// [`Error::Config`] with what is wrong with it.
+    /// Returns [`Error::Config`] if the endpoint is invalid.
     pub fn check(&self) -> Result<(), Error> {
-        Target::parse(&self.endpoint, self.has_tls_files()).map(drop)
+        DialTarget::parse(&self.endpoint, self.has_tls_files()).map(drop)
     }
 
-    /// These options for another endpoint, e.g. another member of the cluster.
+    /// Returns a copy of these options with a different endpoint, such as another cluster member.
     #[must_use]
     pub fn at(&self, endpoint: impl Into<String>) -> Self {
         Self { endpoint: endpoint.into(), ..self.clone() }
@@ -88,7 +88,7 @@ impl ConnectOptions {
     }
 }
 
-/// Everything but the secrets: `user` may hold a password too.
+/// Omits secrets, including a password that is part of `user`.
 impl fmt::Debug for ConnectOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConnectOptions")
@@ -104,95 +104,107 @@ impl fmt::Debug for ConnectOptions {
     }
 }
 
-// What an endpoint's text means: where to connect, and whether TLS is spoken there.
+// Endpoint parsing.
 
-/// A parsed endpoint.
+/// A parsed endpoint: the address to connect to, and whether to use TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Target {
-    /// The text that the user gave, for messages.
+pub(crate) struct DialTarget {
+    /// The endpoint as the user specified it, for use in messages.
     pub(crate) label: String,
-    /// `http` or `https`, with the host that TLS verifies. Made up for sockets.
+    /// An `http` or `https` URI with the host name that TLS verifies. For a Unix socket, the URI is
+    /// synthesized.
     pub(crate) uri: Uri,
-    /// The socket file, for `unix` and `unixs`.
+    /// The socket path, for the `unix` and `unixs` schemes.
     pub(crate) socket: Option<PathBuf>,
 }
 
-impl Target {
-    /// Parses an endpoint as etcd spells it. `tls_files` decides what an endpoint without a scheme
-    /// means.
-    pub(crate) fn parse(text: &str, tls_files: bool) -> Result<Self, Error> {
+impl DialTarget {
+    /// Parses an endpoint in etcd's syntax. An endpoint without a scheme uses TLS if
+    /// `has_tls_files` is `true`.
+    pub(crate) fn parse(text: &str, has_tls_files: bool) -> Result<Self, Error> {
         let text = text.trim();
-        let split = split_scheme(text);
-        // The path of a socket may hold anything; a list has further schemes in it.
-        let is_socket = split.is_some_and(|(scheme, rest)| {
+        let scheme_and_rest = split_scheme(text);
+
+        // A socket path may contain any character, including `@` and `,`. Only a second scheme
+        // marks it as a list.
+        let is_socket = scheme_and_rest.is_some_and(|(scheme, rest)| {
             matches!(scheme.to_ascii_lowercase().as_str(), "unix" | "unixs")
                 && !rest.contains("://")
         });
         if !is_socket {
-            refuse_users_and_lists(text)?;
+            reject_credentials_and_lists(text)?;
         }
-        let Some((scheme, rest)) = split else {
-            return Self::over_tcp(text, if tls_files { "https" } else { "http" }, text, true);
+
+        let Some((scheme, rest)) = scheme_and_rest else {
+            return Self::parse_tcp(text, if has_tls_files { "https" } else { "http" }, text, true);
         };
         match scheme.to_ascii_lowercase().as_str() {
-            "http" => Self::over_tcp(text, "http", rest, false),
-            "https" => Self::over_tcp(text, "https", rest, false),
-            "unix" => Self::over_socket(text, "http", rest),
-            "unixs" => Self::over_socket(text, "https", rest),
-            _ => Err(invalid(text, "the scheme must be http, https, unix or unixs")),
+            "http" => Self::parse_tcp(text, "http", rest, false),
+            "https" => Self::parse_tcp(text, "https", rest, false),
+            "unix" => Self::parse_socket(text, "http", rest),
+            "unixs" => Self::parse_socket(text, "https", rest),
+            _ => Err(invalid_endpoint(text, "the scheme must be http, https, unix or unixs")),
         }
     }
 
-    /// Whether TLS is spoken there.
+    /// Returns `true` if the endpoint uses TLS.
     pub(crate) fn is_tls(&self) -> bool {
         self.uri.scheme_str() == Some("https")
     }
 
-    /// Host, without the brackets of an IPv6 address.
+    /// Returns the host, without the brackets around an IPv6 address.
     pub(crate) fn host(&self) -> &str {
         let host = self.uri.host().unwrap_or("localhost");
         host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
     }
 
-    /// Port, or the default one of the scheme.
+    /// Returns the port, or the scheme's default port if none was specified.
     pub(crate) fn port(&self) -> u16 {
         self.uri.port_u16().unwrap_or(if self.is_tls() { 443 } else { 80 })
     }
 
-    fn over_tcp(text: &str, scheme: &str, rest: &str, need_port: bool) -> Result<Self, Error> {
+    fn parse_tcp(text: &str, scheme: &str, rest: &str, requires_port: bool) -> Result<Self, Error> {
         let authority = rest.strip_suffix('/').unwrap_or(rest);
-        // As Go's tools read it: no host is this machine.
-        let here = authority.starts_with(':').then(|| format!("localhost{authority}"));
-        let authority = here.as_deref().unwrap_or(authority);
+        // As in Go, an empty host means localhost.
+        let localhost_authority =
+            authority.starts_with(':').then(|| format!("localhost{authority}"));
+        let authority = localhost_authority.as_deref().unwrap_or(authority);
         if authority.is_empty() || authority.contains(['/', '?', '#']) {
-            return Err(invalid(text, "expected HOST:PORT"));
+            return Err(invalid_endpoint(text, "expected HOST:PORT"));
         }
+
         let uri: Uri = format!("{scheme}://{authority}/")
             .parse()
-            .map_err(|_| invalid(text, "expected HOST:PORT"))?;
-        if need_port && uri.port_u16().is_none() {
-            return Err(invalid(text, "the port is missing (etcd's default client port is 2379)"));
+            .map_err(|_| invalid_endpoint(text, "expected HOST:PORT"))?;
+        if requires_port && uri.port_u16().is_none() {
+            return Err(invalid_endpoint(
+                text,
+                "the port is missing (etcd's default client port is 2379)",
+            ));
         }
         Ok(Self { label: text.to_owned(), uri, socket: None })
     }
 
-    /// `unix:///run/etcd.sock` names a path; `unix://localhost:2379` a file of the name
-    /// `localhost:2379` in the working directory, since etcd joins host and path of the URL.
-    fn over_socket(text: &str, scheme: &str, rest: &str) -> Result<Self, Error> {
+    /// Parses a Unix socket endpoint. etcd joins the URL's host and path, so
+    /// `unix:///run/etcd.sock` is an absolute path, and `unix://localhost:2379` is the file
+    /// `localhost:2379` in the working directory.
+    fn parse_socket(text: &str, scheme: &str, rest: &str) -> Result<Self, Error> {
         if rest.is_empty() || rest == "/" {
-            return Err(invalid(text, "the socket path is missing"));
+            return Err(invalid_endpoint(text, "the socket path is missing"));
         }
+
         let host = rest.split(['/', ':']).next().filter(|host| !host.contains('@'));
         let host = host.filter(|host| !host.is_empty());
         let uri = [host.unwrap_or("localhost"), "localhost"]
             .iter()
             .find_map(|host| format!("{scheme}://{host}/").parse::<Uri>().ok())
-            .ok_or_else(|| invalid(text, "the socket path is missing"))?;
+            .ok_or_else(|| invalid_endpoint(text, "the socket path is missing"))?;
         Ok(Self { label: text.to_owned(), uri, socket: Some(PathBuf::from(rest)) })
     }
 }
 
-/// `scheme://rest`, and gRPC's `unix:path`. `localhost:2379` has no scheme.
+/// Splits `scheme://rest` or gRPC's `unix:path` after the scheme. Returns `None` for an endpoint
+/// without a scheme, such as `localhost:2379`.
 fn split_scheme(text: &str) -> Option<(&str, &str)> {
     text.split_once("://").or_else(|| {
         let (scheme, rest) = text.split_once(':')?;
@@ -200,21 +212,21 @@ fn split_scheme(text: &str) -> Option<(&str, &str)> {
     })
 }
 
-fn refuse_users_and_lists(text: &str) -> Result<(), Error> {
+fn reject_credentials_and_lists(text: &str) -> Result<(), Error> {
     if text.contains('@') {
-        // The text is not repeated: what stands before the @ may be a password.
+        // Keep the endpoint out of the message, because the text before the `@` may be a password.
         let what = "an endpoint must not contain credentials; use --user instead".to_owned();
         return Err(Error::Config { what });
     }
     if text.contains(',') {
-        return Err(invalid(text, "expected a single endpoint, not a list"));
+        return Err(invalid_endpoint(text, "expected a single endpoint, not a list"));
     }
     Ok(())
 }
 
-fn invalid(text: &str, why: &str) -> Error {
-    let shown: String = text.chars().take(200).collect();
-    Error::Config { what: format!("invalid endpoint {shown:?}: {why}") }
+fn invalid_endpoint(text: &str, problem: &str) -> Error {
+    let excerpt: String = text.chars().take(200).collect();
+    Error::Config { what: format!("invalid endpoint {excerpt:?}: {problem}") }
 }
 
 #[cfg(test)]
@@ -222,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_secret_is_printed() {
+    fn debug_output_omits_passwords() {
         let mut options = ConnectOptions::new("h:1");
         options.user = Some("root:hush".into());
         options.password = Some("hush".into());
@@ -231,12 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_mean_what_etcd_means() {
+    fn endpoints_are_parsed_like_etcd() {
         let check = |text: &str, tls: bool, uri: &str, socket: Option<&str>| {
-            let target = Target::parse(text, tls).unwrap();
+            let target = DialTarget::parse(text, tls).unwrap();
             assert_eq!(target.uri.to_string(), uri, "{text}");
             assert_eq!(target.socket, socket.map(PathBuf::from), "{text}");
         };
+
         check("127.0.0.1:2379", false, "http://127.0.0.1:2379/", None);
         check("127.0.0.1:2379", true, "https://127.0.0.1:2379/", None);
         check(":2379", false, "http://localhost:2379/", None);
@@ -255,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_one_endpoint_is_refused() {
+    fn invalid_endpoints_and_lists_are_rejected() {
         let cases = [
             "",
             "localhost",
@@ -270,7 +283,7 @@ mod tests {
             "http://a b:1",
         ];
         for text in cases {
-            let error = Target::parse(text, false).unwrap_err();
+            let error = DialTarget::parse(text, false).unwrap_err();
             assert!(matches!(error, Error::Config { .. }), "{text}");
             assert!(!error.to_string().contains("hush"), "{error}");
         }

@@ -1,8 +1,8 @@
 //! Starts and stops the child processes of this crate.
 //!
-//! Each child is killed when its handle is dropped, except for a supervised member (see `lasting`).
-//! If this process is killed with SIGKILL, only the children started through a [`ChildStarter`] end
-//! with it; the others end with their container or service.
+//! Each child is killed when its handle is dropped, except for a [`crate::LastingMember`]. If this
+//! process is killed with SIGKILL, only the children started through a [`ChildStarter`] exit with
+//! it. The others run until their container or service stops.
 
 use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
@@ -20,159 +20,174 @@ use tokio::process::{Child, Command};
 
 use crate::error::Error;
 
-/// The most that a tool may print.
-const MAX_OUTPUT: u64 = 64 << 20;
-/// The most that is kept of what a command of the user's prints.
-const MAX_SAID: usize = 64 << 10;
-/// How long its output is read after its end.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+/// The maximum output of a tool on each of stdout and stderr.
+const MAX_TOOL_OUTPUT_BYTES: u64 = 64 << 20;
+/// The amount of output retained from each of a shell command's stdout and stderr.
+const MAX_SHELL_OUTPUT_BYTES: usize = 64 << 10;
+/// The maximum time to keep reading a shell command's output after the command has exited.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Where and how a program runs.
+/// The working directory, environment and priority of a child process.
 #[derive(Debug, Clone, Default)]
 pub struct Surroundings {
-    /// Its working directory; ours when absent.
+    /// The working directory, or `None` to inherit it from this process.
     pub dir: Option<PathBuf>,
-    /// Its environment: ours is not passed on.
+    /// The child's environment variables. This process's environment is not inherited.
     pub environment: Vec<(OsString, OsString)>,
-    /// Makes it end with us, whatever ends us.
+    /// A wrapper that makes the child exit with this process, even if this process is killed.
     pub starter: Option<ChildStarter>,
-    /// Its priority, from 0 (ours) to 19 (the lowest). It needs a starter.
+    /// The child's nice value, from 0 (unchanged) to 19 (lowest priority). Requires `starter`.
     pub nice: u8,
 }
 
-/// How a command of the user's ended.
+/// The exit code and output of a shell command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShellOutput {
-    /// Its exit code; absent when a signal ended it.
+    /// The exit code, or `None` if the command was terminated by a signal.
     pub code: Option<i32>,
-    /// The last 64 KiB of what it printed on both outputs.
+    /// The command's output: the last 64 KiB of stdout, followed by the last 64 KiB of stderr.
     pub said: String,
 }
 
-/// Runs a command of the user's in a shell, with this environment and no other.
+/// Runs a user-supplied script with `/bin/sh`. The script receives only the variables in
+/// `environment`.
 ///
 /// # Errors
-/// [`Error::Run`] when it does not start or takes longer than `limit`.
+/// Returns [`Error::Run`] if the shell cannot be started or exceeds `timeout`.
 pub async fn shell(
     script: &OsStr,
     environment: &[(OsString, OsString)],
-    surroundings: &Surroundings,
-    limit: Duration,
+    options: &Surroundings,
+    timeout: Duration,
 ) -> Result<ShellOutput, Error> {
     let program = Path::new("/bin/sh");
-    let failed = |reason: String| Error::Run { program: program.to_owned(), reason };
-    let (stdout, stderr) = (Tail::of(MAX_SAID), Tail::of(MAX_SAID));
-    let mut child = within(surroundings, program, [OsStr::new("-c"), script])
+    let run_error = |reason: String| Error::Run { program: program.to_owned(), reason };
+    let stdout = OutputTail::new(MAX_SHELL_OUTPUT_BYTES);
+    let stderr = OutputTail::new(MAX_SHELL_OUTPUT_BYTES);
+    let mut child = command_with_options(options, program, [OsStr::new("-c"), script])
         .env_clear()
         .envs(environment.iter().map(|(name, value)| (name, value)))
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(|error| failed(error.to_string()))?;
-    let pipes = (child.stdout.take(), child.stderr.take());
-    let listening = tokio::spawn({
-        let (stdout, stderr) = (stdout.clone(), stderr.clone());
-        async { tokio::join!(stdout.drain(pipes.0), stderr.drain(pipes.1)) }
+        .map_err(|error| run_error(error.to_string()))?;
+
+    let stdout_pipe = child.stdout.take();
+    let stderr_pipe = child.stderr.take();
+    let reader_task = tokio::spawn({
+        let read_stdout = stdout.clone().read_from_optional(stdout_pipe);
+        let read_stderr = stderr.clone().read_from_optional(stderr_pipe);
+        async { tokio::join!(read_stdout, read_stderr) }
     });
-    let ended = tokio::time::timeout(limit, child.wait()).await;
-    // What it left in the background may hold the pipes open for ever.
-    let stop = listening.abort_handle();
-    let _ = tokio::time::timeout(LAST_WORDS, listening).await;
-    stop.abort();
-    let status = ended.map_err(|_| failed(format!("timed out after {limit:?}")))?;
-    let status = status.map_err(|error| failed(error.to_string()))?;
+    let wait_result = tokio::time::timeout(timeout, child.wait()).await;
+
+    // A background process started by the script may keep the pipes open forever.
+    let abort_handle = reader_task.abort_handle();
+    let _ = tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, reader_task).await;
+    abort_handle.abort();
+
+    let status = wait_result.map_err(|_| run_error(format!("timed out after {timeout:?}")))?;
+    let status = status.map_err(|error| run_error(error.to_string()))?;
     Ok(ShellOutput { code: status.code(), said: stdout.text() + &stderr.text() })
 }
 
-/// What a tool printed, and how it ended.
+/// The exit status and output of an etcd tool.
 #[derive(Debug, Clone)]
 pub struct ToolOutput {
-    /// Whether it ended with 0.
+    /// Whether the tool exited with code 0.
     pub success: bool,
-    /// Its standard output; what is not UTF-8 is replaced.
+    /// The standard output, with invalid UTF-8 replaced.
     pub stdout: String,
-    /// Its standard error; what is not UTF-8 is replaced.
+    /// The standard error, with invalid UTF-8 replaced.
     pub stderr: String,
 }
 
-/// Runs a program to its end.
-pub(crate) async fn run<I, S>(program: &Path, args: I, limit: Duration) -> Result<ToolOutput, Error>
+/// Runs a program until it exits or `timeout` expires, and collects its output.
+pub(crate) async fn run_to_completion<I, S>(
+    program: &Path,
+    args: I,
+    timeout: Duration,
+) -> Result<ToolOutput, Error>
 where
     I: IntoIterator<Item = S>,
     S: AsRef<OsStr>,
 {
-    let failed = |reason: String| Error::Run { program: program.to_owned(), reason };
-    let mut child = command(program, args)
+    let run_error = |reason: String| Error::Run { program: program.to_owned(), reason };
+    let mut child = base_command(program, args)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(|error| failed(error.to_string()))?;
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let ended = tokio::time::timeout(limit, async {
+        .map_err(|error| run_error(error.to_string()))?;
+
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
+    let result = tokio::time::timeout(timeout, async {
         tokio::try_join!(read_all(stdout), read_all(stderr), child.wait())
     });
-    let ended = ended.await.map_err(|_| failed(format!("timed out after {limit:?}")))?;
-    let (stdout, stderr, status) = ended.map_err(|error| failed(error.to_string()))?;
+    let result = result.await.map_err(|_| run_error(format!("timed out after {timeout:?}")))?;
+    let (stdout, stderr, status) = result.map_err(|error| run_error(error.to_string()))?;
     Ok(ToolOutput { success: status.success(), stdout, stderr })
 }
 
-/// A long-running child and the end of what it printed.
+/// A long-running child process and the most recent part of its standard error.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct ChildProcess {
     child: Child,
-    tail: Tail,
+    tail: OutputTail,
 }
 
-impl Process {
+impl ChildProcess {
     pub(crate) fn spawn<I, S>(
         program: &Path,
         args: I,
-        surroundings: &Surroundings,
+        options: &Surroundings,
     ) -> Result<Self, Error>
     where
         I: IntoIterator<Item = S>,
         S: AsRef<OsStr>,
     {
-        let mut command = within(surroundings, program, args);
+        let mut command = command_with_options(options, program, args);
         let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
         let mut child = child.map_err(|error| Error::Run {
             program: program.to_owned(),
             reason: error.to_string(),
         })?;
-        let tail = Tail::default();
+
+        let tail = OutputTail::default();
         if let Some(stderr) = child.stderr.take() {
-            tokio::spawn(tail.clone().follow(stderr));
+            tokio::spawn(tail.clone().read_from(stderr));
         }
         Ok(Self { child, tail })
     }
 
-    /// Its id, until it has ended.
+    /// Returns the process ID, or `None` once the process has been reaped.
     pub(crate) fn id(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// How it ended, if it has.
-    pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status if the process has exited, without waiting.
+    pub(crate) fn try_exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     pub(crate) async fn wait(&mut self) -> Result<ExitStatus, Error> {
-        let ended = self.child.wait().await;
-        ended
+        let wait_result = self.child.wait().await;
+        wait_result
             .map_err(|source| Error::System { action: "cannot wait for the child process", source })
     }
 
-    /// The last lines that it printed.
+    /// Returns the last lines of the process's standard error.
     pub(crate) fn last_lines(&self) -> String {
-        self.tail.lines()
+        self.tail.last_lines()
     }
 
-    /// Asks it to end, waits for `grace`, then ends it.
+    /// Sends SIGTERM and waits for the process to exit. Kills the process if it is still running
+    /// after `grace`.
     pub(crate) async fn stop(&mut self, grace: Duration) -> Result<(), Error> {
         self.signal(Signal::TERM)?;
         match tokio::time::timeout(grace, self.child.wait()).await {
-            Ok(ended) => ended.map(drop).map_err(|source| Error::System {
+            Ok(wait_result) => wait_result.map(drop).map_err(|source| Error::System {
                 action: "cannot wait for the child process",
                 source,
             }),
@@ -180,18 +195,19 @@ impl Process {
         }
     }
 
-    /// Ends it as a power failure would, without a chance to tidy up.
+    /// Kills the process with SIGKILL, which gives it no chance to clean up.
     pub(crate) async fn kill(&mut self) -> Result<(), Error> {
-        let killed = self.child.kill().await;
-        killed.map_err(|source| Error::System { action: "cannot kill the child process", source })
+        let result = self.child.kill().await;
+        result.map_err(|source| Error::System { action: "cannot kill the child process", source })
     }
 
-    /// Halts it: it lives, and does nothing.
+    /// Suspends the process with SIGSTOP.
     pub(crate) fn freeze(&mut self) -> Result<(), Error> {
         self.signal(Signal::STOP)
     }
 
-    /// The id is the child's until `wait` has seen it end, which needs the same `&mut self`.
+    /// Sends a signal to the process. The PID cannot be reused concurrently, because reaping the
+    /// child also requires `&mut self`.
     fn signal(&mut self, signal: Signal) -> Result<(), Error> {
         let pid = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         let Some(pid) = pid else { return Ok(()) };
@@ -202,55 +218,61 @@ impl Process {
     }
 }
 
-/// A program in its surroundings.
-fn within<I, S>(surroundings: &Surroundings, program: &Path, args: I) -> Command
+/// Builds a command with the starter, working directory and environment from `options`.
+fn command_with_options<I, S>(options: &Surroundings, program: &Path, args: I) -> Command
 where
     I: IntoIterator<Item = S>,
     S: AsRef<OsStr>,
 {
-    let mut command = match &surroundings.starter {
+    let mut command = match &options.starter {
         Some(starter) => {
-            let (program, args) = starter.command_line(program, args, surroundings.nice);
-            command(&program, args)
+            let (program, args) = starter.command_line(program, args, options.nice);
+            base_command(&program, args)
         }
-        None => command(program, args),
+        None => base_command(program, args),
     };
-    if let Some(dir) = &surroundings.dir {
+
+    if let Some(dir) = &options.dir {
         command.current_dir(dir);
     }
-    command.envs(surroundings.environment.iter().map(|(name, value)| (name, value)));
+    command.envs(options.environment.iter().map(|(name, value)| (name, value)));
     command
 }
 
-/// Starts a program that lives on when its handle is dropped. It writes where we write: a pipe that
-/// we read would end it at its next line after our death. It keeps `held` as its standard input.
-pub(crate) fn spawn_lasting(
+/// Starts a program that keeps running when its handle is dropped, with `stdin` as its standard
+/// input.
+///
+/// The program inherits stdout and stderr. With pipes, its first write after this process exited
+/// would kill it.
+pub(crate) fn spawn_detached(
     program: &Path,
     args: &[OsString],
     environment: &[(OsString, OsString)],
-    held: File,
+    stdin: File,
 ) -> Result<Child, Error> {
-    let mut command = command(program, args);
+    let mut command = base_command(program, args);
     command.envs(environment.iter().map(|(name, value)| (name, value)));
-    command.stdin(held).stdout(Stdio::inherit()).stderr(Stdio::inherit()).kill_on_drop(false);
+    command.stdin(stdin).stdout(Stdio::inherit()).stderr(Stdio::inherit()).kill_on_drop(false);
     command
         .spawn()
         .map_err(|error| Error::Run { program: program.to_owned(), reason: error.to_string() })
 }
 
+/// Builds a command that has a clean environment and is killed when its handle is dropped.
 #[expect(clippy::disallowed_methods, reason = "this is the place that starts processes")]
-fn command<I, S>(program: &Path, args: I) -> Command
+fn base_command<I, S>(program: &Path, args: I) -> Command
 where
     I: IntoIterator<Item = S>,
     S: AsRef<OsStr>,
 {
     let mut command = Command::new(program);
-    // kill_on_drop: no etcd of ours outlives a caller that fails, panics or is cancelled.
-    // Every flag of etcd and etcdctl has an environment variable; those of the caller are for the
-    // cluster that is backed up, and must not reach one that we run.
+    // `kill_on_drop` ensures that no etcd outlives a caller that fails, panics or is canceled. The
+    // environment is cleared because any etcd or etcdctl flag can be set there, and the inherited
+    // values refer to the cluster that is being backed up.
     command.args(args).env_clear().env("ETCDCTL_API", "3").stdin(Stdio::null()).kill_on_drop(true);
+
     if cfg!(target_arch = "aarch64") {
-        // etcd 3.4 refuses to start on this architecture without it.
+        // Without this variable, etcd 3.4 does not start on arm64.
         command.env("ETCD_UNSUPPORTED_ARCH", "arm64");
     }
     command
@@ -259,93 +281,98 @@ where
 async fn read_all<R: AsyncRead + Unpin>(pipe: Option<R>) -> io::Result<String> {
     let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
-        let read = pipe.take(MAX_OUTPUT + 1).read_to_end(&mut bytes).await?;
-        if read as u64 > MAX_OUTPUT {
+        let bytes_read = pipe.take(MAX_TOOL_OUTPUT_BYTES + 1).read_to_end(&mut bytes).await?;
+        if bytes_read as u64 > MAX_TOOL_OUTPUT_BYTES {
             return Err(io::Error::other("its output exceeds 64 MiB"));
         }
     }
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The last bytes of a stream of text, however long its lines are.
+/// A shared buffer that retains the last `max_bytes` of a process's output, regardless of line
+/// length.
 #[derive(Debug, Clone)]
-struct Tail {
-    kept: Arc<Mutex<VecDeque<u8>>>,
-    most: usize,
+struct OutputTail {
+    buffer: Arc<Mutex<VecDeque<u8>>>,
+    max_bytes: usize,
 }
 
-impl Default for Tail {
+impl Default for OutputTail {
     fn default() -> Self {
-        Self::of(Self::BYTES)
+        Self::new(Self::DEFAULT_MAX_BYTES)
     }
 }
 
-impl Tail {
-    const BYTES: usize = 32 << 10;
-    const LINES: usize = 50;
+impl OutputTail {
+    const DEFAULT_MAX_BYTES: usize = 32 << 10;
+    const MAX_LINES: usize = 50;
 
-    fn of(most: usize) -> Self {
-        Self { kept: Arc::default(), most }
+    fn new(max_bytes: usize) -> Self {
+        Self { buffer: Arc::default(), max_bytes }
     }
 
-    async fn drain<R: AsyncRead + Unpin>(self, pipe: Option<R>) {
+    async fn read_from_optional<R: AsyncRead + Unpin>(self, pipe: Option<R>) {
         if let Some(pipe) = pipe {
-            self.follow(pipe).await;
+            self.read_from(pipe).await;
         }
     }
 
-    async fn follow<R: AsyncRead + Unpin>(self, mut pipe: R) {
-        let mut buffer = vec![0; 4096];
-        while let Ok(read @ 1..) = pipe.read(&mut buffer).await {
-            self.push(buffer.get(..read).unwrap_or_default());
+    /// Appends everything read from `pipe` until it closes or fails.
+    async fn read_from<R: AsyncRead + Unpin>(self, mut pipe: R) {
+        let mut chunk = vec![0; 4096];
+        while let Ok(len @ 1..) = pipe.read(&mut chunk).await {
+            self.push(chunk.get(..len).unwrap_or_default());
         }
     }
 
     fn push(&self, bytes: &[u8]) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.extend(bytes);
-        let excess = kept.len().saturating_sub(self.most);
-        kept.drain(..excess);
+        let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        buffer.extend(bytes);
+        let excess = buffer.len().saturating_sub(self.max_bytes);
+        buffer.drain(..excess);
     }
 
     fn text(&self) -> String {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        let bytes: Vec<u8> = kept.iter().copied().collect();
+        let buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes: Vec<u8> = buffer.iter().copied().collect();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    fn lines(&self) -> String {
+    fn last_lines(&self) -> String {
         let text = self.text();
         let lines: Vec<&str> = text.lines().collect();
-        lines.get(lines.len().saturating_sub(Self::LINES)..).unwrap_or_default().join("\n")
+        lines.get(lines.len().saturating_sub(Self::MAX_LINES)..).unwrap_or_default().join("\n")
     }
 }
 
-// A process that ends when we end, however we end.
+// Children that exit when this process dies.
 //
-// A handle that is dropped kills its process, but nobody drops anything after a SIGKILL. Linux
-// sends a signal to the child of a process that is gone, if the child has asked for it itself,
-// between fork and exec. Safe Rust runs no code there: so we start a program of ours first, which
-// asks and then becomes the wanted one.
+// Dropping a handle kills its child, but destructors do not run after SIGKILL. Linux can signal a
+// child when its parent dies, but the child must request this itself, normally between fork and
+// exec. Safe Rust cannot run code at that point, so a wrapper program makes the request and then
+// executes the target program.
 
-/// The program that becomes a child: `<program> <word> <our process id> <nice> <wanted program>
-/// <its arguments…>`.
+/// A wrapper program that arranges to be killed when its parent dies, and then executes the target
+/// program.
+///
+/// It is run as `<program> <subcommand> <parent PID> <nice> <target> <target arguments…>`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChildStarter {
     program: PathBuf,
-    word: OsString,
+    subcommand: OsString,
 }
 
 impl ChildStarter {
-    /// `program` must call [`become_child`] with what follows `word`.
-    pub fn new(program: impl Into<PathBuf>, word: impl Into<OsString>) -> Self {
-        Self { program: program.into(), word: word.into() }
+    /// Creates a starter. `program` must call [`become_child`] with the arguments that follow
+    /// `subcommand`.
+    pub fn new(program: impl Into<PathBuf>, subcommand: impl Into<OsString>) -> Self {
+        Self { program: program.into(), subcommand: subcommand.into() }
     }
 
-    /// The command line that starts `wanted`.
+    /// Returns the program and arguments that run `target` through this wrapper.
     pub(crate) fn command_line<I, S>(
         &self,
-        wanted: &Path,
+        target: &Path,
         args: I,
         nice: u8,
     ) -> (PathBuf, Vec<OsString>)
@@ -353,82 +380,92 @@ impl ChildStarter {
         I: IntoIterator<Item = S>,
         S: AsRef<OsStr>,
     {
-        let mut words = vec![self.word.clone()];
-        words.extend([std::process::id().to_string(), nice.to_string()].map(OsString::from));
-        words.push(wanted.into());
-        words.extend(args.into_iter().map(|arg| arg.as_ref().to_owned()));
-        (self.program.clone(), words)
+        let mut wrapper_args = vec![self.subcommand.clone()];
+        wrapper_args.extend([std::process::id().to_string(), nice.to_string()].map(OsString::from));
+        wrapper_args.push(target.into());
+        wrapper_args.extend(args.into_iter().map(|arg| arg.as_ref().to_owned()));
+        (self.program.clone(), wrapper_args)
     }
 }
 
-/// Becomes the program that the arguments name. Returns only when that fails.
+/// Replaces this process with the program specified by `args` (see [`ChildStarter`]). Returns only
+/// on failure.
 #[must_use]
 pub fn become_child(args: impl IntoIterator<Item = OsString>) -> io::Error {
-    match prepare(args) {
+    match prepare_child_command(args) {
         Ok(mut command) => command.exec(),
         Err(error) => error,
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "it takes this process's place and starts none")]
-fn prepare(args: impl IntoIterator<Item = OsString>) -> io::Result<std::process::Command> {
-    let misused = || {
+/// Parses the wrapper's arguments, configures this process, and returns the command to execute.
+#[expect(clippy::disallowed_methods, reason = "the command replaces this process through exec")]
+fn prepare_child_command(
+    args: impl IntoIterator<Item = OsString>,
+) -> io::Result<std::process::Command> {
+    let usage_error = || {
         io::Error::other(
             "invalid arguments for this internal command: expected PARENT NICE PROGRAM ARGS…",
         )
     };
+
     let mut args = args.into_iter();
-    let mut number = || args.next().and_then(|text| text.to_str()?.parse::<i32>().ok());
-    let parent = number().and_then(Pid::from_raw).ok_or_else(misused)?;
-    let nice = number().ok_or_else(misused)?;
-    let program = args.next().ok_or_else(misused)?;
+    let mut next_number = || args.next().and_then(|text| text.to_str()?.parse::<i32>().ok());
+    let parent = next_number().and_then(Pid::from_raw).ok_or_else(usage_error)?;
+    let nice = next_number().ok_or_else(usage_error)?;
+    let program = args.next().ok_or_else(usage_error)?;
+
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    // Had the parent ended before, nobody would send the signal.
+    // If the parent exited before the call above, the signal will never be sent.
     if rustix::process::getppid() != Some(parent) {
         return Err(io::Error::other("the parent process has already exited"));
     }
+
     if nice > 0 {
-        // A refusal is no reason not to work.
+        // Run the program even if its priority cannot be lowered.
         let _ = rustix::process::setpriority_process(None, nice);
     }
+
     let mut command = std::process::Command::new(program);
     command.args(args);
     Ok(command)
 }
 
-// A program of ours that works beside us, in a process of its own: what it needs ends with it, and
-// its faults are not ours.
+// Helper processes.
 
-/// A running program. It is killed when this is dropped.
+/// A helper program that runs in a child process, and is killed when this handle is dropped.
+///
+/// A separate process releases its resources when it exits, and cannot crash this process.
 #[derive(Debug)]
-pub struct OwnProgram(Process);
+pub struct OwnProgram(ChildProcess);
 
 impl OwnProgram {
-    /// Starts it.
+    /// Starts `program` with `args`.
     ///
     /// # Errors
-    /// [`Error::Run`] when it cannot be started.
-    pub fn start(program: &Path, args: &[String], place: &Surroundings) -> Result<Self, Error> {
-        Process::spawn(program, args, place).map(Self)
+    /// Returns [`Error::Run`] if the program cannot be started.
+    pub fn start(program: &Path, args: &[String], options: &Surroundings) -> Result<Self, Error> {
+        ChildProcess::spawn(program, args, options).map(Self)
     }
 
-    /// Waits for its end.
+    /// Waits for the program to exit, and returns its exit status.
     ///
     /// # Errors
-    /// [`Error::System`].
+    /// Returns [`Error::System`] if waiting fails.
     pub async fn ended(&mut self) -> Result<ExitStatus, Error> {
         self.0.wait().await
     }
 
-    /// Asks it to end, waits for `grace`, then ends it.
+    /// Sends SIGTERM and waits for the program to exit. Kills the program if it is still running
+    /// after `grace`.
     ///
     /// # Errors
-    /// [`Error::System`].
+    /// Returns [`Error::System`] if signaling or waiting fails.
     pub async fn stop(&mut self, grace: Duration) -> Result<(), Error> {
         self.0.stop(grace).await
     }
 
-    /// The last lines that it printed for people.
+    /// Returns the last lines of the program's standard error.
     #[must_use]
     pub fn last_lines(&self) -> String {
         self.0.last_lines()
@@ -441,42 +478,49 @@ mod tests {
 
     const SHELL: &str = "/bin/sh";
 
-    fn alive(id: u32) -> bool {
+    fn is_alive(id: u32) -> bool {
         Path::new(&format!("/proc/{id}")).exists()
     }
 
     #[tokio::test]
     async fn output_and_failure_are_reported() {
         let args = ["-c", "echo out; echo err >&2; exit 3"];
-        let output = run(Path::new(SHELL), args, Duration::from_secs(10)).await.unwrap();
+        let output =
+            run_to_completion(Path::new(SHELL), args, Duration::from_secs(10)).await.unwrap();
         assert_eq!((output.stdout.as_str(), output.stderr.as_str()), ("out\n", "err\n"));
         assert!(!output.success);
     }
 
     #[tokio::test]
-    async fn one_that_hangs_is_given_up() {
+    async fn hanging_program_times_out() {
         let args = ["-c", "exec sleep 1000"];
-        let error = run(Path::new(SHELL), args, Duration::from_millis(50)).await.unwrap_err();
+        let error =
+            run_to_completion(Path::new(SHELL), args, Duration::from_millis(50)).await.unwrap_err();
         assert!(error.to_string().contains("timed out"), "{error}");
     }
 
     #[tokio::test]
-    async fn the_environment_of_the_caller_stays_here() {
+    async fn environment_is_not_inherited() {
         let args = ["-c", "echo $HOME$CARGO_PKG_NAME"];
-        let output = run(Path::new(SHELL), args, Duration::from_secs(10)).await.unwrap();
+        let output =
+            run_to_completion(Path::new(SHELL), args, Duration::from_secs(10)).await.unwrap();
         assert_eq!(output.stdout, "\n");
     }
 
     #[tokio::test]
-    async fn dropping_the_handle_kills() {
-        let process =
-            Process::spawn(Path::new(SHELL), ["-c", "exec sleep 1000"], &Surroundings::default())
-                .unwrap();
+    async fn dropping_the_handle_kills_the_process() {
+        let process = ChildProcess::spawn(
+            Path::new(SHELL),
+            ["-c", "exec sleep 1000"],
+            &Surroundings::default(),
+        )
+        .unwrap();
         let id = process.id().unwrap();
-        assert!(alive(id));
+        assert!(is_alive(id));
+
         drop(process);
         for _ in 0..100 {
-            if !alive(id) {
+            if !is_alive(id) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -485,42 +529,48 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_ignores_the_request_to_end_is_killed() {
+    async fn stop_kills_a_process_that_ignores_sigterm() {
         let args = ["-c", "trap '' TERM; echo up >&2; while :; do sleep 0.05; done"];
-        let mut process = Process::spawn(Path::new(SHELL), args, &Surroundings::default()).unwrap();
+        let mut process =
+            ChildProcess::spawn(Path::new(SHELL), args, &Surroundings::default()).unwrap();
         while process.last_lines().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+
         process.stop(Duration::from_millis(200)).await.unwrap();
-        assert!(process.ended().is_some());
+        assert!(process.try_exit_status().is_some());
     }
 
     #[tokio::test]
-    async fn a_command_of_the_users_is_heard_out_and_its_end_counted() {
-        let said = async |script: &str| {
+    async fn shell_reports_output_and_exit_code() {
+        let run_script = async |script: &str| {
             let environment = [("GREETING".into(), "hello".into())];
-            let place = Surroundings { dir: Some("/".into()), ..Surroundings::default() };
-            let limit = Duration::from_secs(5);
-            shell(OsStr::new(script), &environment, &place, limit).await.unwrap()
+            let options = Surroundings { dir: Some("/".into()), ..Surroundings::default() };
+            let timeout = Duration::from_secs(5);
+            shell(OsStr::new(script), &environment, &options, timeout).await.unwrap()
         };
-        let output = said("echo $GREETING; pwd; echo oops >&2; exit 4").await;
+
+        let output = run_script("echo $GREETING; pwd; echo oops >&2; exit 4").await;
         assert_eq!(output, ShellOutput { code: Some(4), said: "hello\n/\noops\n".to_owned() });
-        let output = said("yes | head -c 200000").await;
-        assert_eq!((output.code, output.said.len()), (Some(0), MAX_SAID));
-        assert_eq!(said("kill -9 $$").await.code, None);
-        assert_eq!(said("sleep 60 & exit 0").await.code, Some(0));
+
+        let output = run_script("yes | head -c 200000").await;
+        assert_eq!((output.code, output.said.len()), (Some(0), MAX_SHELL_OUTPUT_BYTES));
+        assert_eq!(run_script("kill -9 $$").await.code, None);
+        assert_eq!(run_script("sleep 60 & exit 0").await.code, Some(0));
     }
 
     #[test]
-    fn the_tail_is_bounded_whatever_the_lines_are() {
-        let tail = Tail::default();
+    fn output_tail_limits_lines_and_bytes() {
+        let tail = OutputTail::default();
         for n in 0..10_000 {
             tail.push(format!("line {n}\n").as_bytes());
         }
-        let lines = tail.lines();
-        assert_eq!(lines.lines().count(), Tail::LINES);
+
+        let lines = tail.last_lines();
+        assert_eq!(lines.lines().count(), OutputTail::MAX_LINES);
         assert!(lines.ends_with("line 9999"));
+
         tail.push(&[b'x'; 1 << 20]);
-        assert_eq!(tail.lines().len(), Tail::BYTES);
+        assert_eq!(tail.last_lines().len(), OutputTail::DEFAULT_MAX_BYTES);
     }
 }

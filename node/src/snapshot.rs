@@ -1,9 +1,10 @@
-//! The snapshot stream: the bytes of a snapshot file, and nothing that only looks like them.
+//! Receives etcd's snapshot stream, and detects truncation, stalls and inconsistent framing.
 //!
-//! etcd sends the database in blobs, each with the number of bytes that remain, and after the one
-//! with 0 remaining a last message with the 32 bytes of their SHA-256. Its server ignores read
-//! errors of its own and then sends empty blobs without end, so that a stream which is merely alive
-//! proves nothing: progress does.
+//! etcd sends the database as a series of blobs, each with the number of bytes that remain. After
+//! the blob with 0 bytes remaining, a final message contains the 32-byte SHA-256 of the database.
+//!
+//! The etcd server ignores its own read errors and then sends empty blobs forever. An open stream
+//! is therefore not necessarily healthy, and only received bytes count as progress.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -21,30 +22,30 @@ use crate::call_context::{self, CallContext};
 use crate::error::Error;
 
 const DIGEST_LEN: u64 = Sha256Digest::LEN as u64;
-/// Empty messages that one poll takes before it yields: a server that sends them without end must
-/// not keep the runtime's thread.
-const EMPTY_PER_POLL: u32 = 64;
+/// The number of empty messages that one poll handles before it yields, so that an endless series
+/// of them cannot monopolize the runtime's thread.
+const MAX_EMPTY_MESSAGES_PER_POLL: u32 = 64;
 
-/// A snapshot of one member: the database's bytes, then the 32 bytes of their SHA-256, exactly as
-/// `etcdctl snapshot save` writes them.
+/// A stream of snapshot data from one member: the database followed by its 32-byte SHA-256, exactly
+/// as `etcdctl snapshot save` writes it.
 ///
-/// Whether the digest fits the bytes is not checked here; whoever parses the file does that. The
-/// memory is bounded by the connection's window. The stream ends with `None` only when the file is
-/// complete; after an error it ends too.
+/// The consumer is responsible for verifying the checksum. Memory use is bounded by the
+/// connection's flow-control window. The stream ends only after the complete file or an error.
 pub struct SnapshotStream {
-    messages: Messages,
-    framing: Framing,
-    /// The first blob, which was awaited to know the size.
-    first: Option<Bytes>,
+    messages: MessageStream,
+    framing: FrameTracker,
+    /// The first blob, which is read ahead to learn the snapshot's size.
+    first_blob: Option<Bytes>,
     context: CallContext,
-    stall: Duration,
+    stall_timeout: Duration,
+    /// The timer that fires when the stream has stalled.
     deadline: Pin<Box<Sleep>>,
-    /// Whether the consumer is waiting for us. Time that the consumer takes is no stall.
-    waiting: bool,
-    ended: bool,
+    /// Whether the consumer is waiting for data. Only this waiting time counts toward a stall.
+    is_waiting: bool,
+    has_ended: bool,
 }
 
-type Messages = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
+type MessageStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
 impl std::fmt::Debug for SnapshotStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -53,32 +54,34 @@ impl std::fmt::Debug for SnapshotStream {
 }
 
 impl SnapshotStream {
-    pub(crate) async fn begin(
+    /// Wraps the responses to a Snapshot RPC, and waits for the first blob.
+    pub(crate) async fn start(
         messages: Streaming<SnapshotResponse>,
         context: CallContext,
-        stall: Duration,
+        stall_timeout: Duration,
     ) -> Result<Self, Error> {
-        Self::from_messages(Box::pin(messages), context, stall).await
+        Self::from_messages(Box::pin(messages), context, stall_timeout).await
     }
 
     async fn from_messages(
-        messages: Messages,
+        messages: MessageStream,
         context: CallContext,
-        stall: Duration,
+        stall_timeout: Duration,
     ) -> Result<Self, Error> {
         let mut stream = Self {
             messages,
-            framing: Framing::default(),
-            first: None,
+            framing: FrameTracker::default(),
+            first_blob: None,
             context,
-            stall,
-            deadline: Box::pin(tokio::time::sleep(stall)),
-            waiting: true,
-            ended: false,
+            stall_timeout,
+            deadline: Box::pin(tokio::time::sleep(stall_timeout)),
+            is_waiting: true,
+            has_ended: false,
         };
-        stream.first = match stream.next().await {
+
+        stream.first_blob = match stream.next().await {
             Some(Ok(blob)) => Some(blob),
-            // Before the first byte, a refusal is a refusal and not a stream that was cut.
+            // Before the first byte, report the cause itself rather than a truncated stream.
             Some(Err(Error::SnapshotTruncated { cause: Some(cause), .. })) => return Err(*cause),
             Some(Err(error)) => return Err(error),
             None => None,
@@ -86,60 +89,61 @@ impl SnapshotStream {
         Ok(stream)
     }
 
-    /// Bytes of the whole file, digest included.
+    /// Returns the size of the snapshot file in bytes, including the checksum.
     #[must_use]
     pub fn total(&self) -> u64 {
-        self.framing.expected()
+        self.framing.expected_bytes()
     }
 
-    /// Bytes of the database.
+    /// Returns the size of the database in bytes.
     #[must_use]
     pub fn db_size(&self) -> u64 {
-        self.framing.total.unwrap_or(0)
+        self.framing.db_size.unwrap_or(0)
     }
 
-    /// The storage version; etcd 3.6 and later report it.
+    /// Returns the storage version, or `None` before etcd 3.6.
     #[must_use]
     pub fn storage_version(&self) -> Option<&str> {
         self.framing.version.as_deref()
     }
 
     fn fail(&mut self, error: Error) -> Poll<Option<Result<Bytes, Error>>> {
-        self.ended = true;
+        self.has_ended = true;
         Poll::Ready(Some(Err(error)))
     }
 
-    fn truncated(&self, cause: Option<Error>) -> Error {
+    fn truncated_error(&self, cause: Option<Error>) -> Error {
         Error::SnapshotTruncated {
             endpoint: self.context.endpoint.clone(),
             got: self.framing.received,
-            expected: self.framing.expected(),
+            expected: self.framing.expected_bytes(),
             cause: cause.map(Box::new),
         }
     }
 
-    fn stalled(&self) -> Error {
+    fn stalled_error(&self) -> Error {
         Error::SnapshotStalled {
             endpoint: self.context.endpoint.clone(),
             got: self.framing.received,
-            expected: self.framing.expected(),
-            after: self.stall,
+            expected: self.framing.expected_bytes(),
+            after: self.stall_timeout,
         }
     }
 
-    /// What the end of the messages means.
-    fn end(&mut self) -> Poll<Option<Result<Bytes, Error>>> {
-        self.ended = true;
-        if self.framing.complete {
+    /// Handles the end of the response stream, which is an error unless the snapshot is complete.
+    fn finish(&mut self) -> Poll<Option<Result<Bytes, Error>>> {
+        self.has_ended = true;
+        if self.framing.is_complete {
             return Poll::Ready(None);
         }
-        Poll::Ready(Some(Err(self.truncated(None))))
+        Poll::Ready(Some(Err(self.truncated_error(None))))
     }
 
+    /// Restarts the stall timer, unless the consumer is already waiting.
     fn start_waiting(&mut self) {
-        if !self.waiting {
-            self.waiting = true;
-            let deadline = Instant::now() + self.stall;
+        if !self.is_waiting {
+            self.is_waiting = true;
+            let deadline = Instant::now() + self.stall_timeout;
             self.deadline.as_mut().reset(deadline);
         }
     }
@@ -150,137 +154,151 @@ impl Stream for SnapshotStream {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        if let Some(first) = this.first.take() {
-            return Poll::Ready(Some(Ok(first)));
+        if let Some(first_blob) = this.first_blob.take() {
+            return Poll::Ready(Some(Ok(first_blob)));
         }
-        if this.ended {
+        if this.has_ended {
             return Poll::Ready(None);
         }
+
         this.start_waiting();
-        for _ in 0..EMPTY_PER_POLL {
-            // Before each message, and not only when none is there: only bytes reset the deadline,
-            // so a stream of empty messages is a stall.
+        for _ in 0..MAX_EMPTY_MESSAGES_PER_POLL {
+            // Check the deadline before every message, not just when none is ready, so that an
+            // endless series of empty messages also counts as a stall.
             if this.deadline.as_mut().poll(cx).is_ready() {
-                let error = this.stalled();
+                let error = this.stalled_error();
                 return this.fail(error);
             }
+
             let message = match this.messages.as_mut().poll_next(cx) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(None) => return this.end(),
+                Poll::Ready(None) => return this.finish(),
                 Poll::Ready(Some(Err(status))) => {
                     let cause = this.context.status_error(call::SNAPSHOT.name, &status);
-                    let error = this.truncated(Some(cause));
+                    let error = this.truncated_error(Some(cause));
                     return this.fail(error);
                 }
                 Poll::Ready(Some(Ok(message))) => message,
             };
+
             match this.framing.accept(message) {
                 Ok(None) => {}
                 Ok(Some(blob)) => {
-                    this.waiting = false;
+                    this.is_waiting = false;
                     return Poll::Ready(Some(Ok(blob)));
                 }
                 Err(error) => {
-                    let endpoint = this.context.endpoint.clone();
-                    let (got, what) = (this.framing.received, error.to_string());
-                    return this.fail(Error::SnapshotFraming { endpoint, got, what });
+                    let error = Error::SnapshotFraming {
+                        endpoint: this.context.endpoint.clone(),
+                        got: this.framing.received,
+                        what: error.to_string(),
+                    };
+                    return this.fail(error);
                 }
             }
         }
+
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 }
 
-/// Where in the file the stream is.
+/// The progress of a snapshot stream, used to check each message against the previous ones.
 #[derive(Debug, Default)]
-struct Framing {
-    /// Bytes of the database, known from the first message.
-    total: Option<u64>,
+struct FrameTracker {
+    /// The database size in bytes, or `None` before the first message.
+    db_size: Option<u64>,
+    /// The number of database bytes that have not arrived yet.
     remaining: u64,
+    /// The number of bytes received so far, including the checksum.
     received: u64,
-    complete: bool,
+    is_complete: bool,
     version: Option<String>,
 }
 
-/// Why a message does not follow those before it.
+/// An inconsistency between a snapshot message and the previous messages.
 #[derive(Debug, thiserror::Error)]
 enum FramingError {
     #[error("the server sent {0} unexpected bytes after the final checksum")]
-    AfterDigest(u64),
+    DataAfterChecksum(u64),
     #[error("the reported database size does not fit in 64 bits")]
     TooLarge,
     #[error("the reported database size is zero")]
-    Empty,
+    EmptyDatabase,
     #[error(
         "the byte counts are inconsistent: the server sent {len} bytes, but its count of \
          remaining bytes changed from {before} to {remaining}"
     )]
-    Remaining { len: u64, before: u64, remaining: u64 },
+    InconsistentRemaining { len: u64, before: u64, remaining: u64 },
     #[error(
         "the server had already sent the entire database, but reported that {0} bytes remained"
     )]
-    MoreRemain(u64),
+    RemainingAfterDatabase(u64),
     #[error("the checksum is {0} bytes long instead of {DIGEST_LEN}")]
-    Digest(u64),
+    ChecksumLength(u64),
 }
 
-impl Framing {
-    fn expected(&self) -> u64 {
-        self.total.map_or(0, |total| total.saturating_add(DIGEST_LEN))
+impl FrameTracker {
+    /// Returns the size of the snapshot file including the checksum, or 0 before the first message.
+    fn expected_bytes(&self) -> u64 {
+        self.db_size.map_or(0, |db_size| db_size.saturating_add(DIGEST_LEN))
     }
 
-    /// Takes one message and gives its bytes, or nothing for an empty one.
+    /// Validates the next message and returns its blob, or `None` if the blob is empty.
     fn accept(&mut self, message: SnapshotResponse) -> Result<Option<Bytes>, FramingError> {
         let SnapshotResponse { remaining_bytes, blob, version } = message;
         let len = blob.len() as u64;
-        if self.complete {
-            return Err(FramingError::AfterDigest(len));
+
+        if self.is_complete {
+            return Err(FramingError::DataAfterChecksum(len));
         }
-        if self.total.is_some() && self.remaining == 0 {
-            return self.accept_digest(remaining_bytes, blob);
+        if self.db_size.is_some() && self.remaining == 0 {
+            return self.accept_checksum(remaining_bytes, blob);
         }
+
         self.accept_data(remaining_bytes, len)?;
         if self.version.is_none() && !version.is_empty() {
-            self.version = Some(call_context::printable(&version));
+            self.version = Some(call_context::sanitize_text(&version));
         }
         Ok((len > 0).then_some(blob))
     }
 
     fn accept_data(&mut self, remaining: u64, len: u64) -> Result<(), FramingError> {
-        let before = match self.total {
+        let before = match self.db_size {
             Some(_) => self.remaining,
             None => remaining.checked_add(len).ok_or(FramingError::TooLarge)?,
         };
         if before == 0 {
-            return Err(FramingError::Empty);
+            return Err(FramingError::EmptyDatabase);
         }
         if remaining.checked_add(len) != Some(before) {
-            return Err(FramingError::Remaining { len, before, remaining });
+            return Err(FramingError::InconsistentRemaining { len, before, remaining });
         }
-        self.total.get_or_insert(before);
+
+        self.db_size.get_or_insert(before);
         self.remaining = remaining;
         self.received += len;
         Ok(())
     }
 
-    fn accept_digest(
+    fn accept_checksum(
         &mut self,
         remaining: u64,
         blob: Bytes,
     ) -> Result<Option<Bytes>, FramingError> {
         let len = blob.len() as u64;
         if remaining != 0 {
-            return Err(FramingError::MoreRemain(remaining));
+            return Err(FramingError::RemainingAfterDatabase(remaining));
         }
+
         match len {
             0 => Ok(None),
             DIGEST_LEN => {
                 self.received += len;
-                self.complete = true;
+                self.is_complete = true;
                 Ok(Some(blob))
             }
-            _ => Err(FramingError::Digest(len)),
+            _ => Err(FramingError::ChecksumLength(len)),
         }
     }
 }
@@ -291,62 +309,62 @@ mod tests {
 
     use super::*;
 
-    const STALL: Duration = Duration::from_secs(30);
+    const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
     fn message(remaining_bytes: u64, len: usize) -> SnapshotResponse {
         SnapshotResponse { remaining_bytes, blob: vec![7; len].into(), version: String::new() }
     }
 
-    async fn read(messages: Messages) -> Result<u64, Error> {
+    async fn read_stream(messages: MessageStream) -> Result<u64, Error> {
         let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
-        let mut stream = SnapshotStream::from_messages(messages, context, STALL).await?;
-        let mut got = 0;
+        let mut stream = SnapshotStream::from_messages(messages, context, STALL_TIMEOUT).await?;
+        let mut bytes_read = 0;
         while let Some(chunk) = stream.next().await {
-            got += chunk?.len() as u64;
+            bytes_read += chunk?.len() as u64;
         }
-        assert_eq!(got, stream.total());
+        assert_eq!(bytes_read, stream.total());
         assert!(stream.next().await.is_none(), "the end is the end");
-        Ok(got)
+        Ok(bytes_read)
     }
 
-    async fn read_all(messages: &[(u64, usize)]) -> Result<u64, Error> {
+    async fn read_messages(messages: &[(u64, usize)]) -> Result<u64, Error> {
         let messages: Vec<_> =
             messages.iter().map(|(remaining, len)| Ok(message(*remaining, *len))).collect();
-        read(Box::pin(stream::iter(messages))).await
+        read_stream(Box::pin(stream::iter(messages))).await
     }
 
     #[tokio::test]
-    async fn whole_streams_are_whole() {
-        for good in [
+    async fn complete_streams_are_read_in_full() {
+        for messages in [
             &[(0, 100), (0, 32)][..],
             &[(50, 50), (0, 50), (0, 32)],
             &[(50, 50), (50, 0), (0, 50), (0, 0), (0, 32)],
             &[(100, 0), (0, 100), (0, 32)],
         ] {
-            assert_eq!(read_all(good).await.unwrap(), 132, "{good:?}");
+            assert_eq!(read_messages(messages).await.unwrap(), 132, "{messages:?}");
         }
     }
 
     #[tokio::test]
     async fn streams_that_end_early_are_truncated() {
-        for (cut, want) in [
+        for (messages, expected_counts) in [
             (&[][..], (0, 0)),
             (&[(50, 50)], (50, 132)),
             (&[(50, 50), (0, 50)], (100, 132)),
             (&[(50, 50), (0, 50), (0, 0)], (100, 132)),
         ] {
-            match read_all(cut).await {
+            match read_messages(messages).await {
                 Err(Error::SnapshotTruncated { got, expected, cause: None, .. }) => {
-                    assert_eq!((got, expected), want, "{cut:?}");
+                    assert_eq!((got, expected), expected_counts, "{messages:?}");
                 }
-                other => panic!("{cut:?}: {other:?}"),
+                other => panic!("{messages:?}: {other:?}"),
             }
         }
     }
 
     #[tokio::test]
-    async fn streams_out_of_step_are_refused() {
-        for bad in [
+    async fn inconsistent_byte_counts_are_rejected() {
+        for messages in [
             &[(0, 0)][..],
             &[(50, 50), (10, 50)],
             &[(50, 50), (50, 50)],
@@ -359,54 +377,58 @@ mod tests {
             &[(0, 100), (0, 32), (0, 32)],
             &[(u64::MAX, 1)],
         ] {
-            let error = read_all(bad).await.unwrap_err();
-            assert!(matches!(error, Error::SnapshotFraming { .. }), "{bad:?}: {error}");
+            let error = read_messages(messages).await.unwrap_err();
+            assert!(matches!(error, Error::SnapshotFraming { .. }), "{messages:?}: {error}");
         }
     }
 
     #[tokio::test]
-    async fn a_status_in_the_middle_is_the_cause_and_at_the_start_the_error() {
-        let cut = vec![Ok(message(50, 50)), Err(Status::unavailable("going down"))];
-        let error = read(Box::pin(stream::iter(cut))).await.unwrap_err();
+    async fn error_status_is_a_truncation_only_after_the_first_blob() {
+        let interrupted = vec![Ok(message(50, 50)), Err(Status::unavailable("going down"))];
+        let error = read_stream(Box::pin(stream::iter(interrupted))).await.unwrap_err();
         assert!(
             matches!(error, Error::SnapshotTruncated { cause: Some(_), got: 50, .. }),
             "{error}"
         );
         assert!(error.to_string().contains("going down"), "{error}");
-        let refused = vec![Err(Status::permission_denied("etcdserver: permission denied"))];
-        let error = read(Box::pin(stream::iter(refused))).await.unwrap_err();
+
+        let denied = vec![Err(Status::permission_denied("etcdserver: permission denied"))];
+        let error = read_stream(Box::pin(stream::iter(denied))).await.unwrap_err();
         assert!(matches!(error, Error::Denied { .. }), "{error}");
-        // A failure after the digest is one too: etcd did not say that it is done.
-        let late = vec![Ok(message(0, 9)), Ok(message(0, 32)), Err(Status::internal("oops"))];
-        assert!(read(Box::pin(stream::iter(late))).await.is_err());
+
+        // An error after the checksum still fails the stream, because etcd did not report success.
+        let failed_after_checksum =
+            vec![Ok(message(0, 9)), Ok(message(0, 32)), Err(Status::internal("oops"))];
+        assert!(read_stream(Box::pin(stream::iter(failed_after_checksum))).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_is_a_stall() {
-        let begun = Instant::now();
+    async fn silent_stream_stalls() {
+        let started_at = Instant::now();
         let silent = stream::iter(vec![Ok(message(50, 50))]).chain(stream::pending());
-        let error = read(Box::pin(silent)).await.unwrap_err();
+        let error = read_stream(Box::pin(silent)).await.unwrap_err();
         assert!(matches!(error, Error::SnapshotStalled { got: 50, expected: 132, .. }), "{error}");
-        assert_eq!(begun.elapsed().as_secs(), STALL.as_secs());
+        assert_eq!(started_at.elapsed().as_secs(), STALL_TIMEOUT.as_secs());
     }
 
     #[tokio::test]
-    async fn empty_blobs_without_end_are_a_stall() {
+    async fn endless_empty_blobs_count_as_a_stall() {
         let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
         let empty = stream::once(async { Ok(message(50, 50)) })
             .chain(stream::repeat_with(|| Ok(message(50, 0))));
-        let stall = Duration::from_millis(50);
+        let stall_timeout = Duration::from_millis(50);
         let mut stream =
-            SnapshotStream::from_messages(Box::pin(empty), context, stall).await.unwrap();
+            SnapshotStream::from_messages(Box::pin(empty), context, stall_timeout).await.unwrap();
+
         assert!(stream.next().await.unwrap().is_ok());
         let error = stream.next().await.unwrap().unwrap_err();
         assert!(matches!(error, Error::SnapshotStalled { got: 50, .. }), "{error}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_consumer_and_a_slow_stream_are_no_stall() {
+    async fn slow_consumer_and_slow_server_do_not_cause_a_stall() {
         let slow = stream::unfold(0u64, |sent| async move {
-            tokio::time::sleep(STALL - Duration::from_secs(1)).await;
+            tokio::time::sleep(STALL_TIMEOUT - Duration::from_secs(1)).await;
             let next = match sent {
                 0..100 => message(100 - sent - 10, 10),
                 100 => message(0, 32),
@@ -414,14 +436,15 @@ mod tests {
             };
             Some((Ok(next), sent + 10))
         });
+
         let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
         let mut stream =
-            SnapshotStream::from_messages(Box::pin(slow), context, STALL).await.unwrap();
+            SnapshotStream::from_messages(Box::pin(slow), context, STALL_TIMEOUT).await.unwrap();
         let mut chunks = 0;
         while let Some(chunk) = stream.next().await {
             chunk.unwrap();
             chunks += 1;
-            tokio::time::sleep(10 * STALL).await;
+            tokio::time::sleep(10 * STALL_TIMEOUT).await;
         }
         assert_eq!(chunks, 11);
     }

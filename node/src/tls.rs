@@ -1,4 +1,4 @@
-//! TLS towards etcd: reading the files, and what a failed handshake means.
+//! Builds the TLS configuration for etcd connections, and classifies TLS errors.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -15,119 +15,135 @@ use crate::error::{Error, TlsFault, TlsFilesError};
 use crate::options::ConnectOptions;
 use crate::trust;
 
-/// A bundle of every public authority is a quarter of this.
-const MAX_PEM: u64 = 1 << 20;
+/// The maximum size of a PEM file, which is about four times a bundle of all public CAs.
+const MAX_PEM_BYTES: u64 = 1 << 20;
 
-/// Builds the TLS configuration from the files that the options name.
-pub(crate) async fn config(options: &ConnectOptions) -> Result<Arc<ClientConfig>, Error> {
-    let unusable = |error: TlsFilesError| Error::Tls {
+/// Builds a TLS client configuration from the files specified in `options`.
+pub(crate) async fn load_config(options: &ConnectOptions) -> Result<Arc<ClientConfig>, Error> {
+    let files_error = |error: TlsFilesError| Error::Tls {
         endpoint: options.endpoint.clone(),
         fault: TlsFault::OwnFiles,
         detail: error.to_string(),
     };
-    // A given bundle replaces the system's authorities: whoever names a private one does not want
-    // a public one to vouch for etcd.
-    let trusted = match &options.cacert {
-        Some(path) => given(&read_pem(path).await?).map_err(unusable)?,
-        None => system(system_roots().await.map_err(unusable)?).map_err(unusable)?,
+
+    // A CA bundle replaces the system's CAs, because a user who specifies a private CA does not
+    // want public CAs to be trusted for etcd.
+    let builder = match &options.cacert {
+        Some(path) => trust_ca_bundle(&read_pem(path).await?).map_err(files_error)?,
+        None => trust_root_store(load_system_roots().await.map_err(files_error)?)
+            .map_err(files_error)?,
     };
-    let identity = match (&options.cert, &options.key) {
+
+    let cert_and_key = match (&options.cert, &options.key) {
         (Some(cert), Some(key)) => Some((read_pem(cert).await?, read_pem(key).await?)),
         (None, None) => None,
         _ => return Err(Error::Config { what: "--cert and --key must be used together".into() }),
     };
-    assemble(trusted, identity).map(Arc::new).map_err(unusable)
+
+    finish_config(builder, cert_and_key).map(Arc::new).map_err(files_error)
 }
 
+/// The contents of a PEM file.
 type Pem = Vec<u8>;
 
-/// Who trusts whom in a handshake, before a client's own certificate is added.
-type Trusted = rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>;
+/// A TLS configuration builder that has a server verifier, but no client certificate yet.
+type BuilderWithVerifier = rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>;
 
-/// The configuration of a client that trusts these anchors and shows this certificate.
+/// Builds a TLS client configuration that trusts the CAs in `cacert` and presents `cert`. All
+/// arguments are PEM data.
 ///
 /// # Errors
-/// When one of the files cannot be used.
+/// Returns an error if a certificate or the key cannot be used.
 pub fn client_config(cacert: &[u8], cert: Pem, key: Pem) -> Result<ClientConfig, TlsFilesError> {
-    assemble(given(cacert)?, Some((cert, key)))
+    finish_config(trust_ca_bundle(cacert)?, Some((cert, key)))
 }
 
-fn assemble(trusted: Trusted, identity: Option<(Pem, Pem)>) -> Result<ClientConfig, TlsFilesError> {
-    let mut config = match identity {
-        None => trusted.with_no_client_auth(),
+/// Completes a configuration with an optional client certificate and the ALPN protocol.
+fn finish_config(
+    builder: BuilderWithVerifier,
+    cert_and_key: Option<(Pem, Pem)>,
+) -> Result<ClientConfig, TlsFilesError> {
+    let mut config = match cert_and_key {
+        None => builder.with_no_client_auth(),
         Some((cert, key)) => {
-            let own = own_certificate(certificates(&cert)?, private_key(&key)?)?;
-            trusted.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)))
+            let client_key = certified_key(parse_certificates(&cert)?, private_key(&key)?)?;
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_key)))
         }
     };
-    // Go's server speaks HTTP/2 only to those who ask for it by ALPN.
+
+    // Go servers use HTTP/2 only if the client requests it through ALPN.
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
 }
 
-/// A certificate to show, with its key. etcd judges the certificate; only whether the key belongs
-/// to it is looked at here. `openssl x509 -req` long made certificates of X.509 version 1. etcd
-/// takes them from its clients, and webpki cannot even compare them with a key.
-fn own_certificate(
+/// Pairs a client certificate chain with its key, checking only that the two match. etcd validates
+/// the certificate itself.
+///
+/// X.509 version 1 certificates skip the check, because webpki cannot compare them with a key.
+/// Older versions of `openssl x509 -req` generate such certificates, and etcd accepts them.
+fn certified_key(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<CertifiedKey, TlsFilesError> {
     let key = any_supported_type(&key).map_err(|_| TlsFilesError::KeyKind)?;
-    let own = CertifiedKey::new(chain, key);
-    match own.keys_match() {
-        Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(own),
-        Err(rustls::Error::InvalidCertificate(reason)) if trust::is_version_1(&reason) => Ok(own),
+    let client_key = CertifiedKey::new(chain, key);
+    match client_key.keys_match() {
+        Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(client_key),
+        Err(rustls::Error::InvalidCertificate(reason)) if trust::is_x509_v1_error(&reason) => {
+            Ok(client_key)
+        }
         Err(error) => Err(error.into()),
     }
 }
 
-/// A private key that is not encrypted: nobody is there to type a passphrase.
+/// Parses an unencrypted PEM private key.
 ///
 /// # Errors
-/// What the file holds instead, and how it is decrypted.
+/// Returns an error if the key is malformed, or if it is encrypted, since etcdr cannot prompt for a
+/// passphrase.
 pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsFilesError> {
-    let has = |words: &[u8]| pem.windows(words.len()).any(|part| part == words);
-    // PKCS #8 says it in its first line, older forms in a header.
-    if has(b"BEGIN ENCRYPTED PRIVATE KEY") || has(b"Proc-Type: 4,ENCRYPTED") {
+    let contains = |marker: &[u8]| pem.windows(marker.len()).any(|window| window == marker);
+    // PKCS #8 marks encryption in the PEM label, and older formats mark it in a header.
+    if contains(b"BEGIN ENCRYPTED PRIVATE KEY") || contains(b"Proc-Type: 4,ENCRYPTED") {
         return Err(TlsFilesError::Encrypted);
     }
     PrivateKeyDer::from_pem_slice(pem).map_err(TlsFilesError::Key)
 }
 
-fn begin(
-    choose: impl FnOnce(
+/// Creates a configuration builder, and calls `set_verifier` to choose how servers are verified.
+fn builder_with_verifier(
+    set_verifier: impl FnOnce(
         rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>,
         &Arc<CryptoProvider>,
-    ) -> Result<Trusted, TlsFilesError>,
-) -> Result<Trusted, TlsFilesError> {
+    ) -> Result<BuilderWithVerifier, TlsFilesError>,
+) -> Result<BuilderWithVerifier, TlsFilesError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?;
-    choose(builder, &provider)
+    set_verifier(builder, &provider)
 }
 
-/// Trusts the certificates of a file, and nothing else.
-fn given(pem: &[u8]) -> Result<Trusted, TlsFilesError> {
-    let anchors = certificates(pem)?;
-    begin(|builder, provider| {
-        let verifier = trust::of_servers(anchors, provider)?;
+/// Returns a builder that trusts only the certificates in `pem`.
+fn trust_ca_bundle(pem: &[u8]) -> Result<BuilderWithVerifier, TlsFilesError> {
+    let anchors = parse_certificates(pem)?;
+    builder_with_verifier(|builder, provider| {
+        let verifier = trust::server_cert_verifier(anchors, provider)?;
         Ok(builder.dangerous().with_custom_certificate_verifier(verifier))
     })
 }
 
-fn system(roots: RootCertStore) -> Result<Trusted, TlsFilesError> {
-    begin(|builder, _| Ok(builder.with_root_certificates(roots)))
+fn trust_root_store(roots: RootCertStore) -> Result<BuilderWithVerifier, TlsFilesError> {
+    builder_with_verifier(|builder, _| Ok(builder.with_root_certificates(roots)))
 }
 
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsFilesError> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let read = read?;
-    if read.is_empty() { Err(TlsFilesError::NoCertificate) } else { Ok(read) }
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsFilesError> {
+    let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>()?;
+    if certificates.is_empty() { Err(TlsFilesError::NoCertificate) } else { Ok(certificates) }
 }
 
-/// The authorities that the operating system trusts. Those that cannot be parsed are left out: one
-/// old certificate on this machine must not keep us from etcd.
-async fn system_roots() -> Result<RootCertStore, TlsFilesError> {
+/// Loads the operating system's trusted CAs. Certificates that cannot be parsed are skipped, so
+/// that one outdated certificate does not prevent connecting to etcd.
+async fn load_system_roots() -> Result<RootCertStore, TlsFilesError> {
     let loaded = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(loaded?.certs);
@@ -138,28 +154,31 @@ async fn system_roots() -> Result<RootCertStore, TlsFilesError> {
 }
 
 async fn read_pem(path: &Path) -> Result<Vec<u8>, Error> {
-    let owned = path.to_owned();
-    let read = tokio::task::spawn_blocking(move || {
+    let owned_path = path.to_owned();
+    let read_task = tokio::task::spawn_blocking(move || {
         let mut bytes = Vec::new();
-        std::fs::File::open(owned)?.take(MAX_PEM + 1).read_to_end(&mut bytes)?;
+        std::fs::File::open(owned_path)?.take(MAX_PEM_BYTES + 1).read_to_end(&mut bytes)?;
         Ok::<_, io::Error>(bytes)
     });
-    let bytes = read
+    let bytes = read_task
         .await
-        .unwrap_or_else(|stopped| Err(io::Error::other(stopped)))
+        .unwrap_or_else(|join_error| Err(io::Error::other(join_error)))
         .map_err(|source| Error::File { path: path.to_owned(), source })?;
-    if bytes.len() as u64 > MAX_PEM || !bytes.windows(11).any(|part| part == b"-----BEGIN ") {
+
+    if bytes.len() as u64 > MAX_PEM_BYTES
+        || !bytes.windows(11).any(|window| window == b"-----BEGIN ")
+    {
         let source = io::Error::new(io::ErrorKind::InvalidData, "not a PEM file");
         return Err(Error::File { path: path.to_owned(), source });
     }
     Ok(bytes)
 }
 
-/// What a failed handshake means.
-pub(crate) fn handshake_fault(error: &io::Error) -> (TlsFault, String) {
-    fault(error).unwrap_or_else(|| {
+/// Returns the kind and message of a failed TLS handshake.
+pub(crate) fn classify_handshake_error(error: &io::Error) -> (TlsFault, String) {
+    classify_stream_error(error).unwrap_or_else(|| {
         let fault = match error.kind() {
-            // A server that expects something else hangs up on a TLS greeting.
+            // A server that does not expect TLS closes the connection on the ClientHello.
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => TlsFault::NotTls,
             _ => TlsFault::Other,
         };
@@ -167,27 +186,28 @@ pub(crate) fn handshake_fault(error: &io::Error) -> (TlsFault, String) {
     })
 }
 
-/// What an error of a TLS stream means, if TLS is what it is about.
-pub(crate) fn fault(error: &io::Error) -> Option<(TlsFault, String)> {
+/// Returns the kind and message of an error on a TLS stream, or `None` if it is not a TLS error.
+pub(crate) fn classify_stream_error(error: &io::Error) -> Option<(TlsFault, String)> {
     let cause = error.get_ref()?.downcast_ref::<rustls::Error>()?;
-    Some((of_rustls(cause), cause.to_string()))
+    Some((classify_rustls_error(cause), cause.to_string()))
 }
 
-fn of_rustls(error: &rustls::Error) -> TlsFault {
+fn classify_rustls_error(error: &rustls::Error) -> TlsFault {
     match error {
-        rustls::Error::InvalidCertificate(reason) => of_certificate(reason),
-        rustls::Error::AlertReceived(alert) => of_alert(*alert),
+        rustls::Error::InvalidCertificate(reason) => classify_certificate_error(reason),
+        rustls::Error::AlertReceived(alert) => classify_alert(*alert),
         rustls::Error::InvalidMessage(_) => TlsFault::NotTls,
         _ => TlsFault::Other,
     }
 }
 
-fn of_certificate(reason: &CertificateError) -> TlsFault {
+fn classify_certificate_error(reason: &CertificateError) -> TlsFault {
     match reason {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => TlsFault::UnknownIssuer,
-        // It would be taken if it were given itself.
-        reason if trust::is_authority(reason) => TlsFault::UnknownIssuer,
-        reason if trust::is_short_key(reason) => TlsFault::ShortKey,
+        // The server presented a CA certificate, which is accepted only if the CA bundle contains
+        // it or its issuer.
+        reason if trust::is_ca_as_end_entity_error(reason) => TlsFault::UnknownIssuer,
+        reason if trust::is_short_key_error(reason) => TlsFault::ShortKey,
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             TlsFault::ServerExpired
         }
@@ -201,7 +221,7 @@ fn of_certificate(reason: &CertificateError) -> TlsFault {
     }
 }
 
-fn of_alert(alert: AlertDescription) -> TlsFault {
+fn classify_alert(alert: AlertDescription) -> TlsFault {
     match alert {
         AlertDescription::CertificateRequired => TlsFault::ClientCertificateMissing,
         AlertDescription::BadCertificate
@@ -219,8 +239,8 @@ fn of_alert(alert: AlertDescription) -> TlsFault {
 mod tests {
     use super::*;
 
-    /// Of X.509 version 1, as `openssl x509 -req` makes them without extensions.
-    const OLD: &str = "-----BEGIN CERTIFICATE-----\n\
+    /// An X.509 version 1 certificate, as generated by `openssl x509 -req` without extensions.
+    const X509_V1_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\n\
         MIIBETCBuQIUB6BEdTCau5qsUS2wu1DOkmG9AYkwCgYIKoZIzj0EAwIwDDEKMAgG\n\
         A1UEAwwBYzAeFw0yNjEyMTgwMzExMzJaFw0zNjEyMTUwMzExMzJaMAwxCjAIBgNV\n\
         BAMMAWMwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNCAAT7qAtmN0+ndXoMmX2FrSub\n\
@@ -230,18 +250,20 @@ mod tests {
         -----END CERTIFICATE-----";
 
     #[test]
-    fn an_old_certificate_is_shown_and_a_foreign_key_is_not() {
-        let key = || {
-            let key = rcgen::KeyPair::generate().unwrap();
-            private_key(key.serialize_pem().as_bytes()).unwrap()
+    fn key_must_match_unless_the_certificate_is_x509_v1() {
+        let unrelated_key = || {
+            let key_pair = rcgen::KeyPair::generate().unwrap();
+            private_key(key_pair.serialize_pem().as_bytes()).unwrap()
         };
-        let old = certificates(OLD.as_bytes()).unwrap();
-        assert!(own_certificate(old, key()).is_ok(), "etcd judges it");
-        let pair = rcgen::KeyPair::generate().unwrap();
-        let new = rcgen::CertificateParams::new(Vec::new()).unwrap().self_signed(&pair).unwrap();
-        let new = vec![new.der().clone()];
-        let own = private_key(pair.serialize_pem().as_bytes()).unwrap();
-        assert!(own_certificate(new.clone(), own).is_ok());
-        assert!(own_certificate(new, key()).is_err(), "the key of another one");
+        let v1_chain = parse_certificates(X509_V1_CERTIFICATE.as_bytes()).unwrap();
+        assert!(certified_key(v1_chain, unrelated_key()).is_ok(), "etcd judges it");
+
+        let key_pair = rcgen::KeyPair::generate().unwrap();
+        let certificate =
+            rcgen::CertificateParams::new(Vec::new()).unwrap().self_signed(&key_pair).unwrap();
+        let chain = vec![certificate.der().clone()];
+        let matching_key = private_key(key_pair.serialize_pem().as_bytes()).unwrap();
+        assert!(certified_key(chain.clone(), matching_key).is_ok());
+        assert!(certified_key(chain, unrelated_key()).is_err(), "the key of another one");
     }
 }

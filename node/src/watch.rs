@@ -1,7 +1,7 @@
-//! Every change of the key space as it happens, from one member.
+//! Watches all keys on one member for changes.
 //!
-//! One watch on all keys, without a filter. What the member sends is what it stores: the values are
-//! passed on as they came, and nothing is decoded and encoded again.
+//! The watch has no filter. Each change is passed on in the encoding that the member sends and
+//! stores, without being decoded and re-encoded.
 
 use bytes::Bytes;
 use etcdr_schemas::pb::etcd as pb;
@@ -11,61 +11,64 @@ use tokio::sync::oneshot;
 use tonic::{Status, Streaming};
 
 use crate::call;
-use crate::call_context::{CallContext, printable};
+use crate::call_context::{CallContext, sanitize_text};
 use crate::connection::Connection;
 use crate::error::Error;
 
-/// A watch that is open.
+/// An open watch on all keys.
 pub struct Watch {
-    /// The first answer, until it is asked for.
-    begun: Option<Watched>,
-    answers: Streaming<pb::WatchResponse>,
+    /// The event that was received while opening the watch, until [`Watch::next`] returns it.
+    first_event: Option<Watched>,
+    responses: Streaming<pb::WatchResponse>,
     context: CallContext,
-    _open: Open,
+    _request_guard: RequestStreamGuard,
 }
 
-/// Keeps a stream of requests open. hyper sends requests until they end, whether somebody reads the
-/// answers or not, and keeps the call and its connection as long.
-pub(crate) struct Open {
-    _end: oneshot::Sender<()>,
+/// A guard that keeps a request stream open until it is dropped.
+///
+/// hyper keeps a call and its connection alive until the request stream ends, even if the responses
+/// are no longer read.
+pub(crate) struct RequestStreamGuard {
+    _close_on_drop: oneshot::Sender<()>,
 }
 
-impl Open {
-    /// One request, and no end until this is dropped.
-    pub(crate) fn with<Q: Send + 'static>(
+impl RequestStreamGuard {
+    /// Returns a guard, and a stream that yields `request` and ends when the guard is dropped.
+    pub(crate) fn with_request<Q: Send + 'static>(
         request: Q,
     ) -> (Self, impl Stream<Item = Q> + Send + 'static) {
-        let (end, ended) = oneshot::channel();
+        let (close_sender, closed) = oneshot::channel();
         let requests = stream::once(std::future::ready(request)).chain(stream::pending());
-        (Self { _end: end }, requests.take_until(ended))
+        (Self { _close_on_drop: close_sender }, requests.take_until(closed))
     }
 }
 
-/// What a watch brings.
+/// An event received from a [`Watch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Watched {
-    /// It has begun: the cluster, and its revision then.
+    /// The member has created the watch.
     Begun {
-        /// The cluster.
+        /// The ID of the member's cluster.
         cluster_id: ClusterId,
-        /// Its revision.
+        /// The member's revision when the watch was created.
         revision: Revision,
     },
     /// All changes of one or more revisions, in order.
     Changes(Vec<Change>),
-    /// The revision that was asked for is compacted; history begins after this one.
+    /// The requested revision has been compacted. The value is the compact revision.
     Compacted(Revision),
-    /// The next changes come in an answer that is larger than what is read here. The watch has
-    /// ended, and one from the same revision would end, too.
+    /// The next response exceeds the size limit. The watch has ended, and a new watch from the same
+    /// revision would end in the same way.
     TooLarge,
 }
 
-/// One change.
+/// A put or deletion of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// Whether it deletes a key.
+    /// Whether the change is a deletion.
     pub deletes: bool,
-    /// `mvccpb.KeyValue`, as the member stores it; of a deletion, key and revision.
+    /// The encoded `mvccpb.KeyValue`, as the member stores it. For a deletion, it contains only the
+    /// key and the revision.
     pub message: Bytes,
 }
 
@@ -76,76 +79,86 @@ impl std::fmt::Debug for Watch {
 }
 
 impl Watch {
-    /// Opens a watch from a revision on, and waits until the member has begun it: only then it says
-    /// whether it accepts the user. A member without a leader ends it by itself.
+    /// Opens a watch starting at revision `from`, and waits for the first response, because
+    /// authentication errors are not reported before that. The member ends the watch if it has no
+    /// leader.
     pub(crate) async fn open(connection: &Connection, from: Revision) -> Result<Self, Error> {
         let create = pb::WatchCreateRequest {
-            // All keys, in etcd's way to say it.
+            // In etcd's API, a key and range end of `\0` select all keys.
             key: vec![0].into(),
             range_end: vec![0].into(),
             start_revision: from.0,
         };
         let request = pb::WatchRequest { create_request: Some(create) };
-        let (open, requests) = Open::with(request);
-        let limit = connection.command_timeout();
-        let answers = connection.stream(call::WATCH_ALL, requests, limit).await?;
+        let (request_guard, requests) = RequestStreamGuard::with_request(request);
+
+        let timeout = connection.command_timeout();
+        let responses = connection.stream(call::WATCH_ALL, requests, timeout).await?;
         let context = connection.context().clone();
-        let mut watch = Self { begun: None, answers, context, _open: open };
-        let begun = tokio::time::timeout(limit, watch.next()).await;
-        let late = |_| watch.context.timed_out(call::WATCH_ALL.name, limit);
-        let begun = begun.map_err(late)??;
-        Ok(Self { begun: Some(begun), ..watch })
+        let mut watch =
+            Self { first_event: None, responses, context, _request_guard: request_guard };
+
+        let first_event = tokio::time::timeout(timeout, watch.next()).await;
+        let timed_out = |_| watch.context.timeout_error(call::WATCH_ALL.name, timeout);
+        let first_event = first_event.map_err(timed_out)??;
+        Ok(Self { first_event: Some(first_event), ..watch })
     }
 
-    /// The next that it brings.
+    /// Waits for the next event.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Lost`] when the member ends it.
+    /// Returns [`Error::Lost`] if the member ends the watch, or another error if the call fails.
     pub async fn next(&mut self) -> Result<Watched, Error> {
-        if let Some(begun) = self.begun.take() {
-            return Ok(begun);
+        if let Some(first_event) = self.first_event.take() {
+            return Ok(first_event);
         }
+
         let name = call::WATCH_ALL.name;
         loop {
-            let answer = self.answers.next().await.ok_or_else(|| Error::Lost {
+            let response = self.responses.next().await.ok_or_else(|| Error::Lost {
                 endpoint: self.context.endpoint.clone(),
                 call: name,
                 reason: "the member closed the watch".to_owned(),
             })?;
-            let answer = match answer {
-                // The text is tonic's.
+            let response = match response {
+                // This message comes from tonic's response size limit.
                 Err(status) if status.message().contains("message length too large") => {
                     return Ok(Watched::TooLarge);
                 }
-                answer => answer.map_err(|status| self.context.status_error(name, &status))?,
+                response => response.map_err(|status| self.context.status_error(name, &status))?,
             };
-            let header = answer.header.unwrap_or_default();
-            if answer.compact_revision > 0 {
-                return Ok(Watched::Compacted(Revision(answer.compact_revision)));
+
+            let header = response.header.unwrap_or_default();
+            if response.compact_revision > 0 {
+                return Ok(Watched::Compacted(Revision(response.compact_revision)));
             }
-            if answer.canceled {
-                return Err(canceled(&self.context, name, &answer.cancel_reason));
+            if response.canceled {
+                return Err(cancellation_error(&self.context, name, &response.cancel_reason));
             }
-            if answer.created {
-                let (cluster_id, revision) = (ClusterId(header.cluster_id), header.revision);
-                return Ok(Watched::Begun { cluster_id, revision: Revision(revision) });
+            if response.created {
+                return Ok(Watched::Begun {
+                    cluster_id: ClusterId(header.cluster_id),
+                    revision: Revision(header.revision),
+                });
             }
-            if !answer.events.is_empty() {
-                let change =
+            if !response.events.is_empty() {
+                let to_change =
                     |event: pb::Event| Change { deletes: event.r#type == 1, message: event.kv };
-                return Ok(Watched::Changes(answer.events.into_iter().map(change).collect()));
+                return Ok(Watched::Changes(response.events.into_iter().map(to_change).collect()));
             }
         }
     }
 }
 
-/// Why a member has canceled a watch: it says so in the answer, and not as the status of the call.
-pub(crate) fn canceled(context: &CallContext, call: &'static str, reason: &str) -> Error {
+/// Converts the reason for a canceled watch into an error. etcd sends the reason in a response
+/// message rather than as the call's status.
+pub(crate) fn cancellation_error(context: &CallContext, call: &'static str, reason: &str) -> Error {
     match context.status_error(call, &Status::unknown(reason)) {
         error if error.is_about_identity() => error,
         _ => {
             let separator = if reason.is_empty() { "" } else { ": " };
-            let reason = format!("the member canceled the watch{separator}{}", printable(reason));
+            let reason =
+                format!("the member canceled the watch{separator}{}", sanitize_text(reason));
             Error::Lost { endpoint: context.endpoint.clone(), call, reason }
         }
     }
@@ -155,9 +168,9 @@ pub(crate) fn canceled(context: &CallContext, call: &'static str, reason: &str) 
 mod tests {
     use super::*;
 
-    /// The words are those of etcd 3.4 to 3.6.
+    /// The cancel reasons are the messages that etcd 3.4 to 3.6 send.
     #[test]
-    fn what_a_member_says_when_it_cancels_a_watch_is_understood() {
+    fn cancel_reasons_are_classified() {
         let context = CallContext { endpoint: "h:1".into(), ..CallContext::default() };
         let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
         let stale = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
@@ -168,7 +181,7 @@ mod tests {
             ("", false, "during the Watch request: the member canceled the watch"),
             ("mvcc: no\nspace", false, "the member canceled the watch: mvcc: no space"),
         ] {
-            let error = canceled(&context, "Watch", reason);
+            let error = cancellation_error(&context, "Watch", reason);
             assert_eq!(error.may_need_fresh_token(), fresh_token_may_help, "{reason}");
             assert!(error.to_string().contains(text), "{error}");
         }

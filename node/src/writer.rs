@@ -1,7 +1,7 @@
-//! Calls that change an etcd's data: for demos, drills and tests.
+//! Requests that modify etcd: writing keys, maintaining the database and changing the membership.
 //!
-//! They have a type of their own, so that a reader (and a test of the sources) can see that no code
-//! which backs up a cluster ever writes to it.
+//! Each group has its own handle type, so that readers and source checks can confirm that backup
+//! code never writes to the cluster.
 
 use bytes::Bytes;
 use etcdr_schemas::pb::etcd as pb;
@@ -15,17 +15,17 @@ use crate::error::Error;
 /// A put or a deletion that applies only if the key is unchanged.
 #[derive(Debug, Clone)]
 pub struct GuardedChange {
-    /// The key.
+    /// The etcd key to modify.
     pub key: Bytes,
     /// The new value; `None` deletes the key.
     pub value: Option<Bytes>,
-    /// The lease to attach; 0 for none.
+    /// The ID of the lease to attach, or 0 for none.
     pub lease: i64,
-    /// The expected revision of the key's last change; 0 if the key must not exist.
+    /// The expected revision of the key's last modification, or 0 if the key must not exist.
     pub mod_revision: i64,
 }
 
-/// Writes through a [`crate::Client`].
+/// A handle for modifying keys and leases through a [`crate::Client`].
 #[derive(Debug, Clone, Copy)]
 pub struct Writer<'c> {
     connection: &'c Connection,
@@ -36,10 +36,10 @@ impl<'c> Writer<'c> {
         Self { connection }
     }
 
-    /// Puts one key; `lease` 0 for none. Gives the revision of the write.
+    /// Writes one key, and returns the revision of the write. A `lease` of 0 attaches no lease.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -48,14 +48,15 @@ impl<'c> Writer<'c> {
     ) -> Result<Revision, Error> {
         let request = pb::PutRequest { key: key.into(), value: value.into(), lease };
         let reply: pb::PutResponse = self.connection.unary(call::PUT, request).await?;
-        Ok(revision(reply.header))
+        Ok(header_revision(reply.header))
     }
 
-    /// Puts several different keys in one transaction, at one revision. etcd takes 128 of them and
-    /// 1.5 MiB by default.
+    /// Writes several distinct keys in one transaction, and returns its revision. By default, etcd
+    /// limits a transaction to 128 operations and 1.5 MiB.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Rpc`] for too many keys, or one twice.
+    /// Returns [`Error::Rpc`] if there are too many keys or a key occurs twice, or another error if
+    /// the request fails.
     pub async fn txn_put(
         &self,
         pairs: impl IntoIterator<Item = (Bytes, Bytes)>,
@@ -66,14 +67,14 @@ impl<'c> Writer<'c> {
             pairs.into_iter().map(|pair| pb::RequestOp { request: Some(put(pair)) }).collect();
         let request = pb::TxnRequest { compare: Vec::new(), success };
         let reply: pb::TxnResponse = self.connection.unary(call::TXN, request).await?;
-        Ok(revision(reply.header))
+        Ok(header_revision(reply.header))
     }
 
-    /// Puts one key where its last change is still the one of this revision; 0 where it is not
-    /// there. `false` when somebody has changed it.
+    /// Writes a key only if it was last modified at `mod_revision`, where 0 means that the key must
+    /// not exist. Returns `false` if the key has changed since then.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn put_unchanged(
         &self,
         key: impl Into<Bytes>,
@@ -89,7 +90,8 @@ impl<'c> Writer<'c> {
     /// changes nothing, if one of the keys was modified in the meantime.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Rpc`] if the transaction exceeds etcd's limits.
+    /// Returns [`Error::Rpc`] if the transaction exceeds etcd's limits, or another error if the
+    /// request fails.
     pub async fn commit_unchanged(
         &self,
         changes: impl IntoIterator<Item = GuardedChange>,
@@ -116,14 +118,14 @@ impl<'c> Writer<'c> {
         }
 
         let reply: pb::TxnResponse = self.connection.unary(call::TXN, request).await?;
-        Ok(reply.succeeded.then(|| revision(reply.header)))
+        Ok(reply.succeeded.then(|| header_revision(reply.header)))
     }
 
-    /// Deletes the keys from `key` to before `range_end`; only `key` when `range_end` is empty.
-    /// Gives the number of deleted keys.
+    /// Deletes the keys in `key..range_end`, or only `key` if `range_end` is empty. Returns the
+    /// number of deleted keys.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn delete_range(
         &self,
         key: impl Into<Bytes>,
@@ -135,19 +137,20 @@ impl<'c> Writer<'c> {
         Ok(u64::try_from(reply.deleted).unwrap_or(0))
     }
 
-    /// Drops the history before a revision and waits until it is gone from the database.
+    /// Compacts the history before `revision`, and waits until it has been removed from the
+    /// database.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Revision`] when that has been compacted before or is still to
-    /// come.
-    pub async fn compact(&self, at: Revision) -> Result<(), Error> {
-        Maintenance::new(self.connection).compact(at, true).await
+    /// Returns [`Error::Revision`] if the revision has already been compacted or does not exist
+    /// yet, or another error if the request fails.
+    pub async fn compact(&self, revision: Revision) -> Result<(), Error> {
+        Maintenance::new(self.connection).compact(revision, true).await
     }
 
-    /// Grants a lease of `ttl` seconds and gives its id.
+    /// Grants a lease of `ttl` seconds, and returns its ID.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn lease_grant(&self, ttl: i64) -> Result<i64, Error> {
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
         let reply: pb::LeaseGrantResponse =
@@ -155,26 +158,26 @@ impl<'c> Writer<'c> {
         Ok(reply.id)
     }
 
-    /// Rewrites the database file of this member without free pages. The member serves nobody
-    /// meanwhile.
+    /// Rewrites this member's database file without its free pages. The member serves no requests
+    /// in the meantime.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn defragment(&self) -> Result<(), Error> {
         Maintenance::new(self.connection).defragment().await
     }
 }
 
-fn revision(header: Option<pb::ResponseHeader>) -> Revision {
+fn header_revision(header: Option<pb::ResponseHeader>) -> Revision {
     Revision(header.unwrap_or_default().revision)
 }
 
-// Care for a member's database: what an agent may do to a cluster that it never writes keys into.
-//
-// A type of its own beside [`crate::Writer`], so that a reader of a source file sees which of the
-// two it holds.
+// Database maintenance.
 
-/// Maintains through a [`crate::Client`].
+/// A handle for compacting, defragmenting and disarming alarms through a [`crate::Client`].
+///
+/// This type is separate from [`Writer`] because the agent maintains a cluster but never writes
+/// keys to it.
 #[derive(Debug, Clone, Copy)]
 pub struct Maintenance<'c> {
     connection: &'c Connection,
@@ -185,25 +188,27 @@ impl<'c> Maintenance<'c> {
         Self { connection }
     }
 
-    /// Rewrites the database file of this member without free pages. The member serves nobody
-    /// meanwhile, and answers when it is done; the time limit is thirty times that of a short call.
+    /// Rewrites this member's database file without its free pages, and waits up to 30 times the
+    /// command timeout for it to finish. The member serves no requests in the meantime.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn defragment(&self) -> Result<(), Error> {
         let request = pb::DefragmentRequest {};
         let _: pb::DefragmentResponse = self.connection.unary(call::DEFRAGMENT, request).await?;
         Ok(())
     }
 
-    /// Drops the history before a revision, in the whole cluster. With `physical` the answer comes
-    /// when it is gone from this member's database; without, when the cluster has agreed on it.
+    /// Compacts the history before `revision` on all members.
+    ///
+    /// If `physical` is `true`, waits until the history has been removed from this member's
+    /// database. Otherwise, returns once the cluster has committed the compaction.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Revision`] when that has been compacted before or is still to
-    /// come.
-    pub async fn compact(&self, at: Revision, physical: bool) -> Result<(), Error> {
-        let request = pb::CompactionRequest { revision: at.0, physical };
+    /// Returns [`Error::Revision`] if the revision has already been compacted or does not exist
+    /// yet, or another error if the request fails.
+    pub async fn compact(&self, revision: Revision, physical: bool) -> Result<(), Error> {
+        let request = pb::CompactionRequest { revision: revision.0, physical };
         let _: pb::CompactionResponse = self.connection.unary(call::COMPACT, request).await?;
         Ok(())
     }
@@ -211,7 +216,7 @@ impl<'c> Maintenance<'c> {
     /// Disarms the NOSPACE alarm that `member` raised. Other alarms stay active.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn disarm_no_space(&self, member: MemberId) -> Result<(), Error> {
         const NOSPACE: i32 = 1;
         self.disarm(member, NOSPACE).await
@@ -220,13 +225,13 @@ impl<'c> Maintenance<'c> {
     /// Disarms the CORRUPT alarm that names `member`. Other alarms stay active.
     ///
     /// # Errors
-    /// Those of any call.
+    /// Returns an error if the request fails.
     pub async fn disarm_corrupt(&self, member: MemberId) -> Result<(), Error> {
         const CORRUPT: i32 = 2;
         self.disarm(member, CORRUPT).await
     }
 
-    /// `alarm` is a value of etcd's `AlarmType`.
+    /// Disarms one of a member's alarms. `alarm` is a value of etcd's `AlarmType`.
     async fn disarm(&self, member: MemberId, alarm: i32) -> Result<(), Error> {
         const DEACTIVATE: i32 = 2;
 
@@ -236,10 +241,7 @@ impl<'c> Maintenance<'c> {
     }
 }
 
-// Calls that change who belongs to a cluster: for a node that lost its data, and for people.
-//
-// A type of its own beside [`crate::Writer`] and [`crate::Maintenance`], so that a reader of a
-// source file sees which of them it holds.
+// Membership changes, made by operators and for members that have lost their data.
 
 const MEMBER_UPDATE: Call = Call {
     name: "MemberUpdate",
@@ -247,8 +249,8 @@ const MEMBER_UPDATE: Call = Call {
     ..call::MEMBER_PROMOTE
 };
 
-/// Changes the membership through a [`crate::Client`]. Each call needs quorum; etcd refuses those
-/// that would endanger it.
+/// A handle for changing the cluster's membership through a [`crate::Client`]. Every change
+/// requires quorum, and etcd rejects changes that would put quorum at risk.
 #[derive(Debug, Clone, Copy)]
 pub struct Membership<'c> {
     connection: &'c Connection,
@@ -259,12 +261,12 @@ impl<'c> Membership<'c> {
         Self { connection }
     }
 
-    /// Adds a member that does not vote yet, and gives its id. It begins with an empty data
-    /// directory.
+    /// Adds a learner (a non-voting member), and returns its ID. The learner must start with an
+    /// empty data directory.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Rpc`] and [`Error::Unavailable`] when etcd refuses: there is a
-    /// learner already, or a member is not connected.
+    /// Returns [`Error::Rpc`] or [`Error::Unavailable`] if the cluster already has a learner or a
+    /// member is disconnected, or another error if the request fails.
     pub async fn add_learner(&self, peer_urls: Vec<String>) -> Result<MemberId, Error> {
         let request = pb::MemberAddRequest { peer_urls, is_learner: true };
         let reply: pb::MemberAddResponse = self.connection.unary(call::MEMBER_ADD, request).await?;
@@ -277,10 +279,11 @@ impl<'c> Membership<'c> {
         })
     }
 
-    /// Removes a member for good: its data directory is of no use any more.
+    /// Removes a member permanently. The member cannot rejoin with its existing data directory.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Rpc`] and [`Error::Unavailable`] when etcd refuses.
+    /// Returns [`Error::Rpc`] or [`Error::Unavailable`] if etcd rejects the removal, or another
+    /// error if the request fails.
     pub async fn remove(&self, member: MemberId) -> Result<(), Error> {
         let request = pb::MemberRemoveRequest { id: member.0 };
         let _: pb::MemberRemoveResponse =
@@ -288,21 +291,23 @@ impl<'c> Membership<'c> {
         Ok(())
     }
 
-    /// Tells the others where they reach a member from now on. Up to 3.5.30 this makes a learner a
-    /// voter.
+    /// Updates a member's peer URLs. In etcd versions up to 3.5.30, this also turns a learner into
+    /// a voting member.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Rpc`] when another member has one of the URLs.
+    /// Returns [`Error::Rpc`] if another member already uses one of the URLs, or another error if
+    /// the request fails.
     pub async fn move_to(&self, member: MemberId, peer_urls: Vec<String>) -> Result<(), Error> {
         let request = pb::MemberUpdateRequest { id: member.0, peer_urls };
         let _: pb::MemberUpdateResponse = self.connection.unary(MEMBER_UPDATE, request).await?;
         Ok(())
     }
 
-    /// Makes a learner a voter.
+    /// Promotes a learner to a voting member.
     ///
     /// # Errors
-    /// Those of any call; [`Error::Rpc`] and [`Error::Unavailable`] while it has not caught up.
+    /// Returns [`Error::Rpc`] or [`Error::Unavailable`] if the learner has not caught up with the
+    /// leader, or another error if the request fails.
     pub async fn promote(&self, member: MemberId) -> Result<(), Error> {
         let request = pb::MemberPromoteRequest { id: member.0 };
         let _: pb::MemberPromoteResponse =

@@ -1,4 +1,4 @@
-//! Bounded fuzzing of endpoints; the same body runs under libFuzzer in `fuzz`.
+//! Bounded fuzzing of the endpoint parser. The `fuzz` directory runs the same code under libFuzzer.
 
 #[path = "../../fuzz/bounded.rs"]
 mod bounded;
@@ -9,6 +9,10 @@ use bounded::{Target, nothing_to_fix};
 
 #[test]
 fn endpoint() {
-    let (name, fix) = ("endpoint", nothing_to_fix as fn(&mut Vec<u8>));
-    bounded::bounded(Target { name, run: endpoint::run, fix, inputs: 10_000 });
+    bounded::bounded(Target {
+        name: "endpoint",
+        run: endpoint::run,
+        fix: nothing_to_fix,
+        inputs: 10_000,
+    });
 }

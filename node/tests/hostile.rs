@@ -1,6 +1,5 @@
-//! A client against servers that misbehave on the wire: streams that are cut, stuck, endless or
-//! absurd, and certificates that nobody should accept. The server is made here, so no etcd is
-//! needed.
+//! Tests the client against misbehaving servers: truncated, stalled, endless and oversized streams,
+//! and invalid certificates. The servers are mocks, so these tests do not need etcd.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -27,17 +26,18 @@ use tonic::server::{Grpc, ServerStreamingService};
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-const STALL: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Messages = BoxStream<'static, Result<SnapshotResponse, Status>>;
-type Script = Arc<dyn Fn() -> Messages + Send + Sync>;
+type MessageStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
+/// A function that produces the messages for one Snapshot RPC.
+type Script = Arc<dyn Fn() -> MessageStream + Send + Sync>;
 
-struct Scripted(Script);
+struct ScriptedService(Script);
 
-impl ServerStreamingService<SnapshotRequest> for Scripted {
+impl ServerStreamingService<SnapshotRequest> for ScriptedService {
     type Response = SnapshotResponse;
-    type ResponseStream = Messages;
-    type Future = BoxFuture<'static, Result<Response<Messages>, Status>>;
+    type ResponseStream = MessageStream;
+    type Future = BoxFuture<'static, Result<Response<MessageStream>, Status>>;
 
     fn call(&mut self, _: Request<SnapshotRequest>) -> Self::Future {
         let messages = (self.0)();
@@ -45,123 +45,133 @@ impl ServerStreamingService<SnapshotRequest> for Scripted {
     }
 }
 
-/// Answers every request of a connection with the script, until `life` is over.
-async fn serve<S>(stream: S, script: Script, life: Duration)
+/// Responds to every request on a connection with `script`, and closes the connection after
+/// `lifetime`.
+async fn serve<S>(stream: S, script: Script, lifetime: Duration)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let service = tower::service_fn(move |request| {
-        let script = Scripted(Arc::clone(&script));
+        let script = ScriptedService(Arc::clone(&script));
         async move {
             let codec = ProstCodec::<SnapshotResponse, SnapshotRequest>::default();
-            let answer = Grpc::new(codec).server_streaming(script, request).await;
-            Ok::<_, std::convert::Infallible>(answer)
+            let response = Grpc::new(codec).server_streaming(script, request).await;
+            Ok::<_, std::convert::Infallible>(response)
         }
     });
+
     let server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new()).http2_only();
     let serving = server
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
         .into_owned();
-    let _ = tokio::time::timeout(life, serving).await;
+    let _ = tokio::time::timeout(lifetime, serving).await;
 }
 
-async fn listen(
-    script: impl Fn() -> Messages + Send + Sync + 'static,
-    life: Duration,
+/// Starts a plaintext mock server, and returns the options for connecting to it.
+async fn start_server(
+    script: impl Fn() -> MessageStream + Send + Sync + 'static,
+    lifetime: Duration,
 ) -> ConnectOptions {
-    let (listener, at) = bind().await;
+    let (listener, address) = bind_loopback().await;
     let script: Script = Arc::new(script);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, Arc::clone(&script), life));
+            tokio::spawn(serve(stream, Arc::clone(&script), lifetime));
         }
     });
-    ConnectOptions::new(format!("http://{at}"))
+    ConnectOptions::new(format!("http://{address}"))
 }
 
-async fn bind() -> (TcpListener, SocketAddr) {
+async fn bind_loopback() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let at = listener.local_addr().expect("a port");
-    (listener, at)
+    let address = listener.local_addr().expect("a port");
+    (listener, address)
 }
 
 fn message(remaining_bytes: u64, len: usize) -> Result<SnapshotResponse, Status> {
     Ok(SnapshotResponse { remaining_bytes, blob: vec![7; len].into(), version: String::new() })
 }
 
-const LONG_LIFE: Duration = Duration::from_secs(60);
-const DB: u64 = 1 << 20;
+const LONG_LIFETIME: Duration = Duration::from_secs(60);
+const DB_BYTES: u64 = 1 << 20;
 
-/// The messages of a good stream of `DB` bytes, as etcd cuts it.
-fn good() -> Vec<Result<SnapshotResponse, Status>> {
-    let blobs = (1..=DB >> 15).map(|n| message(DB - (n << 15), 1 << 15));
+/// Returns the messages of a valid snapshot stream of `DB_BYTES`, split into 32 KiB blobs as etcd
+/// does.
+fn valid_messages() -> Vec<Result<SnapshotResponse, Status>> {
+    let blobs = (1..=DB_BYTES >> 15).map(|n| message(DB_BYTES - (n << 15), 1 << 15));
     blobs.chain([message(0, 32)]).collect()
 }
 
-async fn read(options: &ConnectOptions) -> Result<Vec<Bytes>, Error> {
+async fn read_snapshot(options: &ConnectOptions) -> Result<Vec<Bytes>, Error> {
     let client = Client::connect(options).await?;
-    let stream = client.snapshot(STALL).await?;
+    let stream = client.snapshot(STALL_TIMEOUT).await?;
     let chunks: Vec<Result<Bytes, Error>> = stream.collect().await;
     chunks.into_iter().collect()
 }
 
 #[tokio::test]
-async fn a_good_stream_arrives_whole() {
-    let options = listen(|| stream::iter(good()).boxed(), LONG_LIFE).await;
-    let chunks = read(&options).await.unwrap();
-    assert_eq!(chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>(), DB + 32);
+async fn valid_stream_is_received_in_full() {
+    let options = start_server(|| stream::iter(valid_messages()).boxed(), LONG_LIFETIME).await;
+    let chunks = read_snapshot(&options).await.unwrap();
+    assert_eq!(chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>(), DB_BYTES + 32);
 }
 
 #[tokio::test]
-async fn a_stream_that_ends_early_is_truncated_wherever_it_ends() {
-    for keep in [1, 7, 31, 32] {
-        let script = move || stream::iter(good().into_iter().take(keep)).boxed();
-        let error = read(&listen(script, LONG_LIFE).await).await.unwrap_err();
+async fn stream_that_ends_early_is_reported_as_truncated() {
+    for message_count in [1, 7, 31, 32] {
+        let script = move || stream::iter(valid_messages().into_iter().take(message_count)).boxed();
+        let error = read_snapshot(&start_server(script, LONG_LIFETIME).await).await.unwrap_err();
         let Error::SnapshotTruncated { got, expected, cause: None, .. } = error else {
-            panic!("{keep}: {error}")
+            panic!("{message_count}: {error}")
         };
-        assert_eq!((got, expected), ((keep as u64) << 15, DB + 32));
+        assert_eq!((got, expected), ((message_count as u64) << 15, DB_BYTES + 32));
     }
-    let nothing = listen(|| stream::empty().boxed(), LONG_LIFE).await;
-    let error = read(&nothing).await.unwrap_err();
+
+    let empty_server = start_server(|| stream::empty().boxed(), LONG_LIFETIME).await;
+    let error = read_snapshot(&empty_server).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotTruncated { got: 0, .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_is_a_truncation_with_a_cause() {
-    let script = || stream::iter(good().into_iter().take(9)).chain(stream::pending()).boxed();
-    let options = listen(script, STALL / 4).await;
-    let error = read(&options).await.unwrap_err();
+async fn broken_connection_is_reported_as_truncation_with_a_cause() {
+    let script =
+        || stream::iter(valid_messages().into_iter().take(9)).chain(stream::pending()).boxed();
+    let options = start_server(script, STALL_TIMEOUT / 4).await;
+    let error = read_snapshot(&options).await.unwrap_err();
     let Error::SnapshotTruncated { got, cause: Some(_), .. } = &error else { panic!("{error}") };
     assert_eq!(*got, 9 << 15);
     assert!(!error.is_permanent());
 }
 
 #[tokio::test]
-async fn silence_and_empty_blobs_are_stalls() {
-    let silent = || stream::iter(good().into_iter().take(3)).chain(stream::pending()).boxed();
+async fn silent_streams_and_empty_blobs_are_reported_as_stalls() {
+    let silent =
+        || stream::iter(valid_messages().into_iter().take(3)).chain(stream::pending()).boxed();
     let empty = || {
-        let empty = stream::repeat_with(|| message(DB - (3 << 15), 0));
-        stream::iter(good().into_iter().take(3)).chain(empty).boxed()
+        let empty = stream::repeat_with(|| message(DB_BYTES - (3 << 15), 0));
+        stream::iter(valid_messages().into_iter().take(3)).chain(empty).boxed()
     };
-    let mute = || stream::pending().boxed();
-    let error = read(&listen(silent, LONG_LIFE).await).await.unwrap_err();
+    let never_responds = || stream::pending().boxed();
+
+    let error = read_snapshot(&start_server(silent, LONG_LIFETIME).await).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotStalled { got: 98304, .. }), "{error}");
-    let error = read(&listen(empty, LONG_LIFE).await).await.unwrap_err();
+    let error = read_snapshot(&start_server(empty, LONG_LIFETIME).await).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotStalled { got: 98304, .. }), "{error}");
-    let error = read(&listen(mute, LONG_LIFE).await).await.unwrap_err();
+    let error =
+        read_snapshot(&start_server(never_responds, LONG_LIFETIME).await).await.unwrap_err();
     assert!(matches!(error, Error::SnapshotStalled { got: 0, .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_blob_beyond_all_reason_is_refused_before_it_is_read() {
-    let options = listen(|| stream::iter([message(0, 64 << 20)]).boxed(), LONG_LIFE).await;
-    let error = read(&options).await.unwrap_err();
+async fn oversized_blob_is_rejected_before_it_is_read() {
+    let options =
+        start_server(|| stream::iter([message(0, 64 << 20)]).boxed(), LONG_LIFETIME).await;
+    let error = read_snapshot(&options).await.unwrap_err();
     assert!(error.to_string().contains("too large"), "{error}");
 }
 
 #[tokio::test]
-async fn a_consumer_that_does_not_read_holds_the_server_and_not_the_bytes() {
+async fn idle_consumer_applies_backpressure_to_the_server() {
     let sent = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&sent);
     let script = move || {
@@ -173,8 +183,9 @@ async fn a_consumer_that_does_not_read_holds_the_server_and_not_the_bytes() {
         });
         stream::iter(blobs).boxed()
     };
-    let options = listen(script, LONG_LIFE).await;
-    let stream = Client::connect(&options).await.unwrap().snapshot(STALL).await.unwrap();
+
+    let options = start_server(script, LONG_LIFETIME).await;
+    let stream = Client::connect(&options).await.unwrap().snapshot(STALL_TIMEOUT).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     let sent = sent.load(Ordering::Relaxed);
     assert!(sent < 16 << 20, "{sent} bytes went out with nobody reading");
@@ -182,32 +193,39 @@ async fn a_consumer_that_does_not_read_holds_the_server_and_not_the_bytes() {
 }
 
 #[tokio::test]
-async fn a_server_that_says_nothing_is_given_up_in_time() {
-    let (listener, at) = bind().await;
+async fn unresponsive_server_times_out() {
+    let (listener, address) = bind_loopback().await;
     tokio::spawn(async move {
-        let mut held = Vec::new();
+        let mut connections = Vec::new();
         while let Ok((stream, _)) = listener.accept().await {
-            held.push(stream);
+            connections.push(stream);
         }
     });
-    let mut options = ConnectOptions::new(at.to_string());
-    options.command_timeout = STALL;
-    options.dial_timeout = STALL;
+
+    let mut options = ConnectOptions::new(address.to_string());
+    options.command_timeout = STALL_TIMEOUT;
+    options.dial_timeout = STALL_TIMEOUT;
     let error = Client::connect(&options).await.unwrap().status().await.unwrap_err();
     assert!(matches!(error, Error::Timeout { call: "Status", .. }), "{error}");
-    options.endpoint = format!("https://{at}");
+
+    options.endpoint = format!("https://{address}");
     let error = Client::connect(&options).await.unwrap_err();
     assert!(matches!(error, Error::Timeout { call: "connect", .. }), "{error}");
 }
 
-/// Serves with a certificate of its own making, and gives options that trust it.
-async fn listen_tls(dir: &TempDir, change: impl FnOnce(&mut CertificateParams)) -> ConnectOptions {
+/// Starts a mock server with a self-signed certificate, and returns options that trust the
+/// certificate.
+async fn start_tls_server(
+    dir: &TempDir,
+    customize: impl FnOnce(&mut CertificateParams),
+) -> ConnectOptions {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("a name");
-    change(&mut params);
+    customize(&mut params);
     let cert = params.self_signed(&key).expect("a certificate");
     let path: PathBuf = dir.path().join("cert.pem");
     std::fs::write(&path, cert.pem()).expect("a file");
+
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -219,57 +237,61 @@ async fn listen_tls(dir: &TempDir, change: impl FnOnce(&mut CertificateParams)) 
         )
         .expect("a TLS configuration");
     config.alpn_protocols = vec![b"h2".to_vec()];
+
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
-    let (listener, at) = bind().await;
+    let (listener, address) = bind_loopback().await;
     tokio::spawn(async move {
-        let script: Script = Arc::new(|| stream::iter(good()).boxed());
+        let script: Script = Arc::new(|| stream::iter(valid_messages()).boxed());
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
-                tokio::spawn(serve(stream, Arc::clone(&script), LONG_LIFE));
+                tokio::spawn(serve(stream, Arc::clone(&script), LONG_LIFETIME));
             }
         }
     });
-    let mut options = ConnectOptions::new(format!("https://{at}"));
+
+    let mut options = ConnectOptions::new(format!("https://{address}"));
     options.cacert = Some(path);
     options
 }
 
 #[tokio::test]
-async fn certificates_that_should_not_be_accepted_are_not() {
-    type Change = fn(&mut CertificateParams);
-    let cases: [(Change, TlsFault); 3] = [
+async fn invalid_server_certificates_are_rejected() {
+    type Customize = fn(&mut CertificateParams);
+    let cases: [(Customize, TlsFault); 3] = [
         (|params| params.not_after = date_time_ymd(2021, 1, 1), TlsFault::ServerExpired),
         (|params| params.not_before = date_time_ymd(4000, 1, 1), TlsFault::ServerNotYetValid),
         (|params| params.subject_alt_names.clear(), TlsFault::NameMismatch),
     ];
-    for (change, want) in cases {
+    for (customize, expected_fault) in cases {
         let dir = TempDir::new().unwrap();
-        match read(&listen_tls(&dir, change).await).await.unwrap_err() {
-            Error::Tls { fault, .. } => assert_eq!(fault, want),
-            other => panic!("{want:?}: {other}"),
+        match read_snapshot(&start_tls_server(&dir, customize).await).await.unwrap_err() {
+            Error::Tls { fault, .. } => assert_eq!(fault, expected_fault),
+            other => panic!("{expected_fault:?}: {other}"),
         }
     }
+
     let dir = TempDir::new().unwrap();
-    let options = listen_tls(&dir, |_| {}).await;
-    assert!(read(&options).await.is_ok());
+    let options = start_tls_server(&dir, |_| {}).await;
+    assert!(read_snapshot(&options).await.is_ok());
 }
 
 #[tokio::test]
-async fn files_that_are_no_certificates_are_named() {
+async fn invalid_or_missing_ca_file_is_reported() {
     let dir = TempDir::new().unwrap();
-    let good = listen_tls(&dir, |_| {}).await;
+    let valid_options = start_tls_server(&dir, |_| {}).await;
     let path = dir.path().join("bad.pem");
-    for (text, said) in [
+    for (text, expected_text) in [
         ("not pem", "not a PEM file"),
         ("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", "cannot be used"),
         ("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n", "cannot be used"),
     ] {
         std::fs::write(&path, text).unwrap();
-        let options = ConnectOptions { cacert: Some(path.clone()), ..good.clone() };
+        let options = ConnectOptions { cacert: Some(path.clone()), ..valid_options.clone() };
         let error = Client::connect(&options).await.unwrap_err();
-        assert!(error.to_string().contains(said), "{text:?}: {error}");
+        assert!(error.to_string().contains(expected_text), "{text:?}: {error}");
     }
-    let options = ConnectOptions { cacert: Some(dir.path().join("absent.pem")), ..good };
+
+    let options = ConnectOptions { cacert: Some(dir.path().join("absent.pem")), ..valid_options };
     let error = Client::connect(&options).await.unwrap_err();
     assert!(error.to_string().contains("absent.pem"), "{error}");
 }

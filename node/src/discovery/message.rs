@@ -5,7 +5,7 @@ use std::io;
 use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 
-/// One host that offers a service. Records sort by priority.
+/// A DNS SRV record: the host and port of a service. Records sort by priority.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SrvRecord {
     priority: u16,
@@ -13,10 +13,12 @@ pub(super) struct SrvRecord {
     pub(super) port: u16,
 }
 
+/// The result of an SRV query.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Response {
-    /// Empty if the name does not exist.
+    /// The matching records. The list is empty if the name does not exist.
     Records(Vec<SrvRecord>),
+    /// The response did not fit in the message, so the query must be repeated over TCP.
     Truncated,
 }
 
@@ -37,7 +39,7 @@ pub(super) fn decode_response(query: &[u8], response: &[u8]) -> io::Result<Respo
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, "the DNS response is malformed");
     let query = Packet::parse(query).map_err(io::Error::other)?;
 
-    // The body of a truncated or negative response may be incomplete, so the header comes first.
+    // Check the header first, because a truncated or negative response may have an incomplete body.
     let has_flag = |flag| header_buffer::has_flags(response, flag).unwrap_or(false);
     if !has_flag(PacketFlag::RESPONSE) || header_buffer::id(response).ok() != Some(query.id()) {
         return Err(malformed());
@@ -55,6 +57,8 @@ pub(super) fn decode_response(query: &[u8], response: &[u8]) -> io::Result<Respo
     }
 }
 
+/// Returns the SRV records in a response, or `None` if the response is malformed or answers a
+/// different question.
 fn read_answers(query: &Packet<'_>, response: &[u8]) -> Option<Vec<SrvRecord>> {
     let response = Packet::parse(response).ok()?;
     let question = |packet: &Packet<'_>| Some(packet.questions.first()?.qname.to_string());
@@ -70,7 +74,7 @@ fn read_answers(query: &Packet<'_>, response: &[u8]) -> Option<Vec<SrvRecord>> {
         if !target.as_bytes().flatten().all(is_allowed) {
             return None;
         }
-        // The root as the target means that the service is not available.
+        // A target of "." means that the service is not available.
         if !target.get_labels().is_empty() {
             records.push(SrvRecord {
                 priority: *priority,
@@ -93,13 +97,13 @@ mod tests {
     const NO_SUCH_NAME: u16 = 3;
     const POINTER: u8 = 0xc0;
     /// The offset of `test` in [`query`].
-    const DOMAIN: u8 = 20;
+    const DOMAIN_OFFSET: u8 = 20;
 
     fn query() -> Vec<u8> {
         encode_query("_s._tcp.test", 7).unwrap()
     }
 
-    /// A response with one SRV record for port 2379.
+    /// Builds a response with one SRV record for port 2379.
     fn response(flags: u16, target: &[u8]) -> Vec<u8> {
         let mut response = query();
         response[2..4].copy_from_slice(&(IS_RESPONSE | flags).to_be_bytes());
@@ -111,14 +115,14 @@ mod tests {
 
     #[test]
     fn responses_are_decoded_or_rejected() {
-        let found = |target: &str| {
+        let single_record = |target: &str| {
             let record = SrvRecord { priority: 10, target: target.to_owned(), port: 2379 };
             Some(Response::Records(vec![record]))
         };
         let own_offset = u8::try_from(query().len() + 18).unwrap();
         let cases: [(u16, &[u8], _); 8] = [
-            (0, b"\x01a\x01b\0", found("a.b")),
-            (0, &[1, b'a', POINTER, DOMAIN], found("a.test")),
+            (0, b"\x01a\x01b\0", single_record("a.b")),
+            (0, &[1, b'a', POINTER, DOMAIN_OFFSET], single_record("a.test")),
             (0, b"\0", Some(Response::Records(Vec::new()))),
             (NO_SUCH_NAME, b"", Some(Response::Records(Vec::new()))),
             (IS_TRUNCATED, b"", Some(Response::Truncated)),
@@ -133,13 +137,13 @@ mod tests {
     }
 
     #[test]
-    fn a_response_that_is_cut_short_or_for_another_query_is_rejected() {
-        let whole = response(0, b"\x01a\0");
-        for length in 0..whole.len() {
-            assert!(decode_response(&query(), &whole[..length]).is_err(), "{length}");
+    fn incomplete_or_mismatched_response_is_rejected() {
+        let complete = response(0, b"\x01a\0");
+        for length in 0..complete.len() {
+            assert!(decode_response(&query(), &complete[..length]).is_err(), "{length}");
         }
         for (name, id) in [("_s._tcp.test", 8), ("_t._tcp.test", 7)] {
-            assert!(decode_response(&encode_query(name, id).unwrap(), &whole).is_err());
+            assert!(decode_response(&encode_query(name, id).unwrap(), &complete).is_err());
         }
     }
 

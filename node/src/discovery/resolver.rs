@@ -11,23 +11,24 @@ use super::message::{self, Response, SrvRecord};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ATTEMPTS: usize = 2;
-/// The limits of resolv.conf(5) and of Kubernetes.
+/// The number of name servers that resolv.conf(5) allows.
 const MAX_NAME_SERVERS: usize = 3;
+/// The number of search domains that Kubernetes allows.
 const MAX_SEARCH_DOMAINS: usize = 32;
 const MAX_CONFIG_BYTES: u64 = 64 << 10;
 const DNS_PORT: u16 = 53;
 
-/// The settings of `/etc/resolv.conf`.
+/// A DNS stub resolver with the settings from `/etc/resolv.conf`.
 #[derive(Debug)]
 pub(super) struct Resolver {
     servers: Vec<SocketAddr>,
-    search: Vec<String>,
-    /// A name with at least this many dots is looked up as it is before the search list applies.
+    search_domains: Vec<String>,
+    /// The number of dots that a name needs to be tried as an absolute name before the search list.
     ndots: usize,
 }
 
 impl Resolver {
-    /// Reads `/etc/resolv.conf`. Without that file, the name server is on this host.
+    /// Reads `/etc/resolv.conf`. If the file is missing, uses the name server on localhost.
     pub(super) async fn from_system() -> Self {
         let mut bytes = Vec::new();
         let read = async {
@@ -41,7 +42,7 @@ impl Resolver {
     }
 
     fn parse(config: &str) -> Self {
-        let mut resolver = Self { servers: Vec::new(), search: Vec::new(), ndots: 1 };
+        let mut resolver = Self { servers: Vec::new(), search_domains: Vec::new(), ndots: 1 };
         for line in config.lines() {
             let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
             match words.next() {
@@ -50,7 +51,8 @@ impl Resolver {
                     resolver.servers.extend(address.map(|ip| SocketAddr::new(ip, DNS_PORT)));
                 }
                 Some("search" | "domain") => {
-                    resolver.search = words.take(MAX_SEARCH_DOMAINS).map(str::to_owned).collect();
+                    resolver.search_domains =
+                        words.take(MAX_SEARCH_DOMAINS).map(str::to_owned).collect();
                 }
                 Some("options") => {
                     let ndots = words.find_map(|word| word.strip_prefix("ndots:")?.parse().ok());
@@ -67,10 +69,10 @@ impl Resolver {
         resolver
     }
 
-    /// Returns at least one record, in order of priority.
+    /// Looks up the SRV records for `name` and sorts them by priority. Fails if there are none.
     pub(super) async fn lookup_srv(&self, name: &str, id: u16) -> io::Result<Vec<SrvRecord>> {
         for candidate in self.candidates(name) {
-            // A failure ends the search: a later candidate might be another cluster.
+            // Stop at the first failure, because a later candidate might be a different cluster.
             let mut records = self.query(&message::encode_query(&candidate, id)?).await?;
             if !records.is_empty() {
                 records.sort();
@@ -80,13 +82,13 @@ impl Resolver {
         Err(io::Error::new(io::ErrorKind::NotFound, "no SRV records found"))
     }
 
-    /// The absolute names to try for a name, in order.
+    /// Returns the absolute names to try for `name`, in search order.
     fn candidates(&self, name: &str) -> Vec<String> {
         if let Some(absolute) = name.strip_suffix('.') {
             return vec![absolute.to_owned()];
         }
 
-        let domains = self.search.iter().map(|domain| domain.trim_end_matches('.'));
+        let domains = self.search_domains.iter().map(|domain| domain.trim_end_matches('.'));
         let domains = domains.filter(|domain| !domain.is_empty());
         let mut names: Vec<_> = domains.map(|domain| format!("{name}.{domain}")).collect();
         let position = if name.matches('.').count() >= self.ndots { 0 } else { names.len() };
@@ -94,16 +96,19 @@ impl Resolver {
         names
     }
 
+    /// Sends a query to each name server in turn, and returns the first successful response.
     async fn query(&self, query: &[u8]) -> io::Result<Vec<SrvRecord>> {
-        let mut failure = io::ErrorKind::TimedOut.into();
+        let mut last_error = io::ErrorKind::TimedOut.into();
         for server in std::iter::repeat_n(&self.servers, MAX_ATTEMPTS).flatten() {
             let result = tokio::time::timeout(QUERY_TIMEOUT, exchange(*server, query)).await;
             match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(records) => return Ok(records),
-                Err(error) => failure = io::Error::other(format!("name server {server}: {error}")),
+                Err(error) => {
+                    last_error = io::Error::other(format!("name server {server}: {error}"));
+                }
             }
         }
-        Err(failure)
+        Err(last_error)
     }
 }
 
