@@ -1,8 +1,9 @@
-//! SHA-256, the one digest that etcdr stores.
+//! SHA-256 that can resume from a saved state. This is the only kind of digest that etcdr stores.
 //!
-//! The rounds are those of the crate `sha2`, but on x86-64 without instructions for them (`avx2`).
-//! This crate adds the state between two blocks ([`Sha256State`]): whoever knows the states between
-//! the sections of a stream can hash them side by side, and still has the digest of the whole.
+//! The compression function comes from the `sha2` crate, except on x86-64 CPUs without SHA
+//! instructions, which use the `avx2` module. This crate exposes the state between blocks as
+//! [`Sha256State`]. Given the state at each section boundary, the sections of a stream can be
+//! hashed in parallel and still produce the digest of the whole stream.
 //!
 //! ```
 //! use etcdr_sha256::Sha256Digest;
@@ -21,35 +22,36 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::block_api::compress256;
 
-/// Bytes that SHA-256 takes at once.
-const BLOCK: usize = 64;
+/// The size of a SHA-256 input block.
+const BLOCK_BYTES: usize = 64;
 
-type Block = [u8; BLOCK];
+type Block = [u8; BLOCK_BYTES];
 
-/// The eight numbers that SHA-256 has between two blocks.
-type Words = [u32; 8];
+/// The eight 32-bit words of the SHA-256 state.
+type StateWords = [u32; 8];
 
-/// Streams, or blocks of one, that are worked on together.
+/// The number of streams, or blocks of one stream, that are processed in parallel.
 const LANES: usize = 8;
 
-/// Blocks of one stream before those of the other. Only x86-64 is known to gain by taking turns.
-const IN_TURN: usize = if cfg!(target_arch = "x86_64") { 1 } else { usize::MAX };
+/// The number of blocks to hash from one stream before switching to another. Interleaving is only
+/// known to help on x86-64.
+const INTERLEAVE_BLOCKS: usize = if cfg!(target_arch = "x86_64") { 1 } else { usize::MAX };
 
-/// A finished SHA-256, printed and parsed as 64 lower-case hex digits.
+/// A SHA-256 digest, printed and parsed as 64 lowercase hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Sha256Digest([u8; 32]);
 
 impl Sha256Digest {
-    /// Number of bytes of a digest; also the length of the trailer of a snapshot file.
+    /// The length of a digest in bytes, which is also the length of a snapshot file's trailer.
     pub const LEN: usize = 32;
 
-    /// Wraps 32 digest bytes.
+    /// Creates a digest from its raw bytes.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// Digest of one slice.
+    /// Computes the SHA-256 digest of `data`.
     #[must_use]
     pub fn of(data: &[u8]) -> Self {
         let mut hasher = RunningSha256::new();
@@ -57,7 +59,7 @@ impl Sha256Digest {
         hasher.finish()
     }
 
-    /// The 32 bytes.
+    /// Returns the raw bytes of the digest.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -76,7 +78,7 @@ impl fmt::Debug for Sha256Digest {
     }
 }
 
-/// The text is not 64 hex digits.
+/// The error returned when parsing a digest from text that is not 64 hex digits.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid SHA-256 checksum {0:?}: expected 64 hex digits")]
 pub struct ParseDigestError(String);
@@ -89,6 +91,7 @@ impl FromStr for Sha256Digest {
         if text.len() != 64 || !text.is_ascii() {
             return Err(error());
         }
+
         let mut bytes = [0u8; 32];
         for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
             let pair = std::str::from_utf8(pair).map_err(|_| error())?;
@@ -120,73 +123,80 @@ impl JsonSchema for Sha256Digest {
     }
 }
 
-/// A SHA-256 in the making. Cloning it forks the state, which is how one pass over a snapshot gives
-/// both etcd's digest (all but the trailer) and the digest of the whole file.
+/// An incremental SHA-256 hasher.
+///
+/// Cloning the hasher forks its state. A single pass over a snapshot can therefore produce both
+/// etcd's checksum, which excludes the trailer, and the digest of the whole file.
 #[derive(Clone)]
 pub struct RunningSha256 {
-    /// After the whole blocks.
+    /// The state after the last complete block.
     state: Sha256State,
-    /// Bytes that were fed.
+    /// The total number of input bytes so far.
     length: u64,
-    /// The bytes after the whole blocks, then others.
-    last: [u8; BLOCK],
+    /// The input after the last complete block. Only the first `buffered_len()` bytes are valid.
+    buffer: [u8; BLOCK_BYTES],
 }
 
 impl RunningSha256 {
-    /// A hasher that has seen nothing.
+    /// Creates a hasher with no input.
     #[must_use]
     pub const fn new() -> Self {
-        Self { state: Sha256State::FIRST, length: 0, last: [0; BLOCK] }
+        Self { state: Sha256State::INITIAL, length: 0, buffer: [0; BLOCK_BYTES] }
     }
 
-    /// Bytes of `last` that count.
-    fn filled(&self) -> usize {
-        usize::from(self.length.to_le_bytes()[0]) % BLOCK
+    /// Returns the number of valid bytes in `buffer`.
+    fn buffered_len(&self) -> usize {
+        usize::from(self.length.to_le_bytes()[0]) % BLOCK_BYTES
     }
 
-    /// Feeds bytes.
+    /// Adds `data` to the hash.
     pub fn update(&mut self, mut data: &[u8]) {
-        let filled = self.filled();
+        let buffered_len = self.buffered_len();
         self.length = self.length.wrapping_add(data.len() as u64);
-        if filled > 0 {
-            let (now, later) = data.split_at(data.len().min(BLOCK - filled));
-            self.last[filled..][..now.len()].copy_from_slice(now);
-            if filled + now.len() < BLOCK {
+
+        if buffered_len > 0 {
+            let (head, tail) = data.split_at(data.len().min(BLOCK_BYTES - buffered_len));
+            self.buffer[buffered_len..][..head.len()].copy_from_slice(head);
+            if buffered_len + head.len() < BLOCK_BYTES {
                 return;
             }
-            (self.state, data) = (self.state.after(&[self.last]), later);
+            (self.state, data) = (self.state.advance(&[self.buffer]), tail);
         }
+
         let (blocks, rest) = data.as_chunks();
-        self.state = self.state.after(blocks);
-        self.last[..rest.len()].copy_from_slice(rest);
+        self.state = self.state.advance(blocks);
+        self.buffer[..rest.len()].copy_from_slice(rest);
     }
 
-    /// The state, when whole blocks were fed.
+    /// Returns the current state, or `None` if the input does not end on a block boundary.
     #[must_use]
     pub fn state(&self) -> Option<Sha256State> {
-        (self.filled() == 0).then_some(self.state)
+        (self.buffered_len() == 0).then_some(self.state)
     }
 
-    /// Goes on after `bytes` in whole blocks that were hashed elsewhere, from the state that this
-    /// one has to `after`.
-    pub const fn skip(&mut self, bytes: u64, after: Sha256State) {
-        self.state = after;
+    /// Skips `bytes` of input that were hashed elsewhere, and resumes from the resulting `state`.
+    /// The skipped input must be whole blocks, hashed starting from this hasher's current state.
+    pub const fn skip(&mut self, bytes: u64, state: Sha256State) {
+        self.state = state;
         self.length = self.length.wrapping_add(bytes);
     }
 
-    /// The digest of all that was fed.
+    /// Returns the digest of all input.
     #[must_use]
     pub fn finish(mut self) -> Sha256Digest {
-        let bits = self.length.wrapping_mul(8).to_be_bytes();
-        let filled = self.filled();
-        // A one, zeroes up to the end of a block, and in its last eight bytes the length.
-        let mut end = [[0; BLOCK]; 2];
-        let bytes = end.as_flattened_mut();
-        bytes[..filled].copy_from_slice(&self.last[..filled]);
-        bytes[filled] = 0x80;
-        let blocks = (filled + 1 + bits.len()).div_ceil(BLOCK);
-        bytes[blocks * BLOCK - bits.len()..][..bits.len()].copy_from_slice(&bits);
-        self.state = self.state.after(&end[..blocks]);
+        let bit_length = self.length.wrapping_mul(8).to_be_bytes();
+        let buffered_len = self.buffered_len();
+
+        // The padding is a 1 bit, then zeros, then the length in the last 8 bytes of a block.
+        let mut final_blocks = [[0; BLOCK_BYTES]; 2];
+        let bytes = final_blocks.as_flattened_mut();
+        bytes[..buffered_len].copy_from_slice(&self.buffer[..buffered_len]);
+        bytes[buffered_len] = 0x80;
+        let block_count = (buffered_len + 1 + bit_length.len()).div_ceil(BLOCK_BYTES);
+        bytes[block_count * BLOCK_BYTES - bit_length.len()..][..bit_length.len()]
+            .copy_from_slice(&bit_length);
+
+        self.state = self.state.advance(&final_blocks[..block_count]);
         Sha256Digest(self.state.to_bytes())
     }
 }
@@ -203,20 +213,20 @@ impl fmt::Debug for RunningSha256 {
     }
 }
 
-/// The state of SHA-256 after whole blocks of 64 bytes: the "hash value" `H(i)` of FIPS 180-4. The
-/// digest of a stream follows from it and from the bytes after those blocks.
+/// The intermediate state of SHA-256 at a 64-byte block boundary: the hash value `H(i)` in FIPS
+/// 180-4. The digest of a stream can be computed from this state and the rest of the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sha256State(Words);
+pub struct Sha256State(StateWords);
 
 impl Sha256State {
-    /// Bytes of a state that is written down.
+    /// The length of a serialized state in bytes.
     pub const LEN: usize = 32;
 
-    /// How many sections are hashed side by side.
+    /// The number of sections that [`Self::after_each`] hashes in parallel.
     pub const SECTIONS: usize = LANES;
 
     /// The state before the first block (FIPS 180-4, 5.3.3).
-    const FIRST: Self = Self([
+    const INITIAL: Self = Self([
         0x6a09_e667,
         0xbb67_ae85,
         0x3c6e_f372,
@@ -227,25 +237,25 @@ impl Sha256State {
         0x5be0_cd19,
     ]);
 
-    /// The eight numbers, each with its highest byte first.
+    /// Serializes the state as eight big-endian words.
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::LEN] {
-        from_fn(|at| self.0[at / 4].to_be_bytes()[at % 4])
+        from_fn(|index| self.0[index / 4].to_be_bytes()[index % 4])
     }
 
-    /// The state that was written so.
+    /// Deserializes a state written by [`Self::to_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: &[u8; Self::LEN]) -> Self {
         Self(from_fn(|word| u32::from_be_bytes(from_fn(|byte| bytes[word * 4 + byte]))))
     }
 
-    /// The state after more blocks.
-    fn after(mut self, blocks: &[Block]) -> Self {
+    /// Returns the state after hashing `blocks`.
+    fn advance(mut self, blocks: &[Block]) -> Self {
         #[cfg(target_arch = "x86_64")]
-        if let (eights @ [_, ..], rest) = blocks.as_chunks()
-            && let Some(after) = avx2::one(self.0, eights)
+        if let (block_groups @ [_, ..], rest) = blocks.as_chunks()
+            && let Some(advanced) = avx2::compress_stream(self.0, block_groups)
         {
-            self.0 = after;
+            self.0 = advanced;
             compress256(&mut self.0, rest);
             return self;
         }
@@ -253,28 +263,32 @@ impl Sha256State {
         self
     }
 
-    /// For each section of a stream, the state after it, from the state before it. Sections are of
-    /// one length, in whole blocks: what is beyond them is left out.
+    /// Hashes sections of a stream in parallel, each from its state in `before`, and returns the
+    /// resulting states. The sections must have the same length. A trailing partial block is
+    /// ignored.
     #[must_use]
     pub fn after_each(before: [Self; LANES], sections: [&[u8]; LANES]) -> [Self; LANES] {
         let blocks = sections.map(|section| section.as_chunks().0);
         #[cfg(target_arch = "x86_64")]
-        if let Some(after) = avx2::each(before.map(|state| state.0), blocks) {
-            return after.map(Self);
+        if let Some(advanced) = avx2::compress_streams(before.map(|state| state.0), blocks) {
+            return advanced.map(Self);
         }
+
         let mut states = before;
         for (states, blocks) in states.as_chunks_mut().0.iter_mut().zip(blocks.as_chunks().0) {
-            Self::advance_both(states, *blocks);
+            Self::advance_pair(states, *blocks);
         }
         states
     }
 
-    /// Each round waits for the one before it. Given the blocks of two streams in turn, the
-    /// processor works on one meanwhile: a quarter more on a Zen 3.
-    fn advance_both([one, other]: &mut [Self; 2], [ones, others]: [&[Block]; 2]) {
-        for (a, b) in ones.chunks(IN_TURN).zip(others.chunks(IN_TURN)) {
-            compress256(&mut one.0, a);
-            compress256(&mut other.0, b);
+    /// Hashes two streams with their blocks interleaved. Each round depends on the previous one, so
+    /// interleaving lets the CPU overlap the two streams. This is about 25% faster on a Zen 3.
+    fn advance_pair([first, second]: &mut [Self; 2], [first_blocks, second_blocks]: [&[Block]; 2]) {
+        for (first_chunk, second_chunk) in
+            first_blocks.chunks(INTERLEAVE_BLOCKS).zip(second_blocks.chunks(INTERLEAVE_BLOCKS))
+        {
+            compress256(&mut first.0, first_chunk);
+            compress256(&mut second.0, second_chunk);
         }
     }
 }
@@ -284,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_standard_vector_prints_and_parses() {
+    fn standard_test_vector_prints_and_parses() {
         let digest = Sha256Digest::of(b"abc");
         let text = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(digest.to_string(), text);
@@ -292,19 +306,20 @@ mod tests {
     }
 
     #[test]
-    fn every_length_in_any_pieces_is_as_the_well_known_library_has_it() {
+    fn digest_matches_sha2_for_any_length_and_chunking() {
         use sha2::Digest as _;
-        let bytes: Vec<u8> = (0..2000u32).map(|at| (at * at).to_le_bytes()[0]).collect();
+        let bytes: Vec<u8> = (0..2000u32).map(|index| (index * index).to_le_bytes()[0]).collect();
         for length in 0..bytes.len() {
-            let (mut hasher, data) = (RunningSha256::new(), &bytes[..length]);
-            data.chunks(length % 199 + 1).for_each(|piece| hasher.update(piece));
+            let mut hasher = RunningSha256::new();
+            let data = &bytes[..length];
+            data.chunks(length % 199 + 1).for_each(|chunk| hasher.update(chunk));
             assert_eq!(hasher.state().is_some(), length % 64 == 0);
             assert_eq!(hasher.finish().as_bytes()[..], sha2::Sha256::digest(data)[..], "{length}");
         }
     }
 
     #[test]
-    fn hostile_text_is_an_error() {
+    fn invalid_hex_is_rejected() {
         let cases = ["", "00", &"g".repeat(64), &"é".repeat(32), &"0".repeat(65)];
         for text in cases {
             assert!(text.parse::<Sha256Digest>().is_err(), "{text:?}");
@@ -312,23 +327,29 @@ mod tests {
     }
 
     #[test]
-    fn sections_side_by_side_lead_where_one_after_the_other_leads() {
-        let bytes: Vec<u8> = (0..LANES * 64 * 21).map(|at| (at * at).to_le_bytes()[0]).collect();
+    fn parallel_sections_match_sequential_hashing() {
+        let bytes: Vec<u8> =
+            (0..LANES * 64 * 21).map(|index| (index * index).to_le_bytes()[0]).collect();
         for blocks in [0, 1, 7, 8, 9, 21] {
-            let sections: [&[u8]; LANES] = from_fn(|at| &bytes[at * 64 * 21..][..blocks * 64]);
-            let (mut before, mut state) = ([Sha256State::FIRST; LANES], Sha256State::FIRST);
+            let sections: [&[u8]; LANES] =
+                from_fn(|index| &bytes[index * 64 * 21..][..blocks * 64]);
+            let mut before = [Sha256State::INITIAL; LANES];
+            let mut state = Sha256State::INITIAL;
             for (before, section) in before.iter_mut().zip(sections) {
                 *before = state;
-                // The well-known library, block by block.
+                // Compute the expected states with `sha2`, one block at a time.
                 section.as_chunks().0.iter().for_each(|block| compress256(&mut state.0, &[*block]));
             }
+
             let after = Sha256State::after_each(before, sections);
             assert_eq!(after[..LANES - 1], before[1..], "{blocks}");
             assert_eq!(after[LANES - 1], state);
-            let mut both = [before[2], before[5]];
-            Sha256State::advance_both(&mut both, [2, 5].map(|at| sections[at].as_chunks().0));
-            assert_eq!(both, [before[3], before[6]], "{blocks}");
-            assert_eq!(before[3].after(sections[3].as_chunks().0), before[4]);
+
+            let mut pair = [before[2], before[5]];
+            Sha256State::advance_pair(&mut pair, [2, 5].map(|index| sections[index].as_chunks().0));
+            assert_eq!(pair, [before[3], before[6]], "{blocks}");
+
+            assert_eq!(before[3].advance(sections[3].as_chunks().0), before[4]);
             assert_eq!(Sha256State::from_bytes(&state.to_bytes()), state);
         }
     }
