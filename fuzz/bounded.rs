@@ -1,35 +1,38 @@
-//! The bounded run of the fuzz bodies on stable Rust: seeded mutations of the committed corpus, in
-//! a child process whose memory and time are limited.
+//! Runs fuzz targets on stable Rust, with a fixed number of deterministic corpus mutations, in a
+//! child process with memory and time limits.
 //!
-//! Included by the tests of each crate. `ETCDR_TEST_ROUNDS=100` runs a hundred times as many
-//! inputs. A body that panics, hangs, or takes memory beyond the bound fails the test, which says
-//! how to run that one input again.
-#![allow(dead_code, unused_macros, reason = "each test binary uses its own part of this")]
+//! Each crate's `tests/fuzz.rs` includes this file. `ETCDR_TEST_ROUNDS=100` runs 100 times as many
+//! inputs. The test fails if a target panics, hangs or exceeds the memory limit. After a panic or
+//! hang, it prints how to rerun that input.
+#![allow(dead_code, unused_macros, reason = "each test binary uses only part of this module")]
 #![allow(
     clippy::print_stderr,
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "all of it is tests, helpers too"
+    reason = "this module is only used in tests"
 )]
 
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// One body with its limits.
+/// A fuzz target and the number of inputs to run it on.
 #[derive(Clone, Copy)]
 pub(crate) struct Target {
-    /// Name of the test, of the corpus' folder and of the libFuzzer target.
+    /// The name shared by the test, the corpus directory and the libFuzzer target.
     pub(crate) name: &'static str,
-    /// Takes one input; panics when a promise is broken.
+    /// The function that tests one input, and panics if an invariant is violated.
     pub(crate) run: fn(&[u8]),
-    /// Repairs checksums, so that the parser reaches the data behind them.
+    /// The function that repairs an input's checksums, so that the parser reaches the mutated data.
     pub(crate) fix: fn(&mut Vec<u8>),
-    /// Inputs of one round.
+    /// The number of mutated inputs per round.
     pub(crate) inputs: u64,
 }
 
-/// A test for each body: its module, how to repair its checksums, and the inputs of one round.
+/// Defines one test per fuzz target. Each entry has the form `module: checksum_fixer,
+/// inputs_per_round;`.
 macro_rules! targets {
     ($($(#[$attribute:meta])* $name:ident: $fix:expr, $inputs:literal;)*) => { $(
         #[test]
@@ -43,118 +46,130 @@ macro_rules! targets {
     )* };
 }
 
-/// For formats without checksums.
-#[allow(clippy::ptr_arg, reason = "others change the length")]
+/// Leaves an input unchanged. Use this as [`Target::fix`] for formats without checksums.
+#[allow(clippy::ptr_arg, reason = "the signature must match `Target::fix`")]
 pub(crate) fn nothing_to_fix(_: &mut Vec<u8>) {}
 
-/// Set in the child; a number runs that input only.
-const CHILD: &str = "ETCDR_FUZZ_CHILD";
-/// Address space of the child: what is allocated and never touched counts here.
-const ADDRESS_SPACE_KIB: u64 = 3 << 20;
-/// Memory that the child may ever have used: the bound that verification states.
-const MEMORY_KIB: u64 = 256 << 10;
-/// Time for one input. Generous: machines are busy, and a hang takes forever.
-const ONE_INPUT: Duration = Duration::from_secs(20);
-/// One input in so many is stretched to the largest size.
-const STRETCHED: u64 = 200;
-/// Largest input.
-const MAX_INPUT: usize = 1 << 20;
+/// The environment variable that marks the child process. A numeric value selects a single input.
+const CHILD_ENV_VAR: &str = "ETCDR_FUZZ_CHILD";
+/// The child's address space limit, which also counts memory that is allocated but never touched.
+const MAX_ADDRESS_SPACE_KIB: u64 = 3 << 20;
+/// The limit on the child's peak resident memory, which is the documented bound for verification.
+const MAX_MEMORY_KIB: u64 = 256 << 10;
+/// The timeout for one input. It is generous because test hosts may be busy, and a real hang
+/// exceeds any timeout.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The spacing of stretched inputs: one in this many is grown to the maximum size.
+const STRETCH_INTERVAL: u64 = 200;
+const MAX_INPUT_BYTES: usize = 1 << 20;
 
-/// Runs a target's bounded test: starts the child process, or does its work in the child.
+/// Runs a target's bounded test. The parent process starts a child, which runs the inputs.
 pub(crate) fn bounded(target: Target) {
-    match std::env::var(CHILD) {
-        Ok(which) => inputs(target, which.parse().ok()),
-        Err(_) => watch(target),
+    match std::env::var(CHILD_ENV_VAR) {
+        Ok(selection) => run_inputs(target, selection.parse().ok()),
+        Err(_) => run_in_child(target),
     }
 }
 
-fn rounds() -> u64 {
+fn round_count() -> u64 {
     std::env::var("ETCDR_TEST_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
-#[expect(clippy::disallowed_methods, reason = "a test starts itself under limits")]
-fn watch(target: Target) {
-    let test = std::env::current_exe().expect("the path of this test");
-    let script = format!("ulimit -v {ADDRESS_SPACE_KIB}; exec \"$0\" \"$@\"");
+/// Reruns the current test in a child process with memory and time limits, and asserts that it
+/// succeeds.
+#[expect(clippy::disallowed_methods, reason = "the test reruns itself with resource limits")]
+fn run_in_child(target: Target) {
+    let test_binary = std::env::current_exe().expect("the path of this test");
+    let script = format!("ulimit -v {MAX_ADDRESS_SPACE_KIB}; exec \"$0\" \"$@\"");
     let mut child = std::process::Command::new("/bin/sh")
         .args(["-c", &script])
-        .arg(test)
+        .arg(test_binary)
         .args([target.name, "--exact", "--include-ignored", "--nocapture", "--test-threads", "1"])
-        .env(CHILD, "all")
+        .env(CHILD_ENV_VAR, "all")
         .stdout(Stdio::null())
         .spawn()
         .expect("a shell");
-    // The child limits the time of each input; this limit catches a child that cannot.
-    let limit = ONE_INPUT * u32::try_from(rounds()).unwrap_or(u32::MAX).saturating_add(30);
+
+    // The child enforces a timeout per input. This overall timeout is a fallback.
+    let timeout =
+        INPUT_TIMEOUT * u32::try_from(round_count()).unwrap_or(u32::MAX).saturating_add(30);
     let started = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait().expect("the child's state") {
             break status;
         }
-        if started.elapsed() > limit {
+        if started.elapsed() > timeout {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("{}: still running after {limit:?}", target.name);
+            panic!("{}: still running after {timeout:?}", target.name);
         }
         std::thread::sleep(Duration::from_millis(20));
     };
     assert!(status.success(), "{}: {status}; see above", target.name);
 }
 
-fn inputs(target: Target, only: Option<u64>) {
+/// Runs the target on its corpus and the mutated inputs, or only on input number `only_input`.
+fn run_inputs(target: Target, only_input: Option<u64>) {
     let corpus = corpus(target.name);
     assert!(!corpus.is_empty(), "{}: there is no corpus", target.name);
-    let all = corpus.len() as u64 + target.inputs * rounds();
-    let (first, end) = only.map_or((0, all), |only| (only, only + 1));
-    let current = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(first));
-    hang_guard(target.name, std::sync::Arc::clone(&current), end);
+
+    let input_count = corpus.len() as u64 + target.inputs * round_count();
+    let (first, end) = only_input.map_or((0, input_count), |number| (number, number + 1));
+    let current_input = Arc::new(AtomicU64::new(first));
+    spawn_hang_watchdog(target.name, Arc::clone(&current_input), end);
+
     for number in first..end {
-        current.store(number, std::sync::atomic::Ordering::Relaxed);
-        let input = input(target, &corpus, number);
+        current_input.store(number, Ordering::Relaxed);
+        let input = generate_input(target, &corpus, number);
         let outcome = std::panic::catch_unwind(|| (target.run)(&input));
         if outcome.is_err() {
             let file = std::env::temp_dir().join(format!("etcdr-fuzz-{}-{number}", target.name));
             let _ = std::fs::write(&file, &input);
             panic!(
-                "{} fails at input {number}, kept in {}; {CHILD}={number} runs it again",
+                "{} fails at input {number}, kept in {}; {CHILD_ENV_VAR}={number} runs it again",
                 target.name,
                 file.display()
             );
         }
     }
-    current.store(end, std::sync::atomic::Ordering::Relaxed);
-    let used = peak_memory_kib();
-    assert!(used < MEMORY_KIB, "{} has used {used} KiB of memory", target.name);
+    current_input.store(end, Ordering::Relaxed);
+
+    let peak_kib = peak_memory_kib();
+    assert!(peak_kib < MAX_MEMORY_KIB, "{} has used {peak_kib} KiB of memory", target.name);
 }
 
-/// Ends the process when one input takes too long.
-fn hang_guard(name: &'static str, current: std::sync::Arc<std::sync::atomic::AtomicU64>, end: u64) {
+/// Starts a thread that aborts the process if a single input exceeds [`INPUT_TIMEOUT`]. The thread
+/// exits when `current_input` reaches `end`.
+fn spawn_hang_watchdog(name: &'static str, current_input: Arc<AtomicU64>, end: u64) {
     std::thread::spawn(move || {
-        let mut seen = (u64::MAX, Instant::now());
+        let mut last_number = u64::MAX;
+        let mut last_progress = Instant::now();
         loop {
             std::thread::sleep(Duration::from_millis(200));
-            let number = current.load(std::sync::atomic::Ordering::Relaxed);
+            let number = current_input.load(Ordering::Relaxed);
             if number == end {
                 return;
             }
-            if number != seen.0 {
-                seen = (number, Instant::now());
-            } else if seen.1.elapsed() > ONE_INPUT {
-                eprintln!("{name} hangs at input {number}; {CHILD}={number} runs it again");
+
+            if number != last_number {
+                last_number = number;
+                last_progress = Instant::now();
+            } else if last_progress.elapsed() > INPUT_TIMEOUT {
+                eprintln!("{name} hangs at input {number}; {CHILD_ENV_VAR}={number} runs it again");
                 std::process::abort();
             }
         }
     });
 }
 
-/// The most memory that this process has used (Linux; 0 where that is not known).
+/// Returns this process's peak resident memory, or 0 if Linux's `/proc` is unavailable.
 fn peak_memory_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     line.and_then(|line| line.trim().split(' ').next()?.parse().ok()).unwrap_or(0)
 }
 
-/// The files of a target's corpus, in order of their names.
+/// Reads the files of a target's corpus, sorted by name.
 pub(crate) fn corpus(name: &str) -> Vec<Vec<u8>> {
     let dir = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus")).join(name);
     let entries = dir.read_dir().into_iter().flatten().flatten();
@@ -163,33 +178,39 @@ pub(crate) fn corpus(name: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| std::fs::read(path).expect("a file of the corpus")).collect()
 }
 
-/// Input number `number`: a file of the corpus as it is, or a mutation of one.
-fn input(target: Target, corpus: &[Vec<u8>], number: u64) -> Vec<u8> {
+/// Returns the input with the given number. The lowest numbers are the unmodified corpus files, and
+/// the rest are deterministic mutations of them.
+fn generate_input(target: Target, corpus: &[Vec<u8>], number: u64) -> Vec<u8> {
     if let Some(seed) = usize::try_from(number).ok().and_then(|number| corpus.get(number)) {
         return seed.clone();
     }
-    let name = target.name.bytes().fold(0, |sum: u64, byte| sum.rotate_left(7) ^ u64::from(byte));
-    let mut rng = Rng(name ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let mut input = pick(corpus, &mut rng).clone();
-    if number.is_multiple_of(STRETCHED) {
+
+    let name_hash =
+        target.name.bytes().fold(0, |hash: u64, byte| hash.rotate_left(7) ^ u64::from(byte));
+    let mut rng = Rng(name_hash ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mut input = pick_seed(corpus, &mut rng).clone();
+
+    if number.is_multiple_of(STRETCH_INTERVAL) {
         stretch(&mut input, &mut rng);
         return input;
     }
+
     for _ in 0..=rng.below(6) {
         mutate(&mut input, corpus, &mut rng);
     }
-    input.truncate(MAX_INPUT);
+    input.truncate(MAX_INPUT_BYTES);
     if rng.below(2) == 0 {
         (target.fix)(&mut input);
     }
     input
 }
 
-fn pick<'a>(corpus: &'a [Vec<u8>], rng: &mut Rng) -> &'a Vec<u8> {
+fn pick_seed<'a>(corpus: &'a [Vec<u8>], rng: &mut Rng) -> &'a Vec<u8> {
     &corpus[rng.below(corpus.len())]
 }
 
-/// SplitMix64: small, seeded, the same everywhere.
+/// A SplitMix64 random number generator, which yields the same sequence for a seed on every
+/// platform.
 pub(crate) struct Rng(pub(crate) u64);
 
 impl Rng {
@@ -201,13 +222,14 @@ impl Rng {
         z ^ (z >> 31)
     }
 
+    /// Returns a random number in `0..limit`, or 0 if `limit` is 0.
     pub(crate) fn below(&mut self, limit: usize) -> usize {
         usize::try_from(self.next() % (limit.max(1) as u64)).unwrap_or(0)
     }
 }
 
-/// Numbers at which parsers break.
-const EDGES: [u64; 16] = [
+/// Integer boundary values that often expose parser bugs.
+const BOUNDARY_VALUES: [u64; 16] = [
     0,
     1,
     2,
@@ -226,83 +248,96 @@ const EDGES: [u64; 16] = [
     0x00ff_ffff_ffff_ffff,
 ];
 
+/// Applies one random mutation to `input`.
 fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut Rng) {
     let len = input.len();
-    let at = rng.below(len);
+    let offset = rng.below(len);
     match rng.below(10) {
-        0 | 1 => flip(input, at, rng),
-        2 => replace(input, at, &[(rng.next() & 0xff) as u8]),
-        3 | 4 => number(input, at, rng),
-        5 => input.truncate(at),
+        0 | 1 => flip_bit(input, offset, rng),
+        2 => overwrite(input, offset, &[(rng.next() & 0xff) as u8]),
+        3 | 4 => overwrite_integer(input, offset, rng),
+        5 => input.truncate(offset),
         6 => {
-            let piece = block(input, rng);
-            let at = rng.below(input.len() + 1);
-            drop(input.splice(at..at, piece));
+            let fragment = random_block(input, rng);
+            let offset = rng.below(input.len() + 1);
+            drop(input.splice(offset..offset, fragment));
         }
         7 => {
-            let piece = block(input, rng);
-            replace(input, at, &piece);
+            let fragment = random_block(input, rng);
+            overwrite(input, offset, &fragment);
         }
         8 => {
-            let other = pick(corpus, rng);
+            let other = pick_seed(corpus, rng);
             let cut = rng.below(other.len());
-            input.truncate(at);
+            input.truncate(offset);
             input.extend_from_slice(&other[cut..]);
         }
         _ => {
-            let end = at.saturating_add(rng.below(64)).min(len);
-            drop(input.drain(at..end));
+            let end = offset.saturating_add(rng.below(64)).min(len);
+            drop(input.drain(offset..end));
         }
     }
 }
 
-/// Repeats a piece until the input is as large as can be: what costs more than its size, in time or
-/// in memory, shows here. In a text, pieces go from comma to comma, so that many of them are good.
+/// Repeats a fragment of the input until the input reaches the maximum size, which exposes
+/// superlinear time or memory use. In text, fragments usually run from comma to comma, so that many
+/// of them are valid.
 fn stretch(input: &mut Vec<u8>, rng: &mut Rng) {
-    let commas: Vec<_> = (1..input.len()).filter(|at| input[at - 1] == b',').collect();
-    let (from, to) = match &commas[..] {
+    let commas: Vec<_> = (1..input.len()).filter(|offset| input[offset - 1] == b',').collect();
+    let (start, end) = match &commas[..] {
         [_, _, ..] if rng.below(4) > 0 => {
             (commas[rng.below(commas.len())], commas[rng.below(commas.len())])
         }
         _ => {
-            let from = rng.below(input.len());
-            (from, from + 1 + rng.below(32))
+            let start = rng.below(input.len());
+            (start, start + 1 + rng.below(32))
         }
     };
-    let (from, to) = (from.min(to), from.max(to).min(input.len()));
-    let (piece, rest) = (input[from..to].to_vec(), input.split_off(to));
-    if !piece.is_empty() {
-        let times = MAX_INPUT.saturating_sub(input.len() + rest.len()) / piece.len();
-        (0..times).for_each(|_| input.extend_from_slice(&piece));
+
+    let (start, end) = (start.min(end), start.max(end).min(input.len()));
+    let fragment = input[start..end].to_vec();
+    let rest = input.split_off(end);
+    if !fragment.is_empty() {
+        let repeat_count =
+            MAX_INPUT_BYTES.saturating_sub(input.len() + rest.len()) / fragment.len();
+        (0..repeat_count).for_each(|_| input.extend_from_slice(&fragment));
     }
     input.extend_from_slice(&rest);
 }
 
-fn flip(input: &mut [u8], at: usize, rng: &mut Rng) {
-    if let Some(byte) = input.get_mut(at) {
+fn flip_bit(input: &mut [u8], offset: usize, rng: &mut Rng) {
+    if let Some(byte) = input.get_mut(offset) {
         *byte ^= 1 << rng.below(8);
     }
 }
 
-/// Overwrites a field with a number from an edge, or near the present value.
-fn number(input: &mut [u8], at: usize, rng: &mut Rng) {
+/// Overwrites an integer field with a value near a boundary, or with the input's length.
+fn overwrite_integer(input: &mut [u8], offset: usize, rng: &mut Rng) {
     let width = [1, 2, 4, 8][rng.below(4)];
-    let at = if rng.below(2) == 0 { at - at % width } else { at };
-    let edge = EDGES[rng.below(EDGES.len())].wrapping_add(rng.next() % 3).wrapping_sub(1);
-    let value = if rng.below(4) == 0 { input.len() as u64 } else { edge };
-    let (little, big) = (value.to_le_bytes(), value.to_be_bytes());
-    let bytes = if rng.below(3) == 0 { &big[8 - width..] } else { &little[..width] };
-    replace(input, at, bytes);
+    let offset = if rng.below(2) == 0 { offset - offset % width } else { offset };
+    let boundary = BOUNDARY_VALUES[rng.below(BOUNDARY_VALUES.len())]
+        .wrapping_add(rng.next() % 3)
+        .wrapping_sub(1);
+    let value = if rng.below(4) == 0 { input.len() as u64 } else { boundary };
+
+    let little_endian = value.to_le_bytes();
+    let big_endian = value.to_be_bytes();
+    let bytes = if rng.below(3) == 0 { &big_endian[8 - width..] } else { &little_endian[..width] };
+    overwrite(input, offset, bytes);
 }
 
-fn replace(input: &mut [u8], at: usize, bytes: &[u8]) {
-    input.iter_mut().skip(at).zip(bytes).for_each(|(to, from)| *to = *from);
+fn overwrite(input: &mut [u8], offset: usize, bytes: &[u8]) {
+    input
+        .iter_mut()
+        .skip(offset)
+        .zip(bytes)
+        .for_each(|(destination, source)| *destination = *source);
 }
 
-/// A piece of the input, often a whole sector or page.
-fn block(input: &[u8], rng: &mut Rng) -> Vec<u8> {
+/// Copies a random aligned block from the input, often a whole sector or page.
+fn random_block(input: &[u8], rng: &mut Rng) -> Vec<u8> {
     let size = [8, 16, 64, 512, 1024, 4096][rng.below(6)];
     let blocks = input.len() / size;
-    let at = rng.below(blocks.max(1)) * size;
-    input.iter().skip(at).take(size).copied().collect()
+    let offset = rng.below(blocks.max(1)) * size;
+    input.iter().skip(offset).take(size).copied().collect()
 }

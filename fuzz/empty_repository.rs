@@ -1,4 +1,4 @@
-//! A repository in memory, for bytes that are stored by hand.
+//! Creates an empty repository, into which fuzz targets write raw objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use etcdr_repository::{Location, Patience, Repository};
 use etcdr_schemas::repository::RepositoryInfo;
 use object_store::ObjectStore;
 
-/// Makes one on the store.
+/// Initializes an unencrypted repository on `store`.
 pub(crate) async fn repository(store: Arc<dyn ObjectStore>) -> Repository {
     let info = RepositoryInfo {
         format: 1,
@@ -18,6 +18,6 @@ pub(crate) async fn repository(store: Arc<dyn ObjectStore>) -> Repository {
         conditional_writes: None,
         extra: serde_json::Map::new(),
     };
-    let patience = Patience::new(Duration::ZERO, Duration::ZERO);
-    Repository::init_on(store, &Location::memory(), patience, info).await.expect("an empty store")
+    let timeouts = Patience::new(Duration::ZERO, Duration::ZERO);
+    Repository::init_on(store, &Location::memory(), timeouts, info).await.expect("an empty store")
 }

@@ -1,39 +1,47 @@
-//! Bytes as a file that somebody brings: plain, packed, or in an archive.
+//! Fuzzes the extraction of external snapshot files: plain, compressed or archived.
 
 use etcdr_repository::{Identities, unpack};
 
-/// Most bytes that are unpacked from one input.
-const LIMIT: usize = 64 << 20;
+/// The maximum amount of data to extract from one input.
+const MAX_UNPACKED_BYTES: usize = 64 << 20;
 
-/// The bytes are unpacked, or there is an error; a plain file stays as it is.
+/// Checks that extraction either succeeds or returns an error, and that a plain file is returned
+/// unchanged.
 pub(crate) fn run(data: &[u8]) {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(file.path(), data).expect("a file");
-    let plain = unpack::is_plain(file.path()).expect("the file is there");
+    let is_plain = unpack::is_plain(file.path()).expect("the file is there");
     let identities = Identities::parse(super::image::IDENTITY, "fuzz").expect("an identity");
+
     for opened in [unpack::open(file.path()), unpack::open_with(file.path(), &identities)] {
         let Ok(chunks) = opened else {
-            assert!(!plain, "a plain file is refused");
+            assert!(!is_plain, "a plain file is refused");
             continue;
         };
-        let (mut count, mut same, mut failed) = (0, true, false);
+
+        let mut bytes_read = 0;
+        let mut matches_input = true;
+        let mut failed = false;
         for chunk in chunks {
             let Ok(chunk) = chunk else {
                 failed = true;
                 break;
             };
-            same &= data.get(count..count + chunk.len()) == Some(&chunk[..]);
-            count += chunk.len();
-            if count > LIMIT {
+            matches_input &= data.get(bytes_read..bytes_read + chunk.len()) == Some(&chunk[..]);
+            bytes_read += chunk.len();
+            if bytes_read > MAX_UNPACKED_BYTES {
                 break;
             }
         }
-        assert!(!plain || same && count == data.len() && !failed, "a plain file is changed");
+        assert!(
+            !is_plain || matches_input && bytes_read == data.len() && !failed,
+            "a plain file is changed"
+        );
     }
 }
 
 /// Repairs the checksums of tar headers.
-#[allow(clippy::ptr_arg, reason = "others change the length")]
+#[allow(clippy::ptr_arg, reason = "the signature must match `Target::fix`")]
 pub(crate) fn fix(data: &mut Vec<u8>) {
     for header in data.chunks_exact_mut(512).filter(|block| &block[257..262] == b"ustar") {
         header[148..156].fill(b' ');

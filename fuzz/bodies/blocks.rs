@@ -1,20 +1,23 @@
-//! Bytes as a block of a segment of the stream: rows, or times.
+//! Fuzzes the decoding of change archive blocks, which contain MVCC records or timestamps.
 
 use etcdr_restore_engine::segment::{Decoder, Encoder, times};
 
-/// It is refused, or its rows are in order and give the same block again.
+/// Checks that a block is either rejected, or re-encodes with the same record count and checksum.
 pub(crate) fn run(data: &[u8]) {
     let _ = times(data);
-    let (mut decoder, mut encoder) = (Decoder::default(), Encoder::default());
-    let mut rows = 0u64;
-    let read = decoder.block(data, &mut |row, message| {
-        rows += 1;
+
+    let mut decoder = Decoder::default();
+    let mut encoder = Encoder::default();
+    let mut row_count = 0u64;
+    let result = decoder.block(data, &mut |row, message| {
+        row_count += 1;
         encoder.row(row, message)
     });
-    if read.is_ok() {
-        let again = encoder.finish(&[], b"");
-        let (_, count, sum) = decoder.finish();
-        assert_eq!((again.rows, again.sum), (count, sum));
-        assert_eq!(count, rows);
+
+    if result.is_ok() {
+        let reencoded = encoder.finish(&[], b"");
+        let (_, decoded_count, decoded_sum) = decoder.finish();
+        assert_eq!((reencoded.rows, reencoded.sum), (decoded_count, decoded_sum));
+        assert_eq!(decoded_count, row_count);
     }
 }

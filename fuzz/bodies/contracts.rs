@@ -1,4 +1,4 @@
-//! Bytes as manifests, as pages of the ledger, as a repository's description, and as ids.
+//! Fuzzes the parsers for snapshot manifests, deletion log pages, repository metadata and IDs.
 
 use etcdr_schemas::ledger::LedgerPage;
 use etcdr_schemas::manifest::Manifest;
@@ -6,7 +6,7 @@ use etcdr_schemas::repository::RepositoryInfo;
 use etcdr_schemas::version::EtcdVersion;
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, Sha256Digest, SnapshotId};
 
-/// An accepted value is written in a form that parses to an equal value.
+/// Checks that every accepted value survives a round trip through its serialized form.
 pub(crate) fn run(data: &[u8]) {
     let cluster = ClusterName::default();
     if let Ok(page) = LedgerPage::from_json(&cluster, data) {
@@ -21,13 +21,22 @@ pub(crate) fn run(data: &[u8]) {
         let json = serde_json::to_vec(&info).expect("it is JSON");
         assert!(serde_json::from_slice::<RepositoryInfo>(&json).is_ok());
     }
+
     let Ok(text) = std::str::from_utf8(data) else { return };
-    macro_rules! same {
+    macro_rules! assert_round_trip {
         ($($type:ty),*) => { $(
             if let Ok(id) = text.parse::<$type>() {
                 assert_eq!(id.to_string().parse::<$type>().ok(), Some(id));
             }
         )* };
     }
-    same!(SnapshotId, ClusterName, MemberId, ClusterId, Revision, Sha256Digest, EtcdVersion);
+    assert_round_trip!(
+        SnapshotId,
+        ClusterName,
+        MemberId,
+        ClusterId,
+        Revision,
+        Sha256Digest,
+        EtcdVersion
+    );
 }

@@ -1,15 +1,15 @@
-//! Text as `--initial-cluster` and lists of URLs.
+//! Fuzzes the parsers for `--initial-cluster` and URL lists.
 
 use etcdr_restore_engine::membership::{InitialCluster, MAX_MEMBERS, NewCluster, parse_urls};
 use etcdr_schemas::Sha256Digest;
 
-/// An accepted value prints as text that parses to an equal value.
+/// Checks that an accepted value is displayed as text that parses to an equal value.
 pub(crate) fn run(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok(cluster) = InitialCluster::parse(text) {
         assert!(cluster.names().count() <= MAX_MEMBERS);
-        let again = InitialCluster::parse(&cluster.to_string()).expect("what we print");
-        assert_eq!(again, cluster);
+        let reparsed = InitialCluster::parse(&cluster.to_string()).expect("what we print");
+        assert_eq!(reparsed, cluster);
         let _ = NewCluster::new(cluster, "token", &Sha256Digest::of(b""));
     }
     if let Ok(urls) = parse_urls(text) {

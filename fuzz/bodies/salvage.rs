@@ -1,4 +1,5 @@
-//! Bytes as a WAL segment, as a list of requests, and as a corrupt database.
+//! Fuzzes WAL replay and salvage, using the input as a WAL segment, a list of requests and a
+//! corrupt database.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -16,11 +17,11 @@ use etcdr_schemas::pb::disk::Entry;
 use etcdr_schemas::report::SalvageBase;
 use prost::Message as _;
 
-/// Every replay and every copy of readable records is an intact database.
+/// Checks that replaying a WAL and copying readable records always produce an intact database.
 pub(crate) fn run(data: &[u8]) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    replay(dir.path(), data);
-    replay(dir.path(), &as_requests(data));
+    check_replay(dir.path(), data);
+    check_replay(dir.path(), &encode_as_wal_segment(data));
 
     let path = dir.path().join("db");
     std::fs::write(&path, data).expect("a file");
@@ -33,8 +34,9 @@ pub(crate) fn run(data: &[u8]) {
     }
 }
 
-/// Returns an intact segment, so that mutations reach the requests. Each has a length byte.
-fn as_requests(mut data: &[u8]) -> Vec<u8> {
+/// Splits `data` into requests, each prefixed by a length byte, and wraps them in an intact WAL
+/// segment so that mutations reach the request decoder.
+fn encode_as_wal_segment(mut data: &[u8]) -> Vec<u8> {
     let mut encoder = Encoder::default();
     let mut index = 0;
     while let Some((length, rest)) = data.split_first() {
@@ -47,7 +49,8 @@ fn as_requests(mut data: &[u8]) -> Vec<u8> {
     encoder.finish()
 }
 
-fn replay(dir: &Path, segment: &[u8]) {
+/// Replays a WAL segment onto an empty database, and checks that the result is intact.
+fn check_replay(dir: &Path, segment: &[u8]) {
     std::fs::write(dir.join(SEGMENT_NAME), segment).expect("a file");
     let wal = Survey::of(dir);
     let tail = wal.tail(0);

@@ -1,4 +1,4 @@
-//! A file as a stream: through the scanner and through the intake, in pieces of any size.
+//! Fuzzes the snapshot scanner and the conversion to a snapshot file, with various chunk sizes.
 
 use bytes::Bytes;
 use etcdr_restore_engine::bolt::Db;
@@ -6,53 +6,63 @@ use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::stream::{SnapshotScanner, as_snapshot_file};
 use etcdr_schemas::Sha256Digest;
 
-/// Both agree with random access, and the size of the pieces changes nothing.
+/// Checks that the scanner agrees with random access regardless of the chunk size, and that the
+/// conversion only appends a checksum to bytes from the input.
 pub(crate) fn run(data: &[u8]) {
     let scanned = scan(data, 32768);
     let seed = crc32c::crc32c(data) as usize;
-    for size in [1 + seed % 999, 4096, data.len().max(1)] {
-        let again = scan(data, size);
-        assert_eq!(scanned.is_ok(), again.is_ok(), "pieces of {size}: {scanned:?} / {again:?}");
-        if let (Ok(one), Ok(other)) = (&scanned, &again) {
-            assert_eq!(one, other, "pieces of {size}");
+    for chunk_size in [1 + seed % 999, 4096, data.len().max(1)] {
+        let rescanned = scan(data, chunk_size);
+        assert_eq!(
+            scanned.is_ok(),
+            rescanned.is_ok(),
+            "pieces of {chunk_size}: {scanned:?} / {rescanned:?}"
+        );
+        if let (Ok(expected), Ok(actual)) = (&scanned, &rescanned) {
+            assert_eq!(expected, actual, "pieces of {chunk_size}");
         }
     }
+
     if let Ok(scanned) = &scanned {
         assert_eq!(scanned.plain_sha256, Sha256Digest::of(data));
-        if let Ok(random) = Db::open(data).and_then(|db| facts(&db)) {
-            assert_eq!(random, scanned.facts);
+        if let Ok(random_access_facts) = Db::open(data).and_then(|db| facts(&db)) {
+            assert_eq!(random_access_facts, scanned.facts);
         }
     }
+
     let chunks = data.chunks(5000).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
-    let mut made = Vec::new();
-    let refiled = as_snapshot_file(chunks, &mut |bytes| {
-        made.extend_from_slice(&bytes);
+    let mut snapshot_file = Vec::new();
+    let conversion = as_snapshot_file(chunks, &mut |bytes| {
+        snapshot_file.extend_from_slice(&bytes);
         Ok(())
     });
-    if refiled.is_ok() {
-        let body = made.len() - Sha256Digest::LEN;
-        assert!(data.starts_with(&made[..body]), "bytes were invented");
-        assert_eq!(Sha256Digest::of(&made[..body]).as_bytes()[..], made[body..]);
+    if conversion.is_ok() {
+        let db_len = snapshot_file.len() - Sha256Digest::LEN;
+        assert!(data.starts_with(&snapshot_file[..db_len]), "bytes were invented");
+        assert_eq!(
+            Sha256Digest::of(&snapshot_file[..db_len]).as_bytes()[..],
+            snapshot_file[db_len..]
+        );
     }
 }
 
 fn scan(
     data: &[u8],
-    size: usize,
+    chunk_size: usize,
 ) -> etcdr_restore_engine::Result<etcdr_restore_engine::stream::ScannedSnapshot> {
     let mut scanner = SnapshotScanner::new();
-    for chunk in data.chunks(size) {
+    for chunk in data.chunks(chunk_size) {
         scanner.push(chunk)?;
     }
     scanner.finish()
 }
 
-/// Repairs the checksums of the meta pages and the digest at the end.
-#[allow(clippy::ptr_arg, reason = "others change the length")]
+/// Repairs the checksums of the meta pages and the trailing SHA-256.
+#[allow(clippy::ptr_arg, reason = "the signature must match `Target::fix`")]
 pub(crate) fn fix(data: &mut Vec<u8>) {
     super::bolt::fix(data);
-    let body = data.len().saturating_sub(Sha256Digest::LEN);
-    let digest = Sha256Digest::of(&data[..body]);
-    data.truncate(body);
+    let db_len = data.len().saturating_sub(Sha256Digest::LEN);
+    let digest = Sha256Digest::of(&data[..db_len]);
+    data.truncate(db_len);
     data.extend_from_slice(digest.as_bytes());
 }

@@ -1,4 +1,5 @@
-//! Bytes as a segment of the stream: its head, seek table and frames. `blocks` is what is in them.
+//! Fuzzes the reader for change archive segments: the header, seek table and frames. The `blocks`
+//! target covers the contents of the frames.
 
 use std::sync::Arc;
 
@@ -11,47 +12,55 @@ use object_store::path::Path;
 
 use super::empty_repository::repository;
 
-/// Where the segment of the corpus lies.
-const KEY: &str = "default/deltas/live/cdf818194e3a8c32-0000/00000000000000000009.seg.zst";
+/// The object key of the segment in the corpus.
+const OBJECT_KEY: &str = "default/deltas/live/cdf818194e3a8c32-0000/00000000000000000009.seg.zst";
 
-/// It is read or refused.
+/// Checks that a segment is either read or rejected, without a panic.
 pub(crate) fn run(data: &[u8]) {
     let _ = read(data);
 }
 
-/// How many blocks it has, if it is whole.
+/// Reads a segment and returns its number of blocks, or `None` if the segment is invalid.
 pub(crate) fn read(data: &[u8]) -> Option<usize> {
-    let runtime = tokio::runtime::Builder::new_multi_thread();
-    let runtime = { runtime }.worker_threads(1).enable_all().build().expect("a runtime");
-    let read = runtime.block_on(async {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .expect("a runtime");
+    let segment = runtime.block_on(async {
         let store = Arc::new(InMemory::new());
-        store.put(&Path::from(KEY), data.to_vec().into()).await.expect("memory takes it");
+        store.put(&Path::from(OBJECT_KEY), data.to_vec().into()).await.expect("memory takes it");
         let repository = repository(store).await;
+
         let cluster: ClusterName = "default".parse().expect("a name");
         let history: HistoryId = "cdf818194e3a8c32-0000".parse().expect("a history");
-        let listed = repository.segments(&cluster, history).await.expect("memory is listed");
+        let segments = repository.segments(&cluster, history).await.expect("memory is listed");
         let identities = Identities::default();
-        repository.read_segment(listed.first()?, &identities).await.ok()
+        repository.read_segment(segments.first()?, &identities).await.ok()
     });
     runtime.shutdown_background();
-    let (head, blocks) = read?;
+
+    let (head, blocks) = segment?;
     assert_eq!(head.body.frames as usize, blocks.len());
     Some(blocks.len())
 }
 
-/// Sets size and digest in the head to those of the body.
+/// Updates the size and checksum in the segment header to match the body.
 pub(crate) fn fix(data: &mut Vec<u8>) {
-    let mut ends =
-        data.iter().enumerate().filter(|(_, byte)| **byte == b'\n').map(|(at, _)| at + 1);
-    let (Some(first), Some(second), Some(_), Some(body)) =
-        (ends.next(), ends.next(), ends.next(), ends.next())
+    let mut line_ends =
+        data.iter().enumerate().filter(|(_, byte)| **byte == b'\n').map(|(index, _)| index + 1);
+    let (Some(head_start), Some(head_end), Some(_), Some(body_start)) =
+        (line_ends.next(), line_ends.next(), line_ends.next(), line_ends.next())
     else {
         return;
     };
-    let Ok(mut head) = serde_json::from_slice::<SegmentHead>(&data[first..second]) else { return };
-    head.body.stored_size = (data.len() - body) as u64;
-    head.body.stored_sha256 = Sha256Digest::of(&data[body..]);
+
+    let Ok(mut head) = serde_json::from_slice::<SegmentHead>(&data[head_start..head_end]) else {
+        return;
+    };
+    head.body.stored_size = (data.len() - body_start) as u64;
+    head.body.stored_sha256 = Sha256Digest::of(&data[body_start..]);
     let mut line = serde_json::to_vec(&head).expect("a head is JSON");
     line.push(b'\n');
-    data.splice(first..second, line);
+    data.splice(head_start..head_end, line);
 }

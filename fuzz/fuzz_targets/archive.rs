@@ -1,6 +1,6 @@
-//! See `bodies/archive.rs`.
+//! The libFuzzer entry point for `bodies/archive.rs`.
 #![no_main]
-#![allow(dead_code, reason = "checksums are made right in the bounded run only")]
+#![allow(dead_code, reason = "only bounded runs repair checksums")]
 
 #[path = "../bodies/archive.rs"]
 mod body;

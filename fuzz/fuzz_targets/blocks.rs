@@ -1,4 +1,4 @@
-//! See `bodies/blocks.rs`.
+//! The libFuzzer entry point for `bodies/blocks.rs`.
 #![no_main]
 
 #[path = "../bodies/blocks.rs"]

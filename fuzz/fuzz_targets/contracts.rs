@@ -1,4 +1,4 @@
-//! See `bodies/contracts.rs`.
+//! The libFuzzer entry point for `bodies/contracts.rs`.
 #![no_main]
 
 #[path = "../bodies/contracts.rs"]

@@ -1,4 +1,4 @@
-//! See `bodies/endpoint.rs`.
+//! The libFuzzer entry point for `bodies/endpoint.rs`.
 #![no_main]
 
 #[path = "../bodies/endpoint.rs"]

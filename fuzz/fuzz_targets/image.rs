@@ -1,6 +1,6 @@
-//! See `bodies/image.rs`.
+//! The libFuzzer entry point for `bodies/image.rs`.
 #![no_main]
-#![allow(dead_code, reason = "checksums are made right in the bounded run only")]
+#![allow(dead_code, reason = "only bounded runs repair checksums")]
 
 #[path = "../bodies/image.rs"]
 mod body;

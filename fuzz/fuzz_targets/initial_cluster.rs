@@ -1,4 +1,4 @@
-//! See `bodies/initial_cluster.rs`.
+//! The libFuzzer entry point for `bodies/initial_cluster.rs`.
 #![no_main]
 
 #[path = "../bodies/initial_cluster.rs"]

@@ -1,4 +1,4 @@
-//! See `bodies/names.rs`.
+//! The libFuzzer entry point for `bodies/names.rs`.
 #![no_main]
 
 #[path = "../bodies/names.rs"]

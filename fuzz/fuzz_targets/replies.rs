@@ -1,4 +1,4 @@
-//! See `bodies/replies.rs`.
+//! The libFuzzer entry point for `bodies/replies.rs`.
 #![no_main]
 
 #[path = "../bodies/replies.rs"]

@@ -1,4 +1,4 @@
-//! See `bodies/rows.rs`.
+//! The libFuzzer entry point for `bodies/rows.rs`.
 #![no_main]
 
 #[path = "../bodies/rows.rs"]

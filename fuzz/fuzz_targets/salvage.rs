@@ -1,4 +1,4 @@
-//! See `bodies/salvage.rs`.
+//! The libFuzzer entry point for `bodies/salvage.rs`.
 #![no_main]
 
 #[path = "../bodies/salvage.rs"]

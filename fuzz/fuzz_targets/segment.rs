@@ -1,6 +1,6 @@
-//! See `bodies/segment.rs`.
+//! The libFuzzer entry point for `bodies/segment.rs`.
 #![no_main]
-#![allow(dead_code, reason = "digests are made right in the bounded run only")]
+#![allow(dead_code, reason = "only bounded runs repair checksums")]
 
 #[path = "../bodies/segment.rs"]
 mod body;

@@ -1,6 +1,6 @@
-//! See `bodies/snap.rs`.
+//! The libFuzzer entry point for `bodies/snap.rs`.
 #![no_main]
-#![allow(dead_code, reason = "checksums are made right in the bounded run only")]
+#![allow(dead_code, reason = "only bounded runs repair checksums")]
 
 #[path = "../bodies/snap.rs"]
 mod body;
