@@ -11,6 +11,11 @@
 //! - `retention` deletes expired changes ([`prune`]), protects points in time ([`hold`]), and
 //!   determines which snapshots the remaining changes depend on ([`needed()`]).
 //! - `writing` watches a member and stores its changes ([`Archiver`], [`follower`]).
+//!
+//! Public and stored names use their own words for some terms: a *history* is a timeline, a
+//! *moment* is a recovery point, a *row* is an MVCC record, and a *head* is a segment header. A
+//! *live* segment is a short segment that covers a few seconds, and a *pack* is a merged segment
+//! that replaces several live segments.
 
 mod reading;
 mod retention;

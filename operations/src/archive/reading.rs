@@ -1,10 +1,10 @@
 //! Finds and rebuilds points in time, and reports on the change archive.
 //!
 //! [`finder`] is the entry point. It reads the repository, and leaves every decision to pure
-//! functions: `search` has the steps, `timelines` orders the lines of revisions, `revision_times`
-//! maps a time to a revision, `base_snapshots` chooses the snapshot to start from, [`coverage`]
-//! selects the segments, and `staleness` detects that a later state is missing. `builder` then
-//! writes the database, and `fallback` skips damaged snapshots and segments.
+//! functions: `search` runs the steps, `timelines` orders the timelines, `revision_times` maps a
+//! time to a revision, `base_snapshots` chooses the snapshot to start from, [`coverage`] selects
+//! the segments, and `staleness` detects that a later state is missing. `builder` then writes the
+//! database, and `fallback` skips corrupt snapshots and segments.
 
 use crate::Error;
 use crate::setup::trust::known::Unread;
@@ -28,35 +28,36 @@ pub(super) mod survey;
 pub(crate) mod timeline_records;
 pub(super) mod timelines;
 
-/// What a decision comes to.
-type Decided<T> = Result<T, Undecided>;
+/// The result of a pure function that works only on objects already read from the repository.
+type Decision<T> = Result<T, DecisionError>;
 
-/// Why a decision does not answer.
+/// The reason why a [`Decision`] has no value.
 #[derive(Debug)]
-enum Undecided {
-    /// Something must be read first.
+enum DecisionError {
+    /// The caller must read these objects from the repository and then retry.
     Unread(Unread),
-    /// There is no answer, whatever is read.
+    /// The operation failed, and reading more objects would not help.
     Failed(Error),
 }
 
-impl From<Unread> for Undecided {
+impl From<Unread> for DecisionError {
     fn from(unread: Unread) -> Self {
         Self::Unread(unread)
     }
 }
 
-impl<E: Into<Error>> From<E> for Undecided {
+impl<E: Into<Error>> From<E> for DecisionError {
     fn from(error: E) -> Self {
         Self::Failed(error.into())
     }
 }
 
-/// The answer, or the error that takes its place, unless something must be read first.
-fn settled<T>(decided: Decided<T>) -> Result<Result<T, Error>, Unread> {
-    match decided {
-        Ok(answer) => Ok(Ok(answer)),
-        Err(Undecided::Failed(error)) => Ok(Err(error)),
-        Err(Undecided::Unread(unread)) => Err(unread),
+/// Separates pending reads (the outer `Err`) from the final result (the inner `Result`), so that
+/// `?` propagates only the pending reads.
+fn split_pending_reads<T>(decision: Decision<T>) -> Result<Result<T, Error>, Unread> {
+    match decision {
+        Ok(value) => Ok(Ok(value)),
+        Err(DecisionError::Failed(error)) => Ok(Err(error)),
+        Err(DecisionError::Unread(unread)) => Err(unread),
     }
 }

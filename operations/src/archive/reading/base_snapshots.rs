@@ -1,10 +1,11 @@
-//! The snapshots that moments are built from. Changes can be added to one that was taken before;
-//! and one that was taken later still has all revisions since the last compaction before it, which
-//! closes most gaps.
+//! Chooses the snapshot from which a recovery point is rebuilt.
 //!
-//! A cluster that was set back, by etcd's own restore or by an older copy of its disk, keeps its
-//! id. It comes to the same revisions again, and has other rows there: so a snapshot is compared
-//! with the history.
+//! Normally, changes are replayed on an earlier snapshot. A later snapshot can be used too, because
+//! it contains all revisions since its last compaction. This closes most gaps in the archive.
+//!
+//! A cluster keeps its ID if it is rolled back by etcd's own restore or from an older copy of its
+//! disk. It then reuses revisions for different records, so each snapshot must be compared with the
+//! timeline.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,208 +15,246 @@ use etcdr_restore_engine::mvcc::KeyValue;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, RaftIndex, Revision, SnapshotId};
 
-use super::Decided;
-use super::timelines::History;
+use super::Decision;
+use super::timelines::Timeline;
 use crate::setup::trust::known::{KnownCluster, Row, Unread, is_damage};
 
-/// Most snapshots whose manifests are read for one moment. Imported ones are passed over: nobody
-/// knows whether they are of this history.
-const MOST_ASKED: usize = 16;
+/// The maximum number of manifests that are read for one recovery point. Imported snapshots are
+/// skipped, because they may not belong to the timeline.
+const MAX_MANIFEST_READS: usize = 16;
 
-/// Keys whose last change is compared: one may be written with the same value again and again.
-const MOST_KEYS: usize = 4;
+/// The number of keys whose last change is compared. One key is not enough, because it may be
+/// written with the same value repeatedly.
+const MAX_COMPARED_KEYS: usize = 4;
 
-/// Segments that are read for them.
-const MOST_SEGMENTS: usize = 16;
+/// The maximum number of segments that are read to find records for a comparison.
+const MAX_SEGMENT_READS: usize = 16;
 
-/// The etcd cluster of which a member gave a snapshot; `None` for an imported one.
-pub(super) fn saved_by(manifest: &Manifest) -> Option<ClusterId> {
+/// Returns the ID of the etcd cluster that a snapshot was taken from, or `None` for an imported
+/// snapshot.
+pub(super) fn source_cluster_id(manifest: &Manifest) -> Option<ClusterId> {
     manifest.cluster_id.filter(|_| manifest.source.member_id.is_some())
 }
 
-/// The newest snapshot of a history at or before a revision. `None` where none is left.
-pub(super) fn base(
-    known: &KnownCluster,
-    history: &History,
+/// Returns the newest snapshot of `timeline` at or before `revision`, or `None` if none remains.
+pub(super) fn find_base(
+    cache: &KnownCluster,
+    timeline: &Timeline,
     revision: Revision,
-) -> Decided<Option<SnapshotId>> {
-    let (window, begun) = (history.window(), history.base.revision());
-    let mut before = known.snapshots()?.ids.clone();
-    before.retain(|id| window.holds(id) && (begun..=revision).contains(&id.revision()));
-    before.sort_unstable_by_key(|id| Reverse((id.revision(), id.time())));
-    // Of many imported ones, the snapshot that the history began with may be the next.
-    let first = before.iter().skip(MOST_ASKED).filter(|id| **id == history.base);
-    // The first one is known to be of this history. One that was saved after a restore may come
-    // before the next history begins.
-    let begun = of_member(known, history, &history.base)?;
-    for id in before.iter().take(MOST_ASKED).chain(first) {
-        let Some(found) = of_member(known, history, id)? else { continue };
-        if *id == history.base {
+) -> Decision<Option<SnapshotId>> {
+    let window = timeline.window();
+    let first_revision = timeline.base.revision();
+    let mut candidates = cache.snapshots()?.ids.clone();
+    candidates
+        .retain(|id| window.contains(id) && (first_revision..=revision).contains(&id.revision()));
+    candidates.sort_unstable_by_key(|id| Reverse((id.revision(), id.time())));
+
+    // Always try the timeline's first snapshot, even if many imported snapshots sort ahead of it.
+    let first_base = candidates.iter().skip(MAX_MANIFEST_READS).filter(|id| **id == timeline.base);
+
+    // Only the first snapshot is known to belong to this timeline. Another one may have been taken
+    // after a restore, but before the next timeline started.
+    let first_manifest = member_manifest(cache, timeline, &timeline.base)?;
+    for id in candidates.iter().take(MAX_MANIFEST_READS).chain(first_base) {
+        let Some(loaded) = member_manifest(cache, timeline, id)? else { continue };
+        if *id == timeline.base {
             return Ok(Some(*id));
         }
-        if !begun.is_none_or(|begun| goes_on(state(&begun.manifest), state(&found.manifest))) {
+        if let Some(first) = first_manifest
+            && !is_continuation(log_position(&first.manifest), log_position(&loaded.manifest))
+        {
             continue;
         }
-        let ours = match has_common_rows(known, history, found, id.revision())? {
-            Some(common) => common,
-            None => !was_beyond(known, history, id)?,
+
+        let is_in_timeline = match has_common_rows(cache, timeline, loaded, id.revision())? {
+            Some(is_common) => is_common,
+            None => !had_passed_snapshot(cache, timeline, id)?,
         };
-        if ours {
+        if is_in_timeline {
             return Ok(Some(*id));
         }
     }
     Ok(None)
 }
 
-/// Whether a snapshot was given by a member of an etcd cluster that has no history, or that was set
-/// back after the end of its newest one.
-pub(super) fn is_apart(
-    known: &KnownCluster,
+/// Returns `true` if a snapshot was taken from an etcd cluster that has no timeline, or that was
+/// rolled back after its newest timeline ended.
+pub(super) fn is_outside_timelines(
+    cache: &KnownCluster,
     id: &SnapshotId,
-    histories: &[History],
-) -> Decided<bool> {
-    let Ok(loaded) = known.manifest(id)? else { return Ok(false) };
-    let Some(cluster_id) = saved_by(&loaded.manifest) else { return Ok(false) };
-    let own = |one: &&History| one.id.cluster_id == cluster_id;
-    let Some(history) = histories.iter().rfind(own) else { return Ok(true) };
-    if *id == history.base || id.time() < history.base.time() {
+    timelines: &[Timeline],
+) -> Decision<bool> {
+    let Ok(loaded) = cache.manifest(id)? else { return Ok(false) };
+    let Some(cluster_id) = source_cluster_id(&loaded.manifest) else { return Ok(false) };
+    let is_same_cluster = |timeline: &&Timeline| timeline.id.cluster_id == cluster_id;
+    let Some(timeline) = timelines.iter().rfind(is_same_cluster) else { return Ok(true) };
+    if *id == timeline.base || id.time() < timeline.base.time() {
         return Ok(false);
     }
-    let begun = of_member(known, history, &history.base)?.map(|begun| state(&begun.manifest));
-    // Of two from the same second, either may be the earlier one. A new cluster of etcd 3.4 may
-    // have noted no index yet.
-    let own = state(&loaded.manifest);
-    let other_log = |begun: State| {
-        let known = begun.1.is_some() && own.1.is_some();
-        known && !goes_on(begun, own) && !goes_on(own, begun)
+
+    let start =
+        member_manifest(cache, timeline, &timeline.base)?.map(|base| log_position(&base.manifest));
+    // Check both directions, because two snapshots from the same second can be in either order. A
+    // new etcd 3.4 cluster may not have recorded a Raft index yet.
+    let position = log_position(&loaded.manifest);
+    let is_other_log = |start: LogPosition| {
+        let has_indexes = start.1.is_some() && position.1.is_some();
+        has_indexes && !is_continuation(start, position) && !is_continuation(position, start)
     };
-    if begun.is_some_and(other_log) {
+    if start.is_some_and(is_other_log) {
         return Ok(true);
     }
-    Ok(has_common_rows(known, history, loaded, id.revision())? == Some(false))
+    Ok(has_common_rows(cache, timeline, loaded, id.revision())? == Some(false))
 }
 
-/// The manifest of a snapshot that a member of this cluster gave, where it can be used.
-pub(crate) fn of_member<'a>(
-    known: &'a KnownCluster,
-    history: &History,
+/// Returns the manifest of a snapshot, if the snapshot is usable and was taken from a member of the
+/// timeline's etcd cluster.
+pub(crate) fn member_manifest<'a>(
+    cache: &'a KnownCluster,
+    timeline: &Timeline,
     id: &SnapshotId,
 ) -> Result<Option<&'a LoadedManifest>, Unread> {
-    if known.damaged_snapshots.contains(id) {
+    if cache.damaged_snapshots.contains(id) {
         return Ok(None);
     }
-    let loaded = known.manifest(id)?.as_ref().ok();
-    Ok(loaded.filter(|loaded| saved_by(&loaded.manifest) == Some(history.id.cluster_id)))
+    let loaded = cache.manifest(id)?.as_ref().ok();
+    Ok(loaded.filter(|loaded| source_cluster_id(&loaded.manifest) == Some(timeline.id.cluster_id)))
 }
 
-/// A snapshot that was taken after a revision and still has it. Where history was compacted beyond
-/// it by then, the revision that is given is the first that is left.
-pub(super) fn later_snapshot(
-    known: &KnownCluster,
-    history: &History,
+/// Finds a later snapshot that may still contain `revision`. Returns it with the first revision at
+/// or after `revision` that it contains, which is higher if `revision` had been compacted.
+pub(super) fn find_later_snapshot(
+    cache: &KnownCluster,
+    timeline: &Timeline,
     revision: Revision,
-) -> Decided<Option<(SnapshotId, Revision)>> {
-    let before = match base(known, history, revision)? {
-        Some(id) => of_member(known, history, &id)?,
+) -> Decision<Option<(SnapshotId, Revision)>> {
+    let base_manifest = match find_base(cache, timeline, revision)? {
+        Some(id) => member_manifest(cache, timeline, &id)?,
         None => None,
     };
-    let (window, since) = (history.window(), history.base.time());
-    let mut later = known.snapshots()?.ids.clone();
-    let ours = |id: &SnapshotId| history.replaced.is_none_or(|replaced| id.time() < replaced);
-    later.retain(|id| id.revision() >= revision && id.time() >= since && ours(id));
+
+    let window = timeline.window();
+    let started_at = timeline.base.time();
+    let mut later = cache.snapshots()?.ids.clone();
+    let predates_restore =
+        |id: &SnapshotId| timeline.replaced_at.is_none_or(|replaced_at| id.time() < replaced_at);
+    later.retain(|id| id.revision() >= revision && id.time() >= started_at && predates_restore(id));
     later.sort_unstable_by_key(SnapshotId::time);
-    for id in later.into_iter().take(MOST_ASKED) {
-        let Some(loaded) = of_member(known, history, &id)? else { continue };
-        let ours = match before {
-            Some(before) => goes_on(state(&before.manifest), state(&loaded.manifest)),
-            None => window.holds(&id),
+
+    for id in later.into_iter().take(MAX_MANIFEST_READS) {
+        let Some(loaded) = member_manifest(cache, timeline, &id)? else { continue };
+        let is_in_timeline = match base_manifest {
+            Some(base_manifest) => is_continuation(
+                log_position(&base_manifest.manifest),
+                log_position(&loaded.manifest),
+            ),
+            None => window.contains(&id),
         };
-        let ours = ours && has_common_rows(known, history, loaded, id.revision())? != Some(false);
+        let is_in_timeline = is_in_timeline
+            && has_common_rows(cache, timeline, loaded, id.revision())? != Some(false);
         let first = loaded.manifest.compact_revision.unwrap_or(Revision(1)).max(revision);
-        if ours && first <= id.revision() {
+        if is_in_timeline && first <= id.revision() {
             return Ok(Some((id, first)));
         }
     }
     Ok(None)
 }
 
-/// Whether a snapshot has the newest rows that a history has up to a revision, of some keys. `None`
-/// where nobody can say: no key opens them, they are damaged, or etcd had dropped them.
+/// Returns whether a snapshot contains the timeline's newest records up to revision `up_to`, for a
+/// sample of keys.
+///
+/// Returns `None` if the records cannot be compared, because they cannot be decrypted, are corrupt
+/// or have been compacted.
 pub(super) fn has_common_rows(
-    known: &KnownCluster,
-    history: &History,
+    cache: &KnownCluster,
+    timeline: &Timeline,
     loaded: &LoadedManifest,
     up_to: Revision,
-) -> Decided<Option<bool>> {
-    // What a member had alone is in no snapshot of the others.
-    let rows = newest_rows(known, history, up_to.min(history.agreed_until))?;
+) -> Decision<Option<bool>> {
+    // Records from an outvoted member are not in the snapshots of the other members.
+    let rows = newest_rows(cache, timeline, up_to.min(timeline.agreed_until))?;
     if rows.is_empty() {
         return Ok(None);
     }
-    match known.shares_rows(loaded, rows)? {
+
+    match cache.shares_rows(loaded, rows)? {
         Ok(shared) => Ok(*shared),
-        // That is told when the moment is built.
-        Err(error) if cannot_open(error) => Ok(None),
+        // The error is reported when the recovery point is built.
+        Err(error) if is_unreadable(error) => Ok(None),
         Err(error) => Err(error.clone().into()),
     }
 }
 
-/// The last changes of some keys, of those up to a revision.
-fn newest_rows(known: &KnownCluster, history: &History, up_to: Revision) -> Decided<Vec<Row>> {
-    let (mut rows, mut keys) = (Vec::new(), BTreeSet::new());
-    let usable = |one: &&ListedSegment| {
-        let opens = !one.is_encrypted() || known.has_key;
-        one.first <= up_to && opens && !known.damaged_segments.contains(one.key())
+/// Returns the newest record up to revision `up_to` for each of a few recently changed keys.
+fn newest_rows(cache: &KnownCluster, timeline: &Timeline, up_to: Revision) -> Decision<Vec<Row>> {
+    let mut rows = Vec::new();
+    let mut keys = BTreeSet::new();
+    let is_usable = |segment: &&ListedSegment| {
+        let can_decrypt = !segment.is_encrypted() || cache.has_key;
+        segment.first <= up_to && can_decrypt && !cache.damaged_segments.contains(segment.key())
     };
-    let segments = known.segments(history.id)?;
-    for one in segments.iter().rev().filter(usable).take(MOST_SEGMENTS) {
-        let found = match known.last_rows(one, up_to)? {
-            Ok(found) => found,
-            Err(error) if cannot_open(error) => continue,
+
+    let segments = cache.segments(timeline.id)?;
+    for segment in segments.iter().rev().filter(is_usable).take(MAX_SEGMENT_READS) {
+        let last_rows = match cache.last_rows(segment, up_to)? {
+            Ok(last_rows) => last_rows,
+            Err(error) if is_unreadable(error) => continue,
             Err(error) => return Err(error.clone().into()),
         };
-        for (at, message) in found.iter().rev() {
+        for (row_key, message) in last_rows.iter().rev() {
             let key = KeyValue::parse(message).map(|row| row.key.to_vec());
-            if keys.len() < MOST_KEYS && keys.insert(key) {
-                rows.push((*at, message.clone()));
+            if keys.len() < MAX_COMPARED_KEYS && keys.insert(key) {
+                rows.push((*row_key, message.clone()));
             }
         }
-        if keys.len() == MOST_KEYS {
+        if keys.len() == MAX_COMPARED_KEYS {
             break;
         }
     }
     Ok(rows)
 }
 
-fn cannot_open(error: &RepositoryError) -> bool {
+fn is_unreadable(error: &RepositoryError) -> bool {
     is_damage(error) || matches!(error, RepositoryError::NoIdentity { .. })
 }
 
-/// Whether a history had gone beyond the revision of a snapshot when that was taken, as far as the
-/// heads tell: then it is of another state of the cluster.
-fn was_beyond(known: &KnownCluster, history: &History, id: &SnapshotId) -> Result<bool, Unread> {
-    let (next, segments) = (Revision(id.revision().0 + 1), known.segments(history.id)?);
-    let Some(one) = segments.iter().rfind(|one| one.first <= next) else { return Ok(false) };
-    let head = known.head(one)?.as_ref();
+/// Returns `true` if the segment headers show that the timeline had passed a snapshot's revision
+/// before the snapshot was taken. The snapshot then belongs to a different state of the cluster.
+fn had_passed_snapshot(
+    cache: &KnownCluster,
+    timeline: &Timeline,
+    id: &SnapshotId,
+) -> Result<bool, Unread> {
+    let next = Revision(id.revision().0 + 1);
+    let segments = cache.segments(timeline.id)?;
+    let Some(segment) = segments.iter().rfind(|segment| segment.first <= next) else {
+        return Ok(false);
+    };
+    let head = cache.head(segment)?.as_ref();
     Ok(head.is_ok_and(|head| head.last >= next && head.to < id.time()))
 }
 
-/// Revision and raft index.
-type State = (Revision, Option<RaftIndex>);
+/// The revision of a cluster, and its Raft index if known.
+type LogPosition = (Revision, Option<RaftIndex>);
 
-pub(crate) fn state(manifest: &Manifest) -> State {
+pub(crate) fn log_position(manifest: &Manifest) -> LogPosition {
     (manifest.revision, manifest.raft_index)
 }
 
-/// Whether a state of a cluster came out of an earlier one. Each revision takes an entry of raft's
-/// log at least. A cluster that was restored begins a new log, also where it has the id of the old
-/// one: its revisions are others.
-pub(crate) fn goes_on(earlier: State, later: State) -> bool {
-    // A new cluster of etcd 3.4 may have noted no index yet.
-    let ((first, from), (last, Some(to))) = (earlier, later) else { return false };
-    let from = from.unwrap_or_default();
-    let entries = i64::try_from(to.0.saturating_sub(from.0)).unwrap_or(i64::MAX);
-    last >= first && to >= from && entries >= last.0 - first.0
+/// Returns `true` if the cluster can have progressed from `earlier` to `later` within one Raft log.
+///
+/// Each revision needs at least one log entry. A restored cluster starts a new log even if it keeps
+/// its ID, and its revisions then identify different states.
+pub(crate) fn is_continuation(earlier: LogPosition, later: LogPosition) -> bool {
+    let (earlier_revision, earlier_index) = earlier;
+    let (later_revision, Some(later_index)) = later else { return false };
+    // A new etcd 3.4 cluster may not have recorded a Raft index yet.
+    let earlier_index = earlier_index.unwrap_or_default();
+
+    let entries = i64::try_from(later_index.0.saturating_sub(earlier_index.0)).unwrap_or(i64::MAX);
+    later_revision >= earlier_revision
+        && later_index >= earlier_index
+        && entries >= later_revision.0 - earlier_revision.0
 }
 
 #[cfg(test)]
@@ -223,19 +262,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restored_cluster_does_not_go_on_with_the_old_one() {
-        let at = |revision, index| (Revision(revision), Some(RaftIndex(index)));
+    fn restored_cluster_is_not_a_continuation() {
+        let position = |revision, index| (Revision(revision), Some(RaftIndex(index)));
         for (earlier, later, expected) in [
-            (at(31, 40), at(31, 40), true),
-            (at(31, 40), at(90, 99), true),
-            (at(31, 40), at(90, 98), false),
-            // A log of its own, and a raised revision.
-            (at(31, 40), at(90, 63), false),
-            (at(31, 40), at(1_000_000_032, 90), false),
-            (at(31, 40), at(30, 90), false),
-            (at(31, 40), (Revision(90), None), false),
+            (position(31, 40), position(31, 40), true),
+            (position(31, 40), position(90, 99), true),
+            (position(31, 40), position(90, 98), false),
+            // The cluster has a new Raft log and a bumped revision.
+            (position(31, 40), position(90, 63), false),
+            (position(31, 40), position(1_000_000_032, 90), false),
+            (position(31, 40), position(30, 90), false),
+            (position(31, 40), (Revision(90), None), false),
         ] {
-            assert_eq!(goes_on(earlier, later), expected, "{earlier:?} {later:?}");
+            assert_eq!(is_continuation(earlier, later), expected, "{earlier:?} {later:?}");
         }
     }
 }

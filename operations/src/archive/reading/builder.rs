@@ -1,4 +1,4 @@
-//! Builds the database of a moment: a snapshot, and what the segments have after it.
+//! Rebuilds the database at a recovery point by replaying segments on a base snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -29,70 +29,80 @@ use super::metadata::SegmentMetadata;
 use super::recovery_point::FoundMoment;
 use crate::Error;
 
-/// Segments that are asked for a compaction before there was none.
-const MOST_SILENT: usize = 3;
-/// Blocks at the end of a segment, of which one may tell it.
-const LAST_BLOCKS: usize = 2;
-/// Lease IDs that one notice lists.
+/// The maximum number of segments that are searched for a compact revision before assuming that
+/// there was no compaction.
+const MAX_COMPACTION_LOOKUPS: usize = 3;
+/// The number of blocks at the end of a segment that are searched for compaction metadata.
+const TRAILING_METADATA_BLOCKS: usize = 2;
+/// The maximum number of lease IDs listed in one notice.
 const MAX_LISTED_LEASES: usize = 5;
 
-/// What is taken from the repository to build a moment.
-struct Parts {
+/// The data from the repository that is needed to rebuild a recovery point.
+struct ReplayInput {
     base: RandomImage,
-    segments: Segments,
-    /// What members had said up to there.
+    segments: SegmentRows,
+    /// The HashKV values that the members reported, from the base snapshot and the segments.
     hashes: Vec<StreamHash>,
-    at: Revision,
-    /// The snapshot and the history. With the revision, they say what the database holds.
+    revision: Revision,
+    /// The snapshot's checksum and the timeline ID. Together with the revision, they identify the
+    /// database contents.
     source: String,
 }
 
 impl Finder<'_> {
-    /// Writes the database of a moment, and compares its rows with what members said on the way.
+    /// Writes the database at a recovery point to `file`, and verifies it against the HashKV that
+    /// the members reported.
     ///
     /// # Errors
-    /// [`Error`]; the file is removed then.
+    /// Fails if the snapshot or a segment is unreadable or corrupt, or if the file cannot be
+    /// written. The file is then removed.
     pub async fn write(
         &self,
-        moment: &FoundMoment,
+        point: &FoundMoment,
         history: History,
         file: OutFile,
         progress: Arc<dyn Progress>,
     ) -> Result<WrittenMoment, Error> {
-        let failed = Arc::new(OnceLock::new());
-        let written = self.replay(moment, history, file, progress, &failed).await;
+        let failed_segment = Arc::new(OnceLock::new());
+        let written = self.replay_to_file(point, history, file, progress, &failed_segment).await;
         written.map_err(|error| {
             if error.diagnosis().code != ExitCode::Damaged {
                 return error;
             }
+
             let source = Box::new(error);
-            match failed.get().cloned() {
+            match failed_segment.get().cloned() {
                 Some(key) => Error::DamagedSegment { key, before: None, source },
-                None => Error::Damaged { revision: moment.revision, base: moment.base, source },
+                None => Error::Damaged { revision: point.revision, base: point.base, source },
             }
         })
     }
 
-    async fn replay(
+    /// Replays the changes into `file`. If a segment is unreadable, stores its object key in
+    /// `failed_segment`.
+    async fn replay_to_file(
         &self,
-        moment: &FoundMoment,
+        point: &FoundMoment,
         history: History,
         file: OutFile,
         progress: Arc<dyn Progress>,
-        failed: &Arc<OnceLock<String>>,
+        failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<WrittenMoment, Error> {
-        let mut parts = self.parts_of(moment).await?;
-        parts.segments.failed = Arc::clone(failed);
+        let mut input = self.open_replay_input(point).await?;
+        input.segments.failed_segment = Arc::clone(failed_segment);
+
         let work = move || {
             let dir = file.dir().to_owned();
             let out = BufWriter::with_capacity(1 << 20, file);
-            let source = parts.source.clone();
-            let (done, target, proven) =
-                parts.replay(history, out, Some(&dir), progress.as_ref())?;
+            let source = input.source.clone();
+            let (replayed, target, proven) =
+                input.replay(history, out, Some(&dir), progress.as_ref())?;
+
             let content = format!("{source} {} {:?}", target.at, target.compacted);
-            let mut file = done.out.into_inner().map_err(io::IntoInnerError::into_error)?;
+            let mut file = replayed.out.into_inner().map_err(io::IntoInnerError::into_error)?;
             file.end_write_behind()?;
             let size = file.now_at().metadata()?.len();
+
             Ok(WrittenMoment {
                 file,
                 size,
@@ -102,56 +112,58 @@ impl Finder<'_> {
                     _ => History::All,
                 },
                 proven,
-                guessed_ttls: done.guessed_ttls,
+                guessed_ttls: replayed.guessed_ttls,
             })
         };
         spawn_blocking(work).await?
     }
 
-    /// Reads all that leads to a moment, and compares it with what members said on the way. Nothing
-    /// is written. `None`: they have said nothing.
+    /// Replays the changes up to a recovery point without writing anything, and verifies the result
+    /// against the members' HashKV. Returns that hash, or `None` if no usable hash was recorded.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the snapshot or a segment is unreadable or corrupt, or if the hash does not match.
     pub async fn prove(
         &self,
-        moment: &FoundMoment,
+        point: &FoundMoment,
         progress: Arc<dyn Progress>,
     ) -> Result<Option<StreamHash>, Error> {
-        let parts = self.parts_of(moment).await?;
-        let work = move || parts.replay(History::All, io::empty(), None, progress.as_ref());
+        let input = self.open_replay_input(point).await?;
+        let work = move || input.replay(History::All, io::empty(), None, progress.as_ref());
         spawn_blocking(work).await?.map(|(_, _, proven)| proven)
     }
 
-    /// The rows that lead from its snapshot to a moment. Reading them blocks.
-    pub(crate) fn changes_to(&self, moment: &FoundMoment) -> Segments {
-        Segments {
+    /// Returns a blocking reader for the records between the base snapshot and a recovery point.
+    pub(crate) fn changes_to(&self, point: &FoundMoment) -> SegmentRows {
+        SegmentRows {
             reader: SegmentReader {
                 handle: Handle::current(),
                 repository: self.repository.clone(),
                 identities: self.identities.clone(),
             },
-            segments: moment.segments.clone(),
+            segments: point.segments.clone(),
             metadata: SegmentMetadata::default(),
-            failed: Arc::default(),
+            failed_segment: Arc::default(),
         }
     }
 
-    async fn parts_of(&self, moment: &FoundMoment) -> Result<Parts, Error> {
-        let manifest = self.repository.manifest(self.cluster, &moment.base).await?.manifest;
+    async fn open_replay_input(&self, point: &FoundMoment) -> Result<ReplayInput, Error> {
+        let manifest = self.repository.manifest(self.cluster, &point.base).await?.manifest;
         let image = self.repository.open_image(&manifest.image, self.identities).await?;
-        let hashes = moment.segments.iter().filter_map(|(_, head)| head.hash_kv.clone());
-        Ok(Parts {
+        let hashes = point.segments.iter().filter_map(|(_, head)| head.hash_kv.clone());
+        Ok(ReplayInput {
             base: image.random(),
-            segments: self.changes_to(moment),
-            hashes: of_snapshot(&manifest).into_iter().chain(hashes).collect(),
-            at: moment.revision,
-            source: format!("{} {}", manifest.image.plain_sha256, moment.history),
+            segments: self.changes_to(point),
+            hashes: snapshot_hash(&manifest).into_iter().chain(hashes).collect(),
+            revision: point.revision,
+            source: format!("{} {}", manifest.image.plain_sha256, point.history),
         })
     }
 }
 
-impl Parts {
+impl ReplayInput {
+    /// Writes the rebuilt database to `out`. Returns the replay result, the replay target and the
+    /// hash that the result was verified against.
     fn replay<W: Write + Seek>(
         mut self,
         history: History,
@@ -159,50 +171,61 @@ impl Parts {
         scratch_dir: Option<&Path>,
         progress: &dyn Progress,
     ) -> Result<(Replayed<W>, Moment, Option<StreamHash>), Error> {
-        let (db, at) = (Db::open(self.base)?.with_scratch_dir(scratch_dir), self.at);
-        // What the snapshot had lost to a compaction by then is in no later hash.
+        let db = Db::open(self.base)?.with_scratch_dir(scratch_dir);
+        let at = self.revision;
+
+        // A hash from before the snapshot's last compaction includes records that the snapshot
+        // lacks.
         let facts = facts(&db)?;
-        let dropped = facts.compact_revision.map_or(-1, |compacted| compacted.0);
-        // Where members disagree, nobody can say which one is right.
-        let fits = |hash: &&StreamHash| {
-            hash.revision <= at && hash.compact_revision >= dropped && hash.dissented.is_empty()
+        let snapshot_compacted = facts.compact_revision.map_or(-1, |compacted| compacted.0);
+        // If the members disagreed, the correct hash is unknown.
+        let is_usable = |hash: &&StreamHash| {
+            hash.revision <= at
+                && hash.compact_revision >= snapshot_compacted
+                && hash.dissented.is_empty()
         };
-        let proof = self.hashes.iter().filter(fits).max_by_key(|hash| hash.revision).cloned();
+        let reference_hash =
+            self.hashes.iter().filter(is_usable).max_by_key(|hash| hash.revision).cloned();
+
         let compacted = match history {
             History::Current => Some(at),
             History::All => {
-                let recorded = proof.as_ref().map(|proof| Revision(proof.compact_revision));
+                let recorded = reference_hash.as_ref().map(|hash| Revision(hash.compact_revision));
                 recorded.max(self.segments.compacted_at(at)?)
             }
         };
         let target = Moment {
             at,
             snapshot: facts.revision,
-            compacted: compacted.filter(|compacted| (dropped + 1..=at.0).contains(&compacted.0)),
-            hashed: proof.as_ref().map(|proof| (proof.revision, proof.compact_revision)),
+            compacted: compacted
+                .filter(|compacted| (snapshot_compacted + 1..=at.0).contains(&compacted.0)),
+            hashed: reference_hash.as_ref().map(|hash| (hash.revision, hash.compact_revision)),
         };
-        let done = replay(&db, &mut self.segments, target, out, progress)?;
-        if let (Some(found), Some(StreamHash { revision, hash: expected, .. })) =
-            (done.hash, &proof)
-            && found != *expected
+
+        let replayed = replay(&db, &mut self.segments, target, out, progress)?;
+        if let (Some(actual), Some(StreamHash { revision, hash: expected, .. })) =
+            (replayed.hash, &reference_hash)
+            && actual != *expected
         {
-            return Err(Error::Differs { revision: *revision, found, expected: *expected });
+            return Err(Error::Differs { revision: *revision, found: actual, expected: *expected });
         }
-        Ok((done, target, proof))
+        Ok((replayed, target, reference_hash))
     }
 }
 
-/// A database that was written for a moment. Dropping this deletes it.
+/// The database file that was rebuilt for a recovery point. Dropping this value deletes the file.
 #[derive(Debug)]
 pub struct WrittenMoment {
     file: OutFile,
-    /// Bytes.
+    /// The size of the file in bytes.
     pub size: u64,
-    /// The same for all that were written for this moment in the same way, and for no other.
+    /// A fingerprint that is equal for exactly those databases that were rebuilt for the same
+    /// recovery point in the same way.
     pub(crate) content: Sha256Digest,
-    /// Which revisions it has.
+    /// Whether the database contains the revision history or only the current revision.
     pub(crate) history: History,
-    /// What a member had said last before that moment: the rows come to it.
+    /// The members' most recent HashKV up to the recovery point, which the rebuilt records match.
+    /// `None` if no usable hash was recorded.
     pub proven: Option<StreamHash>,
     guessed_ttls: Vec<GuessedTtl>,
 }
@@ -214,16 +237,17 @@ impl WrittenMoment {
         self.guessed_ttls.iter().map(guessed_ttl_notice).collect()
     }
 
-    /// Where it can be read as long as this exists.
+    /// Returns the path at which the file can be read for as long as this value exists.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.file.now_at()
     }
 
-    /// Makes it a snapshot file, which ends with etcd's digest. Gives SHA-256 of the whole file.
+    /// Converts the database into a snapshot file by appending etcd's checksum. Returns the SHA-256
+    /// of the whole file.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails if the file cannot be read or written.
     pub async fn seal(&mut self) -> Result<Sha256Digest, Error> {
         let path = self.path();
         let (size, sha256) = spawn_blocking(move || append_digest(&path)).await??;
@@ -231,10 +255,10 @@ impl WrittenMoment {
         Ok(sha256)
     }
 
-    /// Gives it the name that its file was made for, and leaves it there.
+    /// Moves the file to its final path, so that it is not deleted on drop.
     ///
     /// # Errors
-    /// When there is something of this name by now, or the disk fails. The file is deleted then.
+    /// Fails if the final path already exists or an I/O error occurs. The file is then deleted.
     pub fn keep(self) -> Result<(), Error> {
         Ok(self.file.commit()?)
     }
@@ -260,8 +284,8 @@ fn guessed_ttl_notice(GuessedTtl { reason, ttl, leases }: &GuessedTtl) -> Notice
     }
 }
 
-/// What the members had said when a snapshot was taken, where they agreed.
-fn of_snapshot(manifest: &Manifest) -> Option<StreamHash> {
+/// Returns the HashKV recorded in a snapshot manifest, unless the members disagreed.
+fn snapshot_hash(manifest: &Manifest) -> Option<StreamHash> {
     let recorded = manifest.hash_kv.as_ref().filter(|recorded| recorded.dissented.is_empty())?;
     Some(StreamHash {
         revision: recorded.revision,
@@ -272,39 +296,42 @@ fn of_snapshot(manifest: &Manifest) -> Option<StreamHash> {
     })
 }
 
-/// Puts etcd's digest behind a database, as a snapshot file has it. Gives the size of the file and
-/// its own digest.
+/// Appends etcd's SHA-256 trailer to a database, as in a snapshot file. Returns the size and the
+/// SHA-256 of the resulting file.
 fn append_digest(path: &Path) -> Result<(u64, Sha256Digest), Error> {
     let mut file = fs::OpenOptions::new().read(true).append(true).open(path)?;
-    let (mut hasher, mut piece, mut size) = (RunningSha256::new(), vec![0; 1 << 20], 0);
+    let mut hasher = RunningSha256::new();
+    let mut buffer = vec![0; 1 << 20];
+    let mut size = 0;
     loop {
-        let read = file.read(&mut piece)?;
-        if read == 0 {
+        let bytes_read = file.read(&mut buffer)?;
+        if bytes_read == 0 {
             break;
         }
-        hasher.update(piece.get(..read).unwrap_or_default());
-        size += read as u64;
+        hasher.update(buffer.get(..bytes_read).unwrap_or_default());
+        size += bytes_read as u64;
     }
+
     let digest = hasher.clone().finish();
     file.write_all(digest.as_bytes())?;
     hasher.update(digest.as_bytes());
     Ok((size + digest.as_bytes().len() as u64, hasher.finish()))
 }
 
-type Opened = Result<OpenSegment, etcdr_repository::Error>;
-/// One of the listing, with its head.
-type Segment = (ListedSegment, SegmentHead);
+type OpenResult = Result<OpenSegment, etcdr_repository::Error>;
+/// A listed segment with its header.
+type SegmentWithHead = (ListedSegment, SegmentHead);
 
-/// Rows of segments.
-pub(crate) struct Segments {
+/// A blocking source of the records in a sequence of segments.
+pub(crate) struct SegmentRows {
     reader: SegmentReader,
-    segments: Vec<Segment>,
+    segments: Vec<SegmentWithHead>,
     metadata: SegmentMetadata,
-    /// Becomes the key of one that cannot be read.
-    failed: Arc<OnceLock<String>>,
+    /// Receives the object key of the first segment that cannot be read.
+    failed_segment: Arc<OnceLock<String>>,
 }
 
-/// Reads segments.
+/// Downloads and opens segments on the async runtime, for use from a blocking thread.
 #[derive(Clone)]
 struct SegmentReader {
     handle: Handle,
@@ -313,9 +340,10 @@ struct SegmentReader {
 }
 
 impl SegmentReader {
-    /// Begins to read a segment; other work can go on meanwhile.
-    fn begin(&self, segment: &ListedSegment) -> JoinHandle<Opened> {
-        let (reader, segment) = (self.clone(), segment.clone());
+    /// Starts reading a segment in the background.
+    fn start_read(&self, segment: &ListedSegment) -> JoinHandle<OpenResult> {
+        let reader = self.clone();
+        let segment = segment.clone();
         let read = async move {
             let opened = reader.repository.open_segment(&segment, &reader.identities).await;
             opened.map(|(_, opened)| opened)
@@ -323,75 +351,84 @@ impl SegmentReader {
         self.handle.spawn(read)
     }
 
-    fn end(&self, begun: JoinHandle<Opened>) -> Result<OpenSegment, EngineError> {
-        let source = |source| EngineError::Source { source };
+    /// Blocks until a read from [`SegmentReader::start_read`] completes.
+    fn finish_read(&self, task: JoinHandle<OpenResult>) -> Result<OpenSegment, EngineError> {
+        let source_error = |source| EngineError::Source { source };
         let opened =
-            self.handle.block_on(begun).map_err(|error| source(io::Error::other(error)))?;
-        opened.map_err(bad)
+            self.handle.block_on(task).map_err(|error| source_error(io::Error::other(error)))?;
+        opened.map_err(into_engine_error)
     }
 }
 
-/// Most segments that are read while one is unpacked: a store takes as long to answer for a short
-/// one as for one of a megabyte.
-const MAX_PREFETCHED: usize = 16;
-/// Most bytes of them, where there are several.
+/// The maximum number of segments that are read ahead while one is decompressed. Reading ahead
+/// hides latency, because a short segment takes as long to fetch as a one-megabyte segment.
+const MAX_PREFETCHED_SEGMENTS: usize = 16;
+/// The maximum total size of the prefetched segments. A single segment may exceed it.
 const MAX_PREFETCHED_BYTES: u64 = 8 << 20;
 
-/// Segments in order, some of which are read already.
-struct Prefetcher<'a, I: Iterator<Item = &'a Segment>> {
+/// Yields segments in order, and reads the following segments in the background.
+struct Prefetcher<'a, I: Iterator<Item = &'a SegmentWithHead>> {
     reader: &'a SegmentReader,
-    coming: Peekable<I>,
-    begun: VecDeque<(&'a Segment, JoinHandle<Opened>)>,
+    remaining: Peekable<I>,
+    in_flight: VecDeque<(&'a SegmentWithHead, JoinHandle<OpenResult>)>,
 }
 
-impl<'a, I: Iterator<Item = &'a Segment>> Prefetcher<'a, I> {
-    fn begin(&mut self) {
-        let mut bytes: u64 = self.begun.iter().map(|((segment, _), _)| segment.size).sum();
-        while self.begun.len() < MAX_PREFETCHED
-            && let Some(next) = self.coming.next_if(|(segment, _)| {
-                self.begun.is_empty() || bytes.saturating_add(segment.size) <= MAX_PREFETCHED_BYTES
+impl<'a, I: Iterator<Item = &'a SegmentWithHead>> Prefetcher<'a, I> {
+    /// Starts background reads until a prefetch limit is reached.
+    fn fill(&mut self) {
+        let mut bytes: u64 = self.in_flight.iter().map(|((segment, _), _)| segment.size).sum();
+        while self.in_flight.len() < MAX_PREFETCHED_SEGMENTS
+            && let Some(next) = self.remaining.next_if(|(segment, _)| {
+                self.in_flight.is_empty()
+                    || bytes.saturating_add(segment.size) <= MAX_PREFETCHED_BYTES
             })
         {
             bytes = bytes.saturating_add(next.0.size);
-            self.begun.push_back((next, self.reader.begin(&next.0)));
+            self.in_flight.push_back((next, self.reader.start_read(&next.0)));
         }
     }
 
-    /// The next one; those after it are read meanwhile.
-    fn next(&mut self) -> Option<(&'a Segment, Result<OpenSegment, EngineError>)> {
-        self.begin();
-        let (segment, begun) = self.begun.pop_front()?;
-        let opened = self.reader.end(begun);
-        self.begin();
+    /// Waits for the next segment, and starts reading the segments after it.
+    fn next(&mut self) -> Option<(&'a SegmentWithHead, Result<OpenSegment, EngineError>)> {
+        self.fill();
+        let (segment, task) = self.in_flight.pop_front()?;
+        let opened = self.reader.finish_read(task);
+        self.fill();
         Some((segment, opened))
     }
 }
 
-fn bad(error: etcdr_repository::Error) -> EngineError {
+fn into_engine_error(error: etcdr_repository::Error) -> EngineError {
     EngineError::Source { source: etcdr_schemas::diagnose::carry(error) }
 }
 
-impl Segments {
-    /// Notes that one cannot be read.
-    fn failed(&self, one: &ListedSegment) {
-        let _ = self.failed.set(one.key().to_owned());
+impl SegmentRows {
+    /// Records that `segment` cannot be read.
+    fn record_failure(&self, segment: &ListedSegment) {
+        let _ = self.failed_segment.set(segment.key().to_owned());
     }
 
-    fn read(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {
-        // Of segments that overlap, the later ones begin where those before end.
-        let (mut last, mut block) = (Revision(0), Vec::new());
-        let before = self.segments.iter().take_while(|(_, head)| head.last < up_to).count();
-        let coming = self.segments.iter().take(before + 1).peekable();
-        let mut prefetcher = Prefetcher { reader: &self.reader, coming, begun: VecDeque::new() };
+    /// Passes each record to `visit`, through the end of the segment that contains revision
+    /// `up_to`.
+    fn visit_rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {
+        // If segments overlap, the later one takes over where the earlier one ends.
+        let mut visited_until = Revision(0);
+        let mut block = Vec::new();
+        let earlier_count = self.segments.iter().take_while(|(_, head)| head.last < up_to).count();
+        let remaining = self.segments.iter().take(earlier_count + 1).peekable();
+        let mut prefetcher =
+            Prefetcher { reader: &self.reader, remaining, in_flight: VecDeque::new() };
+
         while let Some(((listed, head), opened)) = prefetcher.next() {
-            let mut take = |row: RowKey, message: &[u8]| {
-                if row.main <= last { Ok(()) } else { visit(row, message) }
+            let mut visit_new = |row: RowKey, message: &[u8]| {
+                if row.main <= visited_until { Ok(()) } else { visit(row, message) }
             };
             let read = || {
-                let (mut opened, mut decoder) = (opened?, Decoder::default());
-                while opened.next_block(&mut block).map_err(bad)? {
-                    decoder.block(&block, &mut take)?;
-                    self.metadata.read(&block);
+                let mut opened = opened?;
+                let mut decoder = Decoder::default();
+                while opened.next_block(&mut block).map_err(into_engine_error)? {
+                    decoder.block(&block, &mut visit_new)?;
+                    self.metadata.read_block(&block);
                 }
                 if decoder.finish() != (Some(head.last), head.rows, head.sum) {
                     return Err(EngineError::Stream {
@@ -400,36 +437,38 @@ impl Segments {
                 }
                 Ok(())
             };
-            read().inspect_err(|_| drop(self.failed.set(listed.key().to_owned())))?;
-            last = head.last;
+            read().inspect_err(|_| drop(self.failed_segment.set(listed.key().to_owned())))?;
+            visited_until = head.last;
         }
         Ok(())
     }
 
-    /// The compact revision that the cluster had at a revision, as the segment of it says, or the
-    /// last one before it that says any: an agent that has just begun may not have known it.
-    fn compacted_at(&self, at: Revision) -> Result<Option<Revision>, EngineError> {
-        for (segment, _) in self.segments.iter().rev().take(MOST_SILENT) {
+    /// Returns the cluster's compact revision at `revision`, from the newest segment that records
+    /// one. Earlier segments are searched too, because an agent that had just started may not have
+    /// known the compact revision.
+    fn compacted_at(&self, revision: Revision) -> Result<Option<Revision>, EngineError> {
+        for (segment, _) in self.segments.iter().rev().take(MAX_COMPACTION_LOOKUPS) {
             let read = || {
-                let opened = self.reader.end(self.reader.begin(segment))?;
-                let (mut metadata, mut block) = (SegmentMetadata::default(), Vec::new());
-                // What tells of the rows comes last.
-                for number in (0..opened.blocks()).rev().take(LAST_BLOCKS) {
-                    opened.unpack(number, &mut block).map_err(bad)?;
-                    metadata.read(&block);
+                let opened = self.reader.finish_read(self.reader.start_read(segment))?;
+                let mut metadata = SegmentMetadata::default();
+                let mut block = Vec::new();
+                // The metadata blocks follow the record blocks.
+                for number in (0..opened.blocks()).rev().take(TRAILING_METADATA_BLOCKS) {
+                    opened.unpack(number, &mut block).map_err(into_engine_error)?;
+                    metadata.read_block(&block);
                 }
-                Ok(metadata.compactions.at(at))
+                Ok(metadata.compactions.at_revision(revision))
             };
-            let found = read().inspect_err(|_| self.failed(segment))?;
-            if found.is_some() {
-                return Ok(found);
+            let compacted = read().inspect_err(|_| self.record_failure(segment))?;
+            if compacted.is_some() {
+                return Ok(compacted);
             }
         }
         Ok(None)
     }
 }
 
-impl RowSource for Segments {
+impl RowSource for SegmentRows {
     fn leases(&self) -> &BTreeMap<i64, i64> {
         &self.metadata.leases
     }
@@ -439,6 +478,6 @@ impl RowSource for Segments {
     }
 
     fn rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {
-        self.read(up_to, visit)
+        self.visit_rows(up_to, visit)
     }
 }

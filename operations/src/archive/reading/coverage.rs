@@ -1,4 +1,4 @@
-//! Which segments lead from a snapshot to a revision.
+//! Selects the segments needed to replay changes from a snapshot up to a revision.
 
 use std::ops::Range;
 
@@ -6,55 +6,62 @@ use etcdr_repository::ListedSegment;
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::SegmentKind;
 
-/// The segments of a listing that can lead from a snapshot to a revision. Those that begin later
-/// are of no use, and of those before the snapshot, a pack may reach beyond it.
+/// Returns the index range of the segments in `listed` that may contain revisions after `base` and
+/// up to `to`.
+///
+/// The range also includes the last merged segment that starts at or before `base`, because that
+/// segment may extend beyond `base`.
 #[must_use]
 pub fn between(listed: &[ListedSegment], base: Revision, to: Revision) -> Range<usize> {
-    let end = listed.partition_point(|one| one.first <= to);
-    let begin = listed.partition_point(|one| one.first <= base);
-    let before = listed.get(..begin).unwrap_or_default();
-    let pack = before.iter().rposition(|one| one.kind == SegmentKind::Pack);
-    pack.unwrap_or(begin).min(begin.saturating_sub(1))..end
+    let end = listed.partition_point(|segment| segment.first <= to);
+    let after_base = listed.partition_point(|segment| segment.first <= base);
+    let earlier = listed.get(..after_base).unwrap_or_default();
+    let last_pack = earlier.iter().rposition(|segment| segment.kind == SegmentKind::Pack);
+    last_pack.unwrap_or(after_base).min(after_base.saturating_sub(1))..end
 }
 
-/// The revisions that a segment holds, first and last.
+/// The first and last revision of a segment or of a contiguous range of segments.
 pub type Held = (Revision, Revision);
 
-/// The next segment on the way: the one that reaches farthest of those that begin at or before the
-/// revision that is wanted next. `held` are sorted by their first revision.
+/// Returns the index of the range that contains `revision` and extends farthest. `ranges` must be
+/// sorted by first revision.
 #[must_use]
-pub fn next(held: &[Held], wanted: Revision) -> Option<usize> {
-    let begun = held.partition_point(|(first, _)| *first <= wanted);
-    let fitting = held.iter().enumerate().take(begun).filter(|(_, (_, last))| *last >= wanted);
-    fitting.max_by_key(|(_, (_, last))| *last).map(|(at, _)| at)
+pub fn next(ranges: &[Held], revision: Revision) -> Option<usize> {
+    let started_count = ranges.partition_point(|(first, _)| *first <= revision);
+    let containing =
+        ranges.iter().enumerate().take(started_count).filter(|(_, (_, last))| *last >= revision);
+    containing.max_by_key(|(_, (_, last))| *last).map(|(index, _)| index)
 }
 
-/// The segments that lead from after `base` up to `to`, in order.
+/// Returns the indexes of the ranges that cover the revisions after `base` and up to `to`, in
+/// order.
 ///
 /// # Errors
-/// The last revision that is reached, when there is a hole behind it.
-pub fn way(held: &[Held], base: Revision, to: Revision) -> Result<Vec<usize>, Revision> {
-    let (mut at, mut way) = (base, Vec::new());
-    while at < to {
-        let Some(found) = next(held, Revision(at.0 + 1)) else { return Err(at) };
-        way.push(found);
-        at = held.get(found).map_or(to, |(_, last)| *last);
+/// Returns the last reachable revision if a gap follows it.
+pub fn way(ranges: &[Held], base: Revision, to: Revision) -> Result<Vec<usize>, Revision> {
+    let mut reached = base;
+    let mut path = Vec::new();
+    while reached < to {
+        let Some(index) = next(ranges, Revision(reached.0 + 1)) else { return Err(reached) };
+        path.push(index);
+        reached = ranges.get(index).map_or(to, |(_, last)| *last);
     }
-    Ok(way)
+    Ok(path)
 }
 
-/// What segments hold together, from one hole to the next. `held` are sorted by their first
-/// revision.
+/// Merges overlapping and adjacent ranges. `ranges` must be sorted by first revision.
 #[must_use]
-pub fn runs(held: impl IntoIterator<Item = Held>) -> Vec<Held> {
-    let mut runs = Vec::<Held>::new();
-    for (first, last) in held {
-        match runs.last_mut() {
-            Some(run) if first.0 <= run.1.0.saturating_add(1) => run.1 = run.1.max(last),
-            _ => runs.push((first, last)),
+pub fn runs(ranges: impl IntoIterator<Item = Held>) -> Vec<Held> {
+    let mut merged = Vec::<Held>::new();
+    for (first, last) in ranges {
+        match merged.last_mut() {
+            Some(previous) if first.0 <= previous.1.0.saturating_add(1) => {
+                previous.1 = previous.1.max(last);
+            }
+            _ => merged.push((first, last)),
         }
     }
-    runs
+    merged
 }
 
 #[cfg(test)]
@@ -62,19 +69,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packs_are_preferred_and_holes_are_found() {
-        let held = |all: &[(i64, i64)]| -> Vec<Held> {
-            all.iter().map(|(first, last)| (Revision(*first), Revision(*last))).collect()
+    fn path_prefers_longest_segments_and_detects_gaps() {
+        let to_ranges = |pairs: &[(i64, i64)]| -> Vec<Held> {
+            pairs.iter().map(|(first, last)| (Revision(*first), Revision(*last))).collect()
         };
-        let stream = held(&[(10, 40), (10, 14), (15, 20), (35, 45), (46, 50), (60, 70)]);
-        let way = |base, to| way(&stream, Revision(base), Revision(to));
-        assert_eq!(way(9, 9), Ok(vec![]));
-        assert_eq!(way(9, 12), Ok(vec![0]));
-        assert_eq!(way(9, 50), Ok(vec![0, 3, 4]));
-        assert_eq!(way(20, 44), Ok(vec![0, 3]));
-        assert_eq!(way(9, 51), Err(Revision(50)));
-        assert_eq!(way(5, 20), Err(Revision(5)));
-        assert_eq!(way(59, 70), Ok(vec![5]));
-        assert_eq!(runs(stream.clone()), held(&[(10, 50), (60, 70)]));
+        let segments = to_ranges(&[(10, 40), (10, 14), (15, 20), (35, 45), (46, 50), (60, 70)]);
+        let path = |base, to| way(&segments, Revision(base), Revision(to));
+        assert_eq!(path(9, 9), Ok(vec![]));
+        assert_eq!(path(9, 12), Ok(vec![0]));
+        assert_eq!(path(9, 50), Ok(vec![0, 3, 4]));
+        assert_eq!(path(20, 44), Ok(vec![0, 3]));
+        assert_eq!(path(9, 51), Err(Revision(50)));
+        assert_eq!(path(5, 20), Err(Revision(5)));
+        assert_eq!(path(59, 70), Ok(vec![5]));
+        assert_eq!(runs(segments.clone()), to_ranges(&[(10, 50), (60, 70)]));
     }
 }

@@ -1,8 +1,8 @@
 //! Finds the last deletion in a key history, and the revision just before it began.
 //!
-//! Kubernetes deletes objects all the time and does not record who asked for it. `removals` follows
-//! each key from its deletion timestamp to its removal, `grouping` decides which removals belong to
-//! one command, and `scope` names them for `undelete`.
+//! Kubernetes deletes objects all the time and does not record who requested a deletion. `removals`
+//! follows each key from its deletion timestamp to its removal, `grouping` decides which removals
+//! belong to one command, and `scope` derives key prefixes for `undelete`.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::{ClusterId, Revision};
 
 use super::finder::Finder;
-use super::key_history::{Filter, HistoryQuestion, filtered_history};
+use super::key_history::{ChangeFilter, HistoryQuestion, filtered_history};
 use crate::Error;
-use grouping::{Group, SAME_NAMESPACE_GAP, group};
-use removals::{Removal, is_relevant, is_routine, removals};
+use grouping::{DeletionGroup, SAME_NAMESPACE_GAP, group_removals};
+use removals::{Removal, find_removals, is_relevant, is_routine};
 
 mod grouping;
 mod removals;
@@ -24,15 +24,16 @@ mod scope;
 
 pub(crate) use requested::{lifecycle_history, start_of_last_deletion};
 
-/// Changes that [`deletion_history`] keeps: two for each object with a finalizer.
+/// The maximum number of changes that [`deletion_history`] keeps. An object with a finalizer needs
+/// two.
 const MAX_CHANGES: usize = 100_000;
 
 /// The deletion of a namespace, or of at least ten objects, by one command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MassDeletion {
-    /// The last revision before it began.
+    /// The last revision before the deletion began.
     pub before: Revision,
-    /// When its first change was archived.
+    /// The time at which the deletion's first change was archived.
     pub at: DateTime<Utc>,
     /// The deleted keys in sorted order, without those that controllers delete routinely.
     pub keys: Vec<String>,
@@ -43,9 +44,9 @@ pub struct MassDeletion {
 /// A deletion of any size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deletion {
-    /// The etcd cluster in which it happened.
+    /// The etcd cluster in which the deletion happened.
     pub cluster_id: ClusterId,
-    /// The last revision before it began.
+    /// The last revision before the deletion began.
     pub before: Revision,
     /// The number of deleted keys.
     pub keys: usize,
@@ -65,17 +66,17 @@ impl MassDeletion {
 }
 
 /// Reads the changes of Kubernetes objects that [`last_mass_deletion`] needs. The result of
-/// [`key_history`](super::key_history()) also works, but lease renewals soon fill it.
+/// [`key_history`](crate::archive::key_history()) also works, but lease renewals soon fill it.
 ///
 /// # Errors
-/// Those of [`key_history`](super::key_history()).
+/// See [`key_history`](crate::archive::key_history()).
 pub async fn deletion_history(
     finder: &Finder<'_>,
     since: DateTime<Utc>,
 ) -> Result<KeyHistoryReport, Error> {
     let keys = PREFIXES.iter().map(|prefix| prefix.as_bytes().to_vec()).collect();
     let selector = Selector { keys, prefix: true, ..Selector::default() };
-    let filter = Filter { keeps: is_relevant, max_changes: MAX_CHANGES };
+    let filter = ChangeFilter { predicate: is_relevant, max_changes: MAX_CHANGES };
     filtered_history(finder, HistoryQuestion { selector, since, to: None }, filter).await
 }
 
@@ -83,62 +84,67 @@ pub async fn deletion_history(
 /// history is truncated where that deletion begins, because no revision is known to precede it.
 #[must_use]
 pub fn last_mass_deletion(history: &KeyHistoryReport) -> Option<MassDeletion> {
-    let timeline = timelines(history).next()?;
+    let timeline = split_timelines(history).next()?;
     let cluster_id = timeline.first()?.cluster_id;
     if history.newest.is_some_and(|newest| newest != cluster_id) {
         return None;
     }
 
-    let deletion = without_routine(&removals(timeline)).into_iter().rfind(Group::is_mass)?;
-    let start = known_start(&deletion, history)?;
+    let deletion =
+        group_non_routine(&find_removals(timeline)).into_iter().rfind(DeletionGroup::is_mass)?;
+    let start = reliable_start(&deletion, history)?;
     Some(MassDeletion {
-        before: before(start),
+        before: preceding_revision(start),
         at: start.at,
         keys: deletion.keys().into_iter().map(str::to_owned).collect(),
         namespace: deletion.namespace().map(str::to_owned),
     })
 }
 
-/// Returns the deletion that a reader of this history most likely wants to undo: the last mass
-/// deletion, or else the last other one. Routine deletions count only if there are no others.
+/// Returns the deletion that the user most likely wants to undo: the last mass deletion, or else
+/// the last smaller one. Routine deletions count only if there are no others.
 #[must_use]
 pub fn last_deletion(history: &KeyHistoryReport) -> Option<Deletion> {
-    let mut all = timelines(history).map(removals).find(|all| !all.is_empty())?;
-    // Each deletion of a single key is separate.
-    if all.iter().map(Removal::key).collect::<BTreeSet<_>>().len() == 1 {
-        all.drain(..all.len() - 1);
+    let mut removals =
+        split_timelines(history).map(find_removals).find(|removals| !removals.is_empty())?;
+    // If only one key was deleted, treat each of its deletions as separate.
+    if removals.iter().map(Removal::key).collect::<BTreeSet<_>>().len() == 1 {
+        removals.drain(..removals.len() - 1);
     }
 
-    let deliberate = without_routine(&all).into_iter().max_by_key(Group::is_mass);
-    let deletion = deliberate.or_else(|| group(all).pop())?;
-    let start = known_start(&deletion, history)?;
+    let deliberate = group_non_routine(&removals).into_iter().max_by_key(DeletionGroup::is_mass);
+    let deletion = deliberate.or_else(|| group_removals(removals).pop())?;
+    let start = reliable_start(&deletion, history)?;
     Some(Deletion {
         cluster_id: start.cluster_id,
-        before: before(start),
+        before: preceding_revision(start),
         keys: deletion.keys().len(),
     })
 }
 
-/// Splits a history where the cluster was restored or replaced. The newest part comes first.
-fn timelines(history: &KeyHistoryReport) -> impl Iterator<Item = &[KeyChange]> {
-    let continues = |earlier: &KeyChange, later: &KeyChange| {
+/// Splits a key history wherever the cluster was restored or replaced. The newest part comes first.
+fn split_timelines(history: &KeyHistoryReport) -> impl Iterator<Item = &[KeyChange]> {
+    let is_same_timeline = |earlier: &KeyChange, later: &KeyChange| {
         earlier.cluster_id == later.cluster_id && earlier.revision <= later.revision
     };
-    history.changes.chunk_by(continues).rev()
+    history.changes.chunk_by(is_same_timeline).rev()
 }
 
-fn without_routine<'h>(all: &[Removal<'h>]) -> Vec<Group<'h>> {
-    group(all.iter().filter(|removal| !is_routine(removal.key())).copied().collect())
+fn group_non_routine<'h>(removals: &[Removal<'h>]) -> Vec<DeletionGroup<'h>> {
+    group_removals(removals.iter().filter(|removal| !is_routine(removal.key())).copied().collect())
 }
 
 /// Returns the first change of a deletion, unless an earlier part may have been truncated.
-fn known_start<'h>(deletion: &Group<'h>, history: &KeyHistoryReport) -> Option<&'h KeyChange> {
+fn reliable_start<'h>(
+    deletion: &DeletionGroup<'h>,
+    history: &KeyHistoryReport,
+) -> Option<&'h KeyChange> {
     let oldest = history.changes.first()?;
     let is_truncated = history.cut && deletion.start.at - oldest.at <= SAME_NAMESPACE_GAP;
     (!is_truncated).then_some(deletion.start)
 }
 
-const fn before(change: &KeyChange) -> Revision {
+const fn preceding_revision(change: &KeyChange) -> Revision {
     Revision(change.revision.0.saturating_sub(1))
 }
 

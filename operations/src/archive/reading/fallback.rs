@@ -1,33 +1,35 @@
-//! Builds a moment from what is sound. A damaged snapshot makes way for another one, and a damaged
-//! pack for the short segments in it, where there are any: that costs nothing but time.
+//! Builds a recovery point while skipping corrupt objects.
+//!
+//! A corrupt snapshot is replaced with another snapshot, and a corrupt merged segment with its
+//! short segments if they still exist. This takes longer but loses no data.
 
 use std::sync::Arc;
 
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
-use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress};
+use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Revision};
 
+use super::builder::WrittenMoment;
 use super::finder::Finder;
 use super::recovery_point::{FoundMoment, MomentName};
 use crate::Error;
-use crate::archive::WrittenMoment;
 
-/// Most damaged objects that are passed over for one moment.
-const MOST_DAMAGED: usize = 8;
-/// Tries while agents pack the short segments that a moment is built from.
-const MOST_OUTDATED: usize = 10;
+/// The maximum number of corrupt objects that are skipped for one recovery point.
+const MAX_SKIPPED_OBJECTS: usize = 8;
+/// The maximum number of retries when agents merge the short segments that are being read.
+const MAX_STALE_LISTING_RETRIES: usize = 10;
 
-/// Makes the file that a database is written into.
+/// A callback that creates the output file for a database.
 pub type MakeFile<'a> = dyn Fn() -> Result<OutFile, Error> + Send + Sync + 'a;
 
-/// A moment, and its database.
+/// A recovery point with its rebuilt database.
 #[derive(Debug)]
 pub struct BuiltMoment {
-    /// Where it was found.
+    /// The location of the recovery point in the archive.
     pub found: FoundMoment,
-    /// Its database.
+    /// The rebuilt database file.
     pub written: WrittenMoment,
-    /// What is damaged, and was not used; and whether the cluster was set back.
+    /// Warnings about corrupt objects that were skipped, and about a rollback of the cluster.
     pub warnings: Vec<String>,
     /// Information that does not affect the exit code, such as guessed lease TTLs.
     pub notes: Vec<String>,
@@ -47,80 +49,100 @@ impl BuiltMoment {
 }
 
 impl Finder<'_> {
-    /// Finds a moment, and writes its database into what `file` gives. `None` where nothing is
-    /// archived.
+    /// Finds a recovery point and writes its database to a file from `create_file`. Returns `None`
+    /// if nothing is archived.
     ///
     /// # Errors
-    /// As [`Finder::find`] and [`Finder::write`]; the first of several.
+    /// See [`Finder::find`] and [`Finder::write`]. If several attempts fail, returns the first
+    /// error.
     pub async fn build(
         &self,
         name: MomentName,
         cluster_id: Option<ClusterId>,
         history: History,
-        file: &MakeFile<'_>,
+        create_file: &MakeFile<'_>,
         progress: &Arc<dyn Progress>,
     ) -> Result<Option<BuiltMoment>, Error> {
-        let (mut search, mut passed_over) = (self.search(), Vec::new());
-        let (mut first, mut outdated, mut differed) = (None, 0, false);
+        let mut search = self.start_search();
+        let mut skip_notices = Vec::new();
+        let mut first_error = None;
+        let mut stale_retries = 0;
+        let mut had_hash_mismatch = false;
+
         loop {
-            let tried = async {
+            let attempt = async {
                 let Some(found) = search.find(name, cluster_id).await? else { return Ok(None) };
-                let written = self.write(&found, history, file()?, Arc::clone(progress)).await?;
+                let written =
+                    self.write(&found, history, create_file()?, Arc::clone(progress)).await?;
                 Ok::<_, Error>(Some((found, written)))
             };
-            let error = match tried.await {
+            let error = match attempt.await {
                 Err(error) => error,
-                Ok(done) => {
-                    return Ok(done.map(|(found, written)| {
+                Ok(result) => {
+                    return Ok(result.map(|(found, written)| {
                         let mut built = BuiltMoment::new(found, written);
-                        built.prepend_notices(passed_over);
+                        built.prepend_notices(skip_notices);
                         built
                     }));
                 }
             };
-            if error.is_outdated() && outdated < MOST_OUTDATED {
-                outdated += 1;
-                search.known.forget_listings();
+
+            if error.is_outdated() && stale_retries < MAX_STALE_LISTING_RETRIES {
+                stale_retries += 1;
+                search.cache.forget_listings();
                 continue;
             }
+
             match &error {
-                _ if passed_over.len() == MOST_DAMAGED => return Err(first.unwrap_or(error)),
+                _ if skip_notices.len() == MAX_SKIPPED_OBJECTS => {
+                    return Err(first_error.unwrap_or(error));
+                }
                 Error::Damaged { base, source, .. } => {
-                    // Where two of them come to another hash, the changes do.
-                    let differs = matches!(**source, Error::Differs { .. });
-                    if differs && std::mem::replace(&mut differed, true) {
-                        return Err(first.unwrap_or(error));
+                    // If two snapshots both lead to a hash mismatch, the changes are at fault.
+                    let is_hash_mismatch = matches!(**source, Error::Differs { .. });
+                    if is_hash_mismatch && std::mem::replace(&mut had_hash_mismatch, true) {
+                        return Err(first_error.unwrap_or(error));
                     }
-                    passed_over.push(
+
+                    skip_notices.push(
                         NoticeKind::ArchiveSnapshotSkipped.with(format!(
                             "skipping snapshot {base} and using another one: {error}"
                         )),
                     );
-                    search.known.damaged_snapshots.insert(*base);
+                    search.cache.damaged_snapshots.insert(*base);
                 }
                 Error::DamagedSegment { key, .. } => {
-                    passed_over.push(
+                    skip_notices.push(
                         NoticeKind::ArchiveSegmentSkipped
                             .with(format!("skipping segment {key} and using others: {error}")),
                     );
-                    search.known.damaged_segments.insert(key.clone());
+                    search.cache.damaged_segments.insert(key.clone());
                 }
-                Error::NotCovered { before: reached, .. } => {
-                    // What is damaged says more, and this says what is left.
-                    let reached = *reached;
-                    return Err(match first {
-                        Some(Error::DamagedSegment { key, source, .. }) => {
-                            Error::DamagedSegment { key, before: reached, source }
-                        }
-                        first => first.unwrap_or(error),
-                    });
+                Error::NotCovered { before, .. } => {
+                    let reachable = *before;
+                    return Err(most_specific_error(first_error, error, reachable));
                 }
                 _ => {
                     drop(search);
-                    return Err(first.unwrap_or(error.of_repository()));
+                    return Err(first_error.unwrap_or(error.of_repository()));
                 }
             }
-            first.get_or_insert(error);
+            first_error.get_or_insert(error);
         }
+    }
+}
+
+/// Chooses the error to report when a recovery point is not covered. An earlier corruption error
+/// explains the cause, so it is preferred and is completed with the last reachable revision.
+fn most_specific_error(
+    first_error: Option<Error>,
+    not_covered: Error,
+    reachable: Option<Revision>,
+) -> Error {
+    match first_error {
+        Some(Error::DamagedSegment { key, source, .. }) => {
+            Error::DamagedSegment { key, before: reachable, source }
+        }
+        first_error => first_error.unwrap_or(not_covered),
     }
 }

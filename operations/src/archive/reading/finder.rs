@@ -1,15 +1,13 @@
-//! Finds any moment of a cluster in a repository.
+//! Finds recovery points in a repository.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
-use super::Decided;
-use super::revision_times::{newest_head, until};
-use super::settled;
-use super::timelines::History;
-use super::{search, staleness};
+use super::revision_times::{complete_until, newest_head};
+use super::timelines::Timeline;
+use super::{Decision, search, split_pending_reads, staleness};
 use crate::Error;
 use crate::setup::trust::known::{KnownCluster, Reader};
 use crate::setup::trust::memory::Memory;
@@ -17,29 +15,29 @@ use crate::setup::trust::memory::changes::compare;
 
 pub use super::recovery_point::{FoundMoment, LastChange, MomentName, NextChange};
 
-/// Where moments are looked for.
+/// Finds and rebuilds the recovery points of one cluster in a repository.
 pub struct Finder<'a> {
-    /// The repository.
+    /// The repository to search.
     pub repository: &'a Repository,
-    /// The cluster's name.
+    /// The cluster name under which the backups are stored.
     pub cluster: &'a ClusterName,
-    /// Keys that open snapshots and segments.
+    /// The decryption keys for snapshots and segments.
     pub identities: &'a Identities,
-    /// The time.
+    /// The current time.
     pub now: DateTime<Utc>,
-    /// What this machine has seen: a moment that is not covered any more is refused.
+    /// This host's local state, used to reject recovery points whose changes have disappeared.
     pub(crate) memory: Option<Memory>,
 }
 
-/// What a finder has read so far, for questions that follow one another.
-pub(super) struct Search<'a> {
+/// A cache of the objects that a finder has read, shared by consecutive queries.
+pub(super) struct SearchSession<'a> {
     reader: Reader<'a>,
-    pub(crate) known: KnownCluster,
+    pub(crate) cache: KnownCluster,
     memory: Option<&'a Memory>,
 }
 
 impl<'a> Finder<'a> {
-    /// Looks in a repository, with these keys.
+    /// Creates a finder that does not use local state.
     #[must_use]
     pub const fn new(
         repository: &'a Repository,
@@ -50,120 +48,133 @@ impl<'a> Finder<'a> {
         Self { repository, cluster, identities, now, memory: None }
     }
 
-    /// Compares with what this machine has seen.
+    /// Makes the finder compare the repository with this host's local state, to detect deleted
+    /// changes.
     #[must_use]
     pub fn with_memory(self, memory: Memory) -> Self {
         Self { memory: Some(memory), ..self }
     }
 
-    /// Begins to read.
-    pub(super) fn search(&self) -> Search<'_> {
+    /// Starts a search session with an empty cache.
+    pub(super) fn start_search(&self) -> SearchSession<'_> {
         let reader = Reader::new(self.repository, self.cluster, self.identities);
-        Search { known: reader.nothing(self.now), reader, memory: self.memory.as_ref() }
+        SearchSession { cache: reader.nothing(self.now), reader, memory: self.memory.as_ref() }
     }
 
-    async fn decide<T>(&self, decide: impl Fn(&KnownCluster) -> Decided<T>) -> Result<T, Error> {
-        let mut search = self.search();
-        let decided = search.decide(decide).await;
+    /// Evaluates `decide` in a new session, reading the objects that it needs.
+    async fn decide<T>(&self, decide: impl Fn(&KnownCluster) -> Decision<T>) -> Result<T, Error> {
+        let mut search = self.start_search();
+        let result = search.decide(decide).await;
         drop(search);
-        decided.map_err(Error::of_repository)
+        result.map_err(Error::of_repository)
     }
 
-    /// Finds a moment of the newest history that can have it. A restore can change the id of the
-    /// cluster, so that those of all ids count where none is named. `None` where nothing is
-    /// archived.
+    /// Finds a recovery point in the newest timeline that can contain it. Returns `None` if nothing
+    /// is archived.
+    ///
+    /// Without `cluster_id`, the timelines of all etcd cluster IDs are searched, because a restore
+    /// can change the ID.
     ///
     /// # Errors
-    /// [`Error::NotCovered`] with the nearest revisions, and those of the repository: two clusters
-    /// that save under one name must be told apart. [`Error::Gone`] where it was covered.
+    /// Returns [`Error::NotCovered`] with the nearest revisions if the point is not archived, or
+    /// [`Error::Gone`] if it was archived earlier. Also returns repository errors, for example if
+    /// two clusters share one name and `cluster_id` is needed to choose between them.
     pub async fn find(
         &self,
         name: MomentName,
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<FoundMoment>, Error> {
-        let mut search = self.search();
-        let found = search.find(name, cluster_id).await;
+        let mut search = self.start_search();
+        let result = search.find(name, cluster_id).await;
         drop(search);
-        found.map_err(Error::of_repository)
+        result.map_err(Error::of_repository)
     }
 
-    /// Finds a moment of one history.
+    /// Finds a recovery point in the given timeline.
     ///
     /// # Errors
-    /// As [`Finder::find`].
+    /// See [`Finder::find`].
     pub async fn find_of(
         &self,
         history: HistoryId,
         name: MomentName,
     ) -> Result<FoundMoment, Error> {
-        self.decide(|known| search::find_of(known, history, name)).await
+        self.decide(|cache| search::find_by_timeline_id(cache, history, name)).await
     }
 
-    /// The last change of the newest history, and when it was received. `None` where nothing is
-    /// archived.
+    /// Returns the last change of the newest timeline, or `None` if nothing is archived.
     ///
     /// # Errors
-    /// When the store does not answer.
+    /// Fails if the storage backend is unavailable.
     pub async fn last_change(&self) -> Result<Option<LastChange>, Error> {
-        let last = |known: &KnownCluster| -> Decided<_> {
-            match History::all(known, None)?.last() {
-                Some(history) => staleness::last_change(known, history.id),
+        let find_last = |cache: &KnownCluster| -> Decision<_> {
+            match Timeline::load_all(cache, None)?.last() {
+                Some(timeline) => staleness::last_change(cache, timeline.id),
                 None => Ok(None),
             }
         };
-        self.decide(last).await
+        self.decide(find_last).await
     }
 
-    /// The last change of the newest history, with the time up to which nothing is missing. `None`
-    /// where nothing is archived.
+    /// Like [`Finder::last_change`], but `at` is the time up to which the archive is known to be
+    /// complete.
     ///
     /// # Errors
-    /// When the store does not answer.
+    /// Fails if the storage backend is unavailable.
     pub async fn archived_until(&self) -> Result<Option<LastChange>, Error> {
-        let last = |known: &KnownCluster| -> Decided<_> {
-            let histories = History::all(known, None)?;
-            let Some(history) = histories.last().map(|history| history.id) else { return Ok(None) };
-            let listed = known.segments(history)?;
-            let any = MomentName::Revision(Revision(0));
-            let Some(head) = newest_head(known, listed, any)? else { return Ok(None) };
-            let (cluster_id, at) = (history.cluster_id, until(known, listed, head)?);
-            Ok(Some(LastChange { cluster_id, revision: head.last, at }))
+        let find_last = |cache: &KnownCluster| -> Decision<_> {
+            let timelines = Timeline::load_all(cache, None)?;
+            let Some(history) = timelines.last().map(|timeline| timeline.id) else {
+                return Ok(None);
+            };
+
+            let listed = cache.segments(history)?;
+            let any_revision = MomentName::Revision(Revision(0));
+            let Some(head) = newest_head(cache, listed, any_revision)? else { return Ok(None) };
+            let at = complete_until(cache, listed, head)?;
+            Ok(Some(LastChange { cluster_id: history.cluster_id, revision: head.last, at }))
         };
-        self.decide(last).await
+        self.decide(find_last).await
     }
 
-    /// The last change of a history.
-    pub(crate) async fn last_of(&self, history: HistoryId) -> Result<Option<LastChange>, Error> {
-        self.decide(|known| staleness::last_change(known, history)).await
+    /// Returns the last change of the given timeline.
+    pub(crate) async fn last_change_in(
+        &self,
+        history: HistoryId,
+    ) -> Result<Option<LastChange>, Error> {
+        self.decide(|cache| staleness::last_change(cache, history)).await
     }
 
-    /// The histories, the oldest first.
-    pub(crate) async fn histories(&self) -> Result<Vec<History>, Error> {
-        self.decide(|known| Ok(History::all(known, None)?)).await
+    /// Returns all timelines, oldest first.
+    pub(crate) async fn timelines(&self) -> Result<Vec<Timeline>, Error> {
+        self.decide(|cache| Ok(Timeline::load_all(cache, None)?)).await
     }
 }
 
-impl Search<'_> {
+impl SearchSession<'_> {
     async fn decide<T>(
         &mut self,
-        decide: impl Fn(&KnownCluster) -> Decided<T>,
+        decide: impl Fn(&KnownCluster) -> Decision<T>,
     ) -> Result<T, Error> {
-        self.reader.decide(&mut self.known, |known| settled(decide(known))).await?
+        self.reader.decide(&mut self.cache, |cache| split_pending_reads(decide(cache))).await?
     }
 
-    /// Finds a moment, as [`Finder::find`] does, and remembers which changes are there.
+    /// Finds a recovery point like [`Finder::find`], and records the existing changes in the local
+    /// state.
     pub(crate) async fn find(
         &mut self,
         name: MomentName,
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<FoundMoment>, Error> {
-        let seen = self.memory.map(|memory| memory.archive(self.known.now));
-        let found = self.decide(|known| search::find(known, seen.as_ref(), name, cluster_id)).await;
+        let seen = self.memory.map(|memory| memory.archive(self.cache.now));
+        let result =
+            self.decide(|cache| search::find(cache, seen.as_ref(), name, cluster_id)).await;
+
         if let (Some(memory), Some(seen)) = (self.memory, &seen)
-            && let Ok(compared) = compare(&self.known, seen)
+            && let Ok(comparison) = compare(&self.cache, seen)
         {
-            memory.remember(seen, &compared);
+            memory.remember(seen, &comparison);
         }
-        found
+        result
     }
 }

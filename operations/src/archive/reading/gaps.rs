@@ -1,4 +1,4 @@
-//! Finds the revisions that are missing between the archived ranges of all histories.
+//! Finds the revisions that are missing between the archived ranges of all timelines.
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::Revision;
@@ -17,15 +17,15 @@ pub struct Gaps {
 }
 
 impl Gaps {
-    /// Finds the revisions that are in no segment and are not the base snapshot of a history.
+    /// Finds the revisions that are in no segment and are not the base snapshot of a timeline.
     #[must_use]
     pub fn of_revisions(histories: &[SurveyedHistory]) -> Self {
         Self::find(histories, DateTime::<Utc>::MIN_UTC, |_, part| part.first)
     }
 
-    /// Finds the revisions whose changes are in no segment, before ranges that end at or after
-    /// `since`. A base snapshot has the state of its revision, but not the change.
-    pub(super) fn of_changes(histories: &[SurveyedHistory], since: DateTime<Utc>) -> Self {
+    /// Finds the revisions whose changes are in no segment, ignoring gaps before ranges that ended
+    /// before `since`. A base snapshot contains the state at its revision, but not the change.
+    pub(super) fn in_changes_since(histories: &[SurveyedHistory], since: DateTime<Utc>) -> Self {
         Self::find(histories, since, |history, part| {
             part.first.max(Revision(history.record.base.revision().0.saturating_add(1)))
         })
@@ -34,16 +34,19 @@ impl Gaps {
     fn find(
         histories: &[SurveyedHistory],
         since: DateTime<Utc>,
-        first_of: fn(&SurveyedHistory, &StreamPart) -> Revision,
+        first_revision_of: fn(&SurveyedHistory, &StreamPart) -> Revision,
     ) -> Self {
         let mut gaps = Self::default();
-        let lineages = histories.chunk_by(|one, next| is_same_lineage(&one.record, &next.record));
+        let lineages =
+            histories.chunk_by(|previous, next| is_same_lineage(&previous.record, &next.record));
 
-        for (number, lineage) in lineages.enumerate() {
+        for (index, lineage) in lineages.enumerate() {
             let mut ranges = Vec::new();
             for history in lineage {
                 let parts = history.parts().into_iter();
-                ranges.extend(parts.map(|part| (first_of(history, &part), part.last, part.to)));
+                ranges.extend(
+                    parts.map(|part| (first_revision_of(history, &part), part.last, part.to)),
+                );
             }
             ranges.sort_unstable();
 
@@ -51,7 +54,7 @@ impl Gaps {
             for (first, last, end_time) in ranges {
                 match reached {
                     _ if end_time < since => {}
-                    None if number > 0 => gaps.restored.push(first),
+                    None if index > 0 => gaps.restored.push(first),
                     Some(end) if end.0.saturating_add(1) < first.0 => {
                         gaps.missing.push((Revision(end.0 + 1), Revision(first.0 - 1)));
                     }

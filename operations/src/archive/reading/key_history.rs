@@ -1,5 +1,5 @@
-//! What has happened to a key, or to all keys that begin alike: who is asked at 3 am when a
-//! namespace is gone wants the second and the revision.
+//! Lists the archived changes of a key or key prefix, so that an operator can find the exact time
+//! and revision of a change, such as the deletion of a namespace.
 
 use std::sync::Arc;
 
@@ -21,38 +21,40 @@ use super::timelines::is_same_lineage;
 use crate::Error;
 use crate::setup::trust::known::Times;
 
-/// Most changes that are reported: the newest ones.
-const MOST: usize = 10_000;
+/// The maximum number of changes in a report. The newest changes are kept.
+const MAX_REPORTED_CHANGES: usize = 10_000;
 
-/// Segments that are read at once.
-const AT_ONCE: usize = 8;
+/// The number of segments that are read concurrently.
+const READ_CONCURRENCY: usize = 8;
 
-/// Most damaged segments that are named.
-const MOST_DAMAGED: usize = 20;
+/// The maximum number of corrupt segments listed in a report.
+const MAX_REPORTED_CORRUPT_SEGMENTS: usize = 20;
 
-/// Bytes of a key that are reported.
-const MAX_KEY: usize = 2048;
+/// The length at which keys are truncated in a report.
+const MAX_KEY_BYTES: usize = 2048;
 
-/// A write that only removes fields leaves no time in `managedFields`. A manager whose time is so
-/// much older than the change has made an earlier one.
-const SAME_WRITE: TimeDelta = TimeDelta::seconds(30);
+/// The age at which a `managedFields` entry is attributed to an earlier write rather than to the
+/// change itself. A write that only removes fields records no time in `managedFields`.
+const MAX_MANAGER_AGE: TimeDelta = TimeDelta::seconds(30);
 
-/// Which changes of the selected keys are reported.
+/// Selects which changes of the matching keys are reported.
 #[derive(Clone, Copy)]
-pub(super) struct Filter {
-    pub(super) keeps: fn(&KeyChange) -> bool,
-    /// Beyond this number, the oldest changes are dropped.
+pub(super) struct ChangeFilter {
+    /// Returns `true` if a change belongs in the report.
+    pub(super) predicate: fn(&KeyChange) -> bool,
+    /// The maximum number of changes. Beyond it, the oldest changes are dropped.
     pub(super) max_changes: usize,
 }
 
-/// Which keys or objects, and in which period.
+/// A query for the changes of selected keys or objects within a period.
 #[derive(Debug, Clone)]
 pub struct HistoryQuestion {
-    /// The keys.
+    /// The keys or objects to report.
     pub selector: Selector,
-    /// Changes that were received before are left out.
+    /// The start of the period. Changes that were received earlier are excluded.
     pub since: DateTime<Utc>,
-    /// Changes that were received later are left out.
+    /// The end of the period, or `None` for no limit. Changes that were received later are
+    /// excluded.
     pub to: Option<DateTime<Utc>>,
 }
 
@@ -61,188 +63,218 @@ impl HistoryQuestion {
         to >= self.since && self.to.is_none_or(|end| from <= end)
     }
 
-    /// The segments of the period, each with the revision after which its changes are new.
-    fn segments<'h>(
+    /// Returns the segments that overlap the period, each with the revision up to which its changes
+    /// are already covered and must be skipped.
+    fn select_segments<'h>(
         &self,
         histories: &'h [SurveyedHistory],
     ) -> Vec<(&'h SurveyedSegment, Revision)> {
-        let mut wanted = Vec::new();
+        let mut selected = Vec::new();
         let mut previous = None;
         for history in histories {
-            // Of segments or histories that overlap, the later ones begin where those before end.
-            let mut last = history.record.base.revision();
+            // If segments or timelines overlap, the later one takes over where the earlier one
+            // ends.
+            let mut covered_until = history.record.base.revision();
             if let Some((record, reached)) = previous
                 && is_same_lineage(record, &history.record)
             {
-                last = last.max(reached);
+                covered_until = covered_until.max(reached);
             }
-            for one in &history.segments {
-                let Ok(head) = &one.head else {
-                    // It is read for what is wrong with it.
-                    wanted.push((one, last));
+            for segment in &history.segments {
+                let Ok(head) = &segment.head else {
+                    // Read the segment anyway, so that its error appears in the report.
+                    selected.push((segment, covered_until));
                     continue;
                 };
-                if head.last > last && self.overlaps(head.from, head.to) {
-                    wanted.push((one, last));
-                    last = head.last;
+                if head.last > covered_until && self.overlaps(head.from, head.to) {
+                    selected.push((segment, covered_until));
+                    covered_until = head.last;
                 }
             }
-            previous = Some((&history.record, last.min(history.agreed_until)));
+            previous = Some((&history.record, covered_until.min(history.agreed_until)));
         }
-        wanted
+        selected
     }
 
-    /// The changes of a segment after a revision. Of its blocks, those are unpacked that have such
-    /// keys.
-    fn changes(
+    /// Returns the matching changes in a segment after revision `after`. Decompresses only the
+    /// record blocks that contain matching keys.
+    fn read_changes(
         &self,
         cluster_id: ClusterId,
         segment: &OpenSegment,
         after: Revision,
-        filter: Filter,
+        filter: ChangeFilter,
     ) -> Result<Vec<KeyChange>, Error> {
-        let (mut block, mut times, mut wanted) = (Vec::new(), Times::default(), None);
-        // What tells of the rows comes after them.
-        let mut rows = segment.blocks();
-        while let Some(number) = rows.checked_sub(1) {
+        let mut block = Vec::new();
+        let mut times = Times::default();
+        let mut matching_blocks = None;
+
+        // The key index and the receive times follow the record blocks.
+        let mut record_blocks = segment.blocks();
+        while let Some(number) = record_blocks.checked_sub(1) {
             segment.unpack(number, &mut block)?;
             if block.first() == Some(&b'R') {
                 break;
             }
-            rows = number;
-            wanted = wanted.or(blocks_of(&block, &|key| self.selector.fits(key))?);
+            record_blocks = number;
+            matching_blocks =
+                matching_blocks.or(blocks_of(&block, &|key| self.selector.fits(key))?);
             times.read(&block)?;
         }
-        let all = (0..rows as u64)
-            .filter(|number| wanted.as_ref().is_none_or(|wanted| wanted.contains(number)));
-        let mut found = Vec::new();
-        for number in all {
+
+        let block_numbers = (0..record_blocks as u64)
+            .filter(|number| matching_blocks.as_ref().is_none_or(|blocks| blocks.contains(number)));
+        let mut changes = Vec::new();
+        for number in block_numbers {
             segment.unpack(usize::try_from(number).unwrap_or(usize::MAX), &mut block)?;
-            let mut take = |at: RowKey, message: &[u8]| {
-                let row = KeyValue::parse(message)
-                    .filter(|row| at.main > after && self.selector.fits(row.key));
-                let change = row.map(|row| change(cluster_id, at, &row, &times));
-                let change = change.filter(filter.keeps);
-                found.extend(change.filter(|change| self.overlaps(change.at, change.at)));
+            let mut visit_row = |row_key: RowKey, message: &[u8]| {
+                if let Some(row) = KeyValue::parse(message)
+                    && row_key.main > after
+                    && self.selector.fits(row.key)
+                {
+                    let change = change_from_row(cluster_id, row_key, &row, &times);
+                    if (filter.predicate)(&change) && self.overlaps(change.at, change.at) {
+                        changes.push(change);
+                    }
+                }
                 Ok(())
             };
-            Decoder::of_one_block().block(&block, &mut take)?;
-            // One more than is reported shows that there were more.
-            found.drain(..found.len().saturating_sub(filter.max_changes + 1));
+            Decoder::of_one_block().block(&block, &mut visit_row)?;
+
+            // Keep one extra change, so that the caller can detect truncation.
+            changes.drain(..changes.len().saturating_sub(filter.max_changes + 1));
         }
-        Ok(found)
+        Ok(changes)
     }
 }
 
-/// Reads the changes of keys from the archive, a few segments in memory at a time.
+/// Reads the changes of the selected keys from the archive, with only a few segments in memory at a
+/// time.
 ///
 /// # Errors
-/// When the store does not answer, or no key opens a segment. Damage is in the report.
+/// Fails if the storage backend is unavailable or no decryption key matches a segment. Corrupt
+/// segments are listed in the report instead.
 pub async fn key_history(
     finder: &Finder<'_>,
-    question: HistoryQuestion,
+    query: HistoryQuestion,
 ) -> Result<KeyHistoryReport, Error> {
-    filtered_history(finder, question, Filter { keeps: |_| true, max_changes: MOST }).await
+    let filter = ChangeFilter { predicate: |_| true, max_changes: MAX_REPORTED_CHANGES };
+    filtered_history(finder, query, filter).await
 }
 
-/// Like [`key_history()`], without leases and events, which are most changes in a cluster.
+/// Like [`key_history()`], but excludes leases and events, which make up most changes in a cluster.
 ///
 /// # Errors
-/// Those of [`key_history()`].
+/// See [`key_history()`].
 pub async fn key_history_without_noise(
     finder: &Finder<'_>,
-    question: HistoryQuestion,
+    query: HistoryQuestion,
 ) -> Result<KeyHistoryReport, Error> {
-    let keeps = |change: &KeyChange| {
+    let predicate = |change: &KeyChange| {
         !ObjectKey::parse(change.key.as_bytes()).is_some_and(|object| {
             let noise = ["events", "leases", "masterleases", "peerserverleases"];
             object.group.is_none() && noise.contains(&object.resource)
         })
     };
-    filtered_history(finder, question, Filter { keeps, max_changes: MOST }).await
+    let filter = ChangeFilter { predicate, max_changes: MAX_REPORTED_CHANGES };
+    filtered_history(finder, query, filter).await
 }
 
+/// Like [`key_history()`], but reports only the changes that `filter` selects.
 pub(super) async fn filtered_history(
     finder: &Finder<'_>,
-    question: HistoryQuestion,
-    filter: Filter,
+    query: HistoryQuestion,
+    filter: ChangeFilter,
 ) -> Result<KeyHistoryReport, Error> {
     let Finder { repository, cluster, identities, .. } = *finder;
-    let question = Arc::new(question);
+    let query = Arc::new(query);
     let histories = survey(repository, cluster).await?;
-    let Gaps { missing, restored } = Gaps::of_changes(&histories, question.since);
-    // What was never archived was not searched.
-    let begun = histories.first().and_then(|first| Some(first.parts().first()?.from));
-    let since = begun.map_or(question.since, |begun| begun.max(question.since));
-    let newest = histories.last().and_then(|last| last.parts().pop());
-    let until = newest.map(|part| part.until.unwrap_or(part.to).max(part.to));
-    let mut read = stream::iter(question.segments(&histories))
-        .map(|(one, after)| {
-            let question = Arc::clone(&question);
-            let found = async move {
-                let (head, segment) = repository.open_segment(&one.listed, identities).await?;
+    let Gaps { missing, restored } = Gaps::in_changes_since(&histories, query.since);
+
+    // The report covers only the period that was archived.
+    let archive_start = histories.first().and_then(|first| Some(first.parts().first()?.from));
+    let since = archive_start.map_or(query.since, |archive_start| archive_start.max(query.since));
+    let newest_part = histories.last().and_then(|last| last.parts().pop());
+    let until = newest_part.map(|part| part.until.unwrap_or(part.to).max(part.to));
+
+    let mut reads = stream::iter(query.select_segments(&histories))
+        .map(|(surveyed, after)| {
+            let query = Arc::clone(&query);
+            let read = async move {
+                let (head, segment) = repository.open_segment(&surveyed.listed, identities).await?;
                 let cluster_id = head.history.cluster_id;
-                spawn_blocking(move || question.changes(cluster_id, &segment, after, filter))
+                spawn_blocking(move || query.read_changes(cluster_id, &segment, after, filter))
                     .await?
             };
-            async move { (one, found.await) }
+            async move { (surveyed, read.await) }
         })
-        .buffered(AT_ONCE);
-    let (mut changes, mut damaged, mut cut) = (Vec::new(), Vec::new(), false);
-    while let Some((segment, found)) = read.next().await {
-        match found {
+        .buffered(READ_CONCURRENCY);
+
+    let mut changes = Vec::new();
+    let mut damaged = Vec::new();
+    let mut is_truncated = false;
+    while let Some((segment, result)) = reads.next().await {
+        match result {
             Err(error) if error.exit_code() == ExitCode::Damaged => {
-                let which = segment
+                let range = segment
                     .head
                     .as_ref()
-                    .map(|it| format!(" from @r{} to @r{}", it.first, it.last));
+                    .map(|head| format!(" from @r{} to @r{}", head.first, head.last));
                 damaged.push(format!(
                     "cannot read archived changes{}: {error}",
-                    which.unwrap_or_default()
+                    range.unwrap_or_default()
                 ));
-                damaged.truncate(MOST_DAMAGED);
+                damaged.truncate(MAX_REPORTED_CORRUPT_SEGMENTS);
             }
-            found => changes.extend(found?),
+            result => changes.extend(result?),
         }
         if changes.len() > filter.max_changes {
             changes.drain(..changes.len() - filter.max_changes);
-            cut = true;
+            is_truncated = true;
         }
     }
+
     Ok(KeyHistoryReport {
         cluster: cluster.clone(),
-        key: question.selector.to_string(),
-        to: question.to,
+        key: query.selector.to_string(),
+        to: query.to,
         damaged,
         since,
         until,
         changes,
-        cut,
+        cut: is_truncated,
         missing,
         restored,
         newest: histories.last().map(|history| history.record.history.cluster_id),
     })
 }
 
-fn change(cluster_id: ClusterId, at: RowKey, row: &KeyValue<'_>, times: &Times) -> KeyChange {
-    let received = times.change(at.main);
+fn change_from_row(
+    cluster_id: ClusterId,
+    row_key: RowKey,
+    row: &KeyValue<'_>,
+    times: &Times,
+) -> KeyChange {
+    let received = times.change(row_key.main);
     let (time, late) = received.map(|received| (received.at, received.late)).unwrap_or_default();
     let metadata = Metadata::of(row.value);
-    // Kubernetes does not note who deletes.
+
+    // Kubernetes does not record who requested a deletion.
     let manager = metadata.last_manager().filter(|_| !metadata.is_being_deleted());
+
     KeyChange {
         cluster_id,
-        revision: at.main,
+        revision: row_key.main,
         at: time,
         late,
-        key: match row.key.split_at_checked(MAX_KEY) {
+        key: match row.key.split_at_checked(MAX_KEY_BYTES) {
             Some((head, [_, ..])) => key_text(head) + "…",
             _ => key_text(row.key),
         },
-        deleted: at.tombstone,
+        deleted: row_key.tombstone,
         deleting: metadata.is_being_deleted(),
         manager: manager
-            .filter(|(_, wrote)| late || time - *wrote < SAME_WRITE)
+            .filter(|(_, written_at)| late || time - *written_at < MAX_MANAGER_AGE)
             .map(|(name, _)| name),
         version: row.version,
         size: row.value.len() as u64,

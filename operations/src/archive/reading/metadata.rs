@@ -1,5 +1,5 @@
-//! What a segment has beside its rows: lines of JSON, each with the revision from which it was true
-//! (docs/format.md, "The stream").
+//! Reads and writes the lease and compaction metadata of a segment: JSON lines, each with the
+//! revision from which it applies (docs/format.md, "Segment body").
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,25 +10,26 @@ use serde_json::{Value, json};
 
 use crate::Error;
 
-/// Changes of the compact revision that are remembered: more than a pack can have.
-const MOST_COMPACTIONS: usize = 1024;
+/// The maximum number of compactions to remember, which is more than one merged segment can span.
+const MAX_COMPACTIONS: usize = 1024;
 
-/// What the lines say.
+/// The lease and compaction metadata read from one or more segments.
 #[derive(Debug, Default)]
 pub(super) struct SegmentMetadata {
-    /// Times to live in seconds, by the id of the lease.
+    /// The TTL of each lease in seconds, by lease ID.
     pub leases: BTreeMap<i64, i64>,
     /// Leases that had ended when a writer requested their TTL.
     pub ended_leases: BTreeSet<i64>,
-    pub compactions: Compactions,
+    pub compactions: CompactionLog,
 }
 
 impl SegmentMetadata {
-    /// Reads a block, where it is one of lines.
-    pub(crate) fn read(&mut self, block: &[u8]) {
+    /// Adds the lines of a metadata (`S`) block. Ignores other blocks and invalid lines.
+    pub(crate) fn read_block(&mut self, block: &[u8]) {
         let Some((b'S', lines)) = block.split_first() else { return };
         for line in lines.split(|byte| *byte == b'\n') {
             let Ok(line) = serde_json::from_slice::<Value>(line) else { continue };
+
             let id = line["lease"].as_str().and_then(|id| u64::from_str_radix(id, 16).ok());
             if let (Some(id), Some(ttl)) = (id, line["ttl"].as_i64()) {
                 if line["ended"] == true {
@@ -37,8 +38,11 @@ impl SegmentMetadata {
                     self.leases.insert(id.cast_signed(), ttl);
                 }
             }
-            if let (Some(at), Some(compacted)) = (line["at"].as_i64(), line["compacted"].as_i64()) {
-                self.compactions.note(Revision(at), Revision(compacted));
+
+            if let (Some(revision), Some(compacted)) =
+                (line["at"].as_i64(), line["compacted"].as_i64())
+            {
+                self.compactions.record(Revision(revision), Revision(compacted));
             }
         }
     }
@@ -53,62 +57,68 @@ pub(crate) enum LeaseState {
     Ended,
 }
 
-/// The line of a lease that a change at this revision names.
-pub(crate) fn lease(at: Revision, id: i64, state: LeaseState) -> String {
+/// Formats the JSON line for a lease that the change at `revision` refers to.
+pub(crate) fn lease_line(revision: Revision, id: i64, state: LeaseState) -> String {
     let id = format!("{id:x}");
     let line = match state {
-        LeaseState::Granted(ttl) => json!({ "at": at, "lease": id, "ttl": ttl }),
+        LeaseState::Granted(ttl) => json!({ "at": revision, "lease": id, "ttl": ttl }),
         // Older readers ignore `ended`, and use the short TTL.
         LeaseState::Ended => {
-            json!({ "at": at, "lease": id, "ttl": ENDED_LEASE_TTL, "ended": true })
+            json!({ "at": revision, "lease": id, "ttl": ENDED_LEASE_TTL, "ended": true })
         }
     };
     format!("{line}\n")
 }
 
-/// The compact revisions of a cluster, by the revision from which each was known to be true.
+/// The compact revisions of a cluster, keyed by the revision from which each is known to apply.
 #[derive(Debug, Default)]
-pub(crate) struct Compactions(BTreeMap<Revision, Revision>);
+pub(crate) struct CompactionLog(BTreeMap<Revision, Revision>);
 
-impl Compactions {
-    /// Notes that history was dropped up to `compacted` when the cluster came to `from`.
-    pub(crate) fn note(&mut self, from: Revision, compacted: Revision) {
-        if self.at(from).is_none_or(|known| known < compacted) {
+impl CompactionLog {
+    /// Records that the cluster had been compacted up to `compacted` when it reached revision
+    /// `from`.
+    pub(crate) fn record(&mut self, from: Revision, compacted: Revision) {
+        if self.at_revision(from).is_none_or(|recorded| recorded < compacted) {
             self.0.insert(from, compacted);
         }
-        if self.0.len() > MOST_COMPACTIONS {
+        if self.0.len() > MAX_COMPACTIONS {
             self.0.pop_first();
         }
     }
 
-    /// Asks a member up to where the cluster has dropped history. Where that is not known, a moment
-    /// has more. Gives whether it is new.
-    pub(crate) async fn ask(&mut self, client: &Client) -> Result<bool, Error> {
-        let before = self.last();
-        let compacted = client.compact_revision(before).await.unwrap_or_default();
-        let Some(compacted) = compacted.filter(|compacted| Some(*compacted) > before) else {
+    /// Fetches the compact revision from a member, and returns `true` if it has advanced.
+    ///
+    /// A failure to fetch it is ignored, because the only effect is that a recovery point keeps
+    /// more revision history.
+    pub(crate) async fn refresh(&mut self, client: &Client) -> Result<bool, Error> {
+        let previous = self.latest();
+        let compacted = client.compact_revision(previous).await.unwrap_or_default();
+        let Some(compacted) = compacted.filter(|compacted| Some(*compacted) > previous) else {
             return Ok(false);
         };
-        // At that revision itself, somebody may have seen more.
+
+        // The compaction applies from the next revision, because a client may still have read the
+        // uncompacted history at the current one.
         let current = client.current_revision().await?;
-        self.note(Revision(current.0.saturating_add(1)), compacted);
+        self.record(Revision(current.0.saturating_add(1)), compacted);
         Ok(true)
     }
 
-    /// The newest one.
-    pub(crate) fn last(&self) -> Option<Revision> {
+    /// Returns the most recent compact revision.
+    pub(crate) fn latest(&self) -> Option<Revision> {
         self.0.last_key_value().map(|(_, compacted)| *compacted)
     }
 
-    /// The one that the cluster had at a revision.
-    pub(crate) fn at(&self, revision: Revision) -> Option<Revision> {
+    /// Returns the compact revision that applied at `revision`.
+    pub(crate) fn at_revision(&self, revision: Revision) -> Option<Revision> {
         self.0.range(..=revision).next_back().map(|(_, compacted)| *compacted)
     }
 
-    /// Lines for a segment: what was true when it began, and what came within it.
-    pub(crate) fn lines(&self, first: Revision, last: Revision) -> String {
-        let begun = self.0.range(..=first).next_back().map_or(first, |(from, _)| *from);
-        let within = self.0.range(begun..).take_while(|(from, _)| **from <= last);
+    /// Returns the JSON lines for a segment: the compact revision at `first`, and each later
+    /// compaction up to `last`.
+    pub(crate) fn metadata_lines(&self, first: Revision, last: Revision) -> String {
+        let start = self.0.range(..=first).next_back().map_or(first, |(from, _)| *from);
+        let within = self.0.range(start..).take_while(|(from, _)| **from <= last);
         let line = |(from, compacted)| {
             let line = json!({ "at": from, "compacted": compacted });
             format!("{line}\n")
@@ -122,49 +132,61 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_says_what_was_true_when_it_began_and_what_changed_in_it() {
-        let mut known = Compactions::default();
+    fn segment_metadata_has_initial_and_later_compactions() {
+        let mut log = CompactionLog::default();
         for (from, compacted) in [(10, 3), (20, 3), (30, 25), (40, 25), (50, 45)] {
-            known.note(Revision(from), Revision(compacted));
+            log.record(Revision(from), Revision(compacted));
         }
-        assert_eq!(known.last(), Some(Revision(45)));
-        // First and last revision, and the compact revisions at 9, 15, 30, 49 and 60.
-        for (first, last, want) in [
+        assert_eq!(log.latest(), Some(Revision(45)));
+
+        // The segment's first and last revision, and the expected compact revisions at 9, 15, 30,
+        // 49 and 60.
+        for (first, last, expected) in [
             (1, 9, [None, None, None, None, None]),
             (1, 30, [None, Some(3), Some(25), Some(25), Some(25)]),
             (12, 60, [None, Some(3), Some(25), Some(25), Some(45)]),
             (31, 49, [None, None, Some(25), Some(25), Some(25)]),
         ] {
             let mut metadata = SegmentMetadata::default();
-            let lines = known.lines(Revision(first), Revision(last));
-            metadata.read(format!("S{lines}").as_bytes());
-            let found = [9, 15, 30, 49, 60].map(|at| metadata.compactions.at(Revision(at)));
-            assert_eq!(found, want.map(|one| one.map(Revision)), "{first} to {last}: {lines}");
+            let lines = log.metadata_lines(Revision(first), Revision(last));
+            metadata.read_block(format!("S{lines}").as_bytes());
+            let actual = [9, 15, 30, 49, 60]
+                .map(|revision| metadata.compactions.at_revision(Revision(revision)));
+            assert_eq!(
+                actual,
+                expected.map(|revision| revision.map(Revision)),
+                "{first} to {last}: {lines}"
+            );
         }
     }
 
     #[test]
-    fn an_ended_lease_does_not_replace_a_recorded_ttl() {
+    fn ended_lease_does_not_replace_recorded_ttl() {
         let states =
             [(1, LeaseState::Granted(900)), (1, LeaseState::Ended), (2, LeaseState::Ended)];
-        let lines = states.map(|(id, state)| lease(Revision(7), id, state)).concat();
+        let lines = states.map(|(id, state)| lease_line(Revision(7), id, state)).concat();
 
         let mut metadata = SegmentMetadata::default();
-        metadata.read(format!("S{lines}").as_bytes());
+        metadata.read_block(format!("S{lines}").as_bytes());
 
         assert_eq!(metadata.leases, BTreeMap::from([(1, 900)]));
         assert_eq!(metadata.ended_leases, BTreeSet::from([1, 2]));
     }
 
     #[test]
-    fn what_is_no_line_of_ours_is_passed_over() {
+    fn other_blocks_and_invalid_lines_are_ignored() {
         let mut metadata = SegmentMetadata::default();
-        metadata.read(b"R{\"at\":1,\"compacted\":1}");
-        let lease = lease(Revision(7), -2, LeaseState::Granted(60));
-        metadata.read(format!("S\n{{\n[]\n{{\"at\":\"x\",\"compacted\":1}}\n{lease}\n").as_bytes());
+        metadata.read_block(b"R{\"at\":1,\"compacted\":1}");
+        let lease = lease_line(Revision(7), -2, LeaseState::Granted(60));
+        metadata.read_block(
+            format!("S\n{{\n[]\n{{\"at\":\"x\",\"compacted\":1}}\n{lease}\n").as_bytes(),
+        );
         assert_eq!(metadata.leases, BTreeMap::from([(-2, 60)]));
-        assert_eq!(metadata.compactions.last(), None);
-        (0..5000).for_each(|at| metadata.compactions.note(Revision(at), Revision(at)));
-        assert_eq!(metadata.compactions.0.len(), MOST_COMPACTIONS);
+        assert_eq!(metadata.compactions.latest(), None);
+
+        for revision in 0..5000 {
+            metadata.compactions.record(Revision(revision), Revision(revision));
+        }
+        assert_eq!(metadata.compactions.0.len(), MAX_COMPACTIONS);
     }
 }

@@ -1,4 +1,4 @@
-//! A moment of a cluster: how people name it, and what is known of it when it was found.
+//! Types that name a recovery point and describe how to restore it.
 
 use std::fmt;
 
@@ -11,22 +11,24 @@ use crate::backup::import::TakenAt;
 
 pub use crate::setup::trust::known::NextChange;
 
-/// How long a state that was lost is told of where the cluster has come farther since.
-const TOLD: TimeDelta = TimeDelta::days(1);
+/// The time for which a rollback is still reported even if the cluster has passed the lost
+/// revision.
+const ROLLBACK_WARNING_PERIOD: TimeDelta = TimeDelta::days(1);
 
-/// A moment as a person names it.
+/// A recovery point as specified by the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MomentName {
-    /// The newest that is archived.
+    /// The newest archived recovery point.
     Now,
-    /// A revision.
+    /// The state at a specific revision.
     Revision(Revision),
     /// The last revision at or before a time.
     At(DateTime<Utc>),
 }
 
 impl MomentName {
-    /// The moment that a name means, where it means one: `latest` and ids are snapshots.
+    /// Returns the recovery point that `name` refers to, or `None` if `name` is `latest` or a
+    /// snapshot ID.
     #[must_use]
     pub fn of(name: &SnapshotName) -> Option<Self> {
         let revision = name.revision().map(Self::Revision);
@@ -48,32 +50,34 @@ impl fmt::Display for MomentName {
     }
 }
 
-/// A moment that was found.
+/// A recovery point that has been located in the repository.
 #[derive(Debug, Clone)]
 pub struct FoundMoment {
-    /// As it was asked for.
+    /// The name by which the recovery point was requested.
     pub name: MomentName,
-    /// The history that has it.
+    /// The timeline that contains the recovery point.
     pub history: HistoryId,
-    /// Its revision.
+    /// The revision of the recovery point.
     pub revision: Revision,
-    /// The snapshot before it.
+    /// The snapshot from which the recovery point is rebuilt.
     pub base: SnapshotId,
-    /// When that revision was archived; absent where it is that of the snapshot.
+    /// The time at which the revision was archived. `None` if the revision comes from the snapshot
+    /// itself, or if the time is unreadable.
     pub at: Option<DateTime<Utc>>,
-    /// Where a time was asked for: when the next change was received.
+    /// The change that follows the recovery point. Set only if the point was requested by time.
     pub next: Option<NextChange>,
-    /// The newest revision of the archive.
+    /// The newest revision in the archive.
     pub newest: Revision,
-    /// Of the newest moment: the last change before the cluster was set back, where it was.
+    /// The last change before the cluster was rolled back, if it was. Set only for the newest
+    /// recovery point.
     pub set_back: Option<LastChange>,
-    /// What leads from the snapshot to it.
+    /// The segments to replay on the base snapshot, in order.
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
 }
 
 impl FoundMoment {
-    /// The moment of a snapshot.
-    pub(super) const fn of_snapshot(
+    /// Creates the recovery point at the revision of snapshot `base`, which needs no segments.
+    pub(super) const fn from_snapshot(
         history: HistoryId,
         base: SnapshotId,
         name: MomentName,
@@ -91,7 +95,8 @@ impl FoundMoment {
         }
     }
 
-    /// Its name for ever: `now` is another moment tomorrow.
+    /// Returns a name that always refers to this recovery point. `now` is replaced with the
+    /// revision, because its meaning changes over time.
     #[must_use]
     pub fn lasting_name(&self) -> MomentName {
         match self.name {
@@ -100,19 +105,20 @@ impl FoundMoment {
         }
     }
 
-    /// How many segments lead from the snapshot to it.
+    /// Returns the number of segments to replay on the base snapshot.
     #[must_use]
     pub const fn segments(&self) -> usize {
         self.segments.len()
     }
 
-    /// Bytes of the changes since the snapshot.
+    /// Returns the total size in bytes of the records in the segments to replay.
     #[must_use]
     pub fn changed_bytes(&self) -> u64 {
         self.segments.iter().map(|(_, head)| head.sum.bytes).fold(0, u64::saturating_add)
     }
 
-    /// What the manifest of a snapshot that is made of this moment names as its source.
+    /// Returns the source description for the manifest of a snapshot that is created from this
+    /// recovery point.
     #[must_use]
     pub fn label(&self) -> String {
         if self.is_cut_back() {
@@ -122,20 +128,20 @@ impl FoundMoment {
         }
     }
 
-    /// Whether it comes out of a snapshot that was taken later.
+    /// Returns `true` if the recovery point is extracted from a snapshot with a later revision.
     #[must_use]
     pub fn is_cut_back(&self) -> bool {
         self.base.revision() > self.revision
     }
 
-    /// When a snapshot that is made of it counts as taken.
+    /// Returns the time to record for a snapshot that is created from this recovery point.
     #[must_use]
     pub fn taken_at(&self) -> TakenAt {
         TakenAt::Said(self.at.unwrap_or_else(|| self.base.time()))
     }
 
-    /// Says that the cluster was set back, where it was: the newest moment may not be what somebody
-    /// wants who has lost it.
+    /// Returns a warning if the cluster was rolled back, because the user may want the state from
+    /// before the rollback rather than the newest one.
     pub(crate) fn set_back_warning(&self) -> Option<Notice> {
         let lost = self.set_back?;
         Some(NoticeKind::RevisionWentBack.with(format!(
@@ -147,29 +153,31 @@ impl FoundMoment {
     }
 }
 
-/// The last change that is archived.
+/// The last archived change of a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastChange {
-    /// The etcd cluster.
+    /// The ID of the etcd cluster in which the change was made.
     pub cluster_id: ClusterId,
-    /// Its revision.
+    /// The revision of the change.
     pub revision: Revision,
-    /// When it was received.
+    /// The time at which the change was received.
     pub at: DateTime<Utc>,
 }
 
 impl LastChange {
-    /// Whether somebody must still hear of this state, which was lost, of a cluster that has
-    /// reached a revision since.
+    /// Returns `true` if the loss of this change in a rollback should still be reported: the
+    /// cluster, now at revision `reached`, is still behind the change, or the change is less than a
+    /// day old.
     #[must_use]
     pub fn is_told(&self, reached: Option<Revision>, now: DateTime<Utc>) -> bool {
-        Some(self.revision) > reached || now - self.at < TOLD
+        Some(self.revision) > reached || now - self.at < ROLLBACK_WARNING_PERIOD
     }
 
-    /// The name of this moment, for whoever saves this etcd cluster now.
+    /// Returns the name that selects this change as a recovery point, given the ID of the etcd
+    /// cluster that is currently backed up.
     #[must_use]
-    pub fn name(&self, own: ClusterId) -> String {
-        if self.cluster_id == own {
+    pub fn name(&self, current_cluster: ClusterId) -> String {
+        if self.cluster_id == current_cluster {
             MomentName::At(self.at).to_string()
         } else {
             format!("{}@{}", MomentName::Now, self.cluster_id)

@@ -1,4 +1,4 @@
-//! Which moments can be restored: those of snapshots, and all where the changes are archived.
+//! Computes the periods that can be restored from snapshots and archived changes.
 
 use std::ops::Range;
 
@@ -10,70 +10,80 @@ use etcdr_schemas::report::{
 use etcdr_schemas::stream::{HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
-use super::base_snapshots::goes_on;
+use super::base_snapshots::is_continuation;
 use super::recovery_point::LastChange;
 use super::survey::SurveyedHistory;
-use super::timeline_records::record;
-use super::timelines::{Follows, History, in_order};
+use super::timeline_records::resolve_record;
+use super::timelines::{Timeline, Transition, sort_chronologically};
 use crate::setup::trust::known::{KnownCluster, Reader, Unread};
 
-/// Puts snapshots and archived changes in order of time. Snapshots that are damaged or have no
-/// believable time are left out, and so are changes that no snapshot leads to.
+/// Returns the restorable periods, the individual snapshots and the gaps in chronological order.
+/// Excludes snapshots that are corrupt or have no plausible time, and changes without a base
+/// snapshot.
 #[must_use]
 pub fn timeline(
     snapshots: &[SnapshotSummary],
     histories: &[SurveyedHistory],
 ) -> Vec<TimelinePeriod> {
-    let usable = |one: &&SnapshotSummary| {
-        one.damaged.is_none() && !one.dated_ahead && one.taken_at.is_some()
+    let is_usable = |snapshot: &&SnapshotSummary| {
+        snapshot.damaged.is_none() && !snapshot.dated_ahead && snapshot.taken_at.is_some()
     };
-    let mut ids: Vec<SnapshotId> = snapshots.iter().filter(usable).map(|one| one.id).collect();
+    let mut ids: Vec<SnapshotId> =
+        snapshots.iter().filter(is_usable).map(|snapshot| snapshot.id).collect();
     ids.sort_unstable();
-    // A history without a change yet ends the gap before it, and is no more than its snapshot.
-    let all = covered(&ids, histories, |_| true);
-    let mut periods = covered(&ids, histories, has_changes);
-    let later: Vec<_> = snapshots.iter().filter(usable).filter(|one| !one.imported).collect();
-    let gaps = gaps(&all).into_iter().map(|gap| {
-        let replaced = |one: &SurveyedHistory| {
-            let apart = one.record.after.as_ref().is_some_and(|after| after.apart);
-            apart && (gap.from..=gap.to).contains(&one.record.base.time())
+
+    // A timeline without changes still ends the preceding gap, but is listed only as its snapshot.
+    let all_periods = restorable_periods(&ids, histories, |_| true);
+    let mut periods = restorable_periods(&ids, histories, has_changes);
+
+    let member_snapshots: Vec<_> =
+        snapshots.iter().filter(is_usable).filter(|snapshot| !snapshot.imported).collect();
+    let gaps = find_gaps(&all_periods).into_iter().map(|gap| {
+        let diverged_in_gap = |history: &SurveyedHistory| {
+            let apart = history.record.after.as_ref().is_some_and(|after| after.apart);
+            apart && (gap.from..=gap.to).contains(&history.record.base.time())
         };
-        let set_back = histories.iter().any(replaced);
-        let (first, last) = still_held(&gap, &all, &later).filter(|_| !set_back).unzip();
+        let set_back = histories.iter().any(diverged_in_gap);
+        let (first, last) = revisions_in_next_snapshot(&gap, &all_periods, &member_snapshots)
+            .filter(|_| !set_back)
+            .unzip();
         TimelinePeriod { first, last, set_back, ..gap }
     });
     periods.extend(gaps.collect::<Vec<_>>());
+
     for id in ids {
-        let holds = |period: &&mut TimelinePeriod| {
+        let contains_snapshot = |period: &&mut TimelinePeriod| {
             period.kind == PeriodKind::Changes && (period.from..=period.to).contains(&id.time())
         };
-        match periods.iter_mut().find(holds) {
+        match periods.iter_mut().find(contains_snapshot) {
             Some(period) => period.snapshots.push(id),
             None => {
                 let revisions = Some((id.revision(), id.revision()));
-                let one = period(PeriodKind::Snapshot, id.time(), id.time(), revisions);
-                periods.push(TimelinePeriod { snapshots: vec![id], ..one });
+                let snapshot_period =
+                    new_period(PeriodKind::Snapshot, id.time(), id.time(), revisions);
+                periods.push(TimelinePeriod { snapshots: vec![id], ..snapshot_period });
             }
         }
     }
+
     periods.sort_by_key(|period| (period.from, period.to));
     periods
 }
 
-/// Notes which moments were restored by drills that proved it.
+/// Adds the revisions that successful drills restored to the periods that contain them.
 pub fn note_drills(periods: &mut [TimelinePeriod], drills: &DrillHistory) {
     for restored in drills.drills.iter().filter_map(|drill| Some(&drill.proven.as_ref()?.snapshot))
     {
         let DrilledSnapshot { id, moment, revision, taken_at, .. } = restored;
-        let at = if moment.is_some() { *taken_at } else { Some(id.time()) };
-        let of = |period: &&mut TimelinePeriod| {
+        let time = if moment.is_some() { *taken_at } else { Some(id.time()) };
+        let contains_drill = |period: &&mut TimelinePeriod| {
             let revisions = period.first.zip(period.last).map(|(first, last)| first..=last);
             let times = period.from - TimeDelta::seconds(1)..=period.to;
             period.kind != PeriodKind::Gap
                 && revisions.is_some_and(|revisions| revisions.contains(revision))
-                && at.is_some_and(|at| times.contains(&at))
+                && time.is_some_and(|time| times.contains(&time))
         };
-        if let Some(period) = periods.iter_mut().find(of)
+        if let Some(period) = periods.iter_mut().find(contains_drill)
             && !period.drilled.contains(revision)
         {
             period.drilled.push(*revision);
@@ -81,71 +91,83 @@ pub fn note_drills(periods: &mut [TimelinePeriod], drills: &DrillHistory) {
     }
 }
 
-/// Histories of which [`archived_times`] tells.
-const MOST_HISTORIES: usize = 50;
+/// The maximum number of timelines that [`archived_times`] includes.
+const MAX_TIMELINES: usize = 50;
 
-/// Damaged segments that it passes over.
-const MOST_DAMAGED: usize = 16;
+/// The maximum number of segments that are tried at each end of a timeline to find an intact
+/// header.
+const MAX_SEGMENT_READS: usize = 16;
 
-/// What [`archived_times`] finds.
+/// A summary of the restorable periods of a cluster, returned by [`archived_times`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchivedTimes {
-    /// The times of which every second can be restored, and the gaps between them, in order.
+    /// The periods in which every second can be restored, and the gaps between them, in order.
     pub periods: Vec<TimelinePeriod>,
-    /// The etcd cluster of the newest history, and the last change before it was set back, or began
-    /// with nothing.
+    /// If the cluster was rolled back or restarted without data: the etcd cluster ID of the newest
+    /// timeline, and the last change before the loss.
     pub lost: Option<(ClusterId, LastChange)>,
 }
 
-/// The times of which every second can be restored, as the first and the last segment of each
-/// history say, and the gaps between histories. It reads few objects, so that an agent can ask
-/// often; [`timeline`] also finds what is missing within a history.
+/// Returns the periods in which every second can be restored, and the gaps between timelines.
+///
+/// Reads only the first and last segment header of each timeline, so that an agent can call it
+/// often. Unlike [`timeline`], it does not detect gaps within a timeline.
 ///
 /// # Errors
-/// When the store does not answer.
+/// Fails if the storage backend is unavailable.
 pub async fn archived_times(
     repository: &Repository,
     cluster: &ClusterName,
     snapshots: &[SnapshotId],
 ) -> Result<ArchivedTimes, RepositoryError> {
-    let none = Identities::none();
-    let reader = Reader::new(repository, cluster, &none);
-    // What is there does not depend on the time.
-    let mut known = reader.nothing(DateTime::<Utc>::MIN_UTC);
-    reader.decide(&mut known, |known| times_of(known, snapshots)).await
+    let no_identities = Identities::none();
+    let reader = Reader::new(repository, cluster, &no_identities);
+    // The result does not depend on the current time.
+    let mut cache = reader.nothing(DateTime::<Utc>::MIN_UTC);
+    reader.decide(&mut cache, |cache| compute_archived_times(cache, snapshots)).await
 }
 
-fn times_of(known: &KnownCluster, snapshots: &[SnapshotId]) -> Result<ArchivedTimes, Unread> {
-    let newest = known.histories()?.iter().rev().take(MOST_HISTORIES);
+fn compute_archived_times(
+    cache: &KnownCluster,
+    snapshots: &[SnapshotId],
+) -> Result<ArchivedTimes, Unread> {
+    let newest = cache.histories()?.iter().rev().take(MAX_TIMELINES);
     let parts = Unread::all(newest.map(|id| {
-        let Some(found) = record(known, *id)? else { return Ok(None) };
-        let part = ends_of(known, &found.record)?;
-        Ok(Some((found.record, part)))
+        let Some(resolved) = resolve_record(cache, *id)? else { return Ok(None) };
+        let part = timeline_range(cache, &resolved.record)?;
+        Ok(Some((resolved.record, part)))
     }))?;
+
     let mut parts: Vec<_> = parts.into_iter().flatten().collect();
-    in_order(&mut parts, |(record, _)| record);
+    sort_chronologically(&mut parts, |(record, _)| record);
     let records: Vec<_> = parts.iter().map(|(record, _)| record).collect();
-    let histories = History::of(&records);
-    let (mut all, mut periods) = (Vec::new(), Vec::new());
-    for (history, (_, part)) in histories.iter().zip(&parts) {
-        let period = changes(part, history, snapshots);
+    let timelines = Timeline::from_records(&records);
+
+    let mut all_periods = Vec::new();
+    let mut periods = Vec::new();
+    for (timeline, (_, part)) in timelines.iter().zip(&parts) {
+        let period = restorable_period(part, timeline, snapshots);
         periods.extend(period.clone().filter(|_| has_changes(part)));
-        all.extend(period);
+        all_periods.extend(period);
     }
-    periods.extend(gaps(&all));
+
+    periods.extend(find_gaps(&all_periods));
     periods.sort_by_key(|period| (period.from, period.to));
     let parts: Vec<_> = parts.into_iter().map(|(_, part)| part).collect();
-    Ok(ArchivedTimes { periods, lost: lost(&histories, &parts) })
+    Ok(ArchivedTimes { periods, lost: find_rollback(&timelines, &parts) })
 }
 
-/// What a history has, as its first and its last segment say.
-fn ends_of(known: &KnownCluster, record: &HistoryRecord) -> Result<StreamPart, Unread> {
-    let (history, listed) = (record.history, known.segments(record.history)?);
-    let ends = [first_readable(known, listed.iter()), first_readable(known, listed.iter().rev())];
+/// Returns the range of a timeline, based only on its first and last segment.
+fn timeline_range(cache: &KnownCluster, record: &HistoryRecord) -> Result<StreamPart, Unread> {
+    let history = record.history;
+    let listed = cache.segments(history)?;
+    let ends =
+        [first_intact_head(cache, listed.iter()), first_intact_head(cache, listed.iter().rev())];
     let ends = Unread::all(ends)?;
     let [Some(oldest), Some(newest)] = ends[..] else {
         return Ok(StreamPart::none(history, record.base));
     };
+
     let follows_base = oldest.first.0 - 1 <= record.base.revision().0;
     Ok(StreamPart {
         history,
@@ -158,49 +180,51 @@ fn ends_of(known: &KnownCluster, record: &HistoryRecord) -> Result<StreamPart, U
     })
 }
 
-/// The first head that is whole, and signed as it must be.
-fn first_readable<'a>(
-    known: &'a KnownCluster,
+/// Returns the first segment header that is intact and has any required signature.
+fn first_intact_head<'a>(
+    cache: &'a KnownCluster,
     listed: impl Iterator<Item = &'a ListedSegment>,
 ) -> Result<Option<&'a SegmentHead>, Unread> {
-    for one in listed.take(MOST_DAMAGED) {
-        if let Ok(head) = known.head(one)? {
+    for segment in listed.take(MAX_SEGMENT_READS) {
+        if let Ok(head) = cache.head(segment)? {
             return Ok(Some(head));
         }
     }
     Ok(None)
 }
 
-fn lost(histories: &[History], parts: &[StreamPart]) -> Option<(ClusterId, LastChange)> {
-    let own = histories.last()?.id.cluster_id;
-    let befores = parts.iter().zip(histories.iter().skip(1));
-    for (part, history) in befores.rev() {
+/// Returns the current etcd cluster ID and the last change before the most recent rollback, unless
+/// the cluster has been restored since.
+fn find_rollback(timelines: &[Timeline], parts: &[StreamPart]) -> Option<(ClusterId, LastChange)> {
+    let current_id = timelines.last()?.id.cluster_id;
+    let transitions = parts.iter().zip(timelines.iter().skip(1));
+    for (part, timeline) in transitions.rev() {
         let cluster_id = part.history.cluster_id;
         let last = LastChange { cluster_id, revision: part.last, at: part.to };
-        match Follows::of(history, &last) {
-            Follows::On => {}
-            Follows::Restored => break,
-            Follows::SetBack => return Some((own, last)),
+        match Transition::classify(timeline, &last) {
+            Transition::Continued => {}
+            Transition::Restored => break,
+            Transition::RolledBack => return Some((current_id, last)),
         }
     }
     None
 }
 
-/// What lies between periods that are in order.
-fn gaps(periods: &[TimelinePeriod]) -> Vec<TimelinePeriod> {
+/// Returns the gaps between `periods`, which must be in chronological order.
+fn find_gaps(periods: &[TimelinePeriod]) -> Vec<TimelinePeriod> {
     let mut gaps = Vec::new();
     let mut covered_until = None;
     for next in periods {
         if let Some(from) = covered_until.filter(|until| *until < next.from) {
-            gaps.push(period(PeriodKind::Gap, from, next.from, None));
+            gaps.push(new_period(PeriodKind::Gap, from, next.from, None));
         }
         covered_until = covered_until.max(Some(next.to));
     }
     gaps
 }
 
-/// The revisions of a gap that the snapshot after it still has.
-fn still_held(
+/// Returns the range of revisions in `gap` that the next snapshot still contains.
+fn revisions_in_next_snapshot(
     gap: &TimelinePeriod,
     periods: &[TimelinePeriod],
     snapshots: &[&SnapshotSummary],
@@ -208,88 +232,98 @@ fn still_held(
     let before = periods.iter().find(|period| period.to == gap.from)?.last?;
     let after = periods.iter().find(|period| period.from == gap.to)?.first?;
     let last = Revision(after.0 - 1);
-    let later = |one: &&&SnapshotSummary| one.id.time() >= gap.from && one.revision >= last;
-    let next = snapshots.iter().filter(later).min_by_key(|one| one.id.time())?;
-    let earlier = |one: &&&SnapshotSummary| one.id.time() <= gap.from && one.revision <= before;
-    let base = snapshots.iter().filter(earlier).max_by_key(|one| one.revision)?;
-    if !goes_on((base.revision, base.raft_index), (next.revision, next.raft_index)) {
+
+    let is_later =
+        |snapshot: &&&SnapshotSummary| snapshot.id.time() >= gap.from && snapshot.revision >= last;
+    let next = snapshots.iter().filter(is_later).min_by_key(|snapshot| snapshot.id.time())?;
+    let is_earlier = |snapshot: &&&SnapshotSummary| {
+        snapshot.id.time() <= gap.from && snapshot.revision <= before
+    };
+    let base = snapshots.iter().filter(is_earlier).max_by_key(|snapshot| snapshot.revision)?;
+
+    if !is_continuation((base.revision, base.raft_index), (next.revision, next.raft_index)) {
         return None;
     }
     let first = next.compact_revision.unwrap_or_default().max(Revision(before.0 + 1));
     (first <= last).then_some((first, last))
 }
 
-/// One of all seconds that can be restored; `chance` is a random number. `None` where there is no
-/// such second.
+/// Selects one of the restorable seconds using the random number `random`. Returns `None` if no
+/// second can be restored.
 #[must_use]
 pub fn any_second(
     snapshots: &[SnapshotId],
     histories: &[SurveyedHistory],
-    chance: u64,
+    random: u64,
 ) -> Option<DateTime<Utc>> {
-    choose(&covered(snapshots, histories, has_changes), chance)
+    choose_second(&restorable_periods(snapshots, histories, has_changes), random)
 }
 
-fn choose(periods: &[TimelinePeriod], chance: u64) -> Option<DateTime<Utc>> {
-    // Whole seconds only: from the first that begins in a period.
+fn choose_second(periods: &[TimelinePeriod], random: u64) -> Option<DateTime<Utc>> {
+    // Count only whole seconds, starting with the first one that begins within the period.
     let seconds = |period: &TimelinePeriod| {
         let first = (period.from - TimeDelta::nanoseconds(1)).timestamp().saturating_add(1);
         first..period.to.timestamp().saturating_add(1)
     };
     let count = |range: &Range<i64>| u64::try_from(range.end - range.start).unwrap_or(0);
-    let all: Vec<_> = periods.iter().map(seconds).collect();
-    let mut at = chance.checked_rem(all.iter().map(count).sum())?;
-    for range in &all {
-        match at.checked_sub(count(range)) {
-            Some(rest) => at = rest,
-            None => return DateTime::from_timestamp(range.start + i64::try_from(at).ok()?, 0),
+    let ranges: Vec<_> = periods.iter().map(seconds).collect();
+
+    let mut offset = random.checked_rem(ranges.iter().map(count).sum())?;
+    for range in &ranges {
+        match offset.checked_sub(count(range)) {
+            Some(rest) => offset = rest,
+            None => return DateTime::from_timestamp(range.start + i64::try_from(offset).ok()?, 0),
         }
     }
     None
 }
 
-/// Whether there is more than the snapshot that a history begins with.
+/// Returns `true` if `part` contains more than the timeline's base snapshot.
 const fn has_changes(part: &StreamPart) -> bool {
     part.segments > 0
 }
 
-/// The times of which every moment can be restored.
-fn covered(
+/// Returns the fully restorable periods of the ranges that `include` selects.
+fn restorable_periods(
     snapshots: &[SnapshotId],
     histories: &[SurveyedHistory],
-    wanted: fn(&StreamPart) -> bool,
+    include: fn(&StreamPart) -> bool,
 ) -> Vec<TimelinePeriod> {
-    let records: Vec<_> = histories.iter().map(|one| &one.record).collect();
+    let records: Vec<_> = histories.iter().map(|history| &history.record).collect();
     let mut periods = Vec::new();
-    for (history, line) in histories.iter().zip(History::of(&records)) {
-        for part in history.parts().iter().filter(|part| wanted(part)) {
-            let within = |held: &&Revision| (part.first..=part.last).contains(held);
-            let held = history.held.iter().filter(within).copied().collect();
-            periods
-                .extend(changes(part, &line, snapshots).map(|one| TimelinePeriod { held, ..one }));
+    for (history, timeline) in histories.iter().zip(Timeline::from_records(&records)) {
+        for part in history.parts().iter().filter(|part| include(part)) {
+            let is_within = |held: &&Revision| (part.first..=part.last).contains(held);
+            let held = history.held.iter().filter(is_within).copied().collect();
+            let period = restorable_period(part, &timeline, snapshots);
+            periods.extend(period.map(|period| TimelinePeriod { held, ..period }));
         }
     }
     periods
 }
 
-/// The moments of a part, from the first snapshot that leads to it.
-fn changes(
+/// Returns the restorable period of `part`, which starts at its oldest usable snapshot. Returns
+/// `None` if `part` has no base snapshot.
+fn restorable_period(
     part: &StreamPart,
-    history: &History,
+    timeline: &Timeline,
     snapshots: &[SnapshotId],
 ) -> Option<TimelinePeriod> {
-    let snapshots = history.window().of(snapshots);
-    let leads = |id: &&SnapshotId| (part.first.0 - 1..=part.last.0).contains(&id.revision().0);
-    let base = snapshots.iter().filter(leads).min_by_key(|id| id.revision())?;
+    let snapshots = timeline.window().select(snapshots);
+    let is_usable_base =
+        |id: &&SnapshotId| (part.first.0 - 1..=part.last.0).contains(&id.revision().0);
+    let base = snapshots.iter().filter(is_usable_base).min_by_key(|id| id.revision())?;
+
     let from = if base.revision() <= part.first { part.from } else { base.time() };
     let revisions = Some((base.revision().max(part.first), part.last));
-    // No change is missing before a history that begins at a revision of this part.
-    let next = history.continued_by.filter(|next| next.revision() <= part.last);
+
+    // If the next timeline starts at a revision within this part, the period extends to its start.
+    let next = timeline.continued_by.filter(|next| next.revision() <= part.last);
     let to = part.until.unwrap_or(part.to).max(from).max(next.map_or(from, |next| next.time()));
-    Some(period(PeriodKind::Changes, from, to, revisions))
+    Some(new_period(PeriodKind::Changes, from, to, revisions))
 }
 
-fn period(
+fn new_period(
     kind: PeriodKind,
     from: DateTime<Utc>,
     to: DateTime<Utc>,
@@ -314,13 +348,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_second_that_is_covered_can_be_chosen_and_no_other() {
-        let at = |millis: i64| DateTime::from_timestamp_millis(millis).unwrap();
-        let of = |(from, to)| period(PeriodKind::Changes, at(from), at(to), None);
-        let periods = [(1_000, 2_999), (5_100, 5_900), (7_500, 9_000)].map(of);
-        let chosen = |chance| choose(&periods, chance).map(|time| time.timestamp());
+    fn only_whole_covered_seconds_are_chosen() {
+        let from_millis = |millis: i64| DateTime::from_timestamp_millis(millis).unwrap();
+        let to_period =
+            |(from, to)| new_period(PeriodKind::Changes, from_millis(from), from_millis(to), None);
+        let periods = [(1_000, 2_999), (5_100, 5_900), (7_500, 9_000)].map(to_period);
+        let chosen = |random| choose_second(&periods, random).map(|time| time.timestamp());
         assert_eq!([0, 1, 2, 3, 4, 7].map(chosen), [1, 2, 8, 9, 1, 9].map(Some));
-        assert_eq!(choose(&periods[1..2], 7), None);
-        assert_eq!(choose(&[], 7), None);
+        assert_eq!(choose_second(&periods[1..2], 7), None);
+        assert_eq!(choose_second(&[], 7), None);
     }
 }

@@ -1,233 +1,259 @@
-//! How far a history reaches, and which revision was there at a time.
+//! Determines how far a timeline extends, and maps a time to a revision.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{SegmentHead, SegmentKind};
 
-use super::Decided;
+use super::Decision;
 use super::base_snapshots::has_common_rows;
 use super::recovery_point::{MomentName, NextChange};
-use super::timelines::History;
+use super::timelines::Timeline;
 use crate::Error;
 use crate::setup::trust::known::{KnownCluster, Times, Unread, is_damage};
 
-/// Snapshots that are asked whether nothing had changed.
-const MOST_ASKED: usize = 16;
+/// The maximum number of snapshots that are checked to confirm that nothing had changed.
+const MAX_MANIFEST_READS: usize = 16;
 
-/// Segments that are passed over because a clock was ahead when they were written.
-const MOST_WRONG: usize = 8;
+/// The maximum number of segments that are skipped because the writer's clock was ahead.
+const MAX_SKEWED_SEGMENTS: usize = 8;
 
-/// Packs first: they hold more.
-const KINDS: [SegmentKind; 2] = [SegmentKind::Pack, SegmentKind::Live];
+/// The segment kinds in search order. Merged segments come first because they cover more revisions.
+const SEGMENT_KINDS: [SegmentKind; 2] = [SegmentKind::Pack, SegmentKind::Live];
 
-/// When the change of a revision was received.
-enum Change {
+/// The result of looking up the time at which a revision was received.
+enum ReceiveTime {
     Known(NextChange),
-    /// No key opens the segment that has it.
-    Unknown,
-    /// No segment has it.
+    /// No decryption key matches the segment that contains the revision.
+    Undecryptable,
+    /// No segment contains the revision.
     Missing,
 }
 
-/// A revision, and when it was received, where that is known.
-pub(super) type Reached = (Revision, Option<DateTime<Utc>>);
+/// A revision and, if known, the time at which it was received.
+pub(super) type TimedRevision = (Revision, Option<DateTime<Utc>>);
 
-/// The head of the segment that reaches farthest. One that is damaged hides nothing but itself;
-/// whoever wants the newest moment is told.
+/// Returns the header of the intact segment that extends farthest.
+///
+/// # Errors
+/// Fails if `name` is `now` and a newer segment is corrupt. For other names, corrupt segments are
+/// skipped.
 pub(super) fn newest_head<'a>(
-    known: &'a KnownCluster,
+    cache: &'a KnownCluster,
     listed: &[ListedSegment],
     name: MomentName,
-) -> Decided<Option<&'a SegmentHead>> {
-    let (mut damaged, mut newest) = (None::<Revision>, None::<&SegmentHead>);
-    let last_of = |kind| -> Result<_, Unread> {
-        let mut damaged = None::<Revision>;
-        for one in listed.iter().rev().filter(|one| one.kind == kind) {
-            match known.head(one)? {
-                Ok(head) => return Ok((damaged, Some(head))),
-                Err(_) => damaged = damaged.max(Some(one.first)),
+) -> Decision<Option<&'a SegmentHead>> {
+    let mut newest_corrupt = None::<Revision>;
+    let mut newest = None::<&SegmentHead>;
+    let last_intact_head = |kind| -> Result<_, Unread> {
+        let mut newest_corrupt = None::<Revision>;
+        for segment in listed.iter().rev().filter(|segment| segment.kind == kind) {
+            match cache.head(segment)? {
+                Ok(head) => return Ok((newest_corrupt, Some(head))),
+                Err(_) => newest_corrupt = newest_corrupt.max(Some(segment.first)),
             }
         }
-        Ok((damaged, None))
+        Ok((newest_corrupt, None))
     };
-    for (unreadable, head) in Unread::all(KINDS.map(last_of))? {
-        damaged = damaged.max(unreadable);
-        // Short segments may be left beside their pack, also the older ones alone.
-        let farther = |head: &&SegmentHead| newest.is_none_or(|newest| head.last > newest.last);
-        newest = head.filter(farther).or(newest);
+
+    for (corrupt, head) in Unread::all(SEGMENT_KINDS.map(last_intact_head))? {
+        newest_corrupt = newest_corrupt.max(corrupt);
+        // Short segments can remain next to their merged segment, and possibly only the older ones.
+        let is_farther = |head: &&SegmentHead| newest.is_none_or(|newest| head.last > newest.last);
+        newest = head.filter(is_farther).or(newest);
     }
+
     let last = newest.map(|head| head.last);
-    if name == MomentName::Now && damaged > last {
+    if name == MomentName::Now && newest_corrupt > last {
         let wanted = "`now` (the latest archived changes are corrupt)".to_owned();
         return Err(Error::NotCovered { wanted, before: last, after: None }.into());
     }
     Ok(newest)
 }
 
-/// Up to when nothing is missing. A pack is written after the short segments in it, and may know
-/// more.
-pub(super) fn until(
-    known: &KnownCluster,
+/// Returns the time up to which the timeline is known to be complete. A merged segment is written
+/// after its short segments, so its header may have a later time.
+pub(super) fn complete_until(
+    cache: &KnownCluster,
     listed: &[ListedSegment],
     newest: &SegmentHead,
 ) -> Result<DateTime<Utc>, Unread> {
     let until = newest.until.map_or(newest.to, |until| until.max(newest.to));
-    let Some(pack) = listed.iter().rfind(|one| one.kind == SegmentKind::Pack) else {
+    let Some(pack) = listed.iter().rfind(|segment| segment.kind == SegmentKind::Pack) else {
         return Ok(until);
     };
-    let pack = known.head(pack)?.as_ref().ok().filter(|pack| pack.last == newest.last);
-    Ok(pack.and_then(|pack| pack.until).map_or(until, |more| more.max(until)))
+    let pack = cache.head(pack)?.as_ref().ok().filter(|pack| pack.last == newest.last);
+    Ok(pack.and_then(|pack| pack.until).map_or(until, |pack_until| pack_until.max(until)))
 }
 
-/// The last revision at or before a time, and the change after it, of a history that ends with a
-/// revision. Short segments may be left beside a pack, and one of both may have been received late:
-/// what says the most counts.
+/// Returns the last revision at or before `time`, and the change that follows it, in a timeline
+/// that ends at revision `last`.
+///
+/// Short segments can remain next to their merged segment, and either may have received the changes
+/// late. The higher of the two revisions is used.
 pub(super) fn revision_at(
-    known: &KnownCluster,
-    history: &History,
+    cache: &KnownCluster,
+    timeline: &Timeline,
     time: DateTime<Utc>,
     last: Revision,
-) -> Decided<(Reached, Option<NextChange>)> {
-    let listed = known.segments(history.id)?;
-    // Between the snapshot and the first change after it, where there is no other.
-    let mut reached: Reached = (history.base.revision(), None);
-    for kind in KINDS {
-        if let Some((one, head)) = last_begun(known, listed, kind, time)? {
-            let found = reached_in(known, one, head, time)?;
-            reached = if found.0 > reached.0 { found } else { reached };
+) -> Decision<(TimedRevision, Option<NextChange>)> {
+    let listed = cache.segments(timeline.id)?;
+    // Default to the base snapshot, for a time before the first change.
+    let mut reached: TimedRevision = (timeline.base.revision(), None);
+    for kind in SEGMENT_KINDS {
+        if let Some((segment, head)) = last_started_segment(cache, listed, kind, time)? {
+            let candidate = revision_in_segment(cache, segment, head, time)?;
+            if candidate.0 > reached.0 {
+                reached = candidate;
+            }
         }
     }
-    // Times are noted for some changes at once, and the last one may be among them.
+
+    // Several changes can share one recorded time, so the last change may be included already.
     if reached.0 == last {
         return Ok((reached, None));
     }
+
     let next = Revision(reached.0.0 + 1);
-    match change_of(known, listed, next)? {
-        Change::Unknown => Ok((reached, None)),
-        Change::Known(change) if change.late || change.at > time => Ok((reached, Some(change))),
-        // What came next is missing, and may have been there at that time.
-        Change::Known(_) | Change::Missing => {
-            let (wanted, later) = (MomentName::At(time).to_string(), listed.iter());
-            let after = later.map(|one| one.first).filter(|first| *first > next).min();
+    match receive_time(cache, listed, next)? {
+        ReceiveTime::Undecryptable => Ok((reached, None)),
+        ReceiveTime::Known(change) if change.late || change.at > time => {
+            Ok((reached, Some(change)))
+        }
+        // The next change is missing, and may have been made by the requested time.
+        ReceiveTime::Known(_) | ReceiveTime::Missing => {
+            let wanted = MomentName::At(time).to_string();
+            let after =
+                listed.iter().map(|segment| segment.first).filter(|first| *first > next).min();
             let before = reached.1.map(|_| reached.0);
             Err(Error::NotCovered { wanted, before, after }.into())
         }
     }
 }
 
-/// Nothing is archived after the last change, and so a time after it may have had others. A later
-/// snapshot of the same revision shows that it had none.
-pub(super) fn unchanged(
-    known: &KnownCluster,
-    history: &History,
+/// Checks that the cluster was still at revision `last` at `time`, which is after the end of the
+/// archive. Only a later snapshot with the same revision can confirm this.
+pub(super) fn ensure_unchanged(
+    cache: &KnownCluster,
+    timeline: &Timeline,
     (last, until): (Revision, Option<DateTime<Utc>>),
     time: DateTime<Utc>,
-) -> Decided<()> {
-    let window = history.window();
-    let snapshots = known.snapshots()?.ids.iter();
-    let own = snapshots.filter(|id| window.holds(id) || history.continued_by == Some(**id));
-    let later = own.filter(|id| id.revision() == last && id.time() >= time);
-    for id in later.take(MOST_ASKED) {
-        let Ok(loaded) = known.manifest(id)? else { continue };
-        if loaded.manifest.cluster_id == Some(history.id.cluster_id)
-            && has_common_rows(known, history, loaded, last)? != Some(false)
+) -> Decision<()> {
+    let window = timeline.window();
+    let snapshots = cache.snapshots()?.ids.iter();
+    let in_timeline =
+        snapshots.filter(|id| window.contains(id) || timeline.continued_by == Some(**id));
+    let later = in_timeline.filter(|id| id.revision() == last && id.time() >= time);
+    for id in later.take(MAX_MANIFEST_READS) {
+        let Ok(loaded) = cache.manifest(id)? else { continue };
+        if loaded.manifest.cluster_id == Some(timeline.id.cluster_id)
+            && has_common_rows(cache, timeline, loaded, last)? != Some(false)
         {
             return Ok(());
         }
     }
-    let shown = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S UTC").to_string();
+
+    let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S UTC").to_string();
     let why = match until {
-        _ if time > known.now => {
-            format!("that time is in the future; the current time is {}", shown(known.now))
+        _ if time > cache.now => {
+            format!("that time is in the future; the current time is {}", format_time(cache.now))
         }
-        Some(until) => format!("the change archive ends at {}", shown(until)),
+        Some(until) => format!("the change archive ends at {}", format_time(until)),
         None => "no changes have been archived".to_owned(),
     };
     let wanted = format!("{} ({why})", MomentName::At(time));
-    let after = history.ended.map(|ended| ended.revision());
+    let after = timeline.next_base.map(|next_base| next_base.revision());
     Err(Error::NotCovered { wanted, before: Some(last), after }.into())
 }
 
-/// The times of a segment; `None` where it cannot be read.
-pub(super) fn times<'a>(
-    known: &'a KnownCluster,
-    one: &ListedSegment,
-) -> Decided<Option<&'a Times>> {
-    match known.times(one)? {
+/// Returns the receive times of a segment's changes, or `None` if the segment is corrupt or cannot
+/// be decrypted.
+pub(super) fn segment_times<'a>(
+    cache: &'a KnownCluster,
+    segment: &ListedSegment,
+) -> Decision<Option<&'a Times>> {
+    match cache.times(segment)? {
         Ok(times) => Ok(Some(times)),
-        // That it is damaged is told when the moment is built.
-        Err(error) if is_closed(error) || is_damage(error) => Ok(None),
+        // Corruption is reported when the recovery point is built.
+        Err(error) if is_missing_identity(error) || is_damage(error) => Ok(None),
         Err(error) => Err(error.clone().into()),
     }
 }
 
-const fn is_closed(error: &RepositoryError) -> bool {
+const fn is_missing_identity(error: &RepositoryError) -> bool {
     matches!(error, RepositoryError::NoIdentity { .. })
 }
 
-/// The last segment of a kind that begins at or before a time, found by halves: each look costs one
-/// small request.
-fn last_begun<'a>(
-    known: &'a KnownCluster,
+/// Finds the last segment of `kind` that starts at or before `time`. Uses a binary search, because
+/// reading each header costs one request.
+fn last_started_segment<'a>(
+    cache: &'a KnownCluster,
     listed: &'a [ListedSegment],
     kind: SegmentKind,
     time: DateTime<Utc>,
 ) -> Result<Option<(&'a ListedSegment, &'a SegmentHead)>, Unread> {
-    let mut all: Vec<_> = listed.iter().filter(|one| one.kind == kind).collect();
-    let (mut low, mut last) = (0, None);
-    // What was stored before that time was received before it. The store's clock shows that also
-    // where a writer's clock was ahead for a while before.
-    let stored = all.iter().rposition(|one| one.modified <= time);
-    if let Some((at, one)) = stored.and_then(|at| Some((at, *all.get(at)?)))
-        && let Ok(head) = known.head(one)?
+    let mut segments: Vec<_> = listed.iter().filter(|segment| segment.kind == kind).collect();
+    let mut low = 0;
+    let mut best = None;
+
+    // A segment that was stored before `time` was also received before it. The storage backend's
+    // clock shows this even if a writer's clock was ahead for some earlier segments.
+    let last_stored = segments.iter().rposition(|segment| segment.modified <= time);
+    if let Some((index, segment)) =
+        last_stored.and_then(|index| Some((index, *segments.get(index)?)))
+        && let Ok(head) = cache.head(segment)?
         && head.from <= time
     {
-        (low, last) = (at + 1, Some((one, head)));
+        low = index + 1;
+        best = Some((segment, head));
     }
-    for _ in 0..MOST_WRONG {
-        let mut high = all.len();
+
+    for _ in 0..MAX_SKEWED_SEGMENTS {
+        let mut high = segments.len();
         while low < high {
             let middle = low + (high - low) / 2;
-            let Some(one) = all.get(middle).copied() else { break };
-            match known.head(one)? {
+            let Some(segment) = segments.get(middle).copied() else { break };
+            match cache.head(segment)? {
                 Err(_) => {
-                    all.remove(middle);
+                    segments.remove(middle);
                     high -= 1;
                 }
-                Ok(head) if head.from <= time => (low, last) = (middle + 1, Some((one, head))),
+                Ok(head) if head.from <= time => (low, best) = (middle + 1, Some((segment, head))),
                 Ok(_) => high = middle,
             }
         }
-        // Where two go on before that time, the clock was wrong when this one was written.
-        for one in all.iter().skip(low + 1).take(2) {
-            if !known.head(one)?.as_ref().is_ok_and(|head| head.from <= time) {
-                return Ok(last);
+
+        // If the next two segments start before `time`, the clock was wrong for the one at `low`.
+        for segment in segments.iter().skip(low + 1).take(2) {
+            if !cache.head(segment)?.as_ref().is_ok_and(|head| head.from <= time) {
+                return Ok(best);
             }
         }
-        if low + 2 >= all.len() {
+        if low + 2 >= segments.len() {
             break;
         }
         low += 1;
     }
-    Ok(last)
+    Ok(best)
 }
 
-fn reached_in(
-    known: &KnownCluster,
-    one: &ListedSegment,
+/// Returns the last revision of a segment that had been received by `time`.
+fn revision_in_segment(
+    cache: &KnownCluster,
+    segment: &ListedSegment,
     head: &SegmentHead,
     time: DateTime<Utc>,
-) -> Decided<Reached> {
-    let whole = (head.last, Some(head.to));
+) -> Decision<TimedRevision> {
+    let segment_end = (head.last, Some(head.to));
     if time >= head.to {
-        return Ok(whole);
+        return Ok(segment_end);
     }
-    let times = match known.times(one)? {
+
+    let times = match cache.times(segment)? {
         Ok(times) => times,
-        // Without a key, nothing can be restored, and to hold the whole segment is enough.
-        Err(error) if is_closed(error) => return Ok(whole),
-        // Another one may say more.
+        // Without a decryption key nothing can be restored, and a hold can cover the whole segment.
+        Err(error) if is_missing_identity(error) => return Ok(segment_end),
+        // Return a lower bound, because another segment may give a more precise result.
         Err(error) if is_damage(error) => return Ok((head.first, Some(head.from))),
         Err(error) => return Err(error.clone().into()),
     };
@@ -235,41 +261,52 @@ fn reached_in(
     Ok((revision, times.at(revision)))
 }
 
-/// When the change of a revision was received. Of two segments that have it, one may have been
-/// late.
+/// Returns the time at which `revision` was received. If two segments contain the revision, prefers
+/// a time that is not marked as late.
 ///
 /// # Errors
-/// That of a damaged segment, where no other has the revision.
-fn change_of(
-    known: &KnownCluster,
+/// Returns the error of a corrupt segment if no other segment contains the revision.
+fn receive_time(
+    cache: &KnownCluster,
     listed: &[ListedSegment],
     revision: Revision,
-) -> Decided<Change> {
-    let (mut found, mut damaged) = (None::<NextChange>, None);
-    for one in holding(known, listed, revision)? {
-        match known.times(one)? {
-            Err(error) if is_closed(error) => return Ok(Change::Unknown),
-            Err(error) if is_damage(error) => damaged = Some(error.clone()),
+) -> Decision<ReceiveTime> {
+    let mut received = None::<NextChange>;
+    let mut corruption = None;
+    for segment in segments_containing(cache, listed, revision)? {
+        match cache.times(segment)? {
+            Err(error) if is_missing_identity(error) => return Ok(ReceiveTime::Undecryptable),
+            Err(error) if is_damage(error) => corruption = Some(error.clone()),
             Err(error) => return Err(error.clone().into()),
-            Ok(times) => found = found.filter(|found| !found.late).or(times.change(revision)),
+            Ok(times) => {
+                received = received.filter(|received| !received.late).or(times.change(revision));
+            }
         }
     }
-    match (found, damaged) {
-        (Some(change), _) => Ok(Change::Known(change)),
+
+    match (received, corruption) {
+        (Some(change), _) => Ok(ReceiveTime::Known(change)),
         (None, Some(error)) => Err(error.into()),
-        (None, None) => Ok(Change::Missing),
+        (None, None) => Ok(ReceiveTime::Missing),
     }
 }
 
-/// Segments that hold a revision: a pack, a short one, or both.
-fn holding<'a>(
-    known: &KnownCluster,
+/// Returns the segments that contain `revision`: a merged segment, a short segment, or both.
+fn segments_containing<'a>(
+    cache: &KnownCluster,
     listed: &'a [ListedSegment],
     revision: Revision,
 ) -> Result<Vec<&'a ListedSegment>, Unread> {
-    let begun = |kind| listed.iter().rfind(|one| one.kind == kind && one.first <= revision);
-    let begun: Vec<_> = KINDS.into_iter().filter_map(begun).collect();
-    let heads = Unread::all(begun.iter().map(|one| known.head(one)))?;
-    let holds = heads.into_iter().map(|head| head.as_ref().is_ok_and(|head| head.last >= revision));
-    Ok(begun.into_iter().zip(holds).filter_map(|(one, holds)| holds.then_some(one)).collect())
+    let last_started =
+        |kind| listed.iter().rfind(|segment| segment.kind == kind && segment.first <= revision);
+    let candidates: Vec<_> = SEGMENT_KINDS.into_iter().filter_map(last_started).collect();
+    let heads = Unread::all(candidates.iter().map(|segment| cache.head(segment)))?;
+
+    let mut containing = Vec::new();
+    for (segment, head) in candidates.into_iter().zip(heads) {
+        if head.as_ref().is_ok_and(|head| head.last >= revision) {
+            containing.push(segment);
+        }
+    }
+    Ok(containing)
 }

@@ -1,118 +1,133 @@
-//! Finds a moment, as a decision over what is known of a cluster: no function here reads anything.
+//! Locates a recovery point. All functions here are pure and use only objects that were already
+//! read.
 //!
 //! # The model
 //!
-//! A **history** is one line of revisions: a revision means one thing only in it. It begins with a
-//! snapshot, and **segments** hold what has changed since. Another one begins where the cluster was
-//! restored or set back, where changes are missing, or where agents of another cluster write. They
-//! are in the order of time ([`super::timelines`]). A moment is found in four steps:
+//! A **timeline** is a sequence of revisions in which each revision identifies exactly one state.
+//! It starts with a snapshot, and **segments** contain the changes after that snapshot. A new
+//! timeline starts when the cluster is restored or rolled back, when changes are missing, or when
+//! the agents of another cluster write. Timelines are ordered by time ([`super::timelines`]).
 //!
-//! 1. *Which history?* The newest one that had begun by then. Where it does not have the moment, an
-//!    older one may: a time means one state of a cluster, and a revision can mean two. Then nothing
-//!    is guessed, and the error says how to name the other one.
-//! 2. *Which revision?* Of a time, the last one that was received by then ([`super::revision_times`]). What
-//!    comes after the last change is known only up to the time at which an agent saw that nothing
-//!    was missing, or where a later snapshot has the same revision.
-//! 3. *From which snapshot?* The newest one at or before it that has the rows of the history
-//!    ([`super::base_snapshots`]); or a later one that still has the revision, where changes are missing.
-//! 4. *By which segments?* Those that lead there without a gap ([`super::coverage`]).
+//! A recovery point is located in four steps:
 //!
-//! Then it is asked whether the answer is an older state than was meant: whether the cluster was
-//! set back, saves without an archive, or has lost changes that this machine had seen
-//! ([`super::staleness`]).
+//! 1. *Choose the timeline.* This is the newest timeline that had started by the requested point.
+//!    If it does not contain the point, an older one may. A time identifies one state of a cluster,
+//!    but a revision can identify two. An ambiguous revision is rejected with an error that
+//!    explains how to name the other state.
+//! 2. *Determine the revision.* A time resolves to the last revision received by then
+//!    ([`super::revision_times`]). A time after the last change is accepted only if an agent
+//!    confirmed that the archive was complete then, or if a later snapshot has the same revision.
+//! 3. *Choose the base snapshot.* This is the newest snapshot at or before the revision whose
+//!    records match the timeline ([`super::base_snapshots`]). If changes are missing, a later
+//!    snapshot that still contains the revision is used.
+//! 4. *Select the segments* that lead from the snapshot to the revision without a gap
+//!    ([`super::coverage`]).
 //!
-//! What is damaged hides nothing but itself, and a clock that is wrong moves no revision.
+//! A final check detects whether the result is older than the user intended: the cluster may have
+//! been rolled back, may be backed up without an archive, or may have lost changes that this host
+//! has seen ([`super::staleness`]).
+//!
+//! A corrupt object never hides other objects, and a wrong clock never reorders revisions.
 
 use etcdr_repository::{ListedSegment, SnapshotName};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
-use super::Decided;
-use super::Undecided;
-use super::base_snapshots::{base, has_common_rows, is_apart, later_snapshot, of_member, saved_by};
+use super::base_snapshots::{
+    find_base, find_later_snapshot, has_common_rows, is_outside_timelines, member_manifest,
+    source_cluster_id,
+};
 use super::recovery_point::{FoundMoment, MomentName};
-use super::revision_times::{newest_head, revision_at, times, unchanged, until};
-use super::settled;
-use super::timelines::History;
-use super::{coverage, staleness};
+use super::revision_times::{
+    complete_until, ensure_unchanged, newest_head, revision_at, segment_times,
+};
+use super::timelines::Timeline;
+use super::{Decision, DecisionError, coverage, split_pending_reads, staleness};
 use crate::Error;
 use crate::setup::trust::known::{KnownCluster, Unread, is_unusable};
 use crate::setup::trust::memory::changes::SeenArchive;
 
-/// Earlier histories that are searched for a later revision than the newest history has.
-const MAX_OVERLAPPING: usize = 4;
+/// The maximum number of earlier timelines that are searched for a revision beyond the end of the
+/// newest timeline.
+const MAX_OVERLAPPING_TIMELINES: usize = 4;
 
-/// Finds a moment of the newest history that can have it; `None` where nothing is archived. What
-/// this machine has `seen` tells whether changes are gone that led there.
+/// Finds a recovery point in the newest timeline that can contain it, or returns `None` if nothing
+/// is archived. `seen` is this host's local state, used to detect that required changes were
+/// deleted.
 pub(super) fn find(
-    known: &KnownCluster,
+    cache: &KnownCluster,
     seen: Option<&SeenArchive>,
     name: MomentName,
     cluster_id: Option<ClusterId>,
-) -> Decided<Option<FoundMoment>> {
-    let found = settled(find_there(known, name, cluster_id))?;
+) -> Decision<Option<FoundMoment>> {
+    let result = split_pending_reads(find_in_repository(cache, name, cluster_id))?;
     match seen {
-        Some(seen) => staleness::unless_gone(known, seen, (name, cluster_id), found),
-        None => Ok(found?),
+        Some(seen) => staleness::reject_if_changes_missing(cache, seen, (name, cluster_id), result),
+        None => Ok(result?),
     }
 }
 
-/// The same, by what is there.
-fn find_there(
-    known: &KnownCluster,
+/// Finds a recovery point using only the repository's contents, without the local state.
+fn find_in_repository(
+    cache: &KnownCluster,
     name: MomentName,
     cluster_id: Option<ClusterId>,
-) -> Decided<Option<FoundMoment>> {
-    let histories = History::all(known, cluster_id)?;
-    let reaches = |one: &&History| match name {
+) -> Decision<Option<FoundMoment>> {
+    let timelines = Timeline::load_all(cache, cluster_id)?;
+    let has_started = |timeline: &&Timeline| match name {
         MomentName::Now => true,
-        MomentName::Revision(revision) => one.base.revision() <= revision,
-        MomentName::At(time) => one.base.time() <= time,
+        MomentName::Revision(revision) => timeline.base.revision() <= revision,
+        MomentName::At(time) => timeline.base.time() <= time,
     };
-    let Some(own) = histories.iter().rfind(reaches).or(histories.first()) else { return Ok(None) };
-    let found = settled(find_in(known, own, name))?;
+    let Some(timeline) = timelines.iter().rfind(has_started).or(timelines.first()) else {
+        return Ok(None);
+    };
+
+    let result = split_pending_reads(find_in_timeline(cache, timeline, name))?;
     if name == MomentName::Now {
-        return newest_of_all(known, &histories, cluster_id, found);
+        return resolve_now(cache, &timelines, cluster_id, result);
     }
-    let (found, missing) = match found {
+
+    let (from_later_snapshot, not_covered) = match result {
         Err(Error::NotCovered { wanted, before, after }) => match name {
             MomentName::Revision(revision) => {
-                let later = later_snapshot(known, own, revision)?;
+                let later = find_later_snapshot(cache, timeline, revision)?;
                 let after = later.map(|(_, first)| first).or(after);
                 let exact = later.filter(|(_, first)| *first == revision);
-                let found = exact.map(|(id, _)| FoundMoment {
+                let point = exact.map(|(id, _)| FoundMoment {
                     revision,
-                    ..FoundMoment::of_snapshot(own.id, id, name)
+                    ..FoundMoment::from_snapshot(timeline.id, id, name)
                 });
-                (found, Error::NotCovered { wanted, before, after })
+                (point, Error::NotCovered { wanted, before, after })
             }
             _ => (None, Error::NotCovered { wanted, before, after }),
         },
-        found => return is_of_now(known, &histories, found?).map(Some),
+        result => return reject_ambiguous_revision(cache, &timelines, result?).map(Some),
     };
-    if let Some(found) = found {
-        return is_of_now(known, &histories, found).map(Some);
+    if let Some(point) = from_later_snapshot {
+        return reject_ambiguous_revision(cache, &timelines, point).map(Some);
     }
+
     if let MomentName::Revision(revision) = name
-        && let Some(found) = exact_snapshot(known, &histories, revision)?
+        && let Some(point) = find_exact_snapshot(cache, &timelines, revision)?
     {
-        return Ok(Some(found));
+        return Ok(Some(point));
     }
-    match in_earlier_history(known, &histories, own.id, name)? {
-        Some(found) => Ok(Some(found)),
-        None => Err(missing.into()),
+    match find_in_other_timelines(cache, &timelines, timeline.id, name)? {
+        Some(point) => Ok(Some(point)),
+        None => Err(not_covered.into()),
     }
 }
 
-/// Finds a moment of a history by its id.
-pub(super) fn find_of(
-    known: &KnownCluster,
+/// Finds a recovery point in the timeline with the given ID.
+pub(super) fn find_by_timeline_id(
+    cache: &KnownCluster,
     history: HistoryId,
     name: MomentName,
-) -> Decided<FoundMoment> {
-    let histories = History::all(known, Some(history.cluster_id))?;
-    match histories.iter().find(|one| one.id == history) {
-        Some(one) => find_in(known, one, name),
+) -> Decision<FoundMoment> {
+    let timelines = Timeline::load_all(cache, Some(history.cluster_id))?;
+    match timelines.iter().find(|timeline| timeline.id == history) {
+        Some(timeline) => find_in_timeline(cache, timeline, name),
         None => {
             let wanted = name.to_string();
             Err(Error::NotCovered { wanted, before: None, after: None }.into())
@@ -120,228 +135,275 @@ pub(super) fn find_of(
     }
 }
 
-/// Finds a moment of one history.
-fn find_in(known: &KnownCluster, history: &History, name: MomentName) -> Decided<FoundMoment> {
-    let begun = history.base;
-    let not_covered = |before, after| -> Undecided {
+/// Finds a recovery point in one timeline.
+fn find_in_timeline(
+    cache: &KnownCluster,
+    timeline: &Timeline,
+    name: MomentName,
+) -> Decision<FoundMoment> {
+    let first_base = timeline.base;
+    let not_covered = |before, after| -> DecisionError {
         Error::NotCovered { wanted: name.to_string(), before, after }.into()
     };
-    if matches!(name, MomentName::Revision(revision) if revision < begun.revision())
-        || matches!(name, MomentName::At(time) if time < begun.time())
+    if matches!(name, MomentName::Revision(revision) if revision < first_base.revision())
+        || matches!(name, MomentName::At(time) if time < first_base.time())
     {
-        return Err(not_covered(None, Some(begun.revision())));
+        return Err(not_covered(None, Some(first_base.revision())));
     }
-    let listed = known.segments(history.id)?;
-    // Nothing may have changed since the snapshot that it begins with.
-    let head = newest_head(known, listed, name)?;
-    let last = head.map_or(begun.revision(), |head| head.last);
-    let to = head.map(|head| head.to);
-    let (mut next, mut newest) = (None, None);
+
+    let listed = cache.segments(timeline.id)?;
+    // There is no segment if nothing has changed since the base snapshot.
+    let head = newest_head(cache, listed, name)?;
+    let last = head.map_or(first_base.revision(), |head| head.last);
+    let last_received_at = head.map(|head| head.to);
+
+    let mut next = None;
+    let mut newest_base = None;
     let (revision, at) = match name {
         MomentName::Now => {
-            newest = base(known, history, Revision(i64::MAX))?;
-            match newest {
-                // The archive has ended, and snapshots go on.
-                Some(saved) if saved.revision() > last => {
-                    return Ok(FoundMoment::of_snapshot(history.id, saved, name));
+            newest_base = find_base(cache, timeline, Revision(i64::MAX))?;
+            match newest_base {
+                // Archiving has stopped, but snapshots are still being taken.
+                Some(snapshot) if snapshot.revision() > last => {
+                    return Ok(FoundMoment::from_snapshot(timeline.id, snapshot, name));
                 }
-                _ => (last, to),
+                _ => (last, last_received_at),
             }
         }
         MomentName::Revision(revision) => (revision, None),
         MomentName::At(time) => {
-            let until = head.map(|head| until(known, listed, head)).transpose()?;
+            let until = head.map(|head| complete_until(cache, listed, head)).transpose()?;
             if until.is_none_or(|until| time > until) {
-                unchanged(known, history, (last, until), time)?;
-                (last, to)
-            } else if to.is_some_and(|to| time >= to) {
-                (last, to)
+                ensure_unchanged(cache, timeline, (last, until), time)?;
+                (last, last_received_at)
+            } else if last_received_at.is_some_and(|received_at| time >= received_at) {
+                (last, last_received_at)
             } else {
-                let (reached, change) = revision_at(known, history, time, last)?;
+                let (reached, change) = revision_at(cache, timeline, time, last)?;
                 next = change;
                 reached
             }
         }
     };
-    let until = last.min(history.agreed_until);
-    if revision > until {
-        let after = history.ended.map(|ended| ended.revision());
-        return Err(not_covered(Some(until), after));
+
+    let last_valid = last.min(timeline.agreed_until);
+    if revision > last_valid {
+        let after = timeline.next_base.map(|next_base| next_base.revision());
+        return Err(not_covered(Some(last_valid), after));
     }
-    let base = match newest {
-        Some(newest) => Some(newest),
-        None => base(known, history, revision)?,
+
+    let base = match newest_base {
+        Some(newest_base) => Some(newest_base),
+        None => find_base(cache, timeline, revision)?,
     };
     let Some(base) = base else {
-        // What the history began with is gone, and with it the moments up to the next snapshot.
-        let (snapshots, window) = (known.snapshots()?.ids.iter(), history.window());
-        let later = snapshots.filter(|id| window.holds(id) && id.revision() > revision);
-        return Err(not_covered(None, later.map(SnapshotId::revision).min()));
+        // The base snapshot is gone, so nothing before the next snapshot can be restored.
+        return Err(not_covered(None, next_snapshot_revision(cache, timeline, revision)?));
     };
-    let segments = segments_between(known, listed, base.revision(), revision)?;
+
+    let segments = segments_between(cache, listed, base.revision(), revision)?;
     let segments = segments.map_err(|reached| not_covered(Some(reached), None))?;
     let at = match (at, segments.last()) {
-        (None, Some((last, _))) => times(known, last)?.and_then(|times| times.at(revision)),
+        (None, Some((segment, _))) => {
+            segment_times(cache, segment)?.and_then(|times| times.at(revision))
+        }
         _ => at,
     };
-    let found = FoundMoment::of_snapshot(history.id, base, name);
-    Ok(FoundMoment { revision, at, next, newest: last, segments, ..found })
+
+    let point = FoundMoment::from_snapshot(timeline.id, base, name);
+    Ok(FoundMoment { revision, at, next, newest: last, segments, ..point })
 }
 
-/// The segments that lead from a snapshot to a revision, or the last revision that is reached.
-type Way = Result<Vec<(ListedSegment, SegmentHead)>, Revision>;
+/// Returns the lowest revision after `revision` at which `timeline` has a snapshot.
+fn next_snapshot_revision(
+    cache: &KnownCluster,
+    timeline: &Timeline,
+    revision: Revision,
+) -> Result<Option<Revision>, Unread> {
+    let snapshots = cache.snapshots()?.ids.iter();
+    let window = timeline.window();
+    let later = snapshots.filter(|id| window.contains(id) && id.revision() > revision);
+    Ok(later.map(SnapshotId::revision).min())
+}
 
+/// The segments that lead from a snapshot to a revision, or the last reachable revision if there is
+/// a gap.
+type SegmentPath = Result<Vec<(ListedSegment, SegmentHead)>, Revision>;
+
+/// Selects the intact segments that cover the revisions after `base` and up to `to`.
 fn segments_between(
-    known: &KnownCluster,
+    cache: &KnownCluster,
     listed: &[ListedSegment],
     base: Revision,
     to: Revision,
-) -> Result<Way, Unread> {
-    let between = listed.get(coverage::between(listed, base, to)).unwrap_or_default().iter();
-    let between: Vec<_> =
-        between.filter(|one| !known.damaged_segments.contains(one.key())).collect();
-    let heads = Unread::all(between.iter().map(|one| known.head(one)))?;
-    // Of a damaged one, another one may hold the same changes.
-    let sound =
-        between.into_iter().zip(heads).filter_map(|(one, head)| Some((one, head.as_ref().ok()?)));
-    let sound: Vec<_> = sound.collect();
-    let held: Vec<_> = sound.iter().map(|(_, head)| (head.first, head.last)).collect();
-    let way = coverage::way(&held, base, to);
-    let way = way.map(|way| way.into_iter().filter_map(|at: usize| sound.get(at)));
-    Ok(way.map(|way| way.map(|(one, head)| ((*one).clone(), (*head).clone())).collect()))
+) -> Result<SegmentPath, Unread> {
+    let candidates = listed.get(coverage::between(listed, base, to)).unwrap_or_default().iter();
+    let candidates: Vec<_> =
+        candidates.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect();
+    let heads = Unread::all(candidates.iter().map(|segment| cache.head(segment)))?;
+
+    // Skip corrupt segments, because another segment may contain the same changes.
+    let intact: Vec<_> = candidates
+        .into_iter()
+        .zip(heads)
+        .filter_map(|(segment, head)| Some((segment, head.as_ref().ok()?)))
+        .collect();
+    let ranges: Vec<_> = intact.iter().map(|(_, head)| (head.first, head.last)).collect();
+
+    Ok(coverage::way(&ranges, base, to).map(|indexes| {
+        let selected = indexes.into_iter().filter_map(|index| intact.get(index));
+        selected.map(|(segment, head)| ((*segment).clone(), (*head).clone())).collect()
+    }))
 }
 
-/// The newest moment, unless nobody archives the changes of the cluster that is saved now.
-fn newest_of_all(
-    known: &KnownCluster,
-    histories: &[History],
+/// Resolves `now` across all timelines, given the result for the newest timeline. Returns `None` if
+/// the changes of the currently backed up cluster are not archived.
+fn resolve_now(
+    cache: &KnownCluster,
+    timelines: &[Timeline],
     cluster_id: Option<ClusterId>,
-    found: Result<FoundMoment, Error>,
-) -> Decided<Option<FoundMoment>> {
+    result: Result<FoundMoment, Error>,
+) -> Decision<Option<FoundMoment>> {
     let latest = cluster_id.map_or_else(SnapshotName::latest, SnapshotName::latest_of);
-    let latest = match known.resolve(&latest)? {
+    let latest = match cache.resolve(&latest)? {
         Ok(latest) => Some(*latest),
         Err(error) if is_unusable(error) => None,
         Err(error) => return Err(error.clone().into()),
     };
-    // The cluster whose snapshot is the newest is the one that is saved now.
+
+    // The cluster with the newest snapshot is the one that is currently backed up.
     if cluster_id.is_none()
-        && let (Some(latest), Some(newest)) = (&latest, histories.last())
-        && let Ok(latest) = known.manifest(latest)?
-        && let Some(own) = saved_by(&latest.manifest)
-        && own != newest.id.cluster_id
-        && histories.iter().any(|one| one.id.cluster_id == own)
+        && let (Some(latest), Some(newest)) = (&latest, timelines.last())
+        && let Ok(latest) = cache.manifest(latest)?
+        && let Some(current_id) = source_cluster_id(&latest.manifest)
+        && current_id != newest.id.cluster_id
+        && timelines.iter().any(|timeline| timeline.id.cluster_id == current_id)
     {
-        return find_there(known, MomentName::Now, Some(own));
+        return find_in_repository(cache, MomentName::Now, Some(current_id));
     }
-    let used = |id: &SnapshotId| found.as_ref().is_ok_and(|found| found.base == *id);
-    if let Some(latest) = latest.filter(|latest| !used(latest))
-        && is_apart(known, &latest, histories)?
+
+    let is_base = |id: &SnapshotId| result.as_ref().is_ok_and(|point| point.base == *id);
+    if let Some(latest) = latest.filter(|latest| !is_base(latest))
+        && is_outside_timelines(cache, &latest, timelines)?
     {
         return Ok(None);
     }
-    let found = farthest(known, histories, found?)?;
-    let set_back = staleness::set_back(known, histories, &found)?;
-    Ok(Some(FoundMoment { set_back, ..found }))
+
+    let point = extend_to_farthest(cache, timelines, result?)?;
+    let set_back = staleness::detect_rollback(cache, timelines, &point)?;
+    Ok(Some(FoundMoment { set_back, ..point }))
 }
 
-/// The newest moment of the newest history, or that of an earlier history that reaches farther.
-fn farthest(
-    known: &KnownCluster,
-    histories: &[History],
-    mut found: FoundMoment,
-) -> Decided<FoundMoment> {
-    let earlier = histories.iter().rev().skip(1);
-    for history in earlier.take_while(|one| one.continued_by.is_some()).take(MAX_OVERLAPPING) {
-        let last = staleness::last_change(known, history.id)?;
-        if last.is_some_and(|last| last.revision > found.revision)
-            && overlaps_next(known, history)?
-            && let Ok(farther) = settled(find_in(known, history, MomentName::Now))?
+/// Returns `point`, or the end of an earlier, overlapping timeline if that has a later revision.
+fn extend_to_farthest(
+    cache: &KnownCluster,
+    timelines: &[Timeline],
+    mut point: FoundMoment,
+) -> Decision<FoundMoment> {
+    let earlier = timelines.iter().rev().skip(1);
+    for timeline in earlier
+        .take_while(|timeline| timeline.continued_by.is_some())
+        .take(MAX_OVERLAPPING_TIMELINES)
+    {
+        let last = staleness::last_change(cache, timeline.id)?;
+        if last.is_some_and(|last| last.revision > point.revision)
+            && overlaps_next(cache, timeline)?
+            && let Ok(farther) =
+                split_pending_reads(find_in_timeline(cache, timeline, MomentName::Now))?
         {
-            found = farther;
+            point = farther;
         }
     }
-    Ok(found)
+    Ok(point)
 }
 
-/// Returns whether an agent kept archiving the same cluster into a history after the next one had
-/// begun. Those changes may be the only copy. Changes that were received earlier can be from before
-/// an undetected rollback.
-fn overlaps_next(known: &KnownCluster, history: &History) -> Decided<bool> {
-    let Some(next) = history.continued_by.filter(|_| history.replaced.is_none()) else {
+/// Returns `true` if an agent kept archiving the same cluster into `timeline` after the next
+/// timeline had started. Those changes may be the only copy. Changes that were received earlier can
+/// be from before an undetected rollback.
+fn overlaps_next(cache: &KnownCluster, timeline: &Timeline) -> Decision<bool> {
+    let Some(next) = timeline.continued_by.filter(|_| timeline.replaced_at.is_none()) else {
         return Ok(false);
     };
-    let last = staleness::last_change(known, history.id)?;
+    let last = staleness::last_change(cache, timeline.id)?;
     if !last.is_some_and(|last| last.revision > next.revision() && last.at >= next.time()) {
         return Ok(false);
     }
 
-    let Some(snapshot) = of_member(known, history, &next)? else { return Ok(false) };
-    Ok(has_common_rows(known, history, snapshot, next.revision())? != Some(false))
+    let Some(snapshot) = member_manifest(cache, timeline, &next)? else { return Ok(false) };
+    Ok(has_common_rows(cache, timeline, snapshot, next.revision())? != Some(false))
 }
 
-/// The newest snapshot of exactly this revision, which no history may have: that of a cluster that
-/// had just been restored.
-fn exact_snapshot(
-    known: &KnownCluster,
-    histories: &[History],
+/// Finds the newest snapshot at exactly `revision`. Such a snapshot may belong to no timeline, for
+/// example if it was taken right after a restore.
+fn find_exact_snapshot(
+    cache: &KnownCluster,
+    timelines: &[Timeline],
     revision: Revision,
 ) -> Result<Option<FoundMoment>, Unread> {
-    let Some(newest) = histories.last() else { return Ok(None) };
-    // An older one of a higher revision is of the state before it was set back.
-    let own =
+    let Some(newest) = timelines.last() else { return Ok(None) };
+    // An older snapshot with a higher revision shows the state before a rollback.
+    let is_current =
         |id: &SnapshotId| id.time() >= newest.base.time() || revision <= newest.base.revision();
-    let same = known.snapshots()?.ids.iter().filter(|id| id.revision() == revision && own(id));
-    let Some(id) = same.max_by_key(|id| id.time()) else { return Ok(None) };
+    let matching =
+        cache.snapshots()?.ids.iter().filter(|id| id.revision() == revision && is_current(id));
+    let Some(id) = matching.max_by_key(|id| id.time()) else { return Ok(None) };
+
     let name = MomentName::Revision(revision);
-    let ours = of_member(known, newest, id)?.is_some();
-    Ok(ours.then(|| FoundMoment::of_snapshot(newest.id, *id, name)))
+    let is_from_member = member_manifest(cache, newest, id)?.is_some();
+    Ok(is_from_member.then(|| FoundMoment::from_snapshot(newest.id, *id, name)))
 }
 
-/// Fails where a revision was found in the state before the cluster was set back, and the state
-/// after it has had the same revision, with other rows.
-fn is_of_now(
-    known: &KnownCluster,
-    histories: &[History],
-    found: FoundMoment,
-) -> Decided<FoundMoment> {
-    let MomentName::Revision(revision) = found.name else { return Ok(found) };
-    let Some(own) = histories.iter().find(|one| one.id == found.history) else { return Ok(found) };
-    let next = histories.iter().find(|next| own.replaced == Some(next.base.time()));
-    let next = next.filter(|next| next.id.cluster_id == own.id.cluster_id);
-    let Some(next) = next else { return Ok(found) };
-    let Some(begun) = of_member(known, next, &next.base)? else { return Ok(found) };
-    match has_common_rows(known, own, begun, revision)? {
+/// Fails if `point` was requested by revision, lies before a rollback, and the cluster has reused
+/// that revision with different records.
+fn reject_ambiguous_revision(
+    cache: &KnownCluster,
+    timelines: &[Timeline],
+    point: FoundMoment,
+) -> Decision<FoundMoment> {
+    let MomentName::Revision(revision) = point.name else { return Ok(point) };
+    let Some(timeline) = timelines.iter().find(|timeline| timeline.id == point.history) else {
+        return Ok(point);
+    };
+
+    let next = timelines.iter().find(|next| timeline.replaced_at == Some(next.base.time()));
+    let next = next.filter(|next| next.id.cluster_id == timeline.id.cluster_id);
+    let Some(next) = next else { return Ok(point) };
+
+    let Some(next_manifest) = member_manifest(cache, next, &next.base)? else { return Ok(point) };
+    match has_common_rows(cache, timeline, next_manifest, revision)? {
         Some(false) => {
-            let at = found.at.unwrap_or(found.base.time());
-            Err(Error::SetBack { wanted: found.name, at }.into())
+            let at = point.at.unwrap_or(point.base.time());
+            Err(Error::SetBack { wanted: point.name, at }.into())
         }
-        _ => Ok(found),
+        _ => Ok(point),
     }
 }
 
-/// Looks for a moment in the other histories. A time means one state of this cluster, also where it
-/// was set back in that second.
+/// Searches the timelines other than `searched` for a recovery point. A time identifies one state
+/// of the cluster, even if the cluster was rolled back in that second.
 ///
 /// # Errors
-/// Where one has the revision, and another one may be meant: that of an etcd cluster that was saved
-/// under the same name before, or of this one before it was set back.
-fn in_earlier_history(
-    known: &KnownCluster,
-    histories: &[History],
-    own: HistoryId,
+/// Fails if the match may not be the intended state, because it belongs to another etcd cluster
+/// that was saved under the same name, or is a revision from before a rollback.
+fn find_in_other_timelines(
+    cache: &KnownCluster,
+    timelines: &[Timeline],
+    searched: HistoryId,
     wanted: MomentName,
-) -> Decided<Option<FoundMoment>> {
-    for history in histories.iter().rev().filter(|one| one.id != own) {
-        let Ok(found) = settled(find_in(known, history, wanted))? else { continue };
-        let cluster_id = history.id.cluster_id;
-        if cluster_id != own.cluster_id {
+) -> Decision<Option<FoundMoment>> {
+    for timeline in timelines.iter().rev().filter(|timeline| timeline.id != searched) {
+        let Ok(point) = split_pending_reads(find_in_timeline(cache, timeline, wanted))? else {
+            continue;
+        };
+        let cluster_id = timeline.id.cluster_id;
+        if cluster_id != searched.cluster_id {
             return Err(Error::OtherCluster { wanted, cluster_id }.into());
         }
-        if matches!(wanted, MomentName::At(_)) || overlaps_next(known, history)? {
-            return Ok(Some(found));
+
+        if matches!(wanted, MomentName::At(_)) || overlaps_next(cache, timeline)? {
+            return Ok(Some(point));
         }
-        let at = found.at.unwrap_or(found.base.time());
+        let at = point.at.unwrap_or(point.base.time());
         return Err(Error::SetBack { wanted, at }.into());
     }
     Ok(None)
@@ -363,21 +425,21 @@ mod tests {
         SnapshotId::new(DateTime::UNIX_EPOCH + TimeDelta::hours(hour), Revision(hour * 10), 1)
     }
 
-    /// What three histories hold in which nothing has changed, as a store would give it.
-    fn read(object: &Object) -> Content {
+    /// Simulates reading an object from a repository with three timelines that have no changes.
+    fn simulate_read(object: &Object) -> Content {
         let id = |cluster, number| HistoryId { cluster_id: ClusterId(cluster), number };
-        let all = vec![id(7, 0), id(7, 1), id(8, 0)];
+        let timeline_ids = vec![id(7, 0), id(7, 1), id(8, 0)];
         match object {
-            Object::Histories => Content::Histories(all),
+            Object::Histories => Content::Histories(timeline_ids),
             Object::Snapshots => {
                 let ids = vec![snapshot(3), snapshot(2), snapshot(1)];
                 Content::Snapshots(Arc::new(Listing { ids, ..Listing::default() }))
             }
             Object::Segments(id) => Content::Segments(*id, Vec::new()),
             Object::Record(id) => {
-                let at = all.iter().position(|one| one == id).unwrap();
-                let base = snapshot(i64::try_from(at).unwrap() + 1);
-                let after = at.checked_sub(1).and_then(|before| all.get(before));
+                let index = timeline_ids.iter().position(|candidate| candidate == id).unwrap();
+                let base = snapshot(i64::try_from(index).unwrap() + 1);
+                let after = index.checked_sub(1).and_then(|before| timeline_ids.get(before));
                 let record = HistoryRecord {
                     format: STREAM_FORMAT,
                     cluster: ClusterName::default(),
@@ -398,27 +460,30 @@ mod tests {
         }
     }
 
-    /// Decisions read nothing by themselves: each names all that it needs next, at once. A time
-    /// before the first snapshot costs no manifest.
+    /// A search performs no reads itself, and requests all the objects for its next step at once. A
+    /// time before the first snapshot requires no manifest.
     #[test]
-    fn a_decision_names_what_it_needs_and_no_more() {
+    fn search_requests_only_the_objects_it_needs() {
         let now = DateTime::UNIX_EPOCH + TimeDelta::hours(9);
-        let mut known = KnownCluster::new(ClusterName::default(), "a".to_owned(), now, false);
-        let mut asked = Vec::new();
-        let found = loop {
-            match find(&known, None, MomentName::At(DateTime::UNIX_EPOCH), None) {
-                Err(Undecided::Unread(unread)) => {
+        let mut cache = KnownCluster::new(ClusterName::default(), "a".to_owned(), now, false);
+        let mut batch_sizes = Vec::new();
+
+        let result = loop {
+            match find(&cache, None, MomentName::At(DateTime::UNIX_EPOCH), None) {
+                Err(DecisionError::Unread(unread)) => {
                     let objects = unread.into_objects();
-                    asked.push(objects.len());
-                    objects.iter().for_each(|object| known.add(read(object)));
+                    batch_sizes.push(objects.len());
+                    objects.iter().for_each(|object| cache.add(simulate_read(object)));
                 }
-                found => break found,
+                result => break result,
             }
         };
-        // The histories, and then the records of all of them.
-        assert_eq!(asked, [1, 3]);
-        let Err(Undecided::Failed(Error::NotCovered { before: None, after, .. })) = found else {
-            panic!("{found:?}");
+
+        // First the list of timelines, and then the records of all three.
+        assert_eq!(batch_sizes, [1, 3]);
+        let Err(DecisionError::Failed(Error::NotCovered { before: None, after, .. })) = result
+        else {
+            panic!("{result:?}");
         };
         assert_eq!(after, Some(Revision(10)));
     }

@@ -1,23 +1,23 @@
-//! Whether a moment that was found is an older state than what was meant: the cluster was set back
-//! after it, or changes are gone that led to it.
+//! Detects that a recovery point is older than the user intended, because the cluster was rolled
+//! back or archived changes were deleted.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, Revision};
 
-use super::Decided;
+use super::Decision;
 use super::recovery_point::{FoundMoment, LastChange, MomentName};
 use super::revision_times::newest_head;
-use super::timelines::{Follows, History};
+use super::timelines::{Timeline, Transition};
 use crate::Error;
 use crate::setup::trust::known::{KnownCluster, is_unusable};
 use crate::setup::trust::memory::changes::{MissingChanges, SeenArchive, compare};
 
-/// Histories that are looked at for a state that was lost.
-const MOST_HISTORIES: usize = 16;
+/// The maximum number of timelines that are searched for a rollback.
+const MAX_SEARCHED_TIMELINES: usize = 16;
 
-/// A state that would be taken for what was asked for.
+/// The cluster state that a restore would use in place of the requested recovery point.
 #[derive(Debug, Clone, Copy)]
 struct ClusterPosition {
     cluster_id: Option<ClusterId>,
@@ -26,23 +26,28 @@ struct ClusterPosition {
 }
 
 impl ClusterPosition {
-    fn of(found: &FoundMoment) -> Self {
-        let saved = found.base.time();
-        let (cluster_id, revision) = (Some(found.history.cluster_id), found.revision);
-        Self { cluster_id, revision, at: found.at.map_or(saved, |at| at.max(saved)) }
+    fn from_point(point: &FoundMoment) -> Self {
+        let snapshot_time = point.base.time();
+        Self {
+            cluster_id: Some(point.history.cluster_id),
+            revision: point.revision,
+            at: point.at.map_or(snapshot_time, |at| at.max(snapshot_time)),
+        }
     }
 
-    /// Whether changes that are gone came after it, and led to what was asked for.
-    fn hides(self, gone: &MissingChanges, name: MomentName) -> bool {
+    /// Returns `true` if the missing changes came after this position and are needed to reach
+    /// `name`.
+    fn is_missing_changes(self, missing: &MissingChanges, name: MomentName) -> bool {
         let Self { cluster_id, revision, at } = self;
         let is_exact = name == MomentName::Revision(revision);
-        !is_exact && gone.led_to(name) && !gone.is_before(cluster_id, revision, at)
+        !is_exact && missing.may_lead_to(name) && !missing.is_before(cluster_id, revision, at)
     }
 }
 
 impl MissingChanges {
-    /// Whether a moment came after their history had begun.
-    fn led_to(&self, name: MomentName) -> bool {
+    /// Returns `true` if the recovery point `name` lies after the start of the timeline of these
+    /// changes.
+    fn may_lead_to(&self, name: MomentName) -> bool {
         match name {
             MomentName::Now => true,
             MomentName::Revision(revision) => revision > self.base.revision(),
@@ -50,8 +55,8 @@ impl MissingChanges {
         }
     }
 
-    /// Whether a moment is one of those that are gone.
-    fn had(&self, name: MomentName) -> bool {
+    /// Returns `true` if the recovery point `name` lies within these missing changes.
+    fn covers(&self, name: MomentName) -> bool {
         match name {
             MomentName::Now => true,
             MomentName::Revision(revision) => (self.first..=self.last).contains(&revision),
@@ -60,62 +65,67 @@ impl MissingChanges {
     }
 }
 
-/// Whether what was found can be an older state than what was asked for: the newest that is left,
-/// or the snapshot before a moment. Whatever else is refused has its own reason.
-fn may_be_older(name: MomentName, found: &Result<Option<FoundMoment>, Error>) -> bool {
-    match found {
+/// Returns `true` if `result` may lead to an older state than requested: the newest remaining
+/// point, or the snapshot before the requested point. Other errors have their own cause.
+fn may_be_older(name: MomentName, result: &Result<Option<FoundMoment>, Error>) -> bool {
+    match result {
         Ok(Some(_)) => name == MomentName::Now,
         Ok(None) => true,
         Err(error) => name != MomentName::Now && matches!(error, Error::NotCovered { .. }),
     }
 }
 
-/// Refuses a moment that this machine knows to have been covered, where the changes that led to it
-/// are gone: `found` would be an older state.
-pub(super) fn unless_gone(
-    known: &KnownCluster,
+/// Returns `result`, unless the local state shows that changes needed for the requested point have
+/// been deleted. In that case, `result` would be an older state, and this fails with
+/// [`Error::Gone`].
+pub(super) fn reject_if_changes_missing(
+    cache: &KnownCluster,
     seen: &SeenArchive,
     (name, cluster_id): (MomentName, Option<ClusterId>),
-    found: Result<Option<FoundMoment>, Error>,
-) -> Decided<Option<FoundMoment>> {
-    let older = may_be_older(name, &found);
-    if !older && found.is_err() {
-        return Ok(found?);
+    result: Result<Option<FoundMoment>, Error>,
+) -> Decision<Option<FoundMoment>> {
+    let is_possibly_older = may_be_older(name, &result);
+    if !is_possibly_older && result.is_err() {
+        return Ok(result?);
     }
-    // What is there is remembered, too: so it is compared also where nothing can be missing.
-    let mut gone = compare(known, seen)?.gone;
-    gone.retain(|one| cluster_id.is_none_or(|id| id == one.history.cluster_id));
-    if gone.is_empty() || !older {
-        return Ok(found?);
+
+    // Compare even if nothing can be missing, because the caller records the comparison in the
+    // local state.
+    let mut missing = compare(cache, seen)?.gone;
+    missing.retain(|changes| cluster_id.is_none_or(|id| id == changes.history.cluster_id));
+    if missing.is_empty() || !is_possibly_older {
+        return Ok(result?);
     }
-    let left = match &found {
-        Ok(Some(found)) => Some(ClusterPosition::of(found)),
-        Ok(None) => snapshot_before(known, name, cluster_id)?,
+
+    let fallback = match &result {
+        Ok(Some(point)) => Some(ClusterPosition::from_point(point)),
+        Ok(None) => fallback_snapshot(cache, name, cluster_id)?,
         Err(_) => None,
     };
-    let is_lost = |one: &MissingChanges| match (&found, left) {
-        (Err(_), _) => one.had(name),
-        (Ok(_), Some(left)) => left.hides(one, name),
-        (Ok(_), None) => one.led_to(name),
+    let is_needed = |changes: &MissingChanges| match (&result, fallback) {
+        (Err(_), _) => changes.covers(name),
+        (Ok(_), Some(fallback)) => fallback.is_missing_changes(changes, name),
+        (Ok(_), None) => changes.may_lead_to(name),
     };
-    let Some(gone) = gone.into_iter().find(is_lost) else { return Ok(found?) };
-    let before = match found {
-        Ok(found) => found.map(|found| found.revision),
+    let Some(lost) = missing.into_iter().find(is_needed) else { return Ok(result?) };
+
+    let before = match result {
+        Ok(point) => point.map(|point| point.revision),
         Err(Error::NotCovered { before, .. }) => before,
         Err(_) => None,
     };
-    Err(Error::Gone { wanted: name.to_string(), before, gone: Box::new(gone) }.into())
+    Err(Error::Gone { wanted: name.to_string(), before, gone: Box::new(lost) }.into())
 }
 
-/// The snapshot that a name means where no changes are archived.
-fn snapshot_before(
-    known: &KnownCluster,
+/// Returns the position of the snapshot that `name` resolves to if no changes are archived.
+fn fallback_snapshot(
+    cache: &KnownCluster,
     name: MomentName,
     cluster_id: Option<ClusterId>,
-) -> Decided<Option<ClusterPosition>> {
-    let of = cluster_id.map(|id| format!("@{id}")).unwrap_or_default();
-    let name: SnapshotName = format!("{name}{of}").parse().map_err(Error::from)?;
-    let id = match known.resolve(&name)? {
+) -> Decision<Option<ClusterPosition>> {
+    let suffix = cluster_id.map(|id| format!("@{id}")).unwrap_or_default();
+    let name: SnapshotName = format!("{name}{suffix}").parse().map_err(Error::from)?;
+    let id = match cache.resolve(&name)? {
         Ok(id) => id,
         Err(error) if is_unusable(error) => return Ok(None),
         Err(error) if matches!(**error, RepositoryError::UnknownSnapshot { .. }) => {
@@ -123,41 +133,51 @@ fn snapshot_before(
         }
         Err(error) => return Err(error.clone().into()),
     };
-    let loaded = known.manifest(id)?.as_ref().map_err(Clone::clone)?;
-    let (revision, at) = (id.revision(), id.time());
-    Ok(Some(ClusterPosition { cluster_id: loaded.manifest.cluster_id, revision, at }))
+
+    let loaded = cache.manifest(id)?.as_ref().map_err(Clone::clone)?;
+    Ok(Some(ClusterPosition {
+        cluster_id: loaded.manifest.cluster_id,
+        revision: id.revision(),
+        at: id.time(),
+    }))
 }
 
-/// The last change before the cluster was set back, where it has not come as far since, or that was
-/// a short time ago: an etcd that is started on an empty directory, with the flags that it had, has
-/// the same id.
-pub(super) fn set_back(
-    known: &KnownCluster,
-    histories: &[History],
-    found: &FoundMoment,
-) -> Decided<Option<LastChange>> {
-    let until = histories.iter().position(|one| one.id == found.history);
-    let histories = histories.get(..=until.unwrap_or_default()).unwrap_or_default();
-    for pair in histories.windows(2).rev().take(MOST_HISTORIES) {
-        let [before, history] = pair else { continue };
-        let Some(last) = last_change(known, before.id)? else { continue };
-        match Follows::of(history, &last) {
-            Follows::On => {}
-            Follows::Restored => break,
-            Follows::SetBack => {
-                let told = last.is_told(Some(found.revision), known.now);
-                return Ok(told.then_some(last));
+/// Returns the last change before a rollback, if the rollback is recent or the cluster has not yet
+/// regained that revision.
+///
+/// The cluster ID does not reveal a rollback, because an etcd that starts on an empty directory
+/// with the same flags has the same ID.
+pub(super) fn detect_rollback(
+    cache: &KnownCluster,
+    timelines: &[Timeline],
+    point: &FoundMoment,
+) -> Decision<Option<LastChange>> {
+    let index = timelines.iter().position(|timeline| timeline.id == point.history);
+    let timelines = timelines.get(..=index.unwrap_or_default()).unwrap_or_default();
+
+    for pair in timelines.windows(2).rev().take(MAX_SEARCHED_TIMELINES) {
+        let [previous, timeline] = pair else { continue };
+        let Some(last) = last_change(cache, previous.id)? else { continue };
+        match Transition::classify(timeline, &last) {
+            Transition::Continued => {}
+            Transition::Restored => break,
+            Transition::RolledBack => {
+                let should_report = last.is_told(Some(point.revision), cache.now);
+                return Ok(should_report.then_some(last));
             }
         }
     }
     Ok(None)
 }
 
-/// The last change of a history. `None` where it has none.
-pub(super) fn last_change(known: &KnownCluster, history: HistoryId) -> Decided<Option<LastChange>> {
-    // Any name but the newest moment: that would be refused where something is damaged.
-    let any = MomentName::Revision(Revision(0));
-    let head = newest_head(known, known.segments(history)?, any)?;
+/// Returns the last change of a timeline, or `None` if the timeline has no changes.
+pub(super) fn last_change(
+    cache: &KnownCluster,
+    history: HistoryId,
+) -> Decision<Option<LastChange>> {
+    // Any name other than `now` works here. `now` would fail if the newest segment is corrupt.
+    let any_revision = MomentName::Revision(Revision(0));
+    let head = newest_head(cache, cache.segments(history)?, any_revision)?;
     let cluster_id = history.cluster_id;
     Ok(head.map(|head| LastChange { cluster_id, revision: head.last, at: head.to }))
 }

@@ -1,4 +1,5 @@
-//! What is archived of a cluster, as the heads of its segments say. No key is needed.
+//! Lists the timelines and segments of a cluster by reading segment headers, which needs no
+//! decryption key.
 
 use std::collections::BTreeMap;
 
@@ -11,88 +12,98 @@ use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use futures_util::{StreamExt as _, stream};
 
-use super::timeline_records::{FoundRecord, any_record, record};
-use super::timelines::{History, in_order};
+use super::timeline_records::{FoundRecord, resolve_record, resolve_record_or_unsigned};
+use super::timelines::{Timeline, sort_chronologically};
 use crate::setup::trust::known::{Reader, Unread};
 
-/// Heads that are read at once.
-const AT_ONCE: usize = 16;
+/// The number of segment headers that are read concurrently.
+const READ_CONCURRENCY: usize = 16;
 
-/// A history, and the segments that are there.
+/// A timeline with its stored segments.
 #[derive(Debug, Clone)]
 pub struct SurveyedHistory {
-    /// Where it begins.
+    /// The timeline record, which identifies the base snapshot and the previous timeline.
     pub record: HistoryRecord,
-    /// What is wrong with its record, which follows from the rest then.
+    /// The reason why the stored record is unusable, or `None` if it is valid. If this is set,
+    /// `record` is reconstructed or unsigned.
     pub lost: Option<String>,
-    /// Its segments, by their first revision.
+    /// The segments, sorted by first revision.
     pub segments: Vec<SurveyedSegment>,
-    /// The last of the moments of each hold, also of one that has expired: older segments that are
-    /// there may be so for it.
+    /// The last revision that each hold protects, including expired holds. A hold may be the reason
+    /// why older segments still exist.
     pub held: Vec<Revision>,
-    /// What is missing up to this revision was deleted for its age.
+    /// The revision up to which expired changes were deliberately deleted, if any.
     pub pruned_until: Option<Revision>,
-    /// What it has after this revision is not what the majority of the members held.
+    /// The last valid revision. Later revisions came from a member whose data differed from the
+    /// majority's.
     pub agreed_until: Revision,
 }
 
-/// A segment that is there.
+/// A stored segment with its header.
 #[derive(Debug, Clone)]
 pub struct SurveyedSegment {
-    /// As the listing has it.
+    /// The segment's entry in the object listing.
     pub listed: ListedSegment,
-    /// Its head, or why it cannot be used.
+    /// The segment header, or the reason why it is unusable.
     pub head: Result<SegmentHead, String>,
 }
 
-/// Reads the heads of all segments of a cluster, the oldest history first.
+/// Reads the headers of all segments of a cluster, grouped by timeline, oldest timeline first.
 ///
 /// # Errors
-/// When the store does not answer.
+/// Fails if the storage backend is unavailable.
 pub async fn survey(
     repository: &Repository,
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
-    let none = Identities::none();
-    let reader = Reader::new(repository, cluster, &none);
-    // What is there does not depend on the time.
-    let mut known = reader.nothing(DateTime::<Utc>::MIN_UTC);
-    let read = reader.decide(&mut known, |known| {
-        Unread::all(known.histories()?.iter().map(|id| {
-            let listed = known.segments(*id)?;
-            let found =
-                if listed.is_empty() { record(known, *id)? } else { any_record(known, *id)? };
-            Ok(found.map(|found| (found, listed.to_vec())))
+    let no_identities = Identities::none();
+    let reader = Reader::new(repository, cluster, &no_identities);
+    // The result does not depend on the current time.
+    let mut cache = reader.nothing(DateTime::<Utc>::MIN_UTC);
+    let read = reader.decide(&mut cache, |cache| {
+        Unread::all(cache.histories()?.iter().map(|id| {
+            let listed = cache.segments(*id)?;
+            let resolved = if listed.is_empty() {
+                resolve_record(cache, *id)?
+            } else {
+                resolve_record_or_unsigned(cache, *id)?
+            };
+            Ok(resolved.map(|resolved| (resolved, listed.to_vec())))
         }))
     });
-    let mut there: Vec<_> = read.await?.into_iter().flatten().collect();
-    if there.is_empty() {
+
+    let mut listings: Vec<_> = read.await?.into_iter().flatten().collect();
+    if listings.is_empty() {
         return Ok(Vec::new());
     }
-    in_order(&mut there, |(found, _)| &found.record);
-    let records: Vec<_> = there.iter().map(|(found, _)| &found.record).collect();
-    let histories = History::of(&records);
+
+    sort_chronologically(&mut listings, |(resolved, _)| &resolved.record);
+    let records: Vec<_> = listings.iter().map(|(resolved, _)| &resolved.record).collect();
+    let timelines = Timeline::from_records(&records);
+
     let holds = repository.holds(cluster, DateTime::<Utc>::MIN_UTC).await?;
-    let ledger = repository.ledger(cluster).await?;
+    let deletion_log = repository.ledger(cluster).await?;
+
     let mut surveyed = Vec::new();
-    for ((FoundRecord { record, lost }, listed), history) in there.into_iter().zip(histories) {
+    for ((FoundRecord { record, problem }, listed), timeline) in listings.into_iter().zip(timelines)
+    {
         surveyed.push(SurveyedHistory {
             record,
-            lost,
-            segments: heads_of(repository, listed).await?,
-            held: held(&holds, history.id),
-            pruned_until: ledger.changes_until(history.id),
-            agreed_until: history.agreed_until,
+            lost: problem,
+            segments: read_heads(repository, listed).await?,
+            held: held_revisions(&holds, timeline.id),
+            pruned_until: deletion_log.changes_until(timeline.id),
+            agreed_until: timeline.agreed_until,
         });
     }
     Ok(surveyed)
 }
 
-/// Reads the heads of segments, except for those that are gone since they were listed.
+/// Reads the headers of the listed segments, skipping segments that were deleted after the listing.
 ///
 /// # Errors
-/// When the store does not answer.
-pub(crate) async fn heads_of(
+/// Fails if the storage backend is unavailable.
+pub(crate) async fn read_heads(
     repository: &Repository,
     listed: Vec<ListedSegment>,
 ) -> Result<Vec<SurveyedSegment>, RepositoryError> {
@@ -101,13 +112,14 @@ pub(crate) async fn heads_of(
             let head = repository.segment_head(&listed).await;
             (listed, head)
         })
-        .buffered(AT_ONCE);
+        .buffered(READ_CONCURRENCY);
+
     let mut segments = Vec::new();
     while let Some((listed, head)) = heads.next().await {
         let head = match head {
             Ok(head) => Ok(head),
             Err(error) => match error.store_fault() {
-                // Packed or pruned since the listing.
+                // The segment was merged or pruned after the listing.
                 Some(StoreFault::Missing) => continue,
                 Some(_) => return Err(error),
                 None => Err(error.to_string()),
@@ -118,43 +130,48 @@ pub(crate) async fn heads_of(
     Ok(segments)
 }
 
-fn held(holds: &BTreeMap<SnapshotId, HoldState>, history: HistoryId) -> Vec<Revision> {
-    let held = holds.values().filter_map(|state| match state {
+/// Returns the last revision that each hold protects in the given timeline.
+fn held_revisions(holds: &BTreeMap<SnapshotId, HoldState>, history: HistoryId) -> Vec<Revision> {
+    let held_ranges = holds.values().filter_map(|state| match state {
         HoldState::Holds(hold) => Some(hold.moments()),
         _ => None,
     });
-    let own = held.flatten().filter(|moments| moments.history == history);
-    own.map(|moments| moments.last).collect()
+    let in_timeline = held_ranges.flatten().filter(|moments| moments.history == history);
+    in_timeline.map(|moments| moments.last).collect()
 }
 
 impl SurveyedHistory {
-    /// The newest revision with a hash of the members.
+    /// Returns the newest revision for which a HashKV of the members was recorded.
     #[must_use]
     pub fn hashed(&self) -> Option<Revision> {
-        let heads = self.segments.iter().filter_map(|one| one.head.as_ref().ok());
+        let heads = self.segments.iter().filter_map(|segment| segment.head.as_ref().ok());
         heads.filter_map(|head| Some(head.hash_kv.as_ref()?.revision)).max()
     }
 
-    /// The last revision of the segment that has a revision, or the one after it.
-    pub(super) fn end_of_segment(&self, at: Revision) -> Revision {
-        let heads = self.segments.iter().filter_map(|one| one.head.as_ref().ok());
-        let around = heads.filter(|head| head.first.0 <= at.0 + 1 && head.last >= at);
-        around.map(|head| head.last).max().unwrap_or(at)
+    /// Returns the last revision of the segment that contains `revision` or starts right after it.
+    /// Returns `revision` if there is no such segment.
+    pub(super) fn end_of_segment(&self, revision: Revision) -> Revision {
+        let heads = self.segments.iter().filter_map(|segment| segment.head.as_ref().ok());
+        let containing =
+            heads.filter(|head| head.first.0 <= revision.0 + 1 && head.last >= revision);
+        containing.map(|head| head.last).max().unwrap_or(revision)
     }
 
-    /// What is archived without a gap, in order. Where nothing has changed since the history began,
-    /// that is the revision of its snapshot.
+    /// Returns the contiguous ranges of archived revisions, in order. A timeline without changes
+    /// has one range, the revision of its base snapshot.
     #[must_use]
     pub fn parts(&self) -> Vec<StreamPart> {
         let history = self.record.history;
         let mut parts = vec![StreamPart::none(history, self.record.base)];
-        for head in self.segments.iter().filter_map(|one| one.head.as_ref().ok()) {
+
+        for head in self.segments.iter().filter_map(|segment| segment.head.as_ref().ok()) {
             let Some(part) = parts.last_mut() else { break };
             let last = head.last.min(self.agreed_until);
             if last <= part.last {
-                // A pack holds it besides, or the snapshot does.
+                // A merged segment or the base snapshot already covers these revisions.
                 continue;
             }
+
             if head.first.0 <= part.last.0.saturating_add(1) {
                 (part.last, part.to, part.until) = (last, head.to, head.until);
                 part.segments += 1;
@@ -170,7 +187,8 @@ impl SurveyedHistory {
                 segments: 1,
             });
         }
-        // What followed the snapshot may have been too old to be kept.
+
+        // The changes that followed the base snapshot may have expired.
         if parts.len() > 1 && parts.first().is_some_and(|first| first.segments == 0) {
             parts.remove(0);
         }

@@ -1,5 +1,7 @@
-//! Where histories begin. What a lost or damaged record had said follows from the segments and
-//! snapshots that are there: one small object must not take everything with it.
+//! Reads timeline records, which describe where each timeline starts.
+//!
+//! A missing or corrupt record is reconstructed from the segments and snapshots, so that the loss
+//! of one small object does not make the whole timeline unusable.
 
 use std::cmp::Reverse;
 
@@ -14,120 +16,130 @@ use crate::setup::trust::known::{KnownCluster, Reader, Unread};
 
 pub(crate) use crate::setup::trust::known::{is_damage, is_unusable};
 
-/// A clock may be wrong by so much.
-const CLOCKS: TimeDelta = TimeDelta::minutes(10);
-/// Damaged segments that are passed over to find the first sound one.
-const MOST_DAMAGED: usize = 16;
-/// Snapshots whose manifests are read to find the one that a history began with.
-const MOST_ASKED: usize = 16;
+/// The tolerated difference between the clocks of two hosts.
+const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(10);
+/// The maximum number of segments that are tried when searching for the first intact one.
+const MAX_SEGMENT_READS: usize = 16;
+/// The maximum number of manifests that are read to find the base snapshot of a timeline.
+const MAX_MANIFEST_READS: usize = 16;
 
-/// The record of a history.
+/// A timeline record that was either read from the repository or reconstructed.
 #[derive(Debug, Clone)]
 pub(crate) struct FoundRecord {
-    /// As it is there, or as it must have been.
+    /// The stored record, or its reconstruction if the stored record is unusable.
     pub(crate) record: HistoryRecord,
-    /// What is wrong with the one that is there.
-    pub(crate) lost: Option<String>,
+    /// The reason why the stored record is unusable, or `None` if it is valid.
+    pub(crate) problem: Option<String>,
 }
 
-/// Reads the record of a history, as [`record`] finds it.
+/// Reads the record of a timeline from the repository. See [`resolve_record`].
 ///
 /// # Errors
-/// When the store does not answer.
+/// Fails if the storage backend is unavailable.
 pub(crate) async fn record_of(
     repository: &Repository,
     cluster: &ClusterName,
     history: HistoryId,
 ) -> Result<Option<FoundRecord>, RepositoryError> {
-    let none = Identities::none();
-    let reader = Reader::new(repository, cluster, &none);
-    // It does not depend on the time.
-    let mut known = reader.nothing(DateTime::<Utc>::MIN_UTC);
-    reader.decide(&mut known, |known| record(known, history)).await
+    let no_identities = Identities::none();
+    let reader = Reader::new(repository, cluster, &no_identities);
+    // The result does not depend on the current time.
+    let mut cache = reader.nothing(DateTime::<Utc>::MIN_UTC);
+    reader.decide(&mut cache, |cache| resolve_record(cache, history)).await
 }
 
-/// The record of a history. `None`: it is lost, or nobody has signed it where a public key is used,
-/// and there is nothing that it would tell of.
-pub(crate) fn record(
-    known: &KnownCluster,
+/// Returns the record of a timeline, reconstructing it if necessary.
+///
+/// Returns `None` if the record is missing, corrupt or lacks a required signature, and there is no
+/// intact segment to reconstruct it from.
+pub(crate) fn resolve_record(
+    cache: &KnownCluster,
     history: HistoryId,
 ) -> Result<Option<FoundRecord>, Unread> {
-    let (mut unsigned, why) = match known.record(history)? {
+    let (mut unsigned, problem) = match cache.record(history)? {
         Ok((record, true)) => {
-            return Ok(Some(FoundRecord { record: record.clone(), lost: None }));
+            return Ok(Some(FoundRecord { record: record.clone(), problem: None }));
         }
         Ok((record, false)) => {
-            let why = "the record is unsigned and does not match the archived changes";
-            (Some(record), why.to_owned())
+            let problem = "the record is unsigned and does not match the archived changes";
+            (Some(record), problem.to_owned())
         }
         Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
             (None, "the record is missing".to_owned())
         }
         Err(error) => (None, error.to_string()),
     };
-    for one in known.segments(history)?.iter().take(MOST_DAMAGED) {
-        let Ok(head) = known.head(one)? else { continue };
-        // Whoever can write to the store can write such a record. Changes are signed, and those of
-        // some versions do not say how their history began.
-        let same = |record: &HistoryRecord| {
-            let said = |begun: &HistoryBeginning| {
-                (&begun.base, &begun.after) == (&record.base, &record.after)
+
+    for segment in cache.segments(history)?.iter().take(MAX_SEGMENT_READS) {
+        let Ok(head) = cache.head(segment)? else { continue };
+        // Anyone with write access can create an unsigned record, so it must match the signed
+        // segment header. Headers written by some versions do not include the timeline's beginning.
+        let matches_head = |record: &HistoryRecord| {
+            let is_same_beginning = |beginning: &HistoryBeginning| {
+                (&beginning.base, &beginning.after) == (&record.base, &record.after)
             };
-            head.begun.as_ref().is_none_or(said)
+            head.begun.as_ref().is_none_or(is_same_beginning)
         };
-        if let Some(record) = unsigned.take_if(|record| same(record)) {
-            return Ok(Some(FoundRecord { record: record.clone(), lost: None }));
+        if let Some(record) = unsigned.take_if(|record| matches_head(record)) {
+            return Ok(Some(FoundRecord { record: record.clone(), problem: None }));
         }
-        let begun = match head.begun.clone() {
-            Some(begun) => begun,
-            None => HistoryBeginning { base: base_before(known, history, head)?, after: None },
+
+        let beginning = match head.begun.clone() {
+            Some(beginning) => beginning,
+            None => HistoryBeginning { base: infer_base(cache, history, head)?, after: None },
         };
         let record = HistoryRecord {
             format: STREAM_FORMAT,
-            cluster: known.name.clone(),
+            cluster: cache.name.clone(),
             history,
             begun_at: head.from,
-            base: begun.base,
-            after: begun.after,
+            base: beginning.base,
+            after: beginning.after,
             by: head.writer.agent.clone(),
         };
-        return Ok(Some(FoundRecord { record, lost: Some(why) }));
+        return Ok(Some(FoundRecord { record, problem: Some(problem) }));
     }
     Ok(None)
 }
 
-/// The same, also where nobody vouches for the record: what its changes are is to be said.
-pub(super) fn any_record(
-    known: &KnownCluster,
+/// Like [`resolve_record`], but falls back to an unsigned record, so that the timeline's segments
+/// can still be reported.
+pub(super) fn resolve_record_or_unsigned(
+    cache: &KnownCluster,
     history: HistoryId,
 ) -> Result<Option<FoundRecord>, Unread> {
-    if let Some(found) = record(known, history)? {
-        return Ok(Some(found));
+    if let Some(resolved) = resolve_record(cache, history)? {
+        return Ok(Some(resolved));
     }
-    let there = known.record(history)?.as_ref().ok();
-    Ok(there.map(|(record, _)| {
-        let lost = Some("the record is not signed".to_owned());
-        FoundRecord { record: record.clone(), lost }
+
+    let stored = cache.record(history)?.as_ref().ok();
+    Ok(stored.map(|(record, _)| {
+        let problem = Some("the record is not signed".to_owned());
+        FoundRecord { record: record.clone(), problem }
     }))
 }
 
-/// The snapshot that a history must have begun with: earlier versions note it in its record alone.
-/// The first change follows the snapshot, unless it was deleted for its age.
-fn base_before(
-    known: &KnownCluster,
+/// Infers the base snapshot of a timeline from the header of its first segment, because earlier
+/// versions store the base only in the timeline record. The first change directly follows the base
+/// snapshot, unless it has expired.
+fn infer_base(
+    cache: &KnownCluster,
     history: HistoryId,
     head: &SegmentHead,
 ) -> Result<SnapshotId, Unread> {
-    let last = Revision(head.first.0 - 1);
-    let mut before = known.snapshots()?.ids.clone();
-    before.retain(|id| id.revision() <= last && id.time() <= head.from + CLOCKS);
-    before.sort_by_key(|id| Reverse((id.revision() == last, id.time())));
-    for id in before.into_iter().take(MOST_ASKED) {
-        let Ok(loaded) = known.manifest(&id)? else { continue };
-        let own = loaded.manifest.cluster_id == Some(history.cluster_id);
-        if own && loaded.manifest.source.member_id.is_some() {
+    let preceding_revision = Revision(head.first.0 - 1);
+    let mut candidates = cache.snapshots()?.ids.clone();
+    candidates.retain(|id| {
+        id.revision() <= preceding_revision && id.time() <= head.from + MAX_CLOCK_SKEW
+    });
+    candidates.sort_by_key(|id| Reverse((id.revision() == preceding_revision, id.time())));
+
+    for id in candidates.into_iter().take(MAX_MANIFEST_READS) {
+        let Ok(loaded) = cache.manifest(&id)? else { continue };
+        let is_same_cluster = loaded.manifest.cluster_id == Some(history.cluster_id);
+        if is_same_cluster && loaded.manifest.source.member_id.is_some() {
             return Ok(id);
         }
     }
-    Ok(SnapshotId::new(head.from, last, 0))
+    Ok(SnapshotId::new(head.from, preceding_revision, 0))
 }

@@ -1,5 +1,7 @@
-//! Histories: lines of revisions, in the order of time. After a restore the same revisions come
-//! again, and snapshots of another history lead to none of this one.
+//! Orders timelines chronologically and determines how each relates to its neighbors.
+//!
+//! Revision numbers can repeat after a restore, so a snapshot from one timeline cannot serve as the
+//! base for another.
 
 use std::collections::BTreeMap;
 
@@ -8,165 +10,190 @@ use etcdr_schemas::stream::{HistoryId, HistoryRecord};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::recovery_point::LastChange;
-use super::timeline_records::record;
+use super::timeline_records::resolve_record;
 use crate::setup::trust::known::{KnownCluster, Unread};
 
-/// A revision that is higher by so much was raised by a restore: what was before is settled.
-const RAISED: i64 = 100_000_000;
-/// A cluster that was changed so long after another one had begun is alive beside it.
-const ALIVE: TimeDelta = TimeDelta::minutes(1);
+/// The minimum revision increase that indicates a restore with a revision bump. Rollbacks before
+/// such a restore are no longer reported.
+const MIN_RESTORE_BUMP: i64 = 100_000_000;
+/// If a cluster still changes this long after another cluster's timeline started, both clusters are
+/// considered to be running.
+const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
 
-/// A history, as it lies between those before and after it.
+/// A timeline and its relation to the previous and later timelines.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct History {
+pub(crate) struct Timeline {
     pub(crate) id: HistoryId,
-    /// The snapshot that it begins with.
+    /// The snapshot that the timeline starts from.
     pub(crate) base: SnapshotId,
-    /// That of the next one.
-    pub(crate) ended: Option<SnapshotId>,
-    /// The same snapshot, if the next history continues this one: it is of the same etcd cluster,
-    /// which was not rolled back. The two may overlap.
+    /// The base snapshot of the next timeline, or `None` if this timeline is the newest.
+    pub(crate) next_base: Option<SnapshotId>,
+    /// The base snapshot of the next timeline, if that timeline continues this one: it belongs to
+    /// the same etcd cluster, which was not rolled back. The two timelines may overlap.
     pub(super) continued_by: Option<SnapshotId>,
-    /// When the next one began that has other rows.
-    pub(crate) replaced: Option<DateTime<Utc>>,
-    /// What it has after this revision is not what the majority of the members held.
+    /// The start time of the first later timeline whose data diverged from its predecessor.
+    pub(crate) replaced_at: Option<DateTime<Utc>>,
+    /// The last valid revision. Later revisions came from a member whose data differed from the
+    /// majority's.
     pub(crate) agreed_until: Revision,
-    /// Whether etcd had other rows than the history before it, or was not as far.
-    pub(crate) apart: bool,
+    /// Whether etcd had different records than the previous timeline, or a lower revision, when
+    /// this timeline started.
+    pub(crate) has_diverged: bool,
 }
 
-impl History {
-    /// The histories of a cluster's name, or of one etcd cluster, the oldest first.
-    pub(crate) fn all(
-        known: &KnownCluster,
+impl Timeline {
+    /// Returns the timelines stored under the cluster name, oldest first. With `cluster_id`,
+    /// returns only the timelines of that etcd cluster.
+    pub(crate) fn load_all(
+        cache: &KnownCluster,
         cluster_id: Option<ClusterId>,
     ) -> Result<Vec<Self>, Unread> {
-        let wanted = known.histories()?.iter();
-        let wanted = wanted.filter(|one| cluster_id.is_none_or(|id| id == one.cluster_id));
-        let found = Unread::all(wanted.map(|id| record(known, *id)))?;
-        let mut records: Vec<_> = found.into_iter().flatten().map(|found| found.record).collect();
-        in_order(&mut records, |record| record);
-        Ok(Self::of(&records.iter().collect::<Vec<_>>()))
+        let ids = cache.histories()?.iter();
+        let ids = ids.filter(|history| cluster_id.is_none_or(|id| id == history.cluster_id));
+        let resolved = Unread::all(ids.map(|id| resolve_record(cache, *id)))?;
+
+        let mut records: Vec<_> =
+            resolved.into_iter().flatten().map(|resolved| resolved.record).collect();
+        sort_chronologically(&mut records, |record| record);
+        Ok(Self::from_records(&records.iter().collect::<Vec<_>>()))
     }
 
-    /// What records that are in order say of their histories.
-    pub(crate) fn of(records: &[&HistoryRecord]) -> Vec<Self> {
-        let one = |(at, record): (usize, &&HistoryRecord)| {
-            let later = records.get(at + 1..).unwrap_or_default();
+    /// Creates the timelines for `records`, which must be in chronological order.
+    pub(crate) fn from_records(records: &[&HistoryRecord]) -> Vec<Self> {
+        let to_timeline = |(index, record): (usize, &&HistoryRecord)| {
+            let later = records.get(index + 1..).unwrap_or_default();
             Self {
                 id: record.history,
                 base: record.base,
-                ended: later.first().map(|one| one.base),
+                next_base: later.first().map(|next| next.base),
                 continued_by: later
                     .first()
                     .filter(|next| is_same_lineage(record, next))
-                    .filter(|next| next.after.as_ref().is_none_or(|it| it.agreed_until.is_none()))
+                    .filter(|next| {
+                        next.after.as_ref().is_none_or(|after| after.agreed_until.is_none())
+                    })
                     .map(|next| next.base),
-                replaced: later.iter().find(|one| is_apart(one)).map(|one| one.base.time()),
-                agreed_until: agreed_until(record.history, later),
-                apart: is_apart(record),
+                replaced_at: later
+                    .iter()
+                    .find(|next| has_diverged(next))
+                    .map(|next| next.base.time()),
+                agreed_until: last_agreed_revision(record.history, later),
+                has_diverged: has_diverged(record),
             }
         };
-        records.iter().enumerate().map(one).collect()
+        records.iter().enumerate().map(to_timeline).collect()
     }
 
-    pub(crate) fn window(&self) -> Window {
-        Window::new(self.base, self.ended)
+    pub(crate) fn window(&self) -> TimeWindow {
+        TimeWindow::new(self.base, self.next_base)
     }
 }
 
-/// Returns whether a revision means the same in a history and in the next one.
+/// Returns `true` if each revision identifies the same state in a timeline and in the next one.
 pub(super) fn is_same_lineage(record: &HistoryRecord, next: &HistoryRecord) -> bool {
-    record.history.cluster_id == next.history.cluster_id && !is_apart(next)
+    record.history.cluster_id == next.history.cluster_id && !has_diverged(next)
 }
 
-fn is_apart(record: &HistoryRecord) -> bool {
+fn has_diverged(record: &HistoryRecord) -> bool {
     record.after.as_ref().is_some_and(|after| after.apart)
 }
 
-/// From the snapshot that a history begins with to that of the next one.
+/// The period from a timeline's base snapshot to the base snapshot of the next timeline.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Window {
-    begun: DateTime<Utc>,
-    ended: Option<DateTime<Utc>>,
+pub(crate) struct TimeWindow {
+    start: DateTime<Utc>,
+    end: Option<DateTime<Utc>>,
 }
 
-impl Window {
+impl TimeWindow {
     pub(crate) fn new(base: SnapshotId, next: Option<SnapshotId>) -> Self {
-        let begun = base.time();
-        // A clock may have gone back between them.
-        Self { begun, ended: next.map(|next| next.time()).filter(|ended| *ended >= begun) }
+        let start = base.time();
+        // Ignore an end before the start, because a clock may have been set back.
+        Self { start, end: next.map(|next| next.time()).filter(|end| *end >= start) }
     }
 
-    /// The snapshots that were taken in it.
-    pub(crate) fn of(&self, snapshots: &[SnapshotId]) -> Vec<SnapshotId> {
-        snapshots.iter().filter(|id| self.holds(id)).copied().collect()
+    /// Returns the snapshots that were taken within the window.
+    pub(crate) fn select(&self, snapshots: &[SnapshotId]) -> Vec<SnapshotId> {
+        snapshots.iter().filter(|id| self.contains(id)).copied().collect()
     }
 
-    /// Whether a snapshot was taken in it.
-    pub(crate) fn holds(&self, id: &SnapshotId) -> bool {
-        id.time() >= self.begun && self.ended.is_none_or(|ended| id.time() < ended)
+    /// Returns `true` if the snapshot was taken within the window.
+    pub(crate) fn contains(&self, id: &SnapshotId) -> bool {
+        id.time() >= self.start && self.end.is_none_or(|end| id.time() < end)
     }
 }
 
-/// The last revision of a history that counts, as those say that came after it.
-fn agreed_until(history: HistoryId, later: &[&HistoryRecord]) -> Revision {
-    let mut after = later.iter().filter_map(|one| one.after.as_ref());
+/// Returns the last valid revision of a timeline, according to the records of the later timelines.
+fn last_agreed_revision(history: HistoryId, later: &[&HistoryRecord]) -> Revision {
+    let mut after = later.iter().filter_map(|record| record.after.as_ref());
     let agreed = after.find_map(|after| after.agreed_until.filter(|_| after.history == history));
     agreed.unwrap_or(Revision(i64::MAX))
 }
 
-/// Rounds in which histories of several etcd clusters find their place.
-const ROUNDS: usize = 8;
+/// The number of passes that propagate ordering constraints between the timelines of different etcd
+/// clusters.
+const SORT_PASSES: usize = 8;
 
-/// Sorts histories by the time of the snapshots that they begin with. One that was begun after
-/// another one is later, whatever the clocks said; of one etcd cluster, that with the higher
-/// number.
-pub(super) fn in_order<T>(histories: &mut [T], of: impl Fn(&T) -> &HistoryRecord) {
-    histories.sort_by_key(|one| of(one).history);
-    let mut places = BTreeMap::new();
-    for _ in 0..ROUNDS {
-        let mut lower: Option<HistoryId> = None;
-        for record in histories.iter().map(&of) {
-            let (own, begun) = (record.history, record.base.time());
-            let lower = lower.replace(own).filter(|lower| lower.cluster_id == own.cluster_id);
-            let before = record.after.as_ref().map(|after| after.history).into_iter().chain(lower);
-            let before = before.filter_map(|history| places.get(&history).copied()).max();
-            let place = match before {
-                Some((time, steps)) if time >= begun => (time, steps + 1),
-                _ => (begun, 0),
+/// Sorts timelines by the time of their base snapshots.
+///
+/// Regardless of the clocks, a timeline sorts after the predecessor named in its record, and after
+/// the timelines of the same etcd cluster that have a lower number.
+pub(super) fn sort_chronologically<T>(items: &mut [T], get_record: impl Fn(&T) -> &HistoryRecord) {
+    items.sort_by_key(|item| get_record(item).history);
+
+    let mut sort_keys = BTreeMap::new();
+    for _ in 0..SORT_PASSES {
+        let mut previous_id: Option<HistoryId> = None;
+        for record in items.iter().map(&get_record) {
+            let id = record.history;
+            let started_at = record.base.time();
+            let lower_id =
+                previous_id.replace(id).filter(|lower| lower.cluster_id == id.cluster_id);
+            let predecessors =
+                record.after.as_ref().map(|after| after.history).into_iter().chain(lower_id);
+            let latest_key =
+                predecessors.filter_map(|history| sort_keys.get(&history).copied()).max();
+
+            let sort_key = match latest_key {
+                Some((time, steps)) if time >= started_at => (time, steps + 1),
+                _ => (started_at, 0),
             };
-            places.insert(own, place);
+            sort_keys.insert(id, sort_key);
         }
     }
-    histories.sort_by_key(|one| (places.get(&of(one).history).copied(), of(one).history));
+
+    items.sort_by_key(|item| {
+        (sort_keys.get(&get_record(item).history).copied(), get_record(item).history)
+    });
 }
 
-/// Whether a history goes on from the one before it.
-pub(super) enum Follows {
-    /// It has what that one had, or more; or both are of clusters that are alive.
-    On,
-    /// The cluster was restored, and its revision raised.
+/// The relation between a timeline and the previous one.
+pub(super) enum Transition {
+    /// No data was lost: the timeline includes the previous one's data, or both clusters are
+    /// running.
+    Continued,
+    /// The cluster was restored with a revision bump.
     Restored,
-    /// It has not what that one had.
-    SetBack,
+    /// The timeline lacks data that the previous timeline had.
+    RolledBack,
 }
 
-impl Follows {
-    /// Of a history that began after this last change.
-    pub(crate) fn of(history: &History, last: &LastChange) -> Self {
-        let shown = if history.id.cluster_id == last.cluster_id {
-            // Another agent may go on with the history before, until it hears of this one. So
-            // revisions alone do not show that a cluster is not as far as it was.
-            history.apart
+impl Transition {
+    /// Classifies the start of `timeline`, given the last change of the previous timeline.
+    pub(crate) fn classify(timeline: &Timeline, last: &LastChange) -> Self {
+        let is_loss_confirmed = if timeline.id.cluster_id == last.cluster_id {
+            // Another agent may extend the previous timeline until it notices the new one, so a
+            // lower revision alone does not indicate a rollback.
+            timeline.has_diverged
         } else {
-            // Of two clusters that save under one name, none was lost.
-            last.at <= history.base.time() + ALIVE
+            // If two running clusters share one name, neither has lost data.
+            last.at <= timeline.base.time() + CONCURRENT_CLUSTER_THRESHOLD
         };
-        match history.base.revision().0.saturating_sub(last.revision.0) {
-            RAISED.. => Self::Restored,
-            ..0 if shown => Self::SetBack,
-            _ => Self::On,
+
+        match timeline.base.revision().0.saturating_sub(last.revision.0) {
+            MIN_RESTORE_BUMP.. => Self::Restored,
+            ..0 if is_loss_confirmed => Self::RolledBack,
+            _ => Self::Continued,
         }
     }
 }
@@ -183,12 +210,12 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_changes_no_order() {
+    fn wrong_clock_does_not_change_timeline_order() {
         let id = |(cluster, number)| HistoryId { cluster_id: ClusterId(cluster), number };
-        let one = |own, hour, after: Option<(u64, u16)>| HistoryRecord {
+        let record = |timeline_id, hour, after: Option<(u64, u16)>| HistoryRecord {
             format: STREAM_FORMAT,
             cluster: "default".parse().unwrap(),
-            history: id(own),
+            history: id(timeline_id),
             begun_at: snapshot(hour).time(),
             base: snapshot(hour),
             after: after.map(|history| HistoryAfter {
@@ -200,56 +227,59 @@ mod tests {
             by: String::new(),
         };
         let cases = [
-            // The third one of cluster 1 was begun while the clock was behind.
+            // The last timeline of cluster 1 started while the clock was behind.
             (
                 vec![
-                    one((1, 2), 9, None),
-                    one((2, 0), 7, None),
-                    one((1, 0), 5, None),
-                    one((1, 1), 8, None),
-                    one((1, 3), 6, None),
+                    record((1, 2), 9, None),
+                    record((2, 0), 7, None),
+                    record((1, 0), 5, None),
+                    record((1, 1), 8, None),
+                    record((1, 3), 6, None),
                 ],
                 vec![(1, 0), (2, 0), (1, 1), (1, 2), (1, 3)],
             ),
-            // The clock of the lost cluster was ahead; the new one has a lower id, or a higher one.
-            (vec![one((5, 0), 9, None), one((3, 0), 8, Some((5, 0)))], vec![(5, 0), (3, 0)]),
-            (vec![one((5, 0), 9, None), one((7, 0), 8, Some((5, 0)))], vec![(5, 0), (7, 0)]),
-            // Restored twice.
+            // The lost cluster's clock was ahead. The new cluster has a lower or a higher ID.
+            (vec![record((5, 0), 9, None), record((3, 0), 8, Some((5, 0)))], vec![(5, 0), (3, 0)]),
+            (vec![record((5, 0), 9, None), record((7, 0), 8, Some((5, 0)))], vec![(5, 0), (7, 0)]),
+            // The cluster was restored twice.
             (
                 vec![
-                    one((5, 0), 9, None),
-                    one((4, 0), 7, Some((5, 0))),
-                    one((3, 0), 8, Some((4, 0))),
+                    record((5, 0), 9, None),
+                    record((4, 0), 7, Some((5, 0))),
+                    record((3, 0), 8, Some((4, 0))),
                 ],
                 vec![(5, 0), (4, 0), (3, 0)],
             ),
-            // No order is of no harm.
+            // A cycle between the records is harmless.
             (
-                vec![one((5, 0), 9, Some((3, 0))), one((3, 0), 8, Some((5, 0)))],
+                vec![record((5, 0), 9, Some((3, 0))), record((3, 0), 8, Some((5, 0)))],
                 vec![(3, 0), (5, 0)],
             ),
         ];
-        for (mut all, expected) in cases {
-            in_order(&mut all, |one| one);
-            let found: Vec<_> =
-                all.iter().map(|one| (one.history.cluster_id.0, one.history.number)).collect();
-            assert_eq!(found, expected);
+        for (mut records, expected) in cases {
+            sort_chronologically(&mut records, |record| record);
+            let actual: Vec<_> = records
+                .iter()
+                .map(|record| (record.history.cluster_id.0, record.history.number))
+                .collect();
+            assert_eq!(actual, expected);
         }
     }
 
     #[test]
-    fn a_clock_that_went_back_ends_no_history() {
-        let ended = |from, to| Window::new(snapshot(from), Some(snapshot(to)));
-        assert!(ended(5, 9).holds(&snapshot(8)) && !ended(5, 9).holds(&snapshot(9)));
-        assert!(ended(9, 5).holds(&snapshot(9)));
+    fn window_ignores_an_end_before_its_start() {
+        let window = |from, to| TimeWindow::new(snapshot(from), Some(snapshot(to)));
+        assert!(window(5, 9).contains(&snapshot(8)) && !window(5, 9).contains(&snapshot(9)));
+        assert!(window(9, 5).contains(&snapshot(9)));
     }
 
     #[test]
-    fn only_what_etcd_has_shown_sets_a_cluster_back() {
-        let at = |seconds: i64| DateTime::from_timestamp(1_795_000_000 + seconds, 0).unwrap();
-        // Whether the cluster is the same, and was found apart; the revision with which the history
-        // begins at 0 s; that of the last change before it, and when that came.
-        let rows = [
+    fn rollback_requires_more_than_a_lower_revision() {
+        let time = |seconds: i64| DateTime::from_timestamp(1_795_000_000 + seconds, 0).unwrap();
+        // The name; whether the cluster ID is the same, whether the data diverged, and the revision
+        // at which the timeline starts at 0 s; the revision and time of the previous change; the
+        // expected transition.
+        let cases = [
             ("it goes on", (true, false, 90), (90, -5), "on"),
             ("another agent wrote on", (true, false, 90), (95, 3), "on"),
             ("the same, with a clock that is behind", (true, false, 90), (95, -300), "on"),
@@ -266,24 +296,33 @@ mod tests {
             ("begun with nothing", (false, true, 2), (95, -5), "set back"),
             ("two live clusters", (false, true, 2), (95, 61), "on"),
         ];
-        for (name, (same, apart, begun), (revision, seconds), expected) in rows {
-            let base = SnapshotId::new(at(0), Revision(begun), 1);
-            let cluster_id = ClusterId(if same { 1 } else { 2 });
+        for (name, (is_same_cluster, has_diverged, base_revision), (revision, seconds), expected) in
+            cases
+        {
+            let base = SnapshotId::new(time(0), Revision(base_revision), 1);
+            let cluster_id = ClusterId(if is_same_cluster { 1 } else { 2 });
             let last = LastChange {
                 cluster_id: ClusterId(1),
                 revision: Revision(revision),
-                at: at(seconds),
+                at: time(seconds),
             };
             let id = HistoryId { cluster_id, number: 1 };
-            let (ended, replaced, agreed_until) = (None, None, Revision(i64::MAX));
-            let history =
-                History { id, base, ended, continued_by: None, replaced, agreed_until, apart };
-            let found = match Follows::of(&history, &last) {
-                Follows::On => "on",
-                Follows::Restored => "restored",
-                Follows::SetBack => "set back",
+            let timeline = Timeline {
+                id,
+                base,
+                next_base: None,
+                continued_by: None,
+                replaced_at: None,
+                agreed_until: Revision(i64::MAX),
+                has_diverged,
             };
-            assert_eq!(found, expected, "{name}");
+
+            let actual = match Transition::classify(&timeline, &last) {
+                Transition::Continued => "on",
+                Transition::Restored => "restored",
+                Transition::RolledBack => "set back",
+            };
+            assert_eq!(actual, expected, "{name}");
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Which snapshots the archived changes need, and which changes no moment needs that is kept.
+//! Determines which snapshots the archived changes depend on, and which changes are no longer
+//! needed.
 //!
-//! A moment is a snapshot and the changes after it. So changes may go when a sound snapshot has
-//! them that is older than the oldest moment that is kept.
+//! A recovery point consists of a snapshot and the changes after it. Changes can therefore be
+//! deleted once an intact snapshot includes them and is older than the oldest retained recovery
+//! point.
 
 use std::collections::BTreeSet;
 
@@ -13,150 +15,163 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
 use crate::archive::reading::coverage::{Held, runs};
-use crate::archive::reading::survey::heads_of;
-use crate::archive::reading::timelines::History;
+use crate::archive::reading::survey::read_heads;
+use crate::archive::reading::timelines::Timeline;
 use crate::setup::trust::known::{Reader, Unread};
 
-/// Keys of segments that no moment needs that is kept.
+/// The object keys of the segments that no retained recovery point needs.
 pub type OldSegments = BTreeSet<String>;
 
-/// What is known of the snapshots of a cluster.
+/// The snapshots of a cluster, as input for the retention of the change archive.
 #[derive(Debug, Clone, Copy)]
 pub struct KnownSnapshots<'a> {
-    /// What is there.
+    /// The listing of the cluster's objects.
     pub inventory: &'a Inventory,
-    /// What its manifests and the audits say.
+    /// The details of each snapshot, from its manifest and from audits.
     pub candidates: &'a [Candidate],
 }
 
-/// A snapshot that changes can be added to.
+/// A snapshot that changes can be replayed on.
 #[derive(Debug, Clone, Copy)]
-struct Base {
+struct BaseSnapshot {
     id: SnapshotId,
-    /// When it was there, by the later of the clocks of its writer and of the store.
-    at: DateTime<Utc>,
+    /// The later of the snapshot's own timestamp and its modification time in the storage backend.
+    available_at: DateTime<Utc>,
     is_intact: bool,
 }
 
-/// A history, and the snapshots that its moments are built from.
+/// A timeline with its segments and base snapshots.
 #[derive(Debug)]
-pub(super) struct BasedHistory {
+pub(super) struct TimelineContents {
     pub(super) history: HistoryId,
-    /// By their first revision.
+    /// The segments, sorted by first revision.
     pub(super) segments: Vec<ListedSegment>,
-    /// By their revision.
-    bases: Vec<Base>,
-    /// Whether no later one of the same etcd cluster is there.
-    newest: bool,
+    /// The base snapshots, sorted by revision.
+    bases: Vec<BaseSnapshot>,
+    /// Whether this is the newest timeline of its etcd cluster.
+    is_newest: bool,
 }
 
-/// Reads which histories there are, the oldest first.
+/// Lists the timelines of a cluster with their segments and base snapshots, oldest first.
 ///
 /// # Errors
-/// When the store does not answer.
-pub(super) async fn based_histories(
+/// Fails if the storage backend is unavailable.
+pub(super) async fn list_timeline_contents(
     repository: &Repository,
     cluster: &ClusterName,
-    known: KnownSnapshots<'_>,
+    snapshots: KnownSnapshots<'_>,
     now: DateTime<Utc>,
-) -> Result<Vec<BasedHistory>, RepositoryError> {
-    let none = Identities::none();
-    let reader = Reader::new(repository, cluster, &none);
-    let mut read = reader.nothing(now);
-    let there = reader.decide(&mut read, |read| {
-        let histories = History::all(read, None)?;
-        let segments = Unread::all(histories.iter().map(|one| read.segments(one.id)))?;
+) -> Result<Vec<TimelineContents>, RepositoryError> {
+    let no_identities = Identities::none();
+    let reader = Reader::new(repository, cluster, &no_identities);
+    let mut cache = reader.nothing(now);
+    let listing = reader.decide(&mut cache, |cache| {
+        let timelines = Timeline::load_all(cache, None)?;
+        let segments = Unread::all(timelines.iter().map(|timeline| cache.segments(timeline.id)))?;
         let segments: Vec<_> = segments.into_iter().map(<[_]>::to_vec).collect();
-        Ok((histories, segments))
+        Ok((timelines, segments))
     });
-    let (histories, segments) = there.await?;
-    let mut found = Vec::new();
-    for ((at, one), segments) in histories.iter().enumerate().zip(segments) {
-        let (history, window) = (one.id, one.window());
-        let own = |candidate: &&Candidate| {
-            let of_member = candidate.cluster_id == Some(history.cluster_id) && !candidate.imported;
+    let (timelines, segments) = listing.await?;
+
+    let mut contents = Vec::new();
+    for ((index, timeline), segments) in timelines.iter().enumerate().zip(segments) {
+        let history = timeline.id;
+        let window = timeline.window();
+        let is_in_timeline = |candidate: &&Candidate| {
+            let is_from_member =
+                candidate.cluster_id == Some(history.cluster_id) && !candidate.imported;
             let id = candidate.id;
-            of_member && window.holds(&id) && id.revision() >= one.base.revision()
+            is_from_member && window.contains(&id) && id.revision() >= timeline.base.revision()
         };
-        let base = |one: &Candidate| {
-            let (id, stored_at) = (one.id, known.inventory.objects.stored_at.get(&one.id));
-            let at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
-            Base { id, at, is_intact: one.proof.is_sound() }
+        let to_base = |candidate: &Candidate| {
+            let id = candidate.id;
+            let stored_at = snapshots.inventory.objects.stored_at.get(&id);
+            let available_at = stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at));
+            BaseSnapshot { id, available_at, is_intact: candidate.proof.is_sound() }
         };
-        let bases = of_one_state(known.candidates.iter().filter(own).map(base).collect());
-        let mut later = histories.iter().skip(at + 1);
-        found.push(BasedHistory {
+        let bases = exclude_after_rollback(
+            snapshots.candidates.iter().filter(is_in_timeline).map(to_base).collect(),
+        );
+
+        let mut later = timelines.iter().skip(index + 1);
+        contents.push(TimelineContents {
             history,
             segments,
             bases,
-            newest: !later.any(|later| later.id.cluster_id == history.cluster_id),
+            is_newest: !later.any(|later| later.id.cluster_id == history.cluster_id),
         });
     }
-    Ok(found)
+    Ok(contents)
 }
 
-/// Leaves out snapshots of the cluster after it was set back: they were taken later, and have a
-/// lower revision. The others are ordered by revision.
-fn of_one_state(mut bases: Vec<Base>) -> Vec<Base> {
+/// Removes the snapshots that were taken after a rollback, which have a lower revision than an
+/// earlier snapshot. Returns the rest sorted by revision.
+fn exclude_after_rollback(mut bases: Vec<BaseSnapshot>) -> Vec<BaseSnapshot> {
     bases.sort_unstable_by_key(|base| base.id.time());
+
     let mut highest = Revision(0);
     bases.retain(|base| {
         highest = highest.max(base.id.revision());
         base.id.revision() == highest
     });
+
     bases.sort_unstable_by_key(|base| (base.id.revision(), base.id));
     bases
 }
 
-impl BasedHistory {
-    /// The last revision that no moment since that time needs a change for; `None` where all are
-    /// needed.
-    pub(super) fn past(&self, since: DateTime<Utc>) -> Option<Revision> {
-        let older = self.bases.iter().filter(|base| base.is_intact && base.at <= since);
+impl TimelineContents {
+    /// Returns the revision up to which no recovery point after `since` needs the changes, or
+    /// `None` if all changes are needed.
+    pub(super) fn expired_until(&self, since: DateTime<Utc>) -> Option<Revision> {
+        let older = self.bases.iter().filter(|base| base.is_intact && base.available_at <= since);
         older.map(|base| base.id.revision()).max()
     }
 
-    /// The snapshots without which changes are of no use: of each run of them, the first that they
-    /// can be added to; and the newest.
-    fn needed(&self, runs: &[Held]) -> Vec<SnapshotId> {
-        let first_of = |(first, last): &Held| {
-            let leads = |base: &&Base| (first.0 - 1..=last.0).contains(&base.id.revision().0);
-            let leading = || self.bases.iter().filter(leads);
-            leading().find(|base| base.is_intact).or_else(|| leading().next())
+    /// Returns the snapshots that the changes depend on: the first usable snapshot of each
+    /// contiguous range in `ranges`, and the newest snapshot.
+    fn required_bases(&self, ranges: &[Held]) -> Vec<SnapshotId> {
+        let first_base_of = |(first, last): &Held| {
+            let is_usable =
+                |base: &&BaseSnapshot| (first.0 - 1..=last.0).contains(&base.id.revision().0);
+            let usable_bases = || self.bases.iter().filter(is_usable);
+            usable_bases().find(|base| base.is_intact).or_else(|| usable_bases().next())
         };
+
         let newest = self.bases.iter().rfind(|base| base.is_intact).or(self.bases.last());
-        let newest = newest.filter(|_| self.newest || !runs.is_empty());
-        runs.iter().filter_map(first_of).chain(newest).map(|base| base.id).collect()
+        let newest = newest.filter(|_| self.is_newest || !ranges.is_empty());
+        ranges.iter().filter_map(first_base_of).chain(newest).map(|base| base.id).collect()
     }
 }
 
-/// The snapshots that a retention must not delete, as changes are added to them. Those segments
-/// that are `old` do not count, whether they are deleted yet or not.
+/// Returns the snapshots that retention must keep because archived changes are replayed on them.
+/// Segments in `expired` are ignored, whether or not they have been deleted yet.
 ///
 /// # Errors
-/// When the store does not answer.
+/// Fails if the storage backend is unavailable.
 pub async fn needed(
     repository: &Repository,
     cluster: &ClusterName,
-    known: KnownSnapshots<'_>,
-    old: Option<&OldSegments>,
+    snapshots: KnownSnapshots<'_>,
+    expired: Option<&OldSegments>,
     now: DateTime<Utc>,
 ) -> Result<BTreeSet<SnapshotId>, RepositoryError> {
-    let mut needed = BTreeSet::new();
-    for mut one in based_histories(repository, cluster, known, now).await? {
-        let mut segments = std::mem::take(&mut one.segments);
-        segments.retain(|segment| !old.is_some_and(|old| old.contains(segment.key())));
-        let segments = heads_of(repository, segments).await?;
-        let heads = segments.iter().filter_map(|one| one.head.as_ref().ok());
-        needed.extend(one.needed(&runs(heads.map(|head| (head.first, head.last)))));
+    let mut required = BTreeSet::new();
+    for mut timeline in list_timeline_contents(repository, cluster, snapshots, now).await? {
+        let mut segments = std::mem::take(&mut timeline.segments);
+        segments.retain(|segment| !expired.is_some_and(|expired| expired.contains(segment.key())));
+        let segments = read_heads(repository, segments).await?;
+        let heads = segments.iter().filter_map(|segment| segment.head.as_ref().ok());
+        let ranges = runs(heads.map(|head| (head.first, head.last)));
+        required.extend(timeline.required_bases(&ranges));
     }
-    // One with the same content for other recipients is as good, and stays.
-    for (old, new) in known.inventory.take_replaced(&mut known.candidates.to_vec()) {
-        if needed.remove(&old.id) {
-            needed.insert(new);
+
+    // If a snapshot was re-encrypted to other recipients, keep its replacement instead.
+    for (old, new) in snapshots.inventory.take_replaced(&mut snapshots.candidates.to_vec()) {
+        if required.remove(&old.id) {
+            required.insert(new);
         }
     }
-    Ok(needed)
+    Ok(required)
 }
 
 #[cfg(test)]
@@ -166,25 +181,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn snapshots_after_a_set_back_are_not_needed_for_the_changes_before_it() {
+    fn snapshots_after_rollback_are_not_bases_for_earlier_changes() {
         let base = |(minute, revision): &(i64, i64)| {
-            let at = DateTime::UNIX_EPOCH + TimeDelta::minutes(*minute);
-            Base { id: SnapshotId::new(at, Revision(*revision), 0), at, is_intact: true }
+            let available_at = DateTime::UNIX_EPOCH + TimeDelta::minutes(*minute);
+            BaseSnapshot {
+                id: SnapshotId::new(available_at, Revision(*revision), 0),
+                available_at,
+                is_intact: true,
+            }
         };
-        // Minutes and revisions of snapshots, and revisions of those that stay.
-        for (taken, stay) in [
+        // The minute and revision of each snapshot, and the revisions that are expected to remain.
+        for (taken, expected) in [
             (vec![], vec![]),
             (vec![(1, 10), (2, 50), (3, 70)], vec![10, 50, 70]),
             (vec![(3, 70), (1, 10), (2, 50)], vec![10, 50, 70]),
             // An idle cluster.
             (vec![(1, 10), (2, 10), (3, 10)], vec![10, 10, 10]),
-            // Set back to 10 after the second one.
+            // The cluster is rolled back to revision 10 after the second snapshot.
             (vec![(1, 10), (2, 50), (3, 20), (4, 40)], vec![10, 50]),
-            // One too many costs only its room.
+            // Keeping one snapshot too many only costs storage space.
             (vec![(1, 10), (2, 50), (3, 20), (4, 60)], vec![10, 50, 60]),
         ] {
-            let found = of_one_state(taken.iter().map(base).collect());
-            assert!(found.iter().map(|base| base.id.revision().0).eq(stay), "{taken:?}");
+            let remaining = exclude_after_rollback(taken.iter().map(base).collect());
+            assert!(remaining.iter().map(|base| base.id.revision().0).eq(expected), "{taken:?}");
         }
     }
 }

@@ -1,5 +1,4 @@
-//! What stays of the archive: the changes of the last days, and snapshots that they can be added
-//! to.
+//! Deletes expired changes, and places holds on the snapshots that the retained changes need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,147 +14,194 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use serde_json::Map;
 
-use super::dependencies::{KnownSnapshots, OldSegments, based_histories};
-use super::holds::{is_of_archive, needed_until, of_archive};
+use super::dependencies::{KnownSnapshots, OldSegments, list_timeline_contents};
+use super::holds::{extend_for_archive, is_of_archive, new_archive_hold};
 use crate::archive::reading::coverage;
 use crate::archive::reading::timeline_records::is_damage;
 
-/// How long changes are kept, and what a moment of that time needs.
+/// The period for which changes are retained, which determines how long base snapshots are held.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Keep {
-    /// Since when every moment can be restored.
+pub(crate) struct RetentionWindow {
+    /// The start of the period in which every point in time must be restorable.
     since: DateTime<Utc>,
-    /// How much longer its snapshot and the changes after that stay: there may be a day between two
-    /// snapshots.
-    reserve: TimeDelta,
+    /// The additional time for which a base snapshot and its changes are kept, because snapshots
+    /// can be a day apart.
+    margin: TimeDelta,
     now: DateTime<Utc>,
 }
 
-impl Keep {
+impl RetentionWindow {
     pub(crate) fn new(keep: Span, now: DateTime<Utc>) -> Self {
         let keep = TimeDelta::from_std(keep.0).unwrap_or(TimeDelta::days(7));
-        Self { since: now - keep, reserve: keep / 4 + TimeDelta::days(1), now }
+        Self { since: now - keep, margin: keep / 4 + TimeDelta::days(1), now }
     }
 
-    /// Whether the newest snapshot is to be held, too, where one was held at `held`.
-    pub(crate) fn is_due(&self, held: Option<DateTime<Utc>>) -> bool {
-        let apart = (self.now - self.since) / 8;
-        held.is_none_or(|held| self.now - held >= apart)
+    /// Returns `true` if it is time to place a hold on the newest snapshot, given the time of the
+    /// previous hold.
+    pub(crate) fn is_hold_due(&self, last_hold_at: Option<DateTime<Utc>>) -> bool {
+        let interval = (self.now - self.since) / 8;
+        last_hold_at.is_none_or(|last_hold_at| self.now - last_hold_at >= interval)
     }
 
-    /// Holds a snapshot as long as a moment after it may be wanted. A hold of somebody else stays,
-    /// and then lasts as long at least.
-    pub(crate) async fn hold(
+    /// Holds a snapshot for as long as a retained recovery point may depend on it. A user's
+    /// existing hold is kept, and extended if necessary.
+    pub(crate) async fn hold_snapshot(
         &self,
         repository: &Repository,
         cluster: &ClusterName,
         snapshot: SnapshotId,
         by: &str,
     ) -> Result<(), RepositoryError> {
-        let until = self.now + (self.now - self.since) + self.reserve;
-        let held = |state| match state {
+        let until = self.now + (self.now - self.since) + self.margin;
+        let update = |state| match state {
             Some(HoldState::Holds(hold)) if !is_of_archive(&hold) => {
-                Some(needed_until(hold, Some(until)))
+                Some(extend_for_archive(hold, Some(until)))
             }
             None | Some(HoldState::Expired(_) | HoldState::Holds(_)) => {
-                Some(of_archive(snapshot, Some(by), self.now, until))
+                Some(new_archive_hold(snapshot, Some(by), self.now, until))
             }
             Some(HoldState::Unreadable(_) | HoldState::Vanished | HoldState::Needed) => None,
         };
-        repository.change_hold(cluster, &snapshot, self.now, held).await.map(drop)
+        repository.change_hold(cluster, &snapshot, self.now, update).await.map(drop)
     }
 }
 
-/// Deletes changes that no moment of the last `keep` needs, of all histories of a cluster, except
-/// for those that lead to a moment that is held. What no sound snapshot has stays, however old it
-/// is. Gives which ones these are.
+/// Deletes the changes in all timelines of a cluster that no recovery point within `keep` needs.
+///
+/// Changes are kept regardless of their age if a hold protects them or no intact snapshot includes
+/// them. Returns the statistics and the keys of the expired segments, or `None` if the cluster has
+/// no timelines.
 ///
 /// # Errors
-/// When the store fails: what was deleted until then was too old, and the next run goes on.
+/// Fails if the storage backend fails. Only expired changes have been deleted in that case, and the
+/// next run continues.
 pub async fn prune(
     repository: &Repository,
     cluster: &ClusterName,
-    known: KnownSnapshots<'_>,
+    snapshots: KnownSnapshots<'_>,
     keep: Span,
     now: DateTime<Utc>,
     dry_run: bool,
 ) -> Result<Option<(PrunedStream, OldSegments)>, RepositoryError> {
-    let histories = based_histories(repository, cluster, known, now).await?;
-    if histories.is_empty() {
+    let timelines = list_timeline_contents(repository, cluster, snapshots, now).await?;
+    if timelines.is_empty() {
         return Ok(None);
     }
-    // Ages count back from the newest object, by the store's clock. So a clock that is ahead makes
-    // nothing old, and the last changes stay where nothing is archived any more.
-    let modified = histories.iter().flat_map(|one| &one.segments).map(|one| one.modified);
-    let stored = modified.chain(known.inventory.objects.stored_at.values().copied()).max();
-    let since = Keep::new(keep, stored.map_or(now, |stored| stored.min(now))).since;
+
+    // Measure ages from the newest object, by the storage backend's clock. A clock that is ahead
+    // then expires nothing, and the last changes are kept if archiving has stopped.
+    let modified =
+        timelines.iter().flat_map(|timeline| &timeline.segments).map(|segment| segment.modified);
+    let last_stored = modified.chain(snapshots.inventory.objects.stored_at.values().copied()).max();
+    let since = RetentionWindow::new(keep, last_stored.map_or(now, |stored| stored.min(now))).since;
     let holds = repository.holds(cluster, now).await?;
-    let ledger = repository.ledger(cluster).await?;
-    let (mut pruned, mut all_old) = (PrunedStream::default(), OldSegments::new());
-    for (at, one) in histories.iter().enumerate() {
-        let later = histories.iter().skip(at + 1).filter(|later| later.past(since).is_some());
-        let ended = later.clone().any(|later| later.history.cluster_id == one.history.cluster_id);
-        if one.segments.is_empty() && !dry_run && later.count() > 0 {
-            repository.delete_history(cluster, one.history).await?;
+    let deletion_log = repository.ledger(cluster).await?;
+
+    let mut stats = PrunedStream::default();
+    let mut expired_keys = OldSegments::new();
+    for (position, timeline) in timelines.iter().enumerate() {
+        let history = timeline.history;
+        let segments = &timeline.segments;
+        let later = timelines
+            .iter()
+            .skip(position + 1)
+            .filter(|later| later.expired_until(since).is_some());
+        let is_superseded =
+            later.clone().any(|later| later.history.cluster_id == history.cluster_id);
+        if segments.is_empty() && !dry_run && later.count() > 0 {
+            repository.delete_history(cluster, history).await?;
         }
-        // What was held until now may be older than what is gone.
-        let gone = ledger.changes_until(one.history);
-        let past = if ended { Some(Revision(i64::MAX)) } else { one.past(since).max(gone) };
-        let past = past.unwrap_or_default();
-        let still_held = held(&one.segments, one.history, &holds);
-        let packed = packed(repository, &one.segments).await?;
-        let (mut old, mut until) = (Vec::new(), Revision(0));
-        for (at, segment) in one.segments.iter().enumerate() {
-            if packed.contains(&at) {
-                count(&mut pruned, segment, Some(false));
-                old.push((at, segment));
-                continue;
-            }
-            let end = ends_before(repository, &one.segments, at, past).await?;
-            let is_held = still_held.iter().any(|range| range.contains(&at));
-            count(&mut pruned, segment, (end <= past).then_some(is_held));
-            if end <= past && !is_held {
-                old.push((at, segment));
-                until = until.max(end);
-            }
-        }
-        all_old.extend(old.iter().map(|(_, segment)| segment.key().to_owned()));
-        if dry_run || old.is_empty() {
+
+        // Changes that a hold protected until now may be older than changes that are already
+        // deleted.
+        let pruned_until = deletion_log.changes_until(history);
+        let cutoff = if is_superseded {
+            Some(Revision(i64::MAX))
+        } else {
+            timeline.expired_until(since).max(pruned_until)
+        };
+        let cutoff = cutoff.unwrap_or_default();
+        let held_ranges = held_segment_ranges(segments, history, &holds);
+        let merged = find_merged_segments(repository, segments).await?;
+
+        let (mut expired, delete_until) =
+            select_expired(repository, segments, cutoff, &merged, &held_ranges, &mut stats).await?;
+        expired_keys.extend(expired.iter().map(|(_, segment)| segment.key().to_owned()));
+        if dry_run || expired.is_empty() {
             continue;
         }
-        if until > Revision(0) {
-            let until = gone.map_or(until, |gone| gone.max(until));
-            if !record(repository, cluster, one.history, until, now).await? {
-                pruned.withheld += old.len() as u64;
+
+        if delete_until > Revision(0) {
+            let until = pruned_until.map_or(delete_until, |pruned| pruned.max(delete_until));
+            if !log_deletion(repository, cluster, history, until, now).await? {
+                stats.withheld += expired.len() as u64;
                 continue;
             }
-            // Whoever holds a moment from now on reads in the ledger that it goes.
-            let held = held(&one.segments, one.history, &repository.holds(cluster, now).await?);
-            let is_held = |at: &usize| held.iter().any(|range| range.contains(at));
-            old.retain(|(at, _)| packed.contains(at) || !is_held(at));
+
+            // Read the holds again. Any hold placed after this point sees the deletion in the log.
+            let held_ranges =
+                held_segment_ranges(segments, history, &repository.holds(cluster, now).await?);
+            let is_held = |index: &usize| held_ranges.iter().any(|range| range.contains(index));
+            expired.retain(|(index, _)| merged.contains(index) || !is_held(index));
         }
-        pruned.withheld += delete(repository, old.into_iter().map(|(_, segment)| segment)).await?;
+        let to_delete = expired.into_iter().map(|(_, segment)| segment);
+        stats.withheld += delete_segments(repository, to_delete).await?;
     }
-    Ok(Some((pruned, all_old)))
+    Ok(Some((stats, expired_keys)))
 }
 
-/// Counts a segment. `old` says of one that is too old whether it is held.
-fn count(pruned: &mut PrunedStream, one: &ListedSegment, old: Option<bool>) {
-    let (count, bytes) = match old {
-        Some(false) => (&mut pruned.deleted, &mut pruned.deleted_bytes),
-        Some(true) | None => (&mut pruned.kept, &mut pruned.kept_bytes),
+/// Selects the segments to delete, and counts every segment in `stats`.
+///
+/// A segment is selected if its index is in `merged`, or if it ends at or before `cutoff` and is
+/// not held. Returns the selected segments with their indexes, and the last revision whose changes
+/// are deleted, which is 0 if only merged short segments are selected.
+async fn select_expired<'a>(
+    repository: &Repository,
+    segments: &'a [ListedSegment],
+    cutoff: Revision,
+    merged: &BTreeSet<usize>,
+    held_ranges: &[Range<usize>],
+    stats: &mut PrunedStream,
+) -> Result<(Vec<(usize, &'a ListedSegment)>, Revision), RepositoryError> {
+    let mut expired = Vec::new();
+    let mut delete_until = Revision(0);
+    for (index, segment) in segments.iter().enumerate() {
+        if merged.contains(&index) {
+            count_segment(stats, segment, Some(false));
+            expired.push((index, segment));
+            continue;
+        }
+
+        let end = segment_end(repository, segments, index, cutoff).await?;
+        let is_held = held_ranges.iter().any(|range| range.contains(&index));
+        count_segment(stats, segment, (end <= cutoff).then_some(is_held));
+        if end <= cutoff && !is_held {
+            expired.push((index, segment));
+            delete_until = delete_until.max(end);
+        }
+    }
+    Ok((expired, delete_until))
+}
+
+/// Adds a segment to the prune statistics. `is_held` is `None` if the segment has not expired, and
+/// otherwise indicates whether a hold protects it.
+fn count_segment(stats: &mut PrunedStream, segment: &ListedSegment, is_held: Option<bool>) {
+    let (count, bytes) = match is_held {
+        Some(false) => (&mut stats.deleted, &mut stats.deleted_bytes),
+        Some(true) | None => (&mut stats.kept, &mut stats.kept_bytes),
     };
     *count = count.saturating_add(1);
-    *bytes = bytes.saturating_add(one.size);
-    if old == Some(true) {
-        pruned.held = pruned.held.saturating_add(1);
-        pruned.held_bytes = pruned.held_bytes.saturating_add(one.size);
+    *bytes = bytes.saturating_add(segment.size);
+
+    if is_held == Some(true) {
+        stats.held = stats.held.saturating_add(1);
+        stats.held_bytes = stats.held_bytes.saturating_add(segment.size);
     }
 }
 
-/// Records up to where changes will be deleted: otherwise an audit would miss them. `false` where
-/// that is not allowed.
-async fn record(
+/// Records in the deletion log that changes up to `until` will be deleted, so that an audit does
+/// not report them as lost. Returns `false` if the write is not permitted.
+async fn log_deletion(
     repository: &Repository,
     cluster: &ClusterName,
     history: HistoryId,
@@ -166,14 +212,14 @@ async fn record(
     repository.record_old_changes(cluster, changes).await
 }
 
-/// Deletes segments. Gives how many the store does not let go.
-async fn delete(
+/// Deletes segments, and returns the number of segments that the storage backend refused to delete.
+async fn delete_segments(
     repository: &Repository,
-    old: impl Iterator<Item = &ListedSegment>,
+    segments: impl Iterator<Item = &ListedSegment>,
 ) -> Result<u64, RepositoryError> {
     let mut withheld = 0;
-    for one in old {
-        match repository.delete_segment(one).await {
+    for segment in segments {
+        match repository.delete_segment(segment).await {
             Err(error) if error.store_fault().is_some_and(StoreFault::is_withheld) => withheld += 1,
             deleted => drop(deleted?),
         }
@@ -181,83 +227,93 @@ async fn delete(
     Ok(withheld)
 }
 
-/// The short segments that a pack holds, which another pack follows. The agent that packed them may
-/// have ended then, or not be allowed to delete.
-async fn packed(
+/// Returns the indexes of the short segments that are covered by a merged segment other than the
+/// newest one. They remain if the merging agent stopped or lacks the delete permission.
+async fn find_merged_segments(
     repository: &Repository,
     segments: &[ListedSegment],
 ) -> Result<BTreeSet<usize>, RepositoryError> {
-    let mut found = BTreeSet::new();
-    let is_pack = |at: &usize| segments.get(*at).is_some_and(|one| one.kind == SegmentKind::Pack);
+    let mut merged = BTreeSet::new();
+    let is_pack = |index: &usize| {
+        segments.get(*index).is_some_and(|segment| segment.kind == SegmentKind::Pack)
+    };
     let packs: Vec<usize> = (0..segments.len()).filter(is_pack).collect();
+
     for (from, to) in packs.iter().zip(packs.iter().skip(1)) {
         let Some(pack) = segments.get(*from).filter(|_| to - from > 1) else { continue };
         let last = match repository.segment_head(pack).await {
             Err(error) if is_damage(&error) => continue,
             head => head?.last,
         };
-        // Each ends where the next one begins, at the latest.
-        let ends = |at: &usize| segments.get(at + 1).is_some_and(|next| next.first.0 - 1 <= last.0);
-        found.extend((from + 1..*to).filter(ends));
+
+        // A segment ends no later than the start of the next one.
+        let is_covered =
+            |index: &usize| segments.get(index + 1).is_some_and(|next| next.first.0 - 1 <= last.0);
+        merged.extend((from + 1..*to).filter(is_covered));
     }
-    Ok(found)
+    Ok(merged)
 }
 
-/// The last revision that a segment can hold: the next one of its kind says where it ends. Its head
-/// does where that matters: there may be a hole between them.
-async fn ends_before(
+/// Returns the last revision of the segment at `index`, precisely enough to compare it with
+/// `cutoff`.
+///
+/// The start of the next segment of the same kind gives an upper bound. The header is read only if
+/// that bound is inconclusive, because there may be a gap between the two segments.
+async fn segment_end(
     repository: &Repository,
     segments: &[ListedSegment],
-    at: usize,
-    past: Revision,
+    index: usize,
+    cutoff: Revision,
 ) -> Result<Revision, RepositoryError> {
-    let Some(one) = segments.get(at) else { return Ok(Revision(i64::MAX)) };
-    let mut later = segments.iter().skip(at + 1);
-    let next = later.find(|next| next.kind == one.kind && next.first > one.first);
-    if let Some(next) = next.filter(|next| next.first.0 - 1 <= past.0) {
+    let Some(segment) = segments.get(index) else { return Ok(Revision(i64::MAX)) };
+    let mut later = segments.iter().skip(index + 1);
+    let next = later.find(|next| next.kind == segment.kind && next.first > segment.first);
+    if let Some(next) = next.filter(|next| next.first.0 - 1 <= cutoff.0) {
         return Ok(Revision(next.first.0 - 1));
     }
-    if one.first > past {
-        return Ok(one.first);
+
+    if segment.first > cutoff {
+        return Ok(segment.first);
     }
-    match repository.segment_head(one).await {
-        Err(error) if is_damage(&error) => Ok(one.first),
+    match repository.segment_head(segment).await {
+        Err(error) if is_damage(&error) => Ok(segment.first),
         head => Ok(head?.last),
     }
 }
 
-/// How long agents keep the changes, as far as the snapshots tell that they hold: each is held as
-/// long as a moment after it may be wanted.
+/// Infers how long the agents retain changes, from the age of the oldest snapshot that they hold.
+/// Agents hold each snapshot for as long as a retained recovery point may depend on it.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the storage backend fails.
 pub async fn kept_by_agents(
     repository: &Repository,
     cluster: &ClusterName,
     now: DateTime<Utc>,
 ) -> Result<Span, RepositoryError> {
-    let needed = |(id, state): (SnapshotId, HoldState)| {
+    let held_snapshot_time = |(id, state): (SnapshotId, HoldState)| {
         let HoldState::Holds(hold) = state else { return None };
-        let needed = hold.stream.and_then(|stream| stream.needed_until);
-        let own = hold.expires_at.filter(|_| is_of_archive(&hold));
-        needed.or(own).filter(|until| *until > now).map(|_| id.time())
+        let needed_until = hold.stream.and_then(|stream| stream.needed_until);
+        let archive_expiry = hold.expires_at.filter(|_| is_of_archive(&hold));
+        needed_until.or(archive_expiry).filter(|until| *until > now).map(|_| id.time())
     };
-    let oldest = repository.holds(cluster, now).await?.into_iter().filter_map(needed).min();
+    let oldest =
+        repository.holds(cluster, now).await?.into_iter().filter_map(held_snapshot_time).min();
     Ok(Span(oldest.and_then(|oldest| (now - oldest).to_std().ok()).unwrap_or_default()))
 }
 
-/// The segments that lead to moments that are held.
-fn held(
+/// Returns the index ranges of the segments that held recovery points need.
+fn held_segment_ranges(
     segments: &[ListedSegment],
     history: HistoryId,
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Vec<Range<usize>> {
-    let moments = |(id, state): (&SnapshotId, &HoldState)| {
+    let held_range = |(id, state): (&SnapshotId, &HoldState)| {
         let HoldState::Holds(hold) = state else { return None };
         let moments = hold.stream?.moments.filter(|moments| moments.history == history)?;
         Some(coverage::between(segments, id.revision(), moments.last))
     };
-    holds.iter().filter_map(moments).collect()
+    holds.iter().filter_map(held_range).collect()
 }
 
 #[cfg(test)]
@@ -265,21 +321,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_always_a_held_snapshot_before_the_oldest_moment() {
-        for (keep, every) in [(Span::days(1), 24), (Span::days(7), 24), (Span::days(7), 1)] {
-            let (mut held, mut holds) = (None, Vec::new());
-            for hour in (0..2000).step_by(every) {
+    fn oldest_recovery_point_always_has_a_held_base_snapshot() {
+        for (keep, interval_hours) in [(Span::days(1), 24), (Span::days(7), 24), (Span::days(7), 1)]
+        {
+            let mut last_hold_at = None;
+            let mut holds = Vec::new();
+            for hour in (0..2000).step_by(interval_hours) {
                 let now = DateTime::UNIX_EPOCH + TimeDelta::hours(hour);
-                let rule = Keep::new(keep, now);
-                if rule.is_due(held) {
-                    held = Some(now);
-                    holds.push((now, now + (now - rule.since) + rule.reserve));
+                let retention = RetentionWindow::new(keep, now);
+                if retention.is_hold_due(last_hold_at) {
+                    last_hold_at = Some(now);
+                    holds.push((now, now + (now - retention.since) + retention.margin));
                 }
-                let anchored = |(from, to): &(DateTime<Utc>, DateTime<Utc>)| {
-                    *from <= rule.since && *to > now && *from >= rule.since - rule.reserve
+
+                let is_held_base = |(from, to): &(DateTime<Utc>, DateTime<Utc>)| {
+                    *from <= retention.since
+                        && *to > now
+                        && *from >= retention.since - retention.margin
                 };
-                if rule.since > DateTime::UNIX_EPOCH {
-                    assert!(holds.iter().any(anchored), "{keep} {every} {now}");
+                if retention.since > DateTime::UNIX_EPOCH {
+                    assert!(holds.iter().any(is_held_base), "{keep} {interval_hours} {now}");
                 }
             }
         }

@@ -1,5 +1,8 @@
-//! Holds of moments: the snapshot before one is kept, and the changes up to it. A snapshot has one
-//! hold, which says of each who holds it what they hold.
+//! Places and releases holds, which protect a recovery point's base snapshot and changes from
+//! pruning.
+//!
+//! Each snapshot has at most one hold object, which lists every holder and what that holder
+//! protects.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, HoldState, Repository};
@@ -9,14 +12,15 @@ use serde_json::Map;
 
 use crate::archive::{Error, FoundMoment, MomentName};
 
-/// Why a snapshot is held for the archive itself.
-/// Earlier builds know the hold by this text.
-const REASON: &str = "the stream goes on from it";
-/// Longest reason that two holds are put together to, in bytes.
-const LONGEST: usize = 1_000;
+/// The reason stored in a hold that the archive places on its base snapshots. Earlier builds
+/// identify such holds by this text.
+const ARCHIVE_HOLD_REASON: &str = "the stream goes on from it";
+/// The maximum length of the combined reason of several holders.
+const MAX_COMBINED_REASON_BYTES: usize = 1_000;
 
 impl FoundMoment {
-    /// What a hold of this moment keeps besides its snapshot. `None` where that has the moment.
+    /// Returns the changes that a hold must protect in addition to the base snapshot, or `None` if
+    /// the snapshot alone contains this recovery point.
     #[must_use]
     pub fn to_hold(&self) -> Option<HeldMoments> {
         let moments = HeldMoments { history: self.history, last: self.revision };
@@ -24,93 +28,102 @@ impl FoundMoment {
     }
 }
 
-/// Holds a snapshot, with moments where `wanted` names some. Gives the hold that was written.
+/// Places a hold on a snapshot and on any changes that `requested` specifies, merging it with an
+/// existing hold. Returns the hold that was written.
 ///
 /// # Errors
-/// When the store fails, or a prune is deleting what is to be held: it had begun before.
+/// Fails if the storage backend fails, or if a prune has already started to delete the snapshot or
+/// the changes.
 pub async fn hold(
     repository: &Repository,
     cluster: &ClusterName,
-    wanted: Hold,
+    requested: Hold,
 ) -> Result<Hold, Error> {
-    let beside = |before| match before {
-        Some(HoldState::Holds(before)) => Some(together(before, wanted.clone())),
-        _ => Some(wanted.clone()),
+    let merge = |existing| match existing {
+        Some(HoldState::Holds(existing)) => Some(merge_holds(existing, requested.clone())),
+        _ => Some(requested.clone()),
     };
-    let (id, now) = (&wanted.snapshot, wanted.created_at);
-    let hold = repository.change_hold(cluster, id, now, beside).await?;
-    let hold = hold.unwrap_or_else(|| wanted.clone());
-    let goes = |name: String| {
+    let id = &requested.snapshot;
+    let now = requested.created_at;
+    let hold = repository.change_hold(cluster, id, now, merge).await?;
+    let hold = hold.unwrap_or_else(|| requested.clone());
+
+    let being_pruned = |name: String| {
         let wanted = format!("{name} (a running prune is deleting it)");
         Err(Error::NotCovered { wanted, before: None, after: None })
     };
     if !repository.has_manifest(cluster, id).await? {
-        return goes(id.to_string());
+        return being_pruned(id.to_string());
     }
-    let Some(moments) = wanted.stream.and_then(|stream| stream.moments) else { return Ok(hold) };
-    // The ledger says it before the changes go. What somebody else holds, too, stays.
-    let others = holders(&hold).into_iter().filter(|one| one.by != wanted.by);
-    let mut theirs = others.filter_map(|one| one.moments);
-    let kept = theirs.any(|one| one.history == moments.history && one.last >= moments.last);
-    let gone = repository.ledger(cluster).await?.changes_until(moments.history);
-    if gone > Some(id.revision()) && !kept {
-        goes(MomentName::Revision(moments.last).to_string())
+
+    let Some(moments) = requested.stream.and_then(|stream| stream.moments) else { return Ok(hold) };
+    // A prune writes the deletion log before it deletes changes, but keeps changes that another
+    // holder protects.
+    let others = holders(&hold).into_iter().filter(|holder| holder.by != requested.by);
+    let is_held_by_others = others
+        .filter_map(|holder| holder.moments)
+        .any(|held| held.history == moments.history && held.last >= moments.last);
+    let pruned_until = repository.ledger(cluster).await?.changes_until(moments.history);
+    if pruned_until > Some(id.revision()) && !is_held_by_others {
+        being_pruned(MomentName::Revision(moments.last).to_string())
     } else {
         Ok(hold)
     }
 }
 
-/// Holds a snapshot as another repository does, where that keeps more. Nothing is released.
+/// Copies a hold from another repository if it protects more than the existing hold. Never releases
+/// anything.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the storage backend fails.
 pub(crate) async fn copy_hold(
     repository: &Repository,
     cluster: &ClusterName,
-    held: Hold,
+    source_hold: Hold,
     now: DateTime<Utc>,
 ) -> Result<(), RepositoryError> {
-    let beside = |here| match here {
-        None | Some(HoldState::Expired(_)) => Some(held.clone()),
-        Some(HoldState::Holds(here)) => {
-            keeps_more(&held, &here).then(|| together(here, held.clone()))
-        }
+    let merge = |existing| match existing {
+        None | Some(HoldState::Expired(_)) => Some(source_hold.clone()),
+        Some(HoldState::Holds(existing)) => protects_more(&source_hold, &existing)
+            .then(|| merge_holds(existing, source_hold.clone())),
         Some(HoldState::Unreadable(_) | HoldState::Vanished | HoldState::Needed) => None,
     };
-    repository.change_hold(cluster, &held.snapshot, now, beside).await.map(drop)
+    repository.change_hold(cluster, &source_hold.snapshot, now, merge).await.map(drop)
 }
 
-/// Whether it is the archive's own hold, and nobody's.
+/// Returns `true` if `hold` was placed by the change archive rather than by a user.
 pub(crate) fn is_of_archive(hold: &Hold) -> bool {
-    hold.of_archive.unwrap_or(hold.reason == REASON)
+    hold.of_archive.unwrap_or(hold.reason == ARCHIVE_HOLD_REASON)
 }
 
-/// Whether a hold keeps what another one does not.
-fn keeps_more(hold: &Hold, than: &Hold) -> bool {
-    let last = |hold: &Hold| Some(hold.stream?.moments?.last);
-    let longer = match (hold.expires_at, than.expires_at) {
+/// Returns `true` if `hold` protects anything that `other` does not.
+fn protects_more(hold: &Hold, other: &Hold) -> bool {
+    let last_revision = |hold: &Hold| Some(hold.stream?.moments?.last);
+    let lasts_longer = match (hold.expires_at, other.expires_at) {
         (None, Some(_)) => true,
-        (Some(one), Some(other)) => one > other,
+        (Some(expiry), Some(other_expiry)) => expiry > other_expiry,
         (_, None) => false,
     };
-    !is_of_archive(hold) && is_of_archive(than) || longer || last(hold) > last(than)
+    !is_of_archive(hold) && is_of_archive(other)
+        || lasts_longer
+        || last_revision(hold) > last_revision(other)
 }
 
-/// Somebody's hold of a snapshot.
+/// One holder's share of the hold on a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
-    /// The snapshot.
+    /// The protected snapshot.
     pub snapshot: SnapshotId,
-    /// Who holds it.
+    /// The user or tool that placed the hold, if recorded.
     pub by: Option<String>,
-    /// The last moment that it keeps; `None` for the snapshot alone.
+    /// The last protected revision, or `None` if only the snapshot is protected.
     pub last: Option<Revision>,
 }
 
-/// Whose holds keep a snapshot. The archive's own is none of them.
+/// Returns the holders of a snapshot, excluding the archive's own hold.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the storage backend fails.
 pub async fn holds_of(
     repository: &Repository,
     cluster: &ClusterName,
@@ -118,79 +131,86 @@ pub async fn holds_of(
     now: DateTime<Utc>,
 ) -> Result<Vec<Held>, RepositoryError> {
     let state = repository.hold_of(cluster, &id, now).await?;
-    Ok(state.into_iter().flat_map(|state| held(id, state, |_| true)).collect())
+    Ok(state.into_iter().flat_map(|state| matching_holders(id, state, |_| true)).collect())
 }
 
-/// Whose holds keep a moment.
+/// Returns the holders that protect a recovery point, excluding the archive's own hold.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the storage backend fails.
 pub async fn holds_of_moment(
     repository: &Repository,
     cluster: &ClusterName,
-    found: &FoundMoment,
+    point: &FoundMoment,
     now: DateTime<Utc>,
 ) -> Result<Vec<Held>, RepositoryError> {
-    let all = repository.holds(cluster, now).await?.into_iter();
-    let keeping = |(id, state): (SnapshotId, HoldState)| {
-        let keeps = move |one: &Holder| match one.moments {
+    let holds = repository.holds(cluster, now).await?.into_iter();
+    let holders_of_point = |(id, state): (SnapshotId, HoldState)| {
+        let protects_point = move |holder: &Holder| match holder.moments {
             Some(HeldMoments { history, last }) => {
                 let range = id.revision()..=last;
-                history == found.history && range.contains(&found.revision)
+                history == point.history && range.contains(&point.revision)
             }
-            None => id == found.base && id.revision() == found.revision,
+            None => id == point.base && id.revision() == point.revision,
         };
-        held(id, state, keeps)
+        matching_holders(id, state, protects_point)
     };
-    Ok(all.flat_map(keeping).collect())
+    Ok(holds.flat_map(holders_of_point).collect())
 }
 
-fn held(id: SnapshotId, state: HoldState, keeps: impl Fn(&Holder) -> bool) -> Vec<Held> {
-    let all = match state {
+/// Returns the holders of an active user hold that match `predicate`.
+fn matching_holders(
+    id: SnapshotId,
+    state: HoldState,
+    predicate: impl Fn(&Holder) -> bool,
+) -> Vec<Held> {
+    let candidates = match state {
         HoldState::Holds(hold) if !is_of_archive(&hold) => holders(&hold),
         _ => Vec::new(),
     };
-    let held = |one: Holder| Held {
+    let to_held = |holder: Holder| Held {
         snapshot: id,
-        by: one.by,
-        last: one.moments.map(|moments| moments.last),
+        by: holder.by,
+        last: holder.moments.map(|moments| moments.last),
     };
-    all.into_iter().filter(keeps).map(held).collect()
+    candidates.into_iter().filter(predicate).map(to_held).collect()
 }
 
-/// Ends one hold of a snapshot. What others hold stays, and so does what the archive needs. Gives
-/// the hold of the others.
+/// Removes one holder from the hold on a snapshot, keeping the other holders and the archive's own
+/// protection. Returns the hold of the remaining holders, if there are any.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the storage backend fails.
 pub async fn release(
     repository: &Repository,
     cluster: &ClusterName,
-    one: &Held,
+    released: &Held,
     now: DateTime<Utc>,
 ) -> Result<Option<Hold>, RepositoryError> {
-    let without = |state| {
+    let remove_holder = |state| {
         let Some(HoldState::Holds(hold)) = state else { return None };
         let mut others = holders(&hold);
-        let last = |holder: &Holder| holder.moments.map(|moments| moments.last);
-        others.retain(|other| other.by != one.by || last(other) != one.last);
-        let needed = hold.stream.and_then(|stream| stream.needed_until);
-        let needed = needed.filter(|until| *until > now);
-        match of_all(others, &hold) {
-            Some(hold) => Some(needed_until(hold, needed)),
-            None => Some(match needed {
-                Some(until) => of_archive(one.snapshot, None, now, until),
-                // Not deleted: somebody may hold it in this moment.
+        let last_revision = |holder: &Holder| holder.moments.map(|moments| moments.last);
+        others.retain(|other| other.by != released.by || last_revision(other) != released.last);
+
+        let needed_until = hold.stream.and_then(|stream| stream.needed_until);
+        let needed_until = needed_until.filter(|until| *until > now);
+        match combine_holders(others, &hold) {
+            Some(hold) => Some(extend_for_archive(hold, needed_until)),
+            None => Some(match needed_until {
+                Some(until) => new_archive_hold(released.snapshot, None, now, until),
+                // Expire the hold rather than delete it, because another holder may be added
+                // concurrently.
                 None => Hold { expires_at: Some(now), stream: None, ..hold },
             }),
         }
     };
-    let left = repository.change_hold(cluster, &one.snapshot, now, without).await?;
-    Ok(left.filter(|hold| !is_of_archive(hold) && hold.holds(now)))
+    let remaining = repository.change_hold(cluster, &released.snapshot, now, remove_holder).await?;
+    Ok(remaining.filter(|hold| !is_of_archive(hold) && hold.holds(now)))
 }
 
-/// The hold of the archive itself.
-pub(super) fn of_archive(
+/// Creates the hold that the archive places on a base snapshot.
+pub(super) fn new_archive_hold(
     snapshot: SnapshotId,
     by: Option<&str>,
     now: DateTime<Utc>,
@@ -198,7 +218,7 @@ pub(super) fn of_archive(
 ) -> Hold {
     Hold {
         snapshot,
-        reason: REASON.to_owned(),
+        reason: ARCHIVE_HOLD_REASON.to_owned(),
         by: by.map(str::to_owned),
         created_at: now,
         expires_at: Some(until),
@@ -209,19 +229,23 @@ pub(super) fn of_archive(
     }
 }
 
-/// A hold beside another one. Whoever holds the same again, holds it as they say last.
-fn together(before: Hold, wanted: Hold) -> Hold {
-    if is_of_archive(&before) {
-        return needed_until(wanted, before.expires_at);
+/// Merges a new hold into an existing one. If a holder protects the same recovery points again, the
+/// new entry replaces the old one.
+fn merge_holds(existing: Hold, requested: Hold) -> Hold {
+    if is_of_archive(&existing) {
+        return extend_for_archive(requested, existing.expires_at);
     }
-    let needed = before.stream.and_then(|stream| stream.needed_until);
-    let (mut all, new) = (holders(&before), holders(&wanted));
-    let what = |one: &Holder| (one.by.clone(), one.moments);
-    all.retain(|old| new.iter().all(|new| what(new) != what(old)));
-    all.extend(new);
-    needed_until(of_all(all, &wanted).unwrap_or(wanted), needed)
+
+    let needed_until = existing.stream.and_then(|stream| stream.needed_until);
+    let mut merged = holders(&existing);
+    let added = holders(&requested);
+    let identity = |holder: &Holder| (holder.by.clone(), holder.moments);
+    merged.retain(|old| added.iter().all(|new| identity(new) != identity(old)));
+    merged.extend(added);
+    extend_for_archive(combine_holders(merged, &requested).unwrap_or(requested), needed_until)
 }
 
+/// Returns the holders of `hold`. A hold without a list of holders describes a single holder.
 fn holders(hold: &Hold) -> Vec<Holder> {
     if !hold.holders.is_empty() {
         return hold.holders.clone();
@@ -235,37 +259,42 @@ fn holders(hold: &Hold) -> Vec<Holder> {
     }]
 }
 
-/// The hold of all of them, in the place of another one. `None` where there is nobody.
-fn of_all(all: Vec<Holder>, hold: &Hold) -> Option<Hold> {
-    let several = all.len() > 1;
-    let describe = |one: &Holder| match &one.by {
-        Some(by) if several => format!("{by}: {}", one.reason),
-        _ => one.reason.clone(),
+/// Combines `holders` into one hold that replaces `hold`. Returns `None` if `holders` is empty.
+fn combine_holders(holders: Vec<Holder>, hold: &Hold) -> Option<Hold> {
+    let has_several = holders.len() > 1;
+    let describe = |holder: &Holder| match &holder.by {
+        Some(by) if has_several => format!("{by}: {}", holder.reason),
+        _ => holder.reason.clone(),
     };
-    let mut reasons: Vec<_> = all.iter().map(describe).collect();
+
+    let mut reasons: Vec<_> = holders.iter().map(describe).collect();
     reasons.dedup();
     let mut reason = reasons.join("; ");
-    if several && reason.len() > LONGEST {
-        reason = format!("{} people or tools hold it", all.len());
+    if has_several && reason.len() > MAX_COMBINED_REASON_BYTES {
+        reason = format!("{} people or tools hold it", holders.len());
     }
-    let last = all.iter().max_by_key(|one| one.created_at)?;
-    let (by, created_at) = (last.by.clone().filter(|_| !several), last.created_at);
-    let ends: Option<Vec<_>> = all.iter().map(|one| one.expires_at).collect();
-    let moments = all.iter().filter_map(|one| one.moments).max_by_key(|one| one.last);
+
+    let newest = holders.iter().max_by_key(|holder| holder.created_at)?;
+    let by = newest.by.clone().filter(|_| !has_several);
+    let created_at = newest.created_at;
+    let expiries: Option<Vec<_>> = holders.iter().map(|holder| holder.expires_at).collect();
+    let moments =
+        holders.iter().filter_map(|holder| holder.moments).max_by_key(|moments| moments.last);
     Some(Hold {
         reason,
         by,
         created_at,
-        expires_at: ends.and_then(|ends| ends.into_iter().max()),
-        stream: moments.map(|one| StreamHold { moments: Some(one), needed_until: None }),
-        of_archive: Some(!several && is_of_archive(hold)),
-        holders: if several { all } else { Vec::new() },
+        expires_at: expiries.and_then(|expiries| expiries.into_iter().max()),
+        stream: moments.map(|moments| StreamHold { moments: Some(moments), needed_until: None }),
+        of_archive: Some(!has_several && is_of_archive(hold)),
+        holders: if has_several { holders } else { Vec::new() },
         ..hold.clone()
     })
 }
 
-/// A hold of somebody's, of a snapshot that the archive needs until then.
-pub(super) fn needed_until(hold: Hold, until: Option<DateTime<Utc>>) -> Hold {
+/// Extends a user's hold so that it lasts at least until `until`, the time up to which the archive
+/// needs the snapshot.
+pub(super) fn extend_for_archive(hold: Hold, until: Option<DateTime<Utc>>) -> Hold {
     let Some(until) = until else { return hold };
     let stream = hold.stream.unwrap_or_default();
     Hold {
@@ -283,90 +312,105 @@ mod tests {
 
     use super::*;
 
-    fn at(hour: i64) -> DateTime<Utc> {
+    fn at_hour(hour: i64) -> DateTime<Utc> {
         DateTime::UNIX_EPOCH + TimeDelta::hours(hour)
     }
 
-    fn held(reason: &str, last: Option<i64>, until: Option<i64>) -> Hold {
+    fn test_hold(reason: &str, last: Option<i64>, until: Option<i64>) -> Hold {
         let history = HistoryId { cluster_id: ClusterId(1), number: 0 };
         let moments = last.map(|last| HeldMoments { history, last: Revision(last) });
         Hold {
             reason: reason.to_owned(),
-            expires_at: until.map(at),
-            stream: moments.map(|one| StreamHold { moments: Some(one), needed_until: None }),
-            of_archive: Some(reason == REASON),
-            ..of_archive(SnapshotId::new(at(0), Revision(5), 1), None, at(1), at(2))
+            expires_at: until.map(at_hour),
+            stream: moments
+                .map(|moments| StreamHold { moments: Some(moments), needed_until: None }),
+            of_archive: Some(reason == ARCHIVE_HOLD_REASON),
+            ..new_archive_hold(
+                SnapshotId::new(at_hour(0), Revision(5), 1),
+                None,
+                at_hour(1),
+                at_hour(2),
+            )
         }
     }
 
     #[test]
-    fn a_later_hold_takes_nothing_from_an_earlier_one() {
-        let describe = |before: Hold, wanted: Hold| {
-            let hold = together(before, wanted);
+    fn merging_holds_preserves_earlier_protection() {
+        let describe = |existing: Hold, requested: Hold| {
+            let hold = merge_holds(existing, requested);
             let stream = hold.stream.unwrap_or_default();
             let last = stream.moments.map(|moments| moments.last.0);
             (hold.reason, last, hold.expires_at, stream.needed_until)
         };
-        let stream = held(REASON, None, Some(9));
-        let a = |last, until| held("a", last, until);
+        let archive_hold = test_hold(ARCHIVE_HOLD_REASON, None, Some(9));
+        let hold_a = |last, until| test_hold("a", last, until);
         let cases = [
-            (stream.clone(), a(None, None), ("a", None, None, Some(9))),
+            (archive_hold.clone(), hold_a(None, None), ("a", None, None, Some(9))),
             (
-                together(stream.clone(), a(None, None)),
-                a(Some(7), None),
+                merge_holds(archive_hold.clone(), hold_a(None, None)),
+                hold_a(Some(7), None),
                 ("a", Some(7), None, Some(9)),
             ),
-            (stream, a(Some(7), Some(3)), ("a", Some(7), Some(9), Some(9))),
-            (held("b", None, Some(9)), a(None, Some(3)), ("a", None, Some(3), None)),
-            (held("b", Some(9), Some(9)), a(Some(7), Some(3)), ("b; a", Some(9), Some(9), None)),
-            (held("b", Some(9), None), a(None, Some(3)), ("b; a", Some(9), None, None)),
+            (archive_hold, hold_a(Some(7), Some(3)), ("a", Some(7), Some(9), Some(9))),
+            (test_hold("b", None, Some(9)), hold_a(None, Some(3)), ("a", None, Some(3), None)),
+            (
+                test_hold("b", Some(9), Some(9)),
+                hold_a(Some(7), Some(3)),
+                ("b; a", Some(9), Some(9), None),
+            ),
+            (test_hold("b", Some(9), None), hold_a(None, Some(3)), ("b; a", Some(9), None, None)),
         ];
-        for (before, wanted, (reason, last, until, needed)) in cases {
-            let expected = (reason.to_owned(), last, until.map(at), needed.map(at));
-            assert_eq!(describe(before, wanted), expected);
+        for (existing, requested, (reason, last, until, needed)) in cases {
+            let expected = (reason.to_owned(), last, until.map(at_hour), needed.map(at_hour));
+            assert_eq!(describe(existing, requested), expected);
         }
     }
 
     #[test]
-    fn what_several_hold_is_kept_for_each_of_them() {
-        let by =
-            |by: &str, last, until| Hold { by: Some(by.to_owned()), ..held("why", last, until) };
-        let both = together(by("anna", Some(7), Some(5)), by("bob", None, Some(9)));
-        assert_eq!((both.reason.as_str(), both.expires_at), ("anna: why; bob: why", Some(at(9))));
-        // Again by one of them: for ever, and then not.
-        let again = together(both.clone(), by("bob", None, None));
+    fn merged_hold_keeps_each_holder() {
+        let by = |by: &str, last, until| Hold {
+            by: Some(by.to_owned()),
+            ..test_hold("why", last, until)
+        };
+        let both = merge_holds(by("anna", Some(7), Some(5)), by("bob", None, Some(9)));
+        assert_eq!(
+            (both.reason.as_str(), both.expires_at),
+            ("anna: why; bob: why", Some(at_hour(9)))
+        );
+        // One holder renews the hold without an expiry, and then with the original expiry.
+        let again = merge_holds(both.clone(), by("bob", None, None));
         assert_eq!((again.holders.len(), again.expires_at), (2, None));
-        assert_eq!(together(again, by("bob", None, Some(9))), both);
-        let left = of_all(both.holders[..1].to_vec(), &both).unwrap();
-        assert_eq!(left, by("anna", Some(7), Some(5)));
+        assert_eq!(merge_holds(again, by("bob", None, Some(9))), both);
+        let remaining = combine_holders(both.holders[..1].to_vec(), &both).unwrap();
+        assert_eq!(remaining, by("anna", Some(7), Some(5)));
     }
 
     #[test]
-    fn a_copied_hold_takes_nothing_and_adds_what_is_missing() {
-        let stream = held(REASON, None, Some(9));
+    fn hold_is_copied_only_if_it_protects_more() {
+        let archive_hold = test_hold(ARCHIVE_HOLD_REASON, None, Some(9));
         let cases = [
-            (held("a", None, None), &stream, true),
-            (stream.clone(), &held("a", None, Some(9)), false),
-            (held("a", None, None), &held("a", None, None), false),
-            (held("a", None, Some(3)), &held("b", None, Some(9)), false),
-            (held("a", None, Some(9)), &held("b", None, Some(3)), true),
-            (held("a", None, None), &held("b", None, Some(3)), true),
-            (held("a", Some(7), None), &held("b", None, None), true),
-            (held("a", Some(7), None), &held("b", Some(9), None), false),
+            (test_hold("a", None, None), &archive_hold, true),
+            (archive_hold.clone(), &test_hold("a", None, Some(9)), false),
+            (test_hold("a", None, None), &test_hold("a", None, None), false),
+            (test_hold("a", None, Some(3)), &test_hold("b", None, Some(9)), false),
+            (test_hold("a", None, Some(9)), &test_hold("b", None, Some(3)), true),
+            (test_hold("a", None, None), &test_hold("b", None, Some(3)), true),
+            (test_hold("a", Some(7), None), &test_hold("b", None, None), true),
+            (test_hold("a", Some(7), None), &test_hold("b", Some(9), None), false),
         ];
-        for (hold, than, expected) in cases {
-            assert_eq!(keeps_more(&hold, than), expected, "{hold:?} {than:?}");
+        for (hold, other, expected) in cases {
+            assert_eq!(protects_more(&hold, other), expected, "{hold:?} {other:?}");
         }
     }
 
     #[test]
-    fn the_field_says_whose_hold_it_is_and_the_text_only_where_it_is_absent() {
+    fn archive_hold_is_identified_by_flag_or_else_by_reason() {
         let now = DateTime::UNIX_EPOCH;
-        let own = of_archive(SnapshotId::new(now, Revision(1), 0), None, now, now);
+        let own = new_archive_hold(SnapshotId::new(now, Revision(1), 0), None, now, now);
         for (of_archive, reason, expected) in [
             (own.of_archive, "other words", true),
-            (Some(false), REASON, false),
-            (None, REASON, true),
+            (Some(false), ARCHIVE_HOLD_REASON, false),
+            (None, ARCHIVE_HOLD_REASON, true),
             (None, "other words", false),
         ] {
             assert_eq!(

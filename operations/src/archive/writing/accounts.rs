@@ -1,6 +1,7 @@
-//! Users, roles and passwords. etcd gives no revision to a change of them, and no call returns the
-//! passwords: only a snapshot has them. One is taken at once, or later moments would be restored
-//! with the users of before.
+//! Takes a snapshot when etcd's users, roles or passwords change.
+//!
+//! Such changes have no revision, and no API returns the passwords, so only a snapshot captures
+//! them. Without a prompt snapshot, later recovery points would be restored with outdated accounts.
 
 use std::convert::Infallible;
 use std::sync::{Mutex, PoisonError};
@@ -12,87 +13,102 @@ use etcdr_restore_engine::{Error as EngineError, buckets};
 use etcdr_schemas::stream::AccountsState;
 use tokio::time::{Instant, sleep};
 
-use super::archiver::{Archiver, SeenAccounts, newest};
+use super::archiver::{Archiver, SeenAccounts, newest_timeline};
 use crate::Error;
 use crate::archive::reading::builder::WrittenMoment;
 use crate::archive::reading::finder::FoundMoment;
 
-/// How often the member is asked.
-const ASK_EVERY: Duration = Duration::from_secs(10);
-/// Least time between two snapshots that are taken for it.
-const TAKE_EVERY: Duration = Duration::from_secs(300);
+/// The interval at which the member's authentication state is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// The minimum time between two snapshots that are triggered by account changes.
+const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(300);
 
-/// What is known of users and roles.
+/// Tracks whether the cluster's users and roles have changed since the last snapshot.
 #[derive(Debug, Default)]
-pub struct Accounts(Mutex<KnownAccounts>);
+pub struct Accounts(Mutex<TrackedAccounts>);
 
 #[derive(Debug, Default, Clone, Copy)]
-struct KnownAccounts {
-    /// What the last snapshot has, as the member says it.
+struct TrackedAccounts {
+    /// The authentication state that the member reported for the last snapshot.
     saved: Option<AccountsState>,
-    /// What the member has.
-    now: Option<AccountsState>,
-    taken: Option<Instant>,
+    /// The member's current authentication state.
+    current: Option<AccountsState>,
+    /// The time of the last snapshot that an account change triggered.
+    last_snapshot_at: Option<Instant>,
 }
 
 impl Accounts {
-    /// What is known of them.
+    /// Returns the authentication state of the last snapshot, and the member's state if it differs.
     #[must_use]
     pub fn seen(&self) -> SeenAccounts {
-        let KnownAccounts { saved, now, .. } = self.known();
-        let changed = now.filter(|_| saved.is_some() && saved != now);
+        let TrackedAccounts { saved, current, .. } = self.get();
+        let changed = current.filter(|_| saved.is_some() && saved != current);
         SeenAccounts { saved, changed }
     }
 
-    fn known(&self) -> KnownAccounts {
+    fn get(&self) -> TrackedAccounts {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, known: KnownAccounts) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = known;
+    fn set(&self, tracked: TrackedAccounts) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = tracked;
     }
 
-    /// Takes a snapshot after each change, until it is dropped. The heads of segments say what the
-    /// last one has: also while no agent runs, users can change.
-    pub async fn follow(&self, with: &Archiver<'_>) -> Infallible {
+    /// Polls the member and takes a snapshot after each account change, until the future is
+    /// dropped.
+    ///
+    /// Accounts can also change while no agent is running, so the state of the last snapshot is
+    /// initially read from the segment headers.
+    pub async fn follow(&self, archiver: &Archiver<'_>) -> Infallible {
         loop {
-            match self.look(with).await {
+            match self.check_for_changes(archiver).await {
                 Ok(()) => {}
                 Err(error) => tracing::debug!(%error, "cannot check users and roles for changes"),
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn look(&self, with: &Archiver<'_>) -> Result<(), Error> {
-        let (client, status) = with.connect(None).await?;
+    /// Polls the member once, and takes a snapshot if its accounts have changed.
+    async fn check_for_changes(&self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        let (client, status) = archiver.connect(None).await?;
         let (enabled, revision) = client.auth_revision().await?;
-        let now = Some(AccountsState { enabled, revision });
-        let mut known = KnownAccounts { now, ..self.known() };
-        self.set(known);
-        if known.saved == now {
+        let current = Some(AccountsState { enabled, revision });
+        let mut tracked = TrackedAccounts { current, ..self.get() };
+        self.set(tracked);
+
+        if tracked.saved == current {
             return Ok(());
         }
-        // Of several agents, the one that writes the archive takes the snapshot.
-        if known.saved.is_none() || (with.rank)() > 0 {
-            let repository = with.settings.open().await?;
-            let cluster = &with.settings.config.cluster;
-            let recorded = match newest(repository.histories(cluster).await?, &status) {
-                Some(history) => repository.segments(cluster, history).await?.pop(),
-                None => None,
-            };
-            let recorded = match recorded {
+
+        // Only the agent that writes the archive takes the snapshot. The other agents read the
+        // saved state from the newest segment.
+        if tracked.saved.is_none() || (archiver.rank)() > 0 {
+            let repository = archiver.settings.open().await?;
+            let cluster = &archiver.settings.config.cluster;
+            let newest_segment =
+                match newest_timeline(repository.histories(cluster).await?, &status) {
+                    Some(history) => repository.segments(cluster, history).await?.pop(),
+                    None => None,
+                };
+            let recorded = match newest_segment {
                 Some(newest) => repository.segment_head(&newest).await?.accounts,
                 None => None,
             };
-            known.saved = recorded.or(known.saved).or(now);
-            self.set(known);
+            tracked.saved = recorded.or(tracked.saved).or(current);
+            self.set(tracked);
         }
-        let may = known.taken.is_none_or(|taken| taken.elapsed() >= TAKE_EVERY);
-        if known.saved != now && may && (with.rank)() == 0 {
+
+        let is_snapshot_allowed =
+            tracked.last_snapshot_at.is_none_or(|time| time.elapsed() >= MIN_SNAPSHOT_INTERVAL);
+        if tracked.saved != current && is_snapshot_allowed && (archiver.rank)() == 0 {
             tracing::info!("users or roles changed; taking a snapshot to save them");
-            match (with.take_base)().await {
-                Ok(_) => self.set(KnownAccounts { saved: now, now, taken: Some(Instant::now()) }),
+            match (archiver.take_base)().await {
+                Ok(_) => self.set(TrackedAccounts {
+                    saved: current,
+                    current,
+                    last_snapshot_at: Some(Instant::now()),
+                }),
                 Err(error) => {
                     tracing::warn!(error, "cannot take a snapshot of the changed users and roles");
                 }
@@ -102,22 +118,25 @@ impl Accounts {
     }
 }
 
-/// Says where a moment had other users and roles than its database, which has those of the snapshot
-/// before it.
+/// Returns a warning if the accounts at a recovery point differed from those in its rebuilt
+/// database, which has the accounts of the base snapshot.
 ///
 /// # Errors
-/// When the database cannot be read.
+/// Fails if the database cannot be read.
 pub fn older_accounts(
     moment: &FoundMoment,
     written: &WrittenMoment,
 ) -> Result<Option<String>, EngineError> {
     let changed = moment.segments.last().and_then(|(_, head)| head.changed_accounts);
     let Some(AccountsState { enabled, revision }) = changed else { return Ok(None) };
+
     let db = Db::open(LocalFile::open(&written.path())?)?;
     let Some(bucket) = db.bucket(buckets::AUTH)? else { return Ok(None) };
-    let there = db.get(&bucket, buckets::auth::REVISION)?;
-    let there = there.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-    Ok((there.unwrap_or_default() < revision).then(|| {
+    let auth_revision = db.get(&bucket, buckets::auth::REVISION)?;
+    let auth_revision =
+        auth_revision.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+
+    Ok((auth_revision.unwrap_or_default() < revision).then(|| {
         let auth = if enabled { "enabled" } else { "disabled" };
         format!(
             "users, roles or passwords changed after snapshot {}. The change archive does not \

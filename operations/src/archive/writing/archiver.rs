@@ -1,4 +1,4 @@
-//! Who archives, of which member, and into what.
+//! Defines the archiver's settings and callbacks, and connects to the member to watch.
 
 use std::time::Duration;
 
@@ -12,116 +12,122 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::changes::Reader;
-use crate::Clock;
-use crate::Error;
+use super::changes::WatchReader;
 use crate::backup::capture::reach;
 use crate::setup::settings::Settings;
+use crate::{Clock, Error};
 
-/// How far the archive is.
+/// The progress of the change archive, as reported by an [`Archiver`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Archived {
-    /// The history that is written on.
+    /// The timeline that is being written.
     pub history: HistoryId,
-    /// The last revision that is in the repository.
+    /// The last revision that is stored in the repository.
     pub durable: Revision,
-    /// Revisions of the cluster that are not.
+    /// The number of revisions of the cluster that are not in the repository yet.
     pub behind: i64,
-    /// Up to this time nothing is missing.
+    /// The time up to which the repository contains every change, if known.
     pub until: Option<DateTime<Utc>>,
-    /// Whether this agent writes it, or another one does.
+    /// `true` if this agent writes the archive, and `false` if it is a standby.
     pub writes: bool,
-    /// The last revision up to which two members had the same changes, where they are compared.
+    /// The last revision up to which two members had the same changes, or `None` if none were
+    /// compared.
     pub compared: Option<Revision>,
 }
 
-/// Most members that are asked; etcd advises against more than seven.
+/// The maximum number of other members that are queried. etcd recommends at most seven members.
 const MAX_MEMBERS: usize = 32;
 
-/// Takes a snapshot that the archive can go on from; an error in words where it may not.
+/// A callback that takes the base snapshot for a timeline, or returns a message that explains why
+/// it cannot.
 pub type TakeBase<'a> = dyn Fn() -> BoxFuture<'a, Result<SnapshotId, String>> + Send + Sync + 'a;
 
-/// Deletes changes that are too old.
+/// A callback that deletes expired changes.
 pub type PruneChanges<'a> = dyn Fn() -> BoxFuture<'a, ()> + Send + Sync + 'a;
 
-/// Least time between two snapshots that the archive asks for.
-const BASE_PAUSE: Duration = Duration::from_secs(10);
-/// That time, in times that the last one took.
-const BASE_SHARE: u32 = 10;
+/// The minimum time between two base snapshots.
+const MIN_BASE_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after a base snapshot, as a multiple of the time that the snapshot took.
+const BASE_PAUSE_FACTOR: u32 = 10;
 
-/// Keeps the archive from taking one snapshot after the other, where it ends again and again.
+/// Limits the rate of base snapshots, so that a timeline that ends repeatedly does not cause
+/// back-to-back snapshots.
 #[derive(Debug, Default)]
 pub struct BasePace(Mutex<Option<Instant>>);
 
 impl BasePace {
-    /// Takes a snapshot, where the last one was not taken a moment ago.
+    /// Runs `snapshot`, unless the previous snapshot was taken too recently.
     ///
     /// # Errors
-    /// That it was, and those of `taken`, in words.
+    /// Returns a message if the previous snapshot is too recent or if `snapshot` fails.
     pub async fn take(
         &self,
-        taken: impl Future<Output = Result<SnapshotId, String>>,
+        snapshot: impl Future<Output = Result<SnapshotId, String>>,
     ) -> Result<SnapshotId, String> {
         let mut not_before = self.0.lock().await;
-        if not_before.is_some_and(|at| Instant::now() < at) {
+        if not_before.is_some_and(|time| Instant::now() < time) {
             return Err(
                 "cannot take another base snapshot yet: the previous one was taken too recently"
                     .to_owned(),
             );
         }
-        let began = Instant::now();
-        let taken = taken.await;
-        *not_before = Some(Instant::now() + BASE_PAUSE.max(began.elapsed() * BASE_SHARE));
-        taken
+
+        let started_at = Instant::now();
+        let result = snapshot.await;
+        *not_before =
+            Some(Instant::now() + MIN_BASE_INTERVAL.max(started_at.elapsed() * BASE_PAUSE_FACTOR));
+        result
     }
 }
 
-/// What is known of users and roles.
+/// The authentication state (users and roles) of the last snapshot and of the member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SeenAccounts {
-    /// As the last snapshot has them.
+    /// The state in the last snapshot, or `None` if it is not known yet.
     pub saved: Option<AccountsState>,
-    /// As the member has them, where no snapshot has that yet.
+    /// The member's state if it differs from the last snapshot's, and otherwise `None`.
     pub changed: Option<AccountsState>,
 }
 
-/// Who archives, and how.
+/// The settings and callbacks for continuously archiving the changes of an etcd cluster.
 pub struct Archiver<'a> {
-    /// The configuration.
+    /// The configuration of the cluster and its repository.
     pub settings: &'a Settings,
-    /// Name of the agent.
+    /// The name of the agent, recorded in segment headers and timeline records.
     pub agent: &'a str,
-    /// Random text of its run.
+    /// A random ID that distinguishes this run of the agent from other runs.
     pub instance: &'a str,
-    /// The time.
+    /// The source of the current time.
     pub clock: &'a Clock,
-    /// The other members, as long as none that is configured answers. One that restarts is waited
-    /// for: agents beside several members compare what these have.
+    /// Returns the members to fall back to if no configured member responds. The caller should
+    /// allow time for its own member to restart, because agents that watch different members
+    /// compare their changes.
     pub others: &'a (dyn Fn() -> Vec<Member> + Send + Sync),
-    /// How many agents come before this one: it writes only what is overdue.
+    /// Returns the number of agents that take precedence over this one. With a rank above 0, the
+    /// agent writes only overdue changes.
     pub rank: &'a (dyn Fn() -> usize + Send + Sync),
-    /// Hears that another agent writes the archive too.
+    /// Called when another agent is found to be writing the archive too.
     pub heard_other: &'a (dyn Fn() + Send + Sync),
-    /// Returns whether this agent may take the base snapshot of a new history now. It is polled
-    /// while a history is needed, so that several agents do not all take one.
+    /// Returns `true` if this agent may take the base snapshot of a new timeline now. Polled while
+    /// a timeline is needed, so that several agents do not all take a snapshot.
     pub may_begin: &'a (dyn Fn() -> BoxFuture<'a, bool> + Send + Sync),
-    /// Takes a snapshot.
+    /// Takes a base snapshot.
     pub take_base: &'a TakeBase<'a>,
-    /// Deletes changes that are too old, and says what comes of it.
+    /// Deletes expired changes and reports the outcome.
     pub prune: &'a PruneChanges<'a>,
-    /// Says what is known of users and roles.
+    /// Returns the authentication state of the last snapshot and of the member.
     pub accounts: &'a (dyn Fn() -> SeenAccounts + Send + Sync),
-    /// Hears what members said of one revision: one of them, or several.
+    /// Called with the HashKV that one or more members reported for a revision.
     pub compared: &'a (dyn Fn(&StreamHash) + Send + Sync),
-    /// Hears how far the archive is.
+    /// Called with the archive's progress after each flush.
     pub hear: &'a (dyn Fn(Archived) + Send + Sync),
-    /// Is called when changes that were reported as archived are no longer in the repository.
+    /// Called when changes that were reported as archived are no longer in the repository.
     pub report_lost: &'a (dyn Fn(&Error) + Send + Sync),
 }
 
 impl Archiver<'_> {
-    /// Who writes a segment of what this member sent.
-    pub(super) fn writer(&self, status: &Status) -> SegmentWriter {
+    /// Returns the agent and member to record as the writer in a segment header.
+    pub(super) fn writer_info(&self, status: &Status) -> SegmentWriter {
         SegmentWriter {
             agent: self.agent.to_owned(),
             instance: self.instance.to_owned(),
@@ -130,51 +136,57 @@ impl Archiver<'_> {
         }
     }
 
-    /// The first member that answers and has a leader. Of one alone, the watch says so. One that
-    /// was `outvoted` is passed over.
+    /// Connects to the first member that responds and has a leader, skipping the `outvoted` member.
+    ///
+    /// The last configured member is returned even without a leader, because the watch then reports
+    /// that error.
     pub(super) async fn connect(
         &self,
         outvoted: Option<MemberId>,
     ) -> Result<(Client, Status), Error> {
-        let found = self.configured().await?;
-        let Some(outvoted) = outvoted.filter(|outvoted| *outvoted == found.1.member_id) else {
-            return Ok(found);
+        let (client, status) = self.connect_configured().await?;
+        let Some(outvoted) = outvoted.filter(|outvoted| *outvoted == status.member_id) else {
+            return Ok((client, status));
         };
-        match self.first_of(others(&found.0, outvoted).await).await? {
-            Some(answered) => Ok(answered),
-            None => Err(Error::Outvoted { member: outvoted, revision: found.1.revision }),
+
+        match self.connect_to_any(other_voting_members(&client, outvoted).await).await? {
+            Some(connection) => Ok(connection),
+            None => Err(Error::Outvoted { member: outvoted, revision: status.revision }),
         }
     }
 
-    /// The first of these members that answers and has a leader.
-    pub(super) async fn first_of(
+    /// Connects to the first of `members` that responds and has a leader.
+    pub(super) async fn connect_to_any(
         &self,
         members: Vec<Member>,
     ) -> Result<Option<(Client, Status)>, Error> {
         let options = self.settings.own_member()?;
         for member in members {
-            let asked = async {
+            let attempt = async {
                 let (client, _) = reach(&member, &options).await.ok()?;
                 let status = client.status().await.ok()?;
                 Some((client, status))
             };
-            if let Some(answered) = asked.await.filter(|(_, status)| status.leader.is_some()) {
-                return Ok(Some(answered));
+            if let Some(connection) = attempt.await.filter(|(_, status)| status.leader.is_some()) {
+                return Ok(Some(connection));
             }
         }
         Ok(None)
     }
 
-    async fn configured(&self) -> Result<(Client, Status), Error> {
+    /// Tries the configured endpoints in order, and falls back to the other members if the last
+    /// endpoint does not respond.
+    async fn connect_configured(&self) -> Result<(Client, Status), Error> {
         let mut members = self.settings.endpoints()?.into_iter().peekable();
         loop {
             let member = members.next().map_or_else(|| self.settings.own_member(), Ok)?;
-            let asked = async {
+            let attempt = async {
                 let client = Client::connect(&member).await?;
                 let status = client.status().await?;
                 Ok::<_, etcdr_node::Error>((client, status))
             };
-            match asked.await {
+
+            match attempt.await {
                 Err(error) if members.peek().is_some() => {
                     tracing::debug!(%error, "cannot reach the member; trying the next one");
                 }
@@ -182,54 +194,61 @@ impl Archiver<'_> {
                     tracing::debug!("the member has no leader; trying the next one");
                 }
                 Err(error) => {
-                    let other = self.first_of((self.others)()).await?;
-                    return other.ok_or(Error::Node(error));
+                    let fallback = self.connect_to_any((self.others)()).await?;
+                    return fallback.ok_or(Error::Node(error));
                 }
-                answer => return Ok(answer?),
+                result => return Ok(result?),
             }
         }
     }
 }
 
-/// The other members that can give a hash, the leader last.
-pub(super) async fn others(client: &Client, own: MemberId) -> Vec<Member> {
+/// Returns the voting members other than `own_id`, with the leader last. Learners cannot report a
+/// hash.
+pub(super) async fn other_voting_members(client: &Client, own_id: MemberId) -> Vec<Member> {
     let members = client.member_list(false).await.unwrap_or_default();
     let leader = client.status().await.ok().and_then(|status| status.leader);
-    let others = members.into_iter().filter(|one| one.id != own && !one.learner);
+
+    let others = members.into_iter().filter(|member| member.id != own_id && !member.learner);
     let mut others: Vec<_> = others.take(MAX_MEMBERS).collect();
-    others.sort_by_key(|one| Some(one.id) == leader);
+    others.sort_by_key(|member| Some(member.id) == leader);
     others
 }
 
-/// The member that is watched, and where its changes go.
+/// The connections to the watched member and to the repository that stores its changes.
 #[derive(Clone)]
-pub(super) struct Session {
+pub(super) struct ArchiveSession {
     pub repository: Repository,
     pub client: Client,
     pub status: Status,
 }
 
-/// The position at which a writer continues a history.
+/// The position at which a writer continues a timeline.
 #[derive(Clone)]
-pub(super) struct Position {
+pub(super) struct ResumePosition {
     pub(super) history: HistoryId,
-    /// The snapshot that leads to its newest moment.
+    /// The base snapshot of the timeline's newest recovery point.
     pub(super) base: SnapshotId,
-    /// The revision before the first one that is written.
-    pub(super) after: Revision,
-    /// The newest segment, which begins there: its rows are compared.
-    pub(super) newest: Option<SegmentHead>,
+    /// The revision before the first one that the writer handles.
+    pub(super) start_after: Revision,
+    /// The header of the newest stored segment, which follows `start_after`. The writer compares
+    /// this segment with the member's records.
+    pub(super) newest_head: Option<SegmentHead>,
 }
 
-/// The newest of these histories that is of the cluster that is watched.
-pub(super) fn newest(histories: Vec<HistoryId>, status: &Status) -> Option<HistoryId> {
-    histories.into_iter().rev().find(|one| one.cluster_id == status.cluster_id)
+/// Returns the newest of `histories` that belongs to the watched etcd cluster.
+pub(super) fn newest_timeline(histories: Vec<HistoryId>, status: &Status) -> Option<HistoryId> {
+    histories.into_iter().rev().find(|history| history.cluster_id == status.cluster_id)
 }
 
 impl<'a> Archiver<'a> {
-    /// Reads all that changes after a revision.
-    pub(super) async fn read(&self, client: &Client, after: Revision) -> Result<Reader<'a>, Error> {
+    /// Opens a watch for all changes after revision `after`.
+    pub(super) async fn open_watch(
+        &self,
+        client: &Client,
+        after: Revision,
+    ) -> Result<WatchReader<'a>, Error> {
         let watch = client.watch_all(Revision(after.0 + 1)).await?;
-        Ok(Reader::new(watch, after, self.clock, self.settings.config.stream.memory.0))
+        Ok(WatchReader::new(watch, after, self.clock, self.settings.config.stream.memory.0))
     }
 }

@@ -6,31 +6,33 @@
 use std::fmt;
 
 use super::archiver::Archiver;
-use super::segment_writer::Writer;
+use super::segment_writer::ArchiveWriter;
 use crate::Error;
 
 /// Changes that were read from etcd and are neither in the repository nor in the spool. Pass the
 /// same backlog to each [`Archiver::resume`], so that a new configuration does not discard them.
 #[derive(Default)]
-pub struct Backlog(Option<Writer>);
+pub struct Backlog(Option<ArchiveWriter>);
 
 impl Backlog {
-    /// Takes over the unwritten changes of a watch that has ended, with `error` unless it was
-    /// stopped.
-    pub(super) fn adopt(&mut self, writer: Writer, error: Option<&Error>) {
-        if error.is_none_or(continues_history) {
+    /// Takes over the unwritten changes of a watch that has ended. `error` is the failure that
+    /// ended the watch, or `None` if the watch was stopped.
+    pub(super) fn adopt(&mut self, writer: ArchiveWriter, error: Option<&Error>) {
+        if error.is_none_or(is_timeline_continued) {
             self.0 = Some(writer);
         }
     }
 
-    /// Tries once to store the changes. Returns `false` if they must wait for the store.
-    pub(super) async fn store(&mut self, with: &Archiver<'_>) -> bool {
+    /// Makes one attempt to store the changes. Returns `false` if they must wait for the storage
+    /// backend.
+    pub(super) async fn store(&mut self, archiver: &Archiver<'_>) -> bool {
         let Some(writer) = &mut self.0 else { return true };
-        match writer.drain(with).await {
-            Ok(()) if writer.unwritten().is_some() => return false,
+        match writer.drain(archiver).await {
+            Ok(()) if writer.unwritten_range().is_some() => return false,
             Ok(()) => {}
-            Err(error) => log_loss(writer, &error),
+            Err(error) => log_lost_changes(writer, &error),
         }
+
         self.0 = None;
         true
     }
@@ -39,7 +41,7 @@ impl Backlog {
 impl Drop for Backlog {
     fn drop(&mut self) {
         if let Some(writer) = &self.0 {
-            log_loss(
+            log_lost_changes(
                 writer,
                 &"the storage backend is unavailable, and the spool is full or disabled",
             );
@@ -49,18 +51,20 @@ impl Drop for Backlog {
 
 impl fmt::Debug for Backlog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Backlog").field(&self.0.as_ref().and_then(Writer::unwritten)).finish()
+        f.debug_tuple("Backlog")
+            .field(&self.0.as_ref().and_then(ArchiveWriter::unwritten_range))
+            .finish()
     }
 }
 
-/// Returns whether the changes that were read before this error belong to the history. Those of a
-/// member with different data would corrupt it.
-const fn continues_history(error: &Error) -> bool {
+/// Returns `true` if the changes that were read before `error` belong to the timeline. Changes from
+/// a member with different data would corrupt the timeline.
+const fn is_timeline_continued(error: &Error) -> bool {
     !matches!(error, Error::Parted { .. } | Error::Outvoted { .. })
 }
 
-fn log_loss(writer: &Writer, cause: &dyn fmt::Display) {
-    if let Some((first, last)) = writer.unwritten() {
+fn log_lost_changes(writer: &ArchiveWriter, cause: &dyn fmt::Display) {
+    if let Some((first, last)) = writer.unwritten_range() {
         tracing::error!(%first, %last, %cause, "cannot archive changes that were read from etcd");
     }
 }

@@ -1,4 +1,4 @@
-//! Changes as a member sends them, with the place that each has in etcd's database.
+//! Reads changes from an etcd watch, and buffers them as the MVCC records that etcd stores.
 
 use std::future::{Future, pending};
 use std::time::Duration;
@@ -15,65 +15,71 @@ use etcdr_schemas::stream::{RowSum, SegmentHead};
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, interval};
 
-use crate::Clock;
-use crate::Error;
+use crate::{Clock, Error};
 
-/// Most revisions that a watch may begin behind: etcd reads a backlog again and again, and writes
-/// wait meanwhile (docs/format.md, "The stream").
-pub(super) const MOST_BEHIND: i64 = 5000;
-/// What a row takes in memory besides its message.
-const ROW: usize = 64;
-/// Least time between two entries of times, in milliseconds.
-const TIMES_EVERY: u64 = 10;
-/// Part of the memory for changes that is written before its time.
-const ENOUGH: u64 = 8;
-/// How often a reader notes that it is awake.
-const AWAKE_EVERY: Duration = Duration::from_secs(1);
-/// A reader that was not awake for so long, as its machine stood still, reads what was made in that
-/// time.
-const ASLEEP: TimeDelta = TimeDelta::seconds(5);
+/// The maximum number of revisions that a new watch may start behind the cluster. etcd rereads the
+/// backlog repeatedly while a watch catches up, which delays writes (docs/format.md, "Timelines").
+pub(super) const MAX_CATCH_UP_REVISIONS: i64 = 5000;
+/// The memory that a buffered record uses in addition to its message.
+const ROW_OVERHEAD_BYTES: usize = 64;
+/// The minimum time between two entries in a segment's table of receive times.
+const TIME_RESOLUTION_MILLIS: u64 = 10;
+/// Buffered changes are written early once they exceed `stream.memory` divided by this value.
+const EARLY_FLUSH_DIVISOR: u64 = 8;
+/// The interval at which a reader checks the clock to detect that it was suspended.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// A longer gap between heartbeats means that the host was suspended. The reader then receives
+/// changes later than they were made.
+const SUSPEND_THRESHOLD: TimeDelta = TimeDelta::seconds(5);
 
-/// A change that was received.
+/// An MVCC record received from a watch.
 #[derive(Debug, Clone)]
-pub(super) struct Row {
-    pub at: RowKey,
+pub(super) struct ReceivedRow {
+    /// The revision, sub revision and tombstone flag of the record.
+    pub key: RowKey,
+    /// The encoded `KeyValue`, as etcd stores it.
     message: Bytes,
+    /// The time at which the record was received, in Unix milliseconds.
     millis: u64,
-    late: bool,
+    is_late: bool,
 }
 
-impl Row {
-    /// When it was received.
-    pub(super) fn time(&self) -> DateTime<Utc> {
+impl ReceivedRow {
+    /// Returns the time at which the record was received.
+    pub(super) fn received_at(&self) -> DateTime<Utc> {
         let millis = i64::try_from(self.millis).unwrap_or_default();
         DateTime::from_timestamp_millis(millis).unwrap_or_default()
     }
 
-    /// Whether it came when the watch caught up: its time is an upper bound.
+    /// Returns `true` if the record arrived while the watch was catching up. Its receive time is
+    /// then only an upper bound for the time of the change.
     pub(super) const fn is_late(&self) -> bool {
-        self.late
+        self.is_late
     }
 
-    /// The lease of what was put.
+    /// Returns the ID of the lease attached to a put, or `None` for a deletion or a put without a
+    /// lease.
     pub(super) fn lease(&self) -> Option<i64> {
         let lease = KeyValue::parse(&self.message)?.lease;
-        (!self.at.tombstone && lease != 0).then_some(lease)
+        (!self.key.tombstone && lease != 0).then_some(lease)
     }
 }
 
-/// Changes in order, of whole revisions.
+/// An ordered buffer of MVCC records that contains only complete revisions.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Rows {
-    rows: Vec<Row>,
+pub(super) struct RowBuffer {
+    rows: Vec<ReceivedRow>,
     bytes: usize,
 }
 
-impl Rows {
-    /// Adds what a member sent. The number of a change inside its revision is not sent: changes
-    /// come in that order, and are counted. Those up to `caught_up` were there before the watch.
+impl RowBuffer {
+    /// Appends the changes of one watch response. Changes up to revision `caught_up` predate the
+    /// watch and are marked as late.
+    ///
+    /// etcd does not send sub revisions, so they are derived from the order of the changes.
     ///
     /// # Errors
-    /// For what is no `KeyValue`.
+    /// Fails if a change is not a valid `KeyValue` message. The buffer is then left unchanged.
     fn receive(
         &mut self,
         changes: Vec<Change>,
@@ -81,121 +87,130 @@ impl Rows {
         caught_up: Revision,
     ) -> Result<(), EngineError> {
         let millis = u64::try_from(now.timestamp_millis()).unwrap_or_default();
-        let (count, bytes) = (self.rows.len(), self.bytes);
+        let original_len = self.rows.len();
+        let original_bytes = self.bytes;
+
         for Change { deletes, message } in changes {
             let Some(row) = KeyValue::parse(&message) else {
-                // The rows that remain get stored, so they must not end within a revision.
-                self.rows.truncate(count);
-                self.bytes = bytes;
+                // The remaining records get stored, so they must not end within a revision.
+                self.rows.truncate(original_len);
+                self.bytes = original_bytes;
                 return Err(EngineError::Stream {
                     problem: "etcd sent a change that is not a valid KeyValue message",
                 });
             };
-            let before = self.rows.last().filter(|last| last.at.main == row.mod_revision);
-            let sub = before.map_or(0, |last| last.at.sub + 1);
-            let at = RowKey { main: row.mod_revision, sub, tombstone: deletes };
+
+            let previous = self.rows.last().filter(|last| last.key.main == row.mod_revision);
+            let sub = previous.map_or(0, |last| last.key.sub + 1);
+            let key = RowKey { main: row.mod_revision, sub, tombstone: deletes };
+            let is_late = key.main <= caught_up;
             // A deletion is stored as its key alone.
-            let late = at.main <= caught_up;
             let message = if deletes { deletion(row.key).into() } else { message.clone() };
-            self.push(Row { at, message, millis, late });
+            self.push(ReceivedRow { key, message, millis, is_late });
         }
         Ok(())
     }
 
-    fn push(&mut self, row: Row) {
-        self.bytes += row.message.len() + ROW;
+    fn push(&mut self, row: ReceivedRow) {
+        self.bytes += row.message.len() + ROW_OVERHEAD_BYTES;
         self.rows.push(row);
     }
 
-    /// Adds those that follow.
-    pub(super) fn append(&mut self, others: Self) {
-        others.rows.into_iter().for_each(|row| self.push(row));
+    /// Appends the records of `later`, which must follow the records in this buffer.
+    pub(super) fn append(&mut self, later: Self) {
+        later.rows.into_iter().for_each(|row| self.push(row));
     }
 
-    /// Memory that they take, in bytes.
-    pub(super) const fn bytes(&self) -> usize {
+    /// Returns the memory that the records use, in bytes.
+    pub(super) const fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn all(&self) -> &[Row] {
+    pub(super) fn as_slice(&self) -> &[ReceivedRow] {
         &self.rows
     }
 
-    /// The first revision.
-    pub(super) fn first(&self) -> Option<Revision> {
-        self.rows.first().map(|row| row.at.main)
+    pub(super) fn first_revision(&self) -> Option<Revision> {
+        self.rows.first().map(|row| row.key.main)
     }
 
-    /// The last revision.
-    pub(super) fn last(&self) -> Option<Revision> {
-        self.rows.last().map(|row| row.at.main)
+    pub(super) fn last_revision(&self) -> Option<Revision> {
+        self.rows.last().map(|row| row.key.main)
     }
 
-    /// The revision with which the rows reach `max_bytes`, or else the last one.
-    pub(super) fn last_within(&self, max_bytes: usize) -> Option<Revision> {
+    /// Returns the revision at which the records reach `max_bytes` in total, or the last revision
+    /// if they are smaller.
+    pub(super) fn last_revision_within(&self, max_bytes: usize) -> Option<Revision> {
         let mut bytes = 0;
         let reached = self.rows.iter().find(|row| {
-            bytes += row.message.len() + ROW;
+            bytes += row.message.len() + ROW_OVERHEAD_BYTES;
             bytes >= max_bytes
         });
-        reached.map(|row| row.at.main).or(self.last())
+        reached.map(|row| row.key.main).or(self.last_revision())
     }
 
-    /// Takes out all up to a revision.
+    /// Removes and returns the records up to and including revision `last`.
     pub(super) fn take_until(&mut self, last: Revision) -> Self {
-        let count = self.rows.partition_point(|row| row.at.main <= last);
+        let count = self.rows.partition_point(|row| row.key.main <= last);
         let mut taken = Self::default();
         self.rows.drain(..count).for_each(|row| taken.push(row));
         self.bytes -= taken.bytes;
         taken
     }
 
-    /// A copy of all after a revision.
-    pub(super) fn after(&self, revision: Revision) -> Self {
-        let mut part = Self::default();
-        let rows = self.rows.iter().filter(|row| row.at.main > revision);
-        rows.for_each(|row| part.push(row.clone()));
-        part
+    /// Returns a copy of the records after `revision`.
+    pub(super) fn clone_after(&self, revision: Revision) -> Self {
+        let mut copy = Self::default();
+        let rows = self.rows.iter().filter(|row| row.key.main > revision);
+        rows.for_each(|row| copy.push(row.clone()));
+        copy
     }
 
-    /// A copy of all up to a revision. The changes themselves are not copied.
-    pub(super) fn until(&self, last: Revision) -> Self {
-        let rows = self.rows.iter().take_while(|row| row.at.main <= last);
-        let mut part = Self::default();
-        rows.for_each(|row| part.push(row.clone()));
-        part
+    /// Returns a copy of the records up to and including revision `last`. The messages are shared
+    /// rather than copied.
+    pub(super) fn clone_until(&self, last: Revision) -> Self {
+        let rows = self.rows.iter().take_while(|row| row.key.main <= last);
+        let mut copy = Self::default();
+        rows.for_each(|row| copy.push(row.clone()));
+        copy
     }
 
-    /// The sum that a segment of them has. The watch is read meanwhile: a member makes those wait
-    /// long that fall behind.
+    /// Computes the checksum that a segment with these records would have.
+    ///
+    /// The work runs on a blocking thread so that the watch can still be read, because etcd makes
+    /// watchers that fall behind wait for a long time.
     ///
     /// # Errors
-    /// When a row is missing.
-    pub(super) async fn sum(self) -> Result<RowSum, Error> {
+    /// Fails if a record is missing.
+    pub(super) async fn checksum(self) -> Result<RowSum, Error> {
         Ok(spawn_blocking(move || self.encode("", &mut |_| Ok(()))).await??.sum)
     }
 
-    /// Makes a segment of them. The head is completed with what they are.
+    /// Encodes, compresses and encrypts the records as a segment. Fills in the fields of `head`
+    /// that describe the records.
     ///
     /// # Errors
-    /// When a row is missing, or the keys cannot be used.
-    pub(super) async fn seal(
+    /// Fails if a record is missing, or if the recipients or the signing key are unusable.
+    pub(super) async fn into_segment(
         self,
         head: SegmentHead,
         metadata: String,
         recipients: Option<Recipients>,
         key: Option<&SigningKey>,
     ) -> Result<SealedSegment, Error> {
-        let time = |row: Option<&Row>| row.map(Row::time).unwrap_or_default();
-        let (from, to) = (time(self.rows.first()), time(self.rows.last()));
-        let (first, last) = (self.first(), self.last());
-        let late = self.rows.iter().all(Row::is_late);
-        let pack = move || {
+        let from = self.rows.first().map(ReceivedRow::received_at).unwrap_or_default();
+        let to = self.rows.last().map(ReceivedRow::received_at).unwrap_or_default();
+        let first = self.first_revision();
+        let last = self.last_revision();
+        let late = self.rows.iter().all(ReceivedRow::is_late);
+
+        let compress = move || {
             let mut packed = PackedBlocks::new()?;
             let encoded = self.encode(&metadata, &mut |block| Ok(packed.push(block)?))?;
             Ok::<_, Error>((encoded, packed))
         };
-        let (encoded, packed) = spawn_blocking(pack).await??;
+        let (encoded, packed) = spawn_blocking(compress).await??;
+
         let head = SegmentHead {
             first: first.unwrap_or(head.first),
             last: last.unwrap_or(head.last),
@@ -209,172 +224,194 @@ impl Rows {
         Ok(SealedSegment::seal(head, packed, recipients, key).await?)
     }
 
-    /// Gives each block to `take` as soon as it is full, so that they are not all in memory.
+    /// Encodes the records, and passes each block to `write_block` as soon as it is full, so that
+    /// the blocks are not all in memory at once.
     fn encode(
         &self,
         metadata: &str,
-        take: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
+        write_block: &mut dyn FnMut(&[u8]) -> Result<(), Error>,
     ) -> Result<Encoded, Error> {
-        let (mut encoder, mut times) = (Encoder::default(), Vec::<Received>::new());
+        let mut encoder = Encoder::default();
+        let mut times = Vec::<Received>::new();
         for row in &self.rows {
-            encoder.row(row.at, &row.message)?;
-            encoder.full_blocks().try_for_each(|block| take(&block))?;
-            let (revision, millis, late) = (row.at.main, row.millis, row.late);
-            let due = |one: &Received| {
-                one.revision < revision && millis >= one.millis.saturating_add(TIMES_EVERY)
-            };
-            if times.last().is_none_or(due) {
-                times.push(Received { revision, millis, late });
+            encoder.row(row.key, &row.message)?;
+            encoder.full_blocks().try_for_each(|block| write_block(&block))?;
+
+            let revision = row.key.main;
+            let millis = row.millis;
+            let needs_entry = times.last().is_none_or(|previous| {
+                previous.revision < revision
+                    && millis >= previous.millis.saturating_add(TIME_RESOLUTION_MILLIS)
+            });
+            if needs_entry {
+                times.push(Received { revision, millis, late: row.is_late });
             }
         }
+
         let mut encoded = encoder.finish(&times, metadata.as_bytes());
-        encoded.blocks.drain(..).try_for_each(|block| take(&block))?;
+        encoded.blocks.drain(..).try_for_each(|block| write_block(&block))?;
         Ok(encoded)
     }
 }
 
-/// How far a turn is in which changes are gathered.
+/// The state of the batch of changes that a reader is collecting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turn {
-    GoesOn,
-    /// What has come is written now.
-    Over,
+pub(super) enum BatchStatus {
+    /// The batch is still collecting changes.
+    Open,
+    /// The batch must be written now.
+    Ready,
 }
 
-/// Reads a watch while other work goes on: etcd must never wait for a reader.
-pub(super) struct Reader<'a> {
-    /// `None` once it has failed. The rows that were read remain.
+/// Reads an etcd watch into a buffer while other work runs, so that etcd never waits for the agent.
+pub(super) struct WatchReader<'a> {
+    /// The watch, or `None` once it has failed. The records that were already read remain buffered.
     watch: Option<Watch>,
-    /// A failure that [`Reader::complete`] has not returned.
-    deferred: Option<Error>,
+    /// A watch failure that [`WatchReader::run_to_completion`] saved for the next read.
+    deferred_error: Option<Error>,
     clock: &'a Clock,
-    /// Most bytes that wait here.
-    limit: u64,
-    /// The revision after which it reads.
-    pub(super) after: Revision,
+    /// The maximum size of the buffered records.
+    max_buffered_bytes: u64,
+    /// The revision before the first one that this reader provides.
+    pub(super) start_after: Revision,
+    /// The cluster's revision when the watch was created. Changes up to this revision are late.
     caught_up: Revision,
-    /// The last revision that has come.
-    reached: Revision,
-    rows: Rows,
-    beat: Interval,
-    /// When it was awake last.
-    awake: DateTime<Utc>,
-    /// Whether it stood still, and has not caught up since.
-    slept: bool,
+    /// The last revision that has been received.
+    last_received: Revision,
+    rows: RowBuffer,
+    heartbeat: Interval,
+    /// The time of the last heartbeat or received change.
+    last_heartbeat: DateTime<Utc>,
+    /// Whether the reader was suspended and has not caught up since.
+    was_suspended: bool,
 }
 
-impl<'a> Reader<'a> {
-    pub(super) fn new(watch: Watch, after: Revision, clock: &'a Clock, limit: u64) -> Self {
+impl<'a> WatchReader<'a> {
+    pub(super) fn new(
+        watch: Watch,
+        start_after: Revision,
+        clock: &'a Clock,
+        max_buffered_bytes: u64,
+    ) -> Self {
         Self {
             watch: Some(watch),
-            deferred: None,
+            deferred_error: None,
             clock,
-            limit,
-            after,
+            max_buffered_bytes,
+            start_after,
             caught_up: Revision(0),
-            reached: after,
-            rows: Rows::default(),
-            beat: interval(AWAKE_EVERY),
-            awake: clock(),
-            slept: false,
+            last_received: start_after,
+            rows: RowBuffer::default(),
+            heartbeat: interval(HEARTBEAT_INTERVAL),
+            last_heartbeat: clock(),
+            was_suspended: false,
         }
     }
 
-    /// Notes that it is awake, and whether it stood still before. Gives the time.
-    fn wake(&mut self) -> DateTime<Utc> {
+    /// Records a heartbeat, detects whether the reader was suspended since the previous one, and
+    /// returns the current time.
+    fn record_heartbeat(&mut self) -> DateTime<Utc> {
         let now = (self.clock)();
-        self.slept |= now - self.awake > ASLEEP;
-        self.awake = now;
+        self.was_suspended |= now - self.last_heartbeat > SUSPEND_THRESHOLD;
+        self.last_heartbeat = now;
         now
     }
 
-    /// Reads until the work is done, and gives what came of it.
+    /// Reads the watch until `work` completes, and returns the output of `work`.
     ///
     /// # Errors
-    /// [`Error::NoBase`] when more has changed than there is room for, or etcd has compacted it;
-    /// those of the member.
-    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {
+    /// Returns [`Error::NoBase`] if the changes exceed the memory limit or etcd has compacted them.
+    /// Also fails if the watch fails.
+    pub(super) async fn read_during<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Error> {
         tokio::pin!(work);
         loop {
             tokio::select! {
-                done = &mut work => return Ok(done),
-                read = self.read_next() => read?,
+                output = &mut work => return Ok(output),
+                result = self.read_next() => result?,
             }
         }
     }
 
-    /// Like [`Reader::during`], for work without which the rows cannot be stored: it continues if
-    /// the watch fails, and the next read returns that failure.
-    pub(super) async fn complete<T>(&mut self, work: impl Future<Output = T>) -> T {
+    /// Like [`WatchReader::read_during`], but `work` continues if the watch fails, and the next
+    /// read returns that failure. Use this for work without which the records cannot be stored.
+    pub(super) async fn run_to_completion<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
-        match self.during(&mut work).await {
-            Ok(done) => done,
+        match self.read_during(&mut work).await {
+            Ok(output) => output,
             Err(error) => {
-                self.deferred = Some(error);
+                self.deferred_error = Some(error);
                 work.await
             }
         }
     }
 
-    /// Reads until the turn says more, or so much has come that it is to be written now.
+    /// Reads the watch until `timer` completes, or until enough changes are buffered to write them
+    /// early.
     ///
     /// # Errors
-    /// As [`Reader::during`].
-    pub(super) async fn gather(&mut self, turn: impl Future<Output = Turn>) -> Result<Turn, Error> {
-        tokio::pin!(turn);
+    /// See [`WatchReader::read_during`].
+    pub(super) async fn read_batch(
+        &mut self,
+        timer: impl Future<Output = BatchStatus>,
+    ) -> Result<BatchStatus, Error> {
+        tokio::pin!(timer);
         loop {
             tokio::select! {
                 biased;
-                turn = &mut turn => return Ok(turn),
-                read = self.read_next() => read?,
+                status = &mut timer => return Ok(status),
+                result = self.read_next() => result?,
             }
-            if self.rows.bytes() as u64 > self.limit / ENOUGH {
-                return Ok(Turn::Over);
+            if self.rows.memory_bytes() as u64 > self.max_buffered_bytes / EARLY_FLUSH_DIVISOR {
+                return Ok(BatchStatus::Ready);
             }
         }
     }
 
-    /// Reads all up to a revision that the cluster has.
+    /// Reads the watch until `revision` has been received. The cluster must have reached that
+    /// revision.
     ///
     /// # Errors
-    /// As [`Reader::during`].
-    pub(super) async fn until(&mut self, revision: Revision) -> Result<(), Error> {
-        while self.reached < revision {
+    /// See [`WatchReader::read_during`].
+    pub(super) async fn read_until(&mut self, revision: Revision) -> Result<(), Error> {
+        while self.last_received < revision {
             self.read_next().await?;
         }
-        // It read all that there was.
-        self.slept = false;
+        // The reader has caught up, so later receive times are accurate again.
+        self.was_suspended = false;
         Ok(())
     }
 
     /// Waits for the next response or heartbeat. After it has returned an error, it never returns.
     async fn read_next(&mut self) -> Result<(), Error> {
-        if let Some(error) = self.deferred.take() {
+        if let Some(error) = self.deferred_error.take() {
             return Err(error);
         }
         let Some(watch) = &mut self.watch else { return pending().await };
 
-        let watched = tokio::select! {
+        let response = tokio::select! {
             biased;
-            _ = self.beat.tick() => {
-                self.wake();
+            _ = self.heartbeat.tick() => {
+                self.record_heartbeat();
                 return Ok(());
             }
-            watched = watch.next() => watched,
+            response = watch.next() => response,
         };
-        let received = watched.map_err(Error::from).and_then(|watched| self.receive(watched));
+        let received = response.map_err(Error::from).and_then(|response| self.receive(response));
         if received.is_err() {
             self.watch = None;
         }
         received
     }
 
-    fn receive(&mut self, watched: Watched) -> Result<(), Error> {
-        match watched {
+    fn receive(&mut self, response: Watched) -> Result<(), Error> {
+        match response {
             Watched::Begun { revision, .. } => self.caught_up = revision,
-            Watched::Compacted(at) => {
+            Watched::Compacted(revision) => {
                 return Err(Error::NoBase {
-                    why: format!("etcd has compacted all revisions before revision {at}"),
+                    why: format!("etcd has compacted all revisions before revision {revision}"),
                 });
             }
             Watched::TooLarge => {
@@ -382,37 +419,39 @@ impl<'a> Reader<'a> {
                 return Err(Error::NoBase { why: why.to_owned() });
             }
             Watched::Changes(changes) => {
-                let now = self.wake();
-                let caught_up = if self.slept { Revision(i64::MAX) } else { self.caught_up };
+                let now = self.record_heartbeat();
+                let caught_up =
+                    if self.was_suspended { Revision(i64::MAX) } else { self.caught_up };
                 self.rows.receive(changes, now, caught_up)?;
-                self.reached = self.rows.last().unwrap_or(self.reached);
+                self.last_received = self.rows.last_revision().unwrap_or(self.last_received);
             }
         }
-        if self.rows.bytes() as u64 > self.limit {
+
+        if self.rows.memory_bytes() as u64 > self.max_buffered_bytes {
             let why = "the changes waiting to be uploaded exceed `stream.memory`";
             return Err(Error::NoBase { why: why.to_owned() });
         }
         Ok(())
     }
 
-    /// Revisions that the cluster has and that have not come.
-    pub(super) fn behind(&self, current: Revision) -> i64 {
-        current.0.saturating_sub(self.reached.0)
+    /// Returns the number of revisions up to `current` that have not been received yet.
+    pub(super) fn revisions_behind(&self, current: Revision) -> i64 {
+        current.0.saturating_sub(self.last_received.0)
     }
 
-    /// What has come and was not taken.
-    pub(super) const fn rows(&self) -> &Rows {
+    /// Returns the records that have been received and not yet taken.
+    pub(super) const fn rows(&self) -> &RowBuffer {
         &self.rows
     }
 
-    /// Drops all up to a revision: it reads from there on.
-    pub(super) fn forget(&mut self, until: Revision) {
+    /// Discards the records up to and including revision `until`, and moves `start_after` there.
+    pub(super) fn discard_until(&mut self, until: Revision) {
         self.rows.take_until(until);
-        self.after = until;
+        self.start_after = until;
     }
 
-    /// What has come since the last call.
-    pub(super) fn take(&mut self) -> Rows {
+    /// Removes and returns all buffered records.
+    pub(super) fn take_rows(&mut self) -> RowBuffer {
         std::mem::take(&mut self.rows)
     }
 }
@@ -429,9 +468,12 @@ mod tests {
         Change { deletes, message: message.into() }
     }
 
-    impl Rows {
-        /// One put with this lease for each revision.
-        pub(in crate::archive) fn of_leased_puts(revisions: RangeInclusive<u8>, lease: u8) -> Self {
+    impl RowBuffer {
+        /// Creates a buffer with one put for each revision, attached to `lease`.
+        pub(in crate::archive) fn from_leased_puts(
+            revisions: RangeInclusive<u8>,
+            lease: u8,
+        ) -> Self {
             let put = |revision| {
                 let message = [&change(revision, false).message[..], &[0x30, lease]].concat();
                 Change { deletes: false, message: message.into() }
@@ -443,49 +485,59 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_response_leaves_no_partial_revision() {
-        let mut rows = Rows::of_leased_puts(2..=3, 1);
-        let bytes = rows.bytes();
+    fn malformed_response_leaves_no_partial_revision() {
+        let mut rows = RowBuffer::from_leased_puts(2..=3, 1);
+        let bytes = rows.memory_bytes();
         let malformed = Change { deletes: false, message: vec![0xff].into() };
 
         let changes = vec![change(4, false), malformed];
         assert!(rows.receive(changes, DateTime::UNIX_EPOCH, Revision(0)).is_err());
 
-        assert_eq!((rows.last(), rows.bytes()), (Some(Revision(3)), bytes));
+        assert_eq!((rows.last_revision(), rows.memory_bytes()), (Some(Revision(3)), bytes));
     }
 
     #[test]
-    fn a_size_limit_cuts_between_revisions_and_never_yields_nothing() {
-        let rows = Rows::of_leased_puts(2..=5, 1);
-        let row = rows.bytes() / 4;
-        for (limit, last) in [(0, 2), (row, 2), (row + 1, 3), (4 * row, 5), (usize::MAX, 5)] {
-            assert_eq!(rows.last_within(limit), Some(Revision(last)), "{limit}");
+    fn size_limit_selects_at_least_one_whole_revision() {
+        let rows = RowBuffer::from_leased_puts(2..=5, 1);
+        let row_bytes = rows.memory_bytes() / 4;
+        for (limit, last) in
+            [(0, 2), (row_bytes, 2), (row_bytes + 1, 3), (4 * row_bytes, 5), (usize::MAX, 5)]
+        {
+            assert_eq!(rows.last_revision_within(limit), Some(Revision(last)), "{limit}");
         }
     }
 
     #[test]
-    fn changes_are_counted_within_their_revision_and_taken_out_whole() {
-        let mut rows = Rows::default();
+    fn buffer_assigns_sub_revisions_and_splits_between_revisions() {
+        let mut rows = RowBuffer::default();
         let now = DateTime::from_timestamp(1_796_000_000, 0).unwrap();
         rows.receive(vec![change(7, false), change(8, false), change(8, true)], now, Revision(7))
             .unwrap();
         rows.receive(vec![change(9, false)], now, Revision(7)).unwrap();
-        let places: Vec<_> = rows.all().iter().map(|row| (row.at.main.0, row.at.sub)).collect();
-        assert_eq!(places, [(7, 0), (8, 0), (8, 1), (9, 0)]);
-        assert!(rows.all()[0].is_late() && !rows.all()[1].is_late());
-        let sum = |rows: &Rows| rows.encode("", &mut |_| Ok(())).unwrap().sum;
-        let (all, whole) = (rows.bytes(), sum(&rows));
-        let begun = rows.until(Revision(8));
+
+        let positions: Vec<_> =
+            rows.as_slice().iter().map(|row| (row.key.main.0, row.key.sub)).collect();
+        assert_eq!(positions, [(7, 0), (8, 0), (8, 1), (9, 0)]);
+        assert!(rows.as_slice()[0].is_late() && !rows.as_slice()[1].is_late());
+
+        let sum = |rows: &RowBuffer| rows.encode("", &mut |_| Ok(())).unwrap().sum;
+        let total_bytes = rows.memory_bytes();
+        let total_sum = sum(&rows);
+        let copied = rows.clone_until(Revision(8));
         let mut first = rows.take_until(Revision(8));
-        assert_eq!((first.last(), rows.first()), (Some(Revision(8)), Some(Revision(9))));
-        assert_ne!(sum(&first), whole);
-        assert_eq!((sum(&first), first.bytes()), (sum(&begun), begun.bytes()));
+        assert_eq!(
+            (first.last_revision(), rows.first_revision()),
+            (Some(Revision(8)), Some(Revision(9)))
+        );
+        assert_ne!(sum(&first), total_sum);
+        assert_eq!((sum(&first), first.memory_bytes()), (sum(&copied), copied.memory_bytes()));
         first.append(rows);
-        assert_eq!((sum(&first), first.bytes()), (whole, all));
-        // A hole is seen.
-        let mut holed = first.clone();
-        holed.rows.remove(1);
-        holed.rows.remove(1);
-        assert!(holed.encode("", &mut |_| Ok(())).is_err());
+        assert_eq!((sum(&first), first.memory_bytes()), (total_sum, total_bytes));
+
+        // Encoding detects a missing revision.
+        let mut with_gap = first.clone();
+        with_gap.rows.remove(1);
+        with_gap.rows.remove(1);
+        assert!(with_gap.encode("", &mut |_| Ok(())).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Archives every change: finds out where the archive goes on, and follows the cluster from there.
+//! The archiver's main loop, which finds the end of the archive and watches the cluster from there.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,368 +9,409 @@ use etcdr_schemas::{MemberId, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::archiver::{Archiver, Position, Session};
+use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::backlog::Backlog;
-use super::changes::{Reader, Turn};
+use super::changes::{BatchStatus, WatchReader};
 use super::offline_start::OfflineReader;
-use super::segment_writer::Writer;
-use super::spool::{Spool, waits};
-use super::timeline_start::{Joined, Why};
-use super::witness::{Comparison, Witness};
+use super::segment_writer::ArchiveWriter;
+use super::spool::{Spool, is_storage_outage};
+use super::timeline_start::{ActiveTimeline, StartReason};
+use super::witness::{Witness, WitnessQueue};
 use crate::Error;
 use crate::archive::reading::timeline_records::is_damage;
 
-/// Most revisions that a running watch may fall behind. Above some 10,000 changes a second, etcd's
-/// watches fall behind, and writes wait 0.2 s here.
-const MOST_DELAYED: i64 = 20_000;
-/// How often a member is asked for leases that changes name. It may be gone before these are
-/// written.
-const ASK_EVERY: Duration = Duration::from_secs(1);
-/// Pauses after a failure.
-const PAUSES: Backoff = Backoff { first: Duration::from_secs(1), most: Duration::from_secs(30) };
-/// The same while no member answers: changes wait for nothing else when it is back.
-const AWAY: Backoff = Backoff { first: Duration::from_secs(1), most: Duration::from_secs(3) };
-/// Failures for which another agent is waited for in silence.
-const PATIENT: u32 = 4;
-/// Time for changes to come that the cluster has already.
-const LAST_CHANGES: Duration = Duration::from_secs(2);
-/// The time for reading what the cluster has when the archiver is stopped.
+/// The maximum number of revisions that a running watch may fall behind. etcd's watches fall behind
+/// above about 10,000 changes per second, and at this lag etcd delays writes by 0.2 s.
+const MAX_WATCH_LAG_REVISIONS: i64 = 20_000;
+/// The interval for fetching lease TTLs between writes, because the member may be gone by the time
+/// the changes are written.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The backoff after a failure.
+const FAILURE_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(1), most: Duration::from_secs(30) };
+/// The backoff while no member responds. It is short so that archiving resumes as soon as a member
+/// is back.
+const MEMBER_DOWN_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(1), most: Duration::from_secs(3) };
+/// The number of failures that a standby does not report while it waits for another agent to start
+/// the timeline.
+const MAX_SILENT_FAILURES: u32 = 4;
+/// The timeout for receiving the changes up to the cluster's current revision.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for reading the remaining changes when the archiver is stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time for reading responses that had arrived when the watch was given up.
-const BUFFERED_TIMEOUT: Duration = Duration::from_millis(100);
-/// The time for requesting the last TTLs from a member that may be gone.
+/// The timeout for reading responses that had already arrived when the watch was abandoned.
+const BUFFERED_READ_TIMEOUT: Duration = Duration::from_millis(100);
+/// The timeout for fetching the last TTLs from a member that may be gone.
 const LAST_LEASES_TIMEOUT: Duration = Duration::from_secs(1);
-/// Attempts to read what a writer needs from the repository, before the watch is given up.
+/// The maximum number of attempts to create a writer before the watch is abandoned.
 const MAX_OPEN_ATTEMPTS: u32 = 5;
-/// The pause while another agent may begin the history, and between attempts to store a backlog.
+/// The pause while another agent may start the timeline, and between attempts to store a backlog.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A member that holds other data than the majority: it is not watched again.
+/// The member, if any, whose data differs from the majority's and that must not be watched again.
 #[derive(Default)]
-struct Outvoted {
+struct OutvotedMember {
     member: Option<MemberId>,
-    /// What was found, until a new history has begun beside another one.
-    why: Option<String>,
+    /// A description of the mismatch, kept until a new timeline has started on another member.
+    mismatch: Option<String>,
 }
 
-/// Becomes true when the archiver is to end.
-type Stop = watch::Receiver<bool>;
+/// A signal that becomes `true` when the archiver must stop.
+type StopSignal = watch::Receiver<bool>;
 
-/// Returns when the end is asked for.
-async fn stopped(stop: &mut Stop) {
-    // Without a sender nobody is there to go on for.
+/// Waits until a stop is requested.
+async fn wait_for_stop(stop: &mut StopSignal) {
+    // A dropped sender also counts as a stop request.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Sleeps, but no longer than until the end is asked for.
-async fn pause(duration: Duration, stop: &mut Stop) {
-    let _ = timeout(duration, stopped(stop)).await;
+/// Sleeps for `duration`, or until a stop is requested.
+async fn sleep_unless_stopped(duration: Duration, stop: &mut StopSignal) {
+    let _ = timeout(duration, wait_for_stop(stop)).await;
 }
 
 impl<'a> Archiver<'a> {
-    /// Archives until `stop` becomes true, and what has changed until then is written. After a
-    /// failure, which `failed` hears of, it goes on where it was.
-    pub async fn keep_on(&'a self, stop: Stop, failed: &(dyn Fn(&Error) + Sync)) {
-        self.resume(&mut Backlog::default(), stop, failed).await;
+    /// Archives changes until `stop` becomes `true`, and then writes the remaining changes. After a
+    /// failure, calls `on_failure` and resumes where the archive ends.
+    pub async fn keep_on(&'a self, stop: StopSignal, on_failure: &(dyn Fn(&Error) + Sync)) {
+        self.resume(&mut Backlog::default(), stop, on_failure).await;
     }
 
-    /// Like [`Archiver::keep_on`], for a caller that starts again with another configuration.
-    /// Changes that cannot be stored before it returns are left in `backlog`, and the next call
-    /// stores them first. End it through `stop`: dropping the future discards changes.
+    /// Like [`Archiver::keep_on`], for a caller that restarts archiving with a new configuration.
+    ///
+    /// Changes that cannot be stored before this method returns are left in `backlog`, and the next
+    /// call stores them first. Always end the call through `stop`, because dropping the future
+    /// discards changes.
     pub async fn resume(
         &'a self,
         backlog: &mut Backlog,
-        mut stop: Stop,
-        failed: &(dyn Fn(&Error) + Sync),
+        mut stop: StopSignal,
+        on_failure: &(dyn Fn(&Error) + Sync),
     ) {
         self.store_backlog(backlog, &mut stop).await;
 
-        let (mut failures, mut outvoted) = (0, Outvoted::default());
+        let mut failures = 0;
+        let mut outvoted = OutvotedMember::default();
         while !*stop.borrow() && stop.has_changed().is_ok() {
-            let began = Instant::now();
-            let Err(error) = self.run(backlog, &mut stop, &mut outvoted).await else {
-                pause(POLL_INTERVAL, &mut stop).await;
+            let started_at = Instant::now();
+            let Err(error) = self.archive_timelines(backlog, &mut stop, &mut outvoted).await else {
+                sleep_unless_stopped(POLL_INTERVAL, &mut stop).await;
                 continue;
             };
-            // The agent before this one begins the history that both write, unless it is not there.
-            if matches!(error, Error::NoBase { .. }) && (self.rank)() > 0 && failures < PATIENT {
+
+            // The preceding agent normally starts the shared timeline, but it may be down.
+            if matches!(error, Error::NoBase { .. })
+                && (self.rank)() > 0
+                && failures < MAX_SILENT_FAILURES
+            {
                 tracing::debug!(%error, "waiting for another agent to start the timeline");
             } else {
-                failed(&error);
+                on_failure(&error);
             }
+
             // Agents may start before `etcdr init`, and must not be backing off when it has run.
             if error.is_missing() {
                 failures = 0;
-                pause(POLL_INTERVAL, &mut stop).await;
+                sleep_unless_stopped(POLL_INTERVAL, &mut stop).await;
                 continue;
             }
-            failures = if began.elapsed() > PAUSES.most { 1 } else { failures + 1 };
-            let pauses = if matches!(error, Error::Node(_)) { AWAY } else { PAUSES };
-            pause(pauses.pause(failures, u32::MAX), &mut stop).await;
+
+            failures = if started_at.elapsed() > FAILURE_BACKOFF.most { 1 } else { failures + 1 };
+            let backoff =
+                if matches!(error, Error::Node(_)) { MEMBER_DOWN_BACKOFF } else { FAILURE_BACKOFF };
+            sleep_unless_stopped(backoff.pause(failures, u32::MAX), &mut stop).await;
         }
     }
 
-    /// Returns `Ok` if it is stopped, or if another agent is to begin the history.
-    async fn run(
+    /// Joins or starts a timeline and archives changes, starting a new timeline whenever the
+    /// current one cannot continue. Returns `Ok` if the archiver is stopped or another agent must
+    /// start the timeline.
+    async fn archive_timelines(
         &'a self,
         backlog: &mut Backlog,
-        stop: &mut Stop,
-        outvoted: &mut Outvoted,
+        stop: &mut StopSignal,
+        outvoted: &mut OutvotedMember,
     ) -> Result<(), Error> {
         let mut offline = None;
         let started = tokio::select! {
-            started = self.start(outvoted, &mut offline) => started,
-            () = stopped(stop) => Ok(None),
+            started = self.open_timeline(outvoted, &mut offline) => started,
+            () = wait_for_stop(stop) => Ok(None),
         };
         self.spool_offline(&mut offline).await;
-        let Some((mut session, mut joined)) = started? else { return Ok(()) };
+        let Some((mut session, mut timeline)) = started? else { return Ok(()) };
 
         loop {
-            outvoted.why = None;
-            let Err(ended) = self.follow(&session, joined, backlog, stop).await else {
+            outvoted.mismatch = None;
+            let Err(error) = self.archive_watch(&session, timeline, backlog, stop).await else {
                 return Ok(());
             };
-            let why = match &ended {
-                Error::NoBase { why } => Why::Gap(why.clone()),
-                Error::Parted { .. } => Why::Parted(ended.to_string()),
+
+            let reason = match &error {
+                Error::NoBase { why } => StartReason::Gap(why.clone()),
+                Error::Parted { .. } => StartReason::Diverged(error.to_string()),
                 Error::Outvoted { member, .. } => {
-                    *outvoted = Outvoted { member: Some(*member), why: Some(ended.to_string()) };
-                    Why::Outvoted(ended.to_string())
+                    *outvoted =
+                        OutvotedMember { member: Some(*member), mismatch: Some(error.to_string()) };
+                    StartReason::Outvoted(error.to_string())
                 }
-                _ => return Err(ended),
+                _ => return Err(error),
             };
-            let begun = async {
-                if outvoted.why.is_some() {
+
+            let start_next = async {
+                if outvoted.mismatch.is_some() {
                     (session.client, session.status) = self.connect(outvoted.member).await?;
                 }
                 // The repository may have been initialized again.
-                session.repository = self.open(false).await?;
-                self.begin(&session, why).await
+                session.repository = self.open_repository(false).await?;
+                self.start_timeline(&session, reason).await
             };
-            let begun = tokio::select! {
+            let next = tokio::select! {
                 biased;
-                () = stopped(stop) => None,
-                begun = begun => begun?,
+                () = wait_for_stop(stop) => None,
+                next = start_next => next?,
             };
-            let Some(begun) = begun else { return Ok(()) };
-            joined = begun;
+            let Some(next) = next else { return Ok(()) };
+            timeline = next;
         }
     }
 
-    /// Finds out where the archive goes on. Changes that wait on this machine come first; while the
-    /// store does not answer, those that follow them are read already.
+    /// Connects to a member and the repository, uploads the spool, and joins or starts a timeline.
+    /// Returns `None` if another agent must start the timeline.
     ///
-    /// Those are left in `offline` unless the history takes them over.
-    async fn start(
+    /// While the storage backend is unavailable, a watch reads the changes that follow the spool.
+    /// That watch is left in `offline` unless the timeline takes it over.
+    async fn open_timeline(
         &'a self,
-        outvoted: &Outvoted,
+        outvoted: &OutvotedMember,
         offline: &mut Option<OfflineReader<'a>>,
-    ) -> Result<Option<(Session, Joined<'a>)>, Error> {
+    ) -> Result<Option<(ArchiveSession, ActiveTimeline<'a>)>, Error> {
         let mut spool = Spool::open(self.settings)?;
         let (client, status) = match self.connect(outvoted.member).await {
             Err(error) => {
-                self.send_alone(&mut spool).await;
+                self.upload_spool_without_member(&mut spool).await;
                 return Err(error);
             }
             connected => connected?,
         };
+
         *offline = self.read_offline(&client, &status, &spool).await?;
         let repository = match offline {
             Some(offline) => self.open_while_reading(offline, &mut spool).await?,
-            None => self.open(!spool.is_empty()).await?,
+            None => self.open_repository(!spool.is_empty()).await?,
         };
-        let send = async {
-            let mut lost = None;
+
+        let upload = async {
+            let mut upload_failure = None;
             while !spool.is_empty() {
-                match spool.send(&repository).await {
-                    Err(Error::NoBase { why }) => lost = Some(why),
-                    sent => drop(sent?),
+                match spool.upload(&repository).await {
+                    Err(Error::NoBase { why }) => upload_failure = Some(why),
+                    result => drop(result?),
                 }
                 if !spool.is_empty() {
-                    sleep(PAUSES.first).await;
+                    sleep(FAILURE_BACKOFF.first).await;
                 }
             }
-            Ok::<_, Error>(lost)
+            Ok::<_, Error>(upload_failure)
         };
-        let lost = match offline {
-            Some(offline) => offline.reader.during(send).await??,
-            None => send.await?,
+        let upload_failure = match offline {
+            Some(offline) => offline.reader.read_during(upload).await??,
+            None => upload.await?,
         };
-        let session = Session { repository, client, status };
-        let why = match (&outvoted.why, lost) {
+
+        let session = ArchiveSession { repository, client, status };
+        let reason = match (&outvoted.mismatch, upload_failure) {
             (Some(why), _) => {
                 *offline = None;
-                Why::Outvoted(why.clone())
+                StartReason::Outvoted(why.clone())
             }
-            (None, Some(why)) => Why::Gap(why),
-            (None, None) => match self.join(&session, offline).await {
-                Ok(joined) => return Ok(Some((session, joined))),
-                Err(error) => self.reason_to_begin(&session, error).await?,
+            (None, Some(why)) => StartReason::Gap(why),
+            (None, None) => match self.join_timeline(&session, offline).await {
+                Ok(timeline) => return Ok(Some((session, timeline))),
+                Err(error) => self.start_reason_for(&session, error).await?,
             },
         };
         self.spool_offline(offline).await;
-        Ok(self.begin(&session, why).await?.map(|joined| (session, joined)))
+        Ok(self.start_timeline(&session, reason).await?.map(|timeline| (session, timeline)))
     }
 
-    /// Returns the error of joining a history, unless a new history resolves it.
-    async fn reason_to_begin(&self, session: &Session, error: Error) -> Result<Why, Error> {
+    /// Converts an error from joining a timeline into the reason for starting a new one. Returns
+    /// the error if a new timeline would not resolve it.
+    async fn start_reason_for(
+        &self,
+        session: &ArchiveSession,
+        error: Error,
+    ) -> Result<StartReason, Error> {
         match error {
-            Error::NoBase { why } => Ok(Why::Gap(why)),
-            Error::Parted { .. } => Ok(Why::Parted(error.to_string())),
+            Error::NoBase { why } => Ok(StartReason::Gap(why)),
+            Error::Parted { .. } => Ok(StartReason::Diverged(error.to_string())),
             Error::Repository(error) if is_damage(&error) => {
                 let why = format!("the change archive is corrupt ({error})");
-                if self.begins_again_and_again(session).await? {
+                if self.has_many_recent_timelines(session).await? {
                     let why = format!(
                         "{why}; if signatures are missing, set `signing_key` on every agent"
                     );
                     return Err(Error::NoBase { why });
                 }
-                Ok(Why::Gap(why))
+                Ok(StartReason::Gap(why))
             }
             error => Err(error),
         }
     }
 
-    /// Spools the changes that were read while the store was unavailable, and ends that watch.
+    /// Spools the changes that were read while the storage backend was unavailable, and ends that
+    /// watch.
     async fn spool_offline(&self, offline: &mut Option<OfflineReader<'a>>) {
         let Some(reader) = offline else { return };
-        let kept = async { self.keep(reader, &mut Spool::open(self.settings)?).await };
-        if let Err(error) = kept.await {
+        let spool_changes =
+            async { self.spool_new_changes(reader, &mut Spool::open(self.settings)?).await };
+        if let Err(error) = spool_changes.await {
             tracing::error!(%error, "cannot spool changes that were read from etcd");
         }
         *offline = None;
     }
 
-    /// Sends what waits on this machine while no member answers: it may be all that is left.
-    async fn send_alone(&self, spool: &mut Spool) {
+    /// Uploads the spool while no member responds, because the spool may be the only remaining copy
+    /// of its changes.
+    async fn upload_spool_without_member(&self, spool: &mut Spool) {
         if spool.is_empty() {
             return;
         }
-        let sent = async { spool.send(&self.settings.open().await?).await };
-        if let Err(error) = sent.await {
+
+        let upload = async { spool.upload(&self.settings.open().await?).await };
+        if let Err(error) = upload.await {
             tracing::warn!(%error, "cannot upload spooled changes yet");
         }
     }
 
-    /// Reads and writes in turn. However the watch ends, its changes are stored before this
-    /// returns, or left in `backlog` if the archiver is stopped.
-    async fn follow(
+    /// Archives the changes of one watch. However the watch ends, its changes are stored before
+    /// this returns, or left in `backlog` if the archiver is stopped.
+    async fn archive_watch(
         &'a self,
-        session: &Session,
-        joined: Joined<'_>,
+        session: &ArchiveSession,
+        timeline: ActiveTimeline<'_>,
         backlog: &mut Backlog,
-        stop: &mut Stop,
+        stop: &mut StopSignal,
     ) -> Result<(), Error> {
-        let Joined { position, mut reader } = joined;
-        let (mut writer, comparison) =
-            reader.complete(self.open_writer(session, position, stop)).await?;
+        let ActiveTimeline { position, mut reader } = timeline;
+        let (mut writer, witness_queue) =
+            reader.run_to_completion(self.open_writer(session, position, stop)).await?;
 
-        let ended = tokio::select! {
-            Err(error) = self.take_turns(&session.client, &mut reader, &mut writer) => Err(error),
-            () = stopped(stop) => Ok(()),
-            never = self.compare(session, comparison), if self.settings.config.stream.witness => {
-                match never {}
+        let has_witness = self.settings.config.stream.witness;
+        let result = tokio::select! {
+            Err(error) = self.flush_periodically(&session.client, &mut reader, &mut writer) => {
+                Err(error)
             }
+            () = wait_for_stop(stop) => Ok(()),
+            never = self.run_witness(session, witness_queue), if has_witness => match never {},
         };
 
-        // Failures no longer matter: the rows that were read are stored either way.
-        if ended.is_ok() {
+        // Failures no longer matter: the records that were read are stored either way.
+        if result.is_ok() {
             let _ = timeout(STOP_TIMEOUT, self.catch_up(&session.client, &mut reader, &mut writer))
                 .await;
         }
-        let _ = reader.during(sleep(BUFFERED_TIMEOUT)).await;
-        writer.add(reader.take());
+        let _ = reader.read_during(sleep(BUFFERED_READ_TIMEOUT)).await;
+        writer.add(reader.take_rows());
         drop(reader);
-        let _ = timeout(LAST_LEASES_TIMEOUT, writer.leases.ask(&session.client)).await;
+        let _ = timeout(LAST_LEASES_TIMEOUT, writer.leases.fetch_ttls(&session.client)).await;
 
-        backlog.adopt(writer, ended.as_ref().err());
+        backlog.adopt(writer, result.as_ref().err());
         self.store_backlog(backlog, stop).await;
-        ended
+        result
     }
 
-    /// Creates the writer, and retries while the store is unavailable: the watch is open already.
+    /// Creates the writer. Retries while the storage backend is unavailable, because the watch is
+    /// already open.
     async fn open_writer(
         &self,
-        session: &Session,
-        position: Position,
-        stop: &mut Stop,
-    ) -> Result<(Writer, Comparison), Error> {
+        session: &ArchiveSession,
+        position: ResumePosition,
+        stop: &mut StopSignal,
+    ) -> Result<(ArchiveWriter, WitnessQueue), Error> {
         let mut attempts = 0;
         loop {
-            let (witness, comparison) = Witness::new();
+            let (witness, witness_queue) = Witness::new();
             attempts += 1;
-            match Writer::new(self, session.clone(), position.clone(), witness).await {
+            match ArchiveWriter::new(self, session.clone(), position.clone(), witness).await {
                 Err(Error::Repository(error))
-                    if waits(&error) && attempts < MAX_OPEN_ATTEMPTS && !*stop.borrow() =>
+                    if is_storage_outage(&error)
+                        && attempts < MAX_OPEN_ATTEMPTS
+                        && !*stop.borrow() =>
                 {
-                    pause(POLL_INTERVAL, stop).await;
+                    sleep_unless_stopped(POLL_INTERVAL, stop).await;
                 }
-                writer => return Ok((writer?, comparison)),
+                writer => return Ok((writer?, witness_queue)),
             }
         }
     }
 
     /// Stores the backlog, and retries until the archiver is stopped.
-    async fn store_backlog(&self, backlog: &mut Backlog, stop: &mut Stop) {
+    async fn store_backlog(&self, backlog: &mut Backlog, stop: &mut StopSignal) {
         if backlog.store(self).await {
             return;
         }
         tracing::warn!("the storage backend is unavailable; buffering changes in memory");
         while !*stop.borrow() && stop.has_changed().is_ok() {
-            pause(POLL_INTERVAL, stop).await;
+            sleep_unless_stopped(POLL_INTERVAL, stop).await;
             if backlog.store(self).await {
                 return;
             }
         }
     }
 
-    /// Reading never waits for writing.
-    async fn take_turns(
+    /// Flushes the received changes at every `stream.interval` until an error occurs. The watch is
+    /// also read during each flush.
+    async fn flush_periodically(
         &self,
         client: &Client,
-        reader: &mut Reader<'_>,
-        writer: &mut Writer,
+        reader: &mut WatchReader<'_>,
+        writer: &mut ArchiveWriter,
     ) -> Result<Infallible, Error> {
-        let mut tick = tokio::time::interval(self.settings.config.stream.interval.0);
+        let mut flush_interval = tokio::time::interval(self.settings.config.stream.interval.0);
         loop {
-            let turn = async {
+            let timer = async {
                 tokio::select! {
-                    _ = tick.tick() => Turn::Over,
-                    () = sleep(ASK_EVERY) => Turn::GoesOn,
+                    _ = flush_interval.tick() => BatchStatus::Ready,
+                    () = sleep(LEASE_POLL_INTERVAL) => BatchStatus::Open,
                 }
             };
-            if reader.gather(turn).await? == Turn::GoesOn {
-                writer.leases.note(reader.rows());
-                reader.during(writer.leases.ask(client)).await?;
+            if reader.read_batch(timer).await? == BatchStatus::Open {
+                writer.leases.track(reader.rows());
+                reader.read_during(writer.leases.fetch_ttls(client)).await?;
                 continue;
             }
 
             let current = self.catch_up(client, reader, writer).await?;
-            reader.during(writer.flush(self)).await??;
-            let behind = reader.behind(current);
-            if behind > MOST_DELAYED {
+            reader.read_during(writer.flush(self)).await??;
+            let behind = reader.revisions_behind(current);
+            if behind > MAX_WATCH_LAG_REVISIONS {
                 let why = format!("the watch on etcd has fallen {behind} revisions behind");
                 return Err(Error::NoBase { why });
             }
         }
     }
 
-    /// Passes all that the cluster has by now to the writer, and returns that revision. Otherwise
-    /// there would mostly be a change more, and no time up to which nothing is missing.
+    /// Passes all changes up to the cluster's current revision to the writer, and returns that
+    /// revision.
+    ///
+    /// Without this step, a busy cluster would almost always be one change ahead, and there would
+    /// be no time up to which the archive is known to be complete.
     async fn catch_up(
         &self,
         client: &Client,
-        reader: &mut Reader<'_>,
-        writer: &mut Writer,
+        reader: &mut WatchReader<'_>,
+        writer: &mut ArchiveWriter,
     ) -> Result<Revision, Error> {
-        let asked = (self.clock)();
-        let current = reader.during(client.current_revision()).await??;
-        // What does not come in time is in etcd, for the next turn or run.
-        if let Ok(read) = timeout(LAST_CHANGES, reader.until(current)).await {
-            read?;
+        let requested_at = (self.clock)();
+        let current = reader.read_during(client.current_revision()).await??;
+        // Changes that do not arrive in time remain in etcd for the next interval or run.
+        if let Ok(result) = timeout(CATCH_UP_TIMEOUT, reader.read_until(current)).await {
+            result?;
         }
-        writer.add(reader.take());
-        writer.observe(current, asked);
+
+        writer.add(reader.take_rows());
+        writer.observe(current, requested_at);
         Ok(current)
     }
 }

@@ -1,4 +1,4 @@
-//! Applies the retention of the change archive after each merge of segments.
+//! Applies the retention policy of the change archive after each merge of segments.
 
 use std::time::Duration;
 
@@ -10,57 +10,64 @@ use tokio::time::Instant;
 
 use super::archiver::Archiver;
 use crate::archive::reading::timeline_records::is_unusable;
-use crate::archive::retention::expiration::Keep;
+use crate::archive::retention::expiration::RetentionWindow;
 
-/// Least time between two looks at what is too old.
-const PRUNE_EVERY: Duration = Duration::from_secs(3600);
+/// The minimum time between two attempts to prune expired changes.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What an agent that packs remembers of what it keeps.
+/// The retention state of the agent that merges segments.
 #[derive(Debug)]
-pub(super) struct Keeper {
-    /// The revisions of the last pack: its short segments are deleted with the next one.
-    packed: Option<(Revision, Revision)>,
-    /// When a snapshot was held for the archive.
-    held: Option<DateTime<Utc>>,
-    /// When it was looked last at what is too old. Not at once: a machine that has just started may
-    /// not know the time.
-    looked: Instant,
+pub(super) struct Housekeeper {
+    /// The revision range of the previous merged segment. Its short segments are deleted after the
+    /// next merge.
+    previous_merge: Option<(Revision, Revision)>,
+    /// The time at which a hold was last placed on a base snapshot.
+    last_hold_at: Option<DateTime<Utc>>,
+    /// The time of the last prune, initially the time of creation. The first prune is delayed
+    /// because the clock of a host that has just started may be wrong.
+    last_prune_at: Instant,
 }
 
-impl Keeper {
+impl Housekeeper {
     pub(super) fn new() -> Self {
-        Self { packed: None, held: None, looked: Instant::now() }
+        Self { previous_merge: None, last_hold_at: None, last_prune_at: Instant::now() }
     }
 
-    /// Deletes the short segments of the pack before this one. From time to time, it deletes what
-    /// is too old, too, and holds a snapshot that later changes can be added to.
-    pub(super) async fn packed(
+    /// Deletes the short segments that the previous merge replaced. Periodically, also prunes
+    /// expired changes and places a hold on a snapshot that later changes can be applied to.
+    pub(super) async fn run_after_merge(
         &mut self,
-        with: &Archiver<'_>,
+        archiver: &Archiver<'_>,
         repository: &Repository,
         history: HistoryId,
-        packed: (Revision, Revision),
+        merged_range: (Revision, Revision),
     ) -> Result<(), RepositoryError> {
-        let (config, now) = (&with.settings.config, (with.clock)());
+        let config = &archiver.settings.config;
+        let now = (archiver.clock)();
         let cluster = &config.cluster;
-        let keep = Keep::new(config.stream.keep, now);
-        if keep.is_due(self.held) {
+
+        let retention = RetentionWindow::new(config.stream.keep, now);
+        if retention.is_hold_due(self.last_hold_at) {
             let latest = SnapshotName::latest_of(history.cluster_id);
             match repository.resolve(cluster, &latest, now).await {
                 Err(error) if is_unusable(&error) => {}
-                newest => keep.hold(repository, cluster, newest?, with.agent).await?,
+                newest => {
+                    retention.hold_snapshot(repository, cluster, newest?, archiver.agent).await?;
+                }
             }
-            self.held = Some(now);
+            self.last_hold_at = Some(now);
         }
-        if self.looked.elapsed() >= PRUNE_EVERY {
-            self.looked = Instant::now();
-            (with.prune)().await;
+
+        if self.last_prune_at.elapsed() >= PRUNE_INTERVAL {
+            self.last_prune_at = Instant::now();
+            (archiver.prune)().await;
         }
-        // Last: these credentials may not be allowed to delete.
-        if let Some((from, to)) = self.packed.replace(packed) {
-            for one in &repository.segments_of(cluster, history, SegmentKind::Live).await? {
-                if (from..=to).contains(&one.first) {
-                    repository.delete_segment(one).await?;
+
+        // Delete last, because these credentials may lack the delete permission.
+        if let Some((from, to)) = self.previous_merge.replace(merged_range) {
+            for segment in &repository.segments_of(cluster, history, SegmentKind::Live).await? {
+                if (from..=to).contains(&segment.first) {
+                    repository.delete_segment(segment).await?;
                 }
             }
         }

@@ -1,88 +1,106 @@
-//! How long leases last. A change names its lease, and etcd tells its time to live only when asked.
+//! Tracks the TTLs of the leases that changes refer to.
+//!
+//! A change contains only the ID of its lease, so the TTL must be requested from etcd separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_node::Client;
 use etcdr_schemas::Revision;
 
-use super::changes::{Row, Rows};
+use super::changes::{ReceivedRow, RowBuffer};
 use crate::archive::reading::metadata::{self, LeaseState};
 
-/// Leases that are asked for in one turn: a member has other work, too.
-const MOST_ASKED: usize = 1000;
-/// Leases that are remembered.
-const MOST_KNOWN: usize = 1 << 18;
+/// The maximum number of TTL requests in one batch, which limits the load on the member.
+const MAX_REQUESTS_PER_BATCH: usize = 1000;
+/// The maximum number of leases in the TTL cache, and in the queue of pending requests.
+const MAX_TRACKED_LEASES: usize = 1 << 18;
 
-/// The leases that the changes name.
+/// A cache of the TTLs of the leases that changes refer to, by lease ID.
 #[derive(Debug, Default)]
-pub(super) struct Leases {
-    known: BTreeMap<i64, LeaseState>,
-    /// Those that changes have named, and that were not asked for yet.
-    unknown: BTreeSet<i64>,
-    /// Those that became known after the segment that names them was written.
-    late: BTreeSet<i64>,
-    /// The last revision whose leases are noted.
-    noted: Revision,
+pub(super) struct LeaseTracker {
+    states: BTreeMap<i64, LeaseState>,
+    /// Leases that changes refer to and whose TTL has not been fetched yet.
+    pending: BTreeSet<i64>,
+    /// Leases whose TTL was fetched after the last segment was built. The next segment includes
+    /// them, because the segment that refers to them may already have been written.
+    newly_fetched: BTreeSet<i64>,
+    /// The last revision that has been scanned for leases.
+    scanned_until: Revision,
 }
 
-impl Leases {
-    /// Notes the leases that rows name, so that the member is asked for them while it is there. Of
-    /// rows that are noted already, nothing is looked at again.
-    pub(super) fn note(&mut self, rows: &Rows) {
-        let before = rows.all().partition_point(|row| row.at.main <= self.noted);
-        for lease in rows.all().iter().skip(before).filter_map(Row::lease) {
+impl LeaseTracker {
+    /// Queues the leases that `rows` refer to, so that their TTLs can be fetched while the member
+    /// is still available. Skips records that were already scanned.
+    pub(super) fn track(&mut self, rows: &RowBuffer) {
+        let scanned_count =
+            rows.as_slice().partition_point(|row| row.key.main <= self.scanned_until);
+        for lease in rows.as_slice().iter().skip(scanned_count).filter_map(ReceivedRow::lease) {
             // Clients can choose lease IDs, so an ID that has ended may have been granted again.
-            let is_granted = matches!(self.known.get(&lease), Some(LeaseState::Granted(_)));
-            if !is_granted && self.unknown.len() < MOST_KNOWN {
-                self.known.remove(&lease);
-                self.unknown.insert(lease);
+            let is_granted = matches!(self.states.get(&lease), Some(LeaseState::Granted(_)));
+            if !is_granted && self.pending.len() < MAX_TRACKED_LEASES {
+                self.states.remove(&lease);
+                self.pending.insert(lease);
             }
         }
-        self.noted = self.noted.max(rows.last().unwrap_or_default());
+        self.scanned_until = self.scanned_until.max(rows.last_revision().unwrap_or_default());
     }
 
-    /// Lines of JSON for all leases that rows name, and for those before that have become known
-    /// since. The member is asked, where there is one.
-    pub(super) async fn of(&mut self, rows: &Rows, client: Option<&Client>) -> String {
-        self.note(rows);
-        let mut named = BTreeMap::new();
-        for row in rows.all() {
+    /// Returns the JSON lines for the leases that `rows` refer to, and for earlier leases whose TTL
+    /// has since been fetched. Fetches missing TTLs first if `client` is given.
+    pub(super) async fn metadata_lines(
+        &mut self,
+        rows: &RowBuffer,
+        client: Option<&Client>,
+    ) -> String {
+        self.track(rows);
+
+        let mut first_uses = BTreeMap::new();
+        for row in rows.as_slice() {
             if let Some(lease) = row.lease() {
-                named.entry(lease).or_insert(row.at.main);
+                first_uses.entry(lease).or_insert(row.key.main);
             }
         }
-        let new = named.keys().filter(|lease| !self.known.contains_key(lease));
-        let room = MOST_KNOWN.saturating_sub(self.unknown.len());
-        self.unknown.extend(new.take(room));
+
+        let uncached = first_uses.keys().filter(|lease| !self.states.contains_key(lease));
+        let free_slots = MAX_TRACKED_LEASES.saturating_sub(self.pending.len());
+        self.pending.extend(uncached.take(free_slots));
         if let Some(client) = client {
-            self.ask(client).await;
+            self.fetch_ttls(client).await;
         }
-        for lease in std::mem::take(&mut self.late) {
-            named
-                .extend(rows.first().filter(|_| !named.contains_key(&lease)).map(|at| (lease, at)));
+
+        for lease in std::mem::take(&mut self.newly_fetched) {
+            if let Some(first) = rows.first_revision() {
+                first_uses.entry(lease).or_insert(first);
+            }
         }
-        let line =
-            |(lease, at): (&i64, _)| Some(metadata::lease(at, *lease, *self.known.get(lease)?));
-        named.iter().filter_map(|(lease, at)| line((lease, *at))).collect()
+
+        let mut lines = String::new();
+        for (lease, revision) in first_uses {
+            if let Some(state) = self.states.get(&lease) {
+                lines.push_str(&metadata::lease_line(revision, lease, *state));
+            }
+        }
+        lines
     }
 
-    /// Asks for leases that are not known yet: there may be more than a member can tell at once.
-    pub(super) async fn ask(&mut self, client: &Client) {
-        if self.known.len() >= MOST_KNOWN {
-            self.known.clear();
-            self.late.clear();
+    /// Fetches the TTLs of one batch of pending leases. The remaining leases wait for a later call.
+    pub(super) async fn fetch_ttls(&mut self, client: &Client) {
+        if self.states.len() >= MAX_TRACKED_LEASES {
+            self.states.clear();
+            self.newly_fetched.clear();
         }
-        for _ in 0..MOST_ASKED {
-            let Some(lease) = self.unknown.first().copied() else { return };
+
+        for _ in 0..MAX_REQUESTS_PER_BATCH {
+            let Some(lease) = self.pending.first().copied() else { return };
             let Ok(ttl) = client.granted_ttl(lease).await else { return };
             self.record(lease, ttl.map_or(LeaseState::Ended, LeaseState::Granted));
         }
     }
 
     fn record(&mut self, lease: i64, state: LeaseState) {
-        self.unknown.remove(&lease);
-        self.known.insert(lease, state);
-        self.late.insert(lease);
+        self.pending.remove(&lease);
+        self.states.insert(lease, state);
+        self.newly_fetched.insert(lease);
     }
 }
 
@@ -91,18 +109,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_id_that_is_used_after_it_ended_is_requested_again() {
+    fn reused_lease_id_is_requested_again_after_lease_ended() {
         for (state, is_requested) in [(LeaseState::Ended, true), (LeaseState::Granted(5), false)] {
-            let mut leases = Leases::default();
-            leases.note(&Rows::of_leased_puts(2..=2, 7));
+            let mut leases = LeaseTracker::default();
+            leases.track(&RowBuffer::from_leased_puts(2..=2, 7));
             leases.record(7, state);
 
-            leases.note(&Rows::of_leased_puts(2..=2, 7));
-            assert!(leases.unknown.is_empty(), "{state:?}: the same change");
+            leases.track(&RowBuffer::from_leased_puts(2..=2, 7));
+            assert!(leases.pending.is_empty(), "{state:?}: the same change");
 
-            leases.note(&Rows::of_leased_puts(3..=3, 7));
-            assert_eq!(leases.unknown.contains(&7), is_requested, "{state:?}");
-            assert_eq!(leases.known.contains_key(&7), !is_requested, "{state:?}");
+            leases.track(&RowBuffer::from_leased_puts(3..=3, 7));
+            assert_eq!(leases.pending.contains(&7), is_requested, "{state:?}");
+            assert_eq!(leases.states.contains_key(&7), !is_requested, "{state:?}");
         }
     }
 }

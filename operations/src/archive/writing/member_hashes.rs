@@ -1,9 +1,8 @@
-//! What the members hold at one revision: a restore is compared with it, and they are with one
-//! another.
+//! Compares the members' HashKV values and records them, so that a restore can be verified.
 //!
-//! A member lets no write through while it computes a hash, and so that is rare. From 3.5.5 on it
-//! keeps the hashes of its last compactions, which cost nothing: Kubernetes compacts every five
-//! minutes.
+//! A member blocks writes while it computes a hash, so new hashes are requested rarely. Since etcd
+//! 3.5.5, a member caches the hashes of its recent compactions, and reading those costs nothing.
+//! Kubernetes compacts every five minutes.
 
 use std::time::Duration;
 
@@ -13,112 +12,132 @@ use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{MemberId, Revision};
 use tokio::time::{Instant, timeout};
 
-use super::archiver::{Archiver, others};
+use super::archiver::{Archiver, other_voting_members};
 use crate::Error;
 use crate::backup::capture::{Answer, MemberHash, PATIENCE, hash_at, keeps_hashes, reach, weigh};
 
-/// Least time between two hashes that members must compute, and between the start of an agent and
-/// the first one: one that is started again and again would stop their writes each time.
-const FIRST: Duration = Duration::from_secs(300);
+/// The minimum time between two hashes that the members must compute. It also delays the first
+/// hash, because an agent in a restart loop would otherwise block writes on every start.
+const MIN_HASH_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Decides when the members are asked, and for which revision.
+/// Schedules HashKV comparisons and chooses the revision to hash.
 #[derive(Debug)]
-pub(super) struct Prover {
-    /// When they have to compute the next one.
-    next: Instant,
-    /// When they had to last.
-    asked: Option<Instant>,
-    /// A compaction whose hash they keep.
-    kept: Option<Revision>,
-    /// The last revision up to which one of them had other changes.
-    differs: Option<Revision>,
+pub(super) struct HashChecker {
+    /// The time at which the members must next compute a hash.
+    next_due: Instant,
+    /// The time at which the members last computed a hash.
+    last_computed: Option<Instant>,
+    /// A compact revision whose hash the members have cached.
+    cached_revision: Option<Revision>,
+    /// The last revision of the newest segment that differed from the changes on another member.
+    mismatch_until: Option<Revision>,
 }
 
-impl Prover {
-    /// The members compute a hash once in `every`.
-    pub(super) fn new(every: Duration) -> Self {
-        Self { next: Instant::now() + every.min(FIRST), asked: None, kept: None, differs: None }
-    }
-
-    /// Notes that the cluster was compacted again. Of the compaction before, a member gives the
-    /// hash from memory or refuses; that of the newest one it may have to compute.
-    pub(super) fn compacted(&mut self, before: Option<Revision>) {
-        self.kept = before.or(self.kept);
-    }
-
-    /// Notes up to where a member had other changes: their hashes say which one is right.
-    pub(super) fn differ(&mut self, at: Option<Revision>) {
-        if at > self.differs {
-            self.differs = at;
-            let soon = self.asked.map_or_else(Instant::now, |asked| asked + FIRST);
-            self.next = self.next.min(soon);
+impl HashChecker {
+    /// Creates a checker that makes the members compute a hash once per `interval`.
+    pub(super) fn new(interval: Duration) -> Self {
+        Self {
+            next_due: Instant::now() + interval.min(MIN_HASH_INTERVAL),
+            last_computed: None,
+            cached_revision: None,
+            mismatch_until: None,
         }
     }
 
-    /// What the members hold, so that a restore can be compared with it: at the last revision where
-    /// it is time, and else at a compaction.
+    /// Records a new compaction, given the compact revision that preceded it.
+    ///
+    /// For the previous compaction, a member either returns a cached hash or rejects the request.
+    /// For the newest compaction, the member might have to compute the hash.
+    pub(super) fn record_compaction(&mut self, previous: Option<Revision>) {
+        self.cached_revision = previous.or(self.cached_revision);
+    }
+
+    /// Records that another member had different changes up to `revision`, and schedules an early
+    /// hash comparison to determine which member is correct.
+    pub(super) fn record_mismatch(&mut self, revision: Option<Revision>) {
+        if revision > self.mismatch_until {
+            self.mismatch_until = revision;
+            let earliest =
+                self.last_computed.map_or_else(Instant::now, |time| time + MIN_HASH_INTERVAL);
+            self.next_due = self.next_due.min(earliest);
+        }
+    }
+
+    /// Compares the members' hashes at revision `last` if a new hash is due, or else at a cached
+    /// compact revision. Returns `None` if no hash was obtained.
     ///
     /// # Errors
-    /// [`Error::Outvoted`] where most of them hold other data than the one that is watched.
-    pub(super) async fn ask(
+    /// Returns [`Error::Outvoted`] if the watched member's data differs from the majority's.
+    pub(super) async fn compare_if_due(
         &mut self,
         client: &Client,
-        with: &Archiver<'_>,
+        archiver: &Archiver<'_>,
         last: Revision,
     ) -> Result<Option<StreamHash>, Error> {
-        let (options, is_due) = (&with.settings.own_member()?, Instant::now() >= self.next);
-        let asked = if is_due {
-            ask_all(client, options, last, |_| true).await
-        } else if let Some(kept) = self.kept.take() {
-            ask_all(client, options, kept, keeps_hashes).await
+        let options = &archiver.settings.own_member()?;
+        let is_due = Instant::now() >= self.next_due;
+
+        let comparison = if is_due {
+            collect_hashes(client, options, last, |_| true).await
+        } else if let Some(cached_revision) = self.cached_revision.take() {
+            collect_hashes(client, options, cached_revision, keeps_hashes).await
         } else {
             None
         };
-        let Some((own, reported)) = asked else { return Ok(None) };
+        let Some((own_id, reported)) = comparison else { return Ok(None) };
+
         if is_due {
             let now = Instant::now();
-            (self.asked, self.next) = (Some(now), now + with.settings.config.stream.prove.0);
+            self.last_computed = Some(now);
+            self.next_due = now + archiver.settings.config.stream.prove.0;
         }
-        (with.compared)(&reported);
-        if reported.dissented.iter().any(|one| one.member_id == own) {
-            Err(Error::Outvoted { member: own, revision: reported.revision })
+
+        (archiver.compared)(&reported);
+        if reported.dissented.iter().any(|dissenter| dissenter.member_id == own_id) {
+            Err(Error::Outvoted { member: own_id, revision: reported.revision })
         } else {
             Ok(Some(reported))
         }
     }
 }
 
-/// Asks a member for its hash, and then the others, one after another and the leader last: a member
-/// lets no write through while it computes one. Others are left out where their version cannot say
-/// it. Gives who the first is, too; `None` when it does not say its hash.
-async fn ask_all(
+/// Requests the hash at `revision` from the watched member and then from the other members.
+///
+/// The members are queried one at a time and the leader last, because a member blocks writes while
+/// it computes a hash. Other members are skipped unless `is_supported` accepts their version.
+///
+/// Returns the watched member's ID with the result, or `None` if that member returns no hash.
+async fn collect_hashes(
     client: &Client,
     options: &ConnectOptions,
     revision: Revision,
-    can: fn(&str) -> bool,
+    is_supported: fn(&str) -> bool,
 ) -> Option<(MemberId, StreamHash)> {
     let reply = client.hash_kv(Some(revision)).await;
     let reply = reply.inspect_err(|error| tracing::debug!(%error, "cannot get the HashKV")).ok()?;
-    let (own, mut answers) = (reply.member_id, vec![answer(&reply)]);
-    for member in others(client, own).await {
-        let asked = async {
+    let own_id = reply.member_id;
+    let mut answers = vec![answer_from_reply(&reply)];
+
+    for member in other_voting_members(client, own_id).await {
+        let request = async {
             let (client, _) = reach(&member, options).await.ok()?;
-            if !can(&client.status().await.ok()?.version) {
+            if !is_supported(&client.status().await.ok()?.version) {
                 return None;
             }
             hash_at(&client, revision).await.ok()
         };
-        match timeout(PATIENCE, asked).await {
-            Ok(Some(other)) => answers.push(answer(&other)),
+        match timeout(PATIENCE, request).await {
+            Ok(Some(reply)) => answers.push(answer_from_reply(&reply)),
             _ => tracing::debug!(
                 member = %member.id,
                 "skipping the hash comparison for this member"
             ),
         }
     }
-    // The majority says what is right, and without one, the member that is watched.
-    let verdict = weigh(revision, own, &answers);
-    let right = *verdict.sources(own).first()?.first()?;
+
+    // The majority determines the correct hash. Without a majority, the watched member does.
+    let verdict = weigh(revision, own_id, &answers);
+    let right = *verdict.sources(own_id).first()?.first()?;
     let reported = verdict.seen_from(right).hash_kv?;
     for other in &reported.dissented {
         let other = other.member_id;
@@ -129,11 +148,12 @@ async fn ask_all(
             "hash mismatch: a member's data differs from that of the other members"
         );
     }
+
     let HashKv { compact_revision, hash, agreed, dissented, .. } = reported;
-    Some((own, StreamHash { revision, compact_revision, hash, agreed, dissented }))
+    Some((own_id, StreamHash { revision, compact_revision, hash, agreed, dissented }))
 }
 
-fn answer(reply: &HashKvReply) -> Answer {
+fn answer_from_reply(reply: &HashKvReply) -> Answer {
     let HashKvReply { member_id, compact_revision, hash, .. } = *reply;
     Answer { member: member_id, result: Ok(MemberHash { compact_revision, hash }) }
 }

@@ -1,73 +1,77 @@
-//! What was written in the last minutes, until it is packed into one object.
+//! Buffers recently written changes until they are merged into one segment.
 
 use etcdr_schemas::Revision;
 use etcdr_schemas::config::StreamConfig;
 use etcdr_schemas::stream::StreamHash;
 use tokio::time::Instant;
 
-use super::changes::Rows;
+use super::changes::RowBuffer;
 
-/// What will be in the next pack.
+/// The changes that the next merged segment will contain.
 #[derive(Debug)]
-pub(super) struct Packing {
-    rows: Rows,
-    /// The last hash that was recorded of a revision in it.
+pub(super) struct MergeBuffer {
+    rows: RowBuffer,
+    /// The most recent HashKV result for a buffered revision. A mismatch takes precedence.
     hash: Option<StreamHash>,
-    since: Instant,
+    /// The time at which the buffer was created or last emptied.
+    started_at: Instant,
 }
 
-impl Default for Packing {
+impl Default for MergeBuffer {
     fn default() -> Self {
-        Self { rows: Rows::default(), hash: None, since: Instant::now() }
+        Self { rows: RowBuffer::default(), hash: None, started_at: Instant::now() }
     }
 }
 
-impl Packing {
+impl MergeBuffer {
     pub(super) const fn is_empty(&self) -> bool {
-        self.rows.bytes() == 0
+        self.rows.memory_bytes() == 0
     }
 
-    /// Adds what is in the repository now.
-    pub(super) fn add(&mut self, rows: Rows, hash: Option<StreamHash>) {
+    /// Appends records that have been written as a short segment, along with that segment's hash.
+    pub(super) fn add(&mut self, rows: RowBuffer, hash: Option<StreamHash>) {
         self.rows.append(rows);
-        // That members held other data must not be forgotten.
-        let dissent = |hash: &Option<StreamHash>| {
+
+        // A later matching hash must not replace a recorded mismatch.
+        let has_mismatch = |hash: &Option<StreamHash>| {
             hash.as_ref().is_some_and(|hash| !hash.dissented.is_empty())
         };
-        if hash.is_some() && dissent(&hash) >= dissent(&self.hash) {
+        if hash.is_some() && has_mismatch(&hash) >= has_mismatch(&self.hash) {
             self.hash = hash;
         }
     }
 
     fn is_full(&self, config: &StreamConfig) -> bool {
-        self.rows.bytes() as u64 > config.memory.0 / 4
+        self.rows.memory_bytes() as u64 > config.memory.0 / 4
     }
 
-    /// Whether it is time for a pack.
+    /// Returns `true` if the buffer has records and is either full or older than `stream.pack`.
     pub(super) fn is_due(&self, config: &StreamConfig) -> bool {
-        !self.is_empty() && (self.is_full(config) || self.since.elapsed() >= config.pack.0)
+        !self.is_empty() && (self.is_full(config) || self.started_at.elapsed() >= config.pack.0)
     }
 
-    /// Forgets everything where it is too much: the short segments stay then.
-    pub(super) fn bound(&mut self, config: &StreamConfig) {
+    /// Discards the buffered records if the buffer is full. Their short segments then stay
+    /// unmerged.
+    pub(super) fn clear_if_full(&mut self, config: &StreamConfig) {
         if self.is_full(config) {
             *self = Self::default();
         }
     }
 
-    /// Takes everything out.
-    pub(super) fn take(&mut self) -> Option<Pack> {
-        let (first, last) = (self.rows.first()?, self.rows.last()?);
+    /// Empties the buffer and returns its contents, or `None` if it has no records.
+    pub(super) fn take(&mut self) -> Option<MergeBatch> {
+        let first = self.rows.first_revision()?;
+        let last = self.rows.last_revision()?;
         let Self { rows, hash, .. } = std::mem::take(self);
-        Some(Pack { first, last, rows, hash })
+        Some(MergeBatch { first, last, rows, hash })
     }
 }
 
-/// Revisions that make one object.
+/// The contents of one merged segment, covering the revisions `first..=last`.
 #[derive(Debug)]
-pub(super) struct Pack {
+pub(super) struct MergeBatch {
     pub first: Revision,
     pub last: Revision,
-    pub rows: Rows,
+    pub rows: RowBuffer,
     pub hash: Option<StreamHash>,
 }

@@ -1,5 +1,7 @@
-//! The store is away already when an agent starts: what changes until it answers is written to this
-//! machine, after what waits there, so that another restart loses nothing of it.
+//! Continues the spool when an agent starts while the storage backend is unavailable.
+//!
+//! New changes are appended to the spooled ones until the backend responds, so that another restart
+//! loses none of them.
 
 use std::time::Duration;
 
@@ -10,125 +12,148 @@ use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::sleep;
 
 use super::archiver::Archiver;
-use super::changes::{MOST_BEHIND, Reader};
-use super::leases::Leases;
-use super::spool::{Spool, waits};
+use super::changes::{MAX_CATCH_UP_REVISIONS, WatchReader};
+use super::leases::LeaseTracker;
+use super::spool::{Spool, is_storage_outage};
 use crate::Error;
-use crate::archive::reading::metadata::Compactions;
+use crate::archive::reading::metadata::CompactionLog;
 use crate::setup::trust;
 
-/// A member that is read from the newest segment on that waits on this machine.
+/// A watch that starts at the newest spooled segment, used while the repository is unavailable.
 pub(super) struct OfflineReader<'a> {
-    /// It has the changes of that segment, which are compared later, and those after it.
-    pub(super) reader: Reader<'a>,
-    newest: SegmentHead,
-    /// Whether the member has the changes of that segment: a cluster that was restored meanwhile
-    /// may have the same id.
-    same: bool,
+    /// Buffers the changes of the newest spooled segment, for a later comparison, and all changes
+    /// after it.
+    pub(super) reader: WatchReader<'a>,
+    newest_head: SegmentHead,
+    /// Whether the member's changes are known to match the newest spooled segment. The cluster ID
+    /// is not sufficient, because a restored cluster can have the same ID.
+    is_verified: bool,
     client: Client,
     status: Status,
-    leases: Leases,
-    compactions: Compactions,
+    leases: LeaseTracker,
+    compactions: CompactionLog,
 }
 
 impl<'a> Archiver<'a> {
-    /// Reads from the newest segment on that waits on this machine, where etcd still has that.
+    /// Opens a watch at the start of the newest spooled segment. Returns `None` if that segment is
+    /// absent, belongs to another cluster, is too far behind or has been compacted in etcd.
     pub(super) async fn read_offline(
         &self,
         client: &Client,
         status: &Status,
         spool: &Spool,
     ) -> Result<Option<OfflineReader<'a>>, Error> {
-        let of_cluster = |head: &SegmentHead| head.history.cluster_id == status.cluster_id;
-        let Some(newest) = spool.newest().filter(of_cluster) else { return Ok(None) };
-        let after = Revision(newest.first.0 - 1);
-        let far = client.current_revision().await?.0 - after.0 > MOST_BEHIND;
-        if far || client.compact_revision(None).await?.is_some_and(|compacted| compacted > after) {
+        let is_same_cluster = |head: &SegmentHead| head.history.cluster_id == status.cluster_id;
+        let Some(newest_head) = spool.newest_head().filter(is_same_cluster) else {
+            return Ok(None);
+        };
+
+        let after = Revision(newest_head.first.0 - 1);
+        let is_too_far_behind =
+            client.current_revision().await?.0 - after.0 > MAX_CATCH_UP_REVISIONS;
+        if is_too_far_behind
+            || client.compact_revision(None).await?.is_some_and(|compacted| compacted > after)
+        {
             return Ok(None);
         }
-        let mut compactions = Compactions::default();
-        compactions.ask(client).await?;
+
+        let mut compactions = CompactionLog::default();
+        compactions.refresh(client).await?;
         Ok(Some(OfflineReader {
-            reader: self.read(client, after).await?,
-            newest,
-            same: false,
+            reader: self.open_watch(client, after).await?,
+            newest_head,
+            is_verified: false,
             client: client.clone(),
             status: status.clone(),
-            leases: Leases::default(),
+            leases: LeaseTracker::default(),
             compactions,
         }))
     }
 
-    /// Opens the repository as soon as the store answers, and writes to this machine until then.
+    /// Opens the repository as soon as the storage backend responds, and spools changes until then.
     pub(super) async fn open_while_reading(
         &self,
         offline: &mut OfflineReader<'a>,
         spool: &mut Spool,
     ) -> Result<Repository, Error> {
-        let mut opening = std::pin::pin!(self.open(true));
+        let mut opening = std::pin::pin!(self.open_repository(true));
         loop {
-            let turn = async {
+            let open_or_timeout = async {
                 tokio::select! {
                     opened = &mut opening => Some(opened),
                     () = sleep(self.settings.config.stream.interval.0) => None,
                 }
             };
-            if let Some(opened) = offline.reader.during(turn).await? {
+            if let Some(opened) = offline.reader.read_during(open_or_timeout).await? {
                 return opened;
             }
-            if let Err(error) = self.keep(offline, spool).await {
+            if let Err(error) = self.spool_new_changes(offline, spool).await {
                 tracing::debug!(%error, "cannot spool changes; buffering them in memory");
             }
         }
     }
 
-    /// Writes what has come since the newest segment.
-    pub(super) async fn keep(
+    /// Writes the changes received after the newest spooled segment to the spool.
+    pub(super) async fn spool_new_changes(
         &self,
         offline: &mut OfflineReader<'a>,
         spool: &mut Spool,
     ) -> Result<(), Error> {
-        offline.compactions.ask(&offline.client).await?;
-        if !offline.same {
-            // Others are told when the store answers, and begin a new history.
-            let newest = &offline.newest;
-            let theirs = offline.reader.rows().until(newest.last);
-            offline.same = theirs.last() == Some(newest.last) && theirs.sum().await? == newest.sum;
-            if !offline.same {
+        offline.compactions.refresh(&offline.client).await?;
+
+        if !offline.is_verified {
+            // On a mismatch, spool nothing. Once the storage backend responds, the mismatch is
+            // detected again and a new timeline starts.
+            let newest_head = &offline.newest_head;
+            let member_rows = offline.reader.rows().clone_until(newest_head.last);
+            offline.is_verified = member_rows.last_revision() == Some(newest_head.last)
+                && member_rows.checksum().await? == newest_head.sum;
+            if !offline.is_verified {
                 return Ok(());
             }
         }
-        let rows = offline.reader.rows().after(offline.newest.last);
-        let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return Ok(()) };
-        let mut metadata = offline.leases.of(&rows, Some(&offline.client)).await;
-        metadata.push_str(&offline.compactions.lines(first, last));
+
+        let rows = offline.reader.rows().clone_after(offline.newest_head.last);
+        let (Some(first), Some(last)) = (rows.first_revision(), rows.last_revision()) else {
+            return Ok(());
+        };
+
+        let mut metadata = offline.leases.metadata_lines(&rows, Some(&offline.client)).await;
+        metadata.push_str(&offline.compactions.metadata_lines(first, last));
         let head = SegmentHead {
             kind: SegmentKind::Live,
             until: None,
-            writer: self.writer(&offline.status),
+            writer: self.writer_info(&offline.status),
             hash_kv: None,
-            ..offline.newest.clone()
+            ..offline.newest_head.clone()
         };
-        let (recipients, key) =
-            (trust::known_recipients(self.settings)?, self.settings.signing_key()?);
-        let segment = rows.seal(head, metadata, recipients, key.as_ref()).await?;
-        if spool.keep(&segment) {
-            offline.reader.forget(offline.newest.last);
-            offline.newest = segment.head().clone();
+
+        let recipients = trust::known_recipients(self.settings)?;
+        let key = self.settings.signing_key()?;
+        let segment = rows.into_segment(head, metadata, recipients, key.as_ref()).await?;
+        if spool.push(&segment) {
+            offline.reader.discard_until(offline.newest_head.last);
+            offline.newest_head = segment.head().clone();
         }
         Ok(())
     }
 
-    /// Opens the repository, as soon as the store answers. Where changes wait on this machine, it
-    /// was there before, and may be mounted again.
-    pub(super) async fn open(&self, changes_wait: bool) -> Result<Repository, Error> {
-        let away = |error: &Error| match error {
-            Error::Repository(error) => waits(error),
+    /// Opens the repository, retrying until the storage backend responds.
+    ///
+    /// With `has_spooled_changes`, this also waits for a missing repository, which must have
+    /// existed before and may be mounted again.
+    pub(super) async fn open_repository(
+        &self,
+        has_spooled_changes: bool,
+    ) -> Result<Repository, Error> {
+        let is_outage = |error: &Error| match error {
+            Error::Repository(error) => is_storage_outage(error),
             _ => false,
         };
+
         loop {
             match self.settings.open().await {
-                Err(error) if !error.is_permanent() || changes_wait && away(&error) => {
+                Err(error) if !error.is_permanent() || has_spooled_changes && is_outage(&error) => {
                     tracing::debug!(%error, "archiving is waiting for the storage backend");
                     sleep(Duration::from_secs(1)).await;
                 }

@@ -13,30 +13,35 @@ use tokio::time::{Instant, timeout};
 use super::archiver::Archiver;
 use crate::Error;
 
-/// A slower store is treated as unavailable, which says nothing about its content.
+/// The timeout for checking that objects exist. A slower storage backend is treated as unavailable,
+/// and its objects are not considered missing.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Opening the repository takes several requests.
+/// The timeout for opening the repository, which takes several requests.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
-/// The interval for checking the repository, the history record and the base snapshot.
-const ROOTS_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval for checking the repository, the timeline record and the base snapshot.
+const BASE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval for checking every segment since the base snapshot.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-/// The objects that a writer's next segment depends on.
+/// Checks that the objects on which a writer's next segment depends still exist.
 #[derive(Debug)]
-pub(super) struct Presence {
+pub(super) struct PresenceCheck {
     cluster: ClusterName,
     history: HistoryId,
     base: SnapshotId,
     /// The first revision of the newest stored live segment, and whether it is encrypted.
     newest_segment: Option<(Revision, bool)>,
-    roots_checked: Instant,
-    verified: Instant,
-    state: State,
+    /// The time at which the repository, the timeline record and the base snapshot were last
+    /// checked.
+    base_checked_at: Instant,
+    /// The time at which every segment since the base snapshot was last checked.
+    verified_at: Instant,
+    state: ArchiveState,
 }
 
+/// The condition of the change archive at the last check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ArchiveState {
     Present,
     /// Objects are missing and the repository cannot be opened, as on an unmounted disk.
     Unavailable,
@@ -46,7 +51,7 @@ enum State {
     ChangesLost,
 }
 
-impl Presence {
+impl PresenceCheck {
     pub(super) fn new(cluster: ClusterName, history: HistoryId, base: SnapshotId) -> Self {
         let now = Instant::now();
         Self {
@@ -54,23 +59,23 @@ impl Presence {
             history,
             base,
             newest_segment: None,
-            roots_checked: now,
-            verified: now,
-            state: State::Present,
+            base_checked_at: now,
+            verified_at: now,
+            state: ArchiveState::Present,
         }
     }
 
-    /// Returns whether segments may be written to the store.
+    /// Returns `true` if segments may be written to the storage backend.
     pub(super) const fn has_repository(&self) -> bool {
-        matches!(self.state, State::Present | State::ChangesLost)
+        matches!(self.state, ArchiveState::Present | ArchiveState::ChangesLost)
     }
 
-    /// Returns whether stored changes must no longer be reported as archived.
+    /// Returns `true` if stored changes must no longer be reported as archived.
     pub(super) const fn is_lost(&self) -> bool {
-        matches!(self.state, State::RepositoryDeleted | State::ChangesLost)
+        matches!(self.state, ArchiveState::RepositoryDeleted | ArchiveState::ChangesLost)
     }
 
-    /// Records the newest live segment in the store.
+    /// Records the newest live segment in the repository.
     pub(super) const fn record_segment(&mut self, first: Revision, is_encrypted: bool) {
         self.newest_segment = Some((first, is_encrypted));
     }
@@ -78,67 +83,71 @@ impl Presence {
     /// Records that the repository can be opened.
     pub(super) const fn record_repository(&mut self) {
         match self.state {
-            State::Unavailable => self.state = State::Present,
-            State::RepositoryDeleted => self.state = State::ChangesLost,
-            State::Present | State::ChangesLost => {}
+            ArchiveState::Unavailable => self.state = ArchiveState::Present,
+            ArchiveState::RepositoryDeleted => self.state = ArchiveState::ChangesLost,
+            ArchiveState::Present | ArchiveState::ChangesLost => {}
         }
     }
 
     /// Checks the archive, usually with one request. `durable` is the last stored revision.
     ///
     /// # Errors
-    /// [`Error::NoBase`] if stored changes are lost. A missing repository is not an error: changes
-    /// wait for it as they do in an outage.
+    /// Returns [`Error::NoBase`] if stored changes are lost. A missing repository is not an error:
+    /// changes are buffered until it returns, as they are during an outage.
     pub(super) async fn check(
         &mut self,
-        with: &Archiver<'_>,
+        archiver: &Archiver<'_>,
         repository: &Repository,
         durable: Revision,
     ) -> Result<(), Error> {
-        let checks_roots = !self.has_repository() || self.roots_checked.elapsed() >= ROOTS_INTERVAL;
-        let Ok(found) = timeout(PROBE_TIMEOUT, self.probe(repository, checks_roots)).await else {
+        let checks_base =
+            !self.has_repository() || self.base_checked_at.elapsed() >= BASE_CHECK_INTERVAL;
+        let Ok(probe_result) = timeout(PROBE_TIMEOUT, self.probe(repository, checks_base)).await
+        else {
             return Ok(());
         };
-        if matches!(found, Ok(true)) && !checks_roots {
+        if matches!(probe_result, Ok(true)) && !checks_base {
             return Ok(());
         }
 
-        let is_open = self.check_repository(with, repository).await?;
-        if !is_open && matches!(found, Ok(false)) && self.state == State::Present {
-            self.state = State::Unavailable;
+        let is_open = self.check_repository(archiver, repository).await?;
+        if !is_open && matches!(probe_result, Ok(false)) && self.state == ArchiveState::Present {
+            self.state = ArchiveState::Unavailable;
         }
-        let (Ok(found), true) = (found, is_open) else { return Ok(()) };
-        self.roots_checked = Instant::now();
-        if found && self.verified.elapsed() < VERIFY_INTERVAL {
+        let (Ok(is_present), true) = (probe_result, is_open) else { return Ok(()) };
+        self.base_checked_at = Instant::now();
+        if is_present && self.verified_at.elapsed() < VERIFY_INTERVAL {
             return Ok(());
         }
 
-        // Packing and pruning also delete objects, so only a full check shows a loss.
-        match with.is_whole(repository, self.history).await {
-            Ok(newest) if found || newest.revision >= durable => {
+        // Merging and pruning also delete objects, so only a full check confirms a loss.
+        match archiver.verify_restorable(repository, self.history).await {
+            Ok(newest) if is_present || newest.revision >= durable => {
                 self.base = newest.base;
-                self.newest_segment = self.newest_segment.filter(|_| found);
-                self.verified = Instant::now();
+                self.newest_segment = self.newest_segment.filter(|_| is_present);
+                self.verified_at = Instant::now();
                 Ok(())
             }
-            Ok(_) => Err(self.lose(with, "archived changes were deleted".to_owned())),
-            Err(Error::NoBase { why }) => Err(self.lose(with, why)),
+            Ok(_) => Err(self.report_loss(archiver, "archived changes were deleted".to_owned())),
+            Err(Error::NoBase { why }) => Err(self.report_loss(archiver, why)),
             Err(error) => Err(error),
         }
     }
 
-    /// A single request, for a writer that is about to end.
+    /// Checks the newest stored object with a single request, for a writer that is about to stop.
     pub(super) async fn check_newest(&mut self, repository: &Repository) {
-        let found = timeout(PROBE_TIMEOUT, self.probe(repository, false)).await;
-        if self.state == State::Present && matches!(found, Ok(Ok(false))) {
-            self.state = State::ChangesLost;
+        let probe_result = timeout(PROBE_TIMEOUT, self.probe(repository, false)).await;
+        if self.state == ArchiveState::Present && matches!(probe_result, Ok(Ok(false))) {
+            self.state = ArchiveState::ChangesLost;
         }
     }
 
+    /// Returns `true` if the newest segment exists and, with `checks_base`, also the timeline
+    /// record and the base snapshot. Without a segment, the timeline record is always checked.
     async fn probe(
         &self,
         repository: &Repository,
-        checks_roots: bool,
+        checks_base: bool,
     ) -> Result<bool, RepositoryError> {
         let Self { cluster, history, base, newest_segment, .. } = self;
         let has_segment = async {
@@ -146,37 +155,39 @@ impl Presence {
             Ok(repository.live_segment(cluster, *history, first, is_encrypted).await?.is_some())
         };
         let has_record = async {
-            let is_checked = checks_roots || newest_segment.is_none();
+            let is_checked = checks_base || newest_segment.is_none();
             if is_checked { repository.has_history(cluster, *history).await } else { Ok(true) }
         };
         let has_base = async {
-            if checks_roots { repository.has_manifest(cluster, base).await } else { Ok(true) }
+            if checks_base { repository.has_manifest(cluster, base).await } else { Ok(true) }
         };
         Ok(tokio::try_join!(has_segment, has_record, has_base)? == (true, true, true))
     }
 
-    /// Returns whether the repository can be opened.
+    /// Reopens the repository and updates the state. Returns `true` if the repository can be
+    /// opened.
     async fn check_repository(
         &mut self,
-        with: &Archiver<'_>,
+        archiver: &Archiver<'_>,
         repository: &Repository,
     ) -> Result<bool, Error> {
-        match timeout(OPEN_TIMEOUT, with.settings.open()).await {
+        match timeout(OPEN_TIMEOUT, archiver.settings.open()).await {
             Ok(Ok(opened)) if is_same_repository(&opened, repository) => {
-                self.state = State::Present;
+                self.state = ArchiveState::Present;
                 return Ok(true);
             }
             Ok(Ok(_)) => {
-                let error = self.lose(with, "the repository was reinitialized".to_owned());
-                self.state = State::RepositoryDeleted;
+                let error =
+                    self.report_loss(archiver, "the repository was reinitialized".to_owned());
+                self.state = ArchiveState::RepositoryDeleted;
                 return Err(error);
             }
             Ok(Err(error)) if error.is_missing() => {
                 if repository.location().is_local() {
-                    self.state = State::Unavailable;
-                } else if self.state != State::RepositoryDeleted {
-                    self.state = State::RepositoryDeleted;
-                    (with.report_lost)(&error);
+                    self.state = ArchiveState::Unavailable;
+                } else if self.state != ArchiveState::RepositoryDeleted {
+                    self.state = ArchiveState::RepositoryDeleted;
+                    (archiver.report_lost)(&error);
                 }
             }
             Ok(Err(_)) | Err(_) => {}
@@ -184,15 +195,17 @@ impl Presence {
         Ok(false)
     }
 
-    fn lose(&mut self, with: &Archiver<'_>, why: String) -> Error {
-        let error = Error::NoBase { why };
-        self.state = State::ChangesLost;
-        (with.report_lost)(&error);
+    /// Marks the archived changes as lost, reports the loss and returns it as an error.
+    fn report_loss(&mut self, archiver: &Archiver<'_>, message: String) -> Error {
+        let error = Error::NoBase { why: message };
+        self.state = ArchiveState::ChangesLost;
+        (archiver.report_lost)(&error);
         error
     }
 }
 
-/// Compares the stored IDs, because [`Repository::id`] may be pinned by the local state.
-pub(super) fn is_same_repository(one: &Repository, other: &Repository) -> bool {
-    one.info().repository_id == other.info().repository_id
+/// Returns `true` if both handles refer to the same repository. Compares the stored IDs, because
+/// [`Repository::id`] may be pinned by the local state.
+pub(super) fn is_same_repository(left: &Repository, right: &Repository) -> bool {
+    left.info().repository_id == right.info().repository_id
 }

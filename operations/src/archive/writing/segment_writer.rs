@@ -1,6 +1,7 @@
-//! Writes what has changed, every few seconds, and packs it every few minutes. Where another agent
-//! writes, what it wrote is compared with what this member sent. While the store takes nothing,
-//! what is written waits in files of this machine.
+//! Writes changes as a short segment every few seconds, and merges the segments every few minutes.
+//!
+//! If another agent has already written the changes, its segments are compared with the records
+//! from this agent's member. While the storage backend is unavailable, segments go to the spool.
 
 use std::time::Duration;
 
@@ -10,217 +11,236 @@ use etcdr_repository::{
     Error as RepositoryError, Recipients, Repository, SealedSegment, SigningKey,
 };
 use etcdr_schemas::stream::{
-    AccountsState, HistoryBeginning, HistoryId, HistoryRecord, RowSum, STREAM_FORMAT, SegmentBody,
-    SegmentHead, SegmentKind, StreamHash,
+    AccountsState, HistoryBeginning, HistoryId, RowSum, STREAM_FORMAT, SegmentBody, SegmentHead,
+    SegmentKind, StreamHash,
 };
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
 use serde_json::Map;
 use tokio::time::{Instant, timeout};
 
-use super::archiver::{Archived, Archiver, Position, Session, newest};
-use super::changes::Rows;
-use super::housekeeping::Keeper;
-use super::leases::Leases;
-use super::member_hashes::Prover;
-use super::merge_buffer::Packing;
-use super::presence_check::{Presence, is_same_repository};
-use super::spool::{Spool, answered};
+use super::archiver::{ArchiveSession, Archived, Archiver, ResumePosition, newest_timeline};
+use super::changes::RowBuffer;
+use super::housekeeping::Housekeeper;
+use super::leases::LeaseTracker;
+use super::member_hashes::HashChecker;
+use super::merge_buffer::MergeBuffer;
+use super::presence_check::{PresenceCheck, is_same_repository};
+use super::spool::{Spool, try_request};
 use super::witness::Witness;
 use crate::Error;
-use crate::archive::reading::metadata::Compactions;
+use crate::archive::reading::metadata::CompactionLog;
 use crate::archive::reading::timeline_records::{FoundRecord, is_damage, record_of};
 use crate::backup::capture::keeps_hashes;
 use crate::setup::state::SeenChanges;
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
 
-/// Rows of one segment, in bytes: a backlog can exceed what readers accept in one object.
+/// The maximum size of the records in one segment. Without it, a backlog could exceed what readers
+/// accept in one object.
 const MAX_SEGMENT_ROW_BYTES: usize = 64 << 20;
-/// Segments that one flush tries to write. Each conflict with another agent takes one attempt.
+/// The maximum number of segments that one flush tries to write. Each conflict with another agent
+/// uses one attempt.
 const MAX_WRITE_ATTEMPTS: usize = 8;
-/// A standby writes without delay once its rows take this fraction of `stream.memory`.
+/// A standby writes without delay once its records exceed `stream.memory` divided by this value.
 const STANDBY_MEMORY_DIVISOR: u64 = 2;
+/// The interval at which the recipients and the signing key are reloaded.
+const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// The timeout for reopening the repository, including reading its recipients.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the changes of one watch. It outlives the watch until all of them are stored.
-pub(super) struct Writer {
+pub(super) struct ArchiveWriter {
     cluster: ClusterName,
     repository: Repository,
-    keys: SealKeys,
+    keys: SegmentKeys,
     client: Client,
     status: Status,
     history: HistoryId,
-    /// What the record of the history says.
-    begun: Option<HistoryBeginning>,
-    /// What is not written yet.
-    waiting: Rows,
-    waiting_since: Option<Instant>,
-    /// What is written, and the store has not taken yet.
+    /// The base snapshot and predecessor from the timeline record, copied into each segment header.
+    beginning: Option<HistoryBeginning>,
+    /// The records that have not been written yet.
+    pending: RowBuffer,
+    /// The time since which no agent has written any of the pending records.
+    pending_since: Option<Instant>,
+    /// The segments that have been written locally but not uploaded yet.
     spool: Spool,
-    /// What is written, and will be packed.
-    packing: Packing,
-    keeper: Keeper,
-    /// The head of the segment that the watch begins with, until its rows are compared.
-    newest: Option<SegmentHead>,
-    /// Whether the last segment is of this agent. Where it is not, there may be others to follow.
+    /// The records that have been written and await the next merge.
+    merge_buffer: MergeBuffer,
+    housekeeper: Housekeeper,
+    /// The header of a stored segment that is compared once all of its records have been received.
+    newest_head: Option<SegmentHead>,
+    /// Whether this agent wrote the last segment. If not, other agents may have written more
+    /// segments.
     wrote_last: bool,
-    /// Whether the watch has ended. etcd may be gone, and other agents are not waited for.
+    /// Whether the watch has ended. If so, etcd may be gone, and the writer does not wait for other
+    /// agents.
     is_draining: bool,
     /// The last revision that the cluster reported, and the time of that request.
     observed: Option<(Revision, DateTime<Utc>)>,
-    presence: Presence,
-    /// The last revision that is written.
-    written: Revision,
-    /// The last one that the repository has.
-    durable: Revision,
-    until: Option<DateTime<Utc>>,
-    pub(super) leases: Leases,
-    compactions: Compactions,
-    /// Users and roles that some moment since the last pack had, and no snapshot before it.
+    presence: PresenceCheck,
+    /// The last revision that was written to the repository or the spool.
+    written_revision: Revision,
+    /// The last revision that is stored in the repository.
+    durable_revision: Revision,
+    /// The time up to which the repository is known to contain every change.
+    complete_until: Option<DateTime<Utc>>,
+    pub(super) leases: LeaseTracker,
+    compactions: CompactionLog,
+    /// The authentication state, if it differed from the last snapshot's at any time since the last
+    /// merge.
     changed_accounts: Option<AccountsState>,
-    prover: Prover,
+    hash_checker: HashChecker,
     witness: Witness,
-    /// The last revision up to which another agent had written what this member has.
-    compared: Option<Revision>,
+    /// The last revision up to which segments from another member matched this member's records.
+    compared_until: Option<Revision>,
 }
 
-/// What others have written of what waits here.
+/// The extent to which other agents have already stored this writer's pending records.
 #[derive(Debug, Clone, Copy)]
-enum Theirs {
-    Nothing,
-    /// There is more in it than has come here.
-    NotYetHere,
-    /// The store does not say it.
+enum PeerSegments {
+    /// No other agent has stored the pending records.
+    Absent,
+    /// Another agent's segment extends beyond the records that this agent has received.
+    Ahead,
+    /// The storage backend did not respond.
     Unknown,
 }
 
-/// Rows that wait to be written.
+/// The inputs for deciding whether this agent writes its pending records now.
 #[derive(Debug, Clone, Copy)]
-struct Pending {
+struct WriteSchedule {
+    /// The number of agents that take precedence over this one.
     rank: usize,
-    /// The time for which no agent has written any of them.
+    /// The time for which no agent has written any of the records.
     age: Duration,
-    /// Whether they could be lost by waiting: the watch has ended, or memory is running out.
+    /// Whether waiting could lose the records, because the watch has ended or memory is running
+    /// out.
     is_urgent: bool,
 }
 
-impl Pending {
-    /// Returns whether this agent writes them now. Each agent before it gets two intervals.
-    fn is_due(self, theirs: Theirs, interval: Duration) -> bool {
-        let turns = u32::try_from(self.rank).unwrap_or(u32::MAX).saturating_mul(2);
-        match theirs {
-            Theirs::NotYetHere => false,
+impl WriteSchedule {
+    /// Returns `true` if this agent must write the records now. Each agent that takes precedence
+    /// gets two intervals to write them first.
+    fn is_due(self, peer_segments: PeerSegments, interval: Duration) -> bool {
+        let intervals = u32::try_from(self.rank).unwrap_or(u32::MAX).saturating_mul(2);
+        match peer_segments {
+            PeerSegments::Ahead => false,
             _ if self.is_urgent => true,
-            Theirs::Nothing => self.age >= interval.saturating_mul(turns),
-            // What another one has written besides is seen when the store answers.
-            Theirs::Unknown => self.rank == 0,
+            PeerSegments::Absent => self.age >= interval.saturating_mul(intervals),
+            // Duplicates from another agent are detected once the storage backend responds.
+            PeerSegments::Unknown => self.rank == 0,
         }
     }
 }
 
-impl Writer {
+impl ArchiveWriter {
     pub(super) async fn new(
-        with: &Archiver<'_>,
-        session: Session,
-        position: Position,
+        archiver: &Archiver<'_>,
+        session: ArchiveSession,
+        position: ResumePosition,
         witness: Witness,
     ) -> Result<Self, Error> {
-        let Session { repository, client, status } = session;
-        let Position { history, base, after, newest } = position;
-        let cluster = with.settings.config.cluster.clone();
-        let keys = SealKeys::read(with, &repository).await?;
-        let found = record_of(&repository, &cluster, history).await?;
+        let ArchiveSession { repository, client, status } = session;
+        let ResumePosition { history, base, start_after, newest_head } = position;
+        let cluster = archiver.settings.config.cluster.clone();
+        let keys = SegmentKeys::load(archiver, &repository).await?;
+        let resolved = record_of(&repository, &cluster, history).await?;
 
-        let begun_by = found.as_ref().map(|found| (&found.record.by, found.record.begun_at));
-        let written_by = newest.as_ref().map(|head| (&head.writer.agent, head.to));
-        if let Some((agent, at)) = written_by.or(begun_by)
-            && agent != with.agent
-            && ((with.clock)() - at)
+        let started_by =
+            resolved.as_ref().map(|resolved| (&resolved.record.by, resolved.record.begun_at));
+        let written_by = newest_head.as_ref().map(|head| (&head.writer.agent, head.to));
+        if let Some((agent, time)) = written_by.or(started_by)
+            && agent != archiver.agent
+            && ((archiver.clock)() - time)
                 .abs()
                 .to_std()
-                .is_ok_and(|age| age < with.settings.config.agent.takeover.0)
+                .is_ok_and(|age| age < archiver.settings.config.agent.takeover.0)
         {
-            (with.heard_other)();
+            (archiver.heard_other)();
         }
 
         Ok(Self {
-            presence: Presence::new(cluster.clone(), history, base),
+            presence: PresenceCheck::new(cluster.clone(), history, base),
             cluster,
             repository,
             keys,
             client,
             status,
             history,
-            begun: found.map(
-                |FoundRecord { record: HistoryRecord { base, after, .. }, .. }| HistoryBeginning {
-                    base,
-                    after,
-                },
-            ),
-            waiting: Rows::default(),
-            waiting_since: None,
-            spool: Spool::open(with.settings)?,
-            packing: Packing::default(),
-            keeper: Keeper::new(),
-            newest,
+            beginning: resolved.map(|FoundRecord { record, .. }| HistoryBeginning {
+                base: record.base,
+                after: record.after,
+            }),
+            pending: RowBuffer::default(),
+            pending_since: None,
+            spool: Spool::open(archiver.settings)?,
+            merge_buffer: MergeBuffer::default(),
+            housekeeper: Housekeeper::new(),
+            newest_head,
             wrote_last: false,
             is_draining: false,
             observed: None,
-            written: after,
-            durable: after,
-            until: None,
-            leases: Leases::default(),
-            compactions: Compactions::default(),
+            written_revision: start_after,
+            durable_revision: start_after,
+            complete_until: None,
+            leases: LeaseTracker::default(),
+            compactions: CompactionLog::default(),
             changed_accounts: None,
-            prover: Prover::new(with.settings.config.stream.prove.0),
+            hash_checker: HashChecker::new(archiver.settings.config.stream.prove.0),
             witness,
-            compared: None,
+            compared_until: None,
         })
     }
 
-    /// Notes what has changed. What the snapshot of the history has is left out.
-    pub(super) fn add(&mut self, mut rows: Rows) {
-        rows.take_until(self.written);
-        self.leases.note(&rows);
-        self.waiting.append(rows);
+    /// Queues records for writing, skipping revisions that are already written or are in the base
+    /// snapshot.
+    pub(super) fn add(&mut self, mut rows: RowBuffer) {
+        rows.take_until(self.written_revision);
+        self.leases.track(&rows);
+        self.pending.append(rows);
     }
 
-    /// Records that the cluster was at revision `current` at time `asked`.
-    pub(super) const fn observe(&mut self, current: Revision, asked: DateTime<Utc>) {
-        self.observed = Some((current, asked));
+    /// Records that the cluster was at revision `current` at the time `requested_at`.
+    pub(super) const fn observe(&mut self, current: Revision, requested_at: DateTime<Utc>) {
+        self.observed = Some((current, requested_at));
     }
 
-    /// The first and last revision that are only in memory.
-    pub(super) fn unwritten(&self) -> Option<(Revision, Revision)> {
-        self.waiting.first().zip(self.waiting.last())
+    /// Returns the first and last revision of the records that exist only in memory.
+    pub(super) fn unwritten_range(&self) -> Option<(Revision, Revision)> {
+        self.pending.first_revision().zip(self.pending.last_revision())
     }
 
-    /// Writes what has come, where it is this agent's turn, and says how far the archive is. It can
-    /// be cancelled at any point: rows stay in memory until they are stored.
-    pub(super) async fn flush(&mut self, with: &Archiver<'_>) -> Result<(), Error> {
-        self.look_for_compaction().await?;
-        self.keys.read_again(with).await?;
+    /// Writes the pending records if it is this agent's turn, and reports the archive's progress.
+    ///
+    /// This method is cancel safe, because records stay in memory until they are stored.
+    pub(super) async fn flush(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        self.refresh_compaction().await?;
+        self.keys.reload_if_due(archiver).await?;
+
         if !self.spool.is_paused() {
-            let checked = self.presence.check(with, &self.repository, self.durable).await;
-            checked.inspect_err(|_| self.remember_stored(with))?;
+            let checked =
+                self.presence.check(archiver, &self.repository, self.durable_revision).await;
+            checked.inspect_err(|_| self.save_durable_revision(archiver))?;
         }
-        // The agent that this one took over from may have restarted and begun a new history.
-        if self.wrote_last && (with.rank)() > 0 && !self.spool.is_paused() {
-            self.same_history().await?;
-        }
-        self.send().await?;
-        self.leases.ask(&self.client).await;
 
-        self.write_waiting(with).await?;
-        if let Some((current, asked)) = self.observed
-            && current <= self.durable
+        // The agent that this one took over from may have restarted and started a new timeline.
+        if self.wrote_last && (archiver.rank)() > 0 && !self.spool.is_paused() {
+            self.confirm_timeline().await?;
+        }
+        self.upload_spool().await?;
+        self.leases.fetch_ttls(&self.client).await;
+
+        self.write_pending(archiver).await?;
+        if let Some((current, requested_at)) = self.observed
+            && current <= self.durable_revision
             && self.presence.has_repository()
         {
-            self.until = Some(asked);
+            self.complete_until = Some(requested_at);
         }
-        self.pack(with).await?;
-        self.say(with);
+        self.merge_if_due(archiver).await?;
+        self.report_progress(archiver);
 
-        if self.waiting.bytes() as u64 > with.settings.config.stream.memory.0 {
+        if self.pending.memory_bytes() as u64 > archiver.settings.config.stream.memory.0 {
             return Err(Error::NoBase {
                 why: "uploads to the storage backend cannot keep up with the changes".to_owned(),
             });
@@ -228,57 +248,57 @@ impl Writer {
         Ok(())
     }
 
-    /// Records how far this writer had stored the history. The state directory otherwise has only
-    /// what the last listing showed, so the loss of later changes would never be reported.
-    fn remember_stored(&self, with: &Archiver<'_>) {
-        let Some(begun) = &self.begun else { return };
-        Memory::of(with.settings).note_changes(SeenChanges {
+    /// Saves the last stored revision in the local state. Otherwise the local state would contain
+    /// only the result of the last listing, and the loss of later changes would never be reported.
+    fn save_durable_revision(&self, archiver: &Archiver<'_>) {
+        let Some(beginning) = &self.beginning else { return };
+        Memory::of(archiver.settings).note_changes(SeenChanges {
             repository_id: self.repository.id().to_owned(),
             cluster: self.cluster.clone(),
             history: self.history,
-            base: begun.base,
-            last: self.durable,
-            at: (with.clock)(),
+            base: beginning.base,
+            last: self.durable_revision,
+            at: (archiver.clock)(),
             accepted: false,
         });
     }
 
-    /// Writes all rows to the store or the spool after the watch has ended. Rows remain if neither
-    /// accepts them now.
+    /// Writes all records to the repository or the spool after the watch has ended. The records
+    /// stay in memory if neither accepts them.
     ///
     /// # Errors
-    /// Only if a retry cannot help.
-    pub(super) async fn drain(&mut self, with: &Archiver<'_>) -> Result<(), Error> {
+    /// Fails only if a retry cannot help.
+    pub(super) async fn drain(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
         let is_retry = std::mem::replace(&mut self.is_draining, true);
-        if self.unwritten().is_none() {
+        if self.unwritten_range().is_none() {
             return Ok(());
         }
 
-        let skips_store = self.spool.comes_first() || !self.presence.has_repository();
+        let skips_store = self.spool.should_bypass_store() || !self.presence.has_repository();
         if !is_retry {
             if !skips_store {
                 self.presence.check_newest(&self.repository).await;
             }
-            self.write_waiting(with).await?;
+            self.write_pending(archiver).await?;
         }
-        if self.unwritten().is_some() && (skips_store || is_retry) {
-            self.reopen(with).await?;
-            if let Err(error) = self.send().await {
+        if self.unwritten_range().is_some() && (skips_store || is_retry) {
+            self.reopen(archiver).await?;
+            if let Err(error) = self.upload_spool().await {
                 tracing::warn!(%error, "cannot upload spooled changes");
             }
-            self.write_waiting(with).await?;
+            self.write_pending(archiver).await?;
         }
-        self.say(with);
+        self.report_progress(archiver);
         Ok(())
     }
 
     /// Opens the spool and the repository with the current configuration, which may have new
     /// credentials.
-    async fn reopen(&mut self, with: &Archiver<'_>) -> Result<(), Error> {
-        if let Ok(spool) = Spool::open(with.settings) {
+    async fn reopen(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        if let Ok(spool) = Spool::open(archiver.settings) {
             self.spool = spool;
         }
-        match timeout(WITHIN, with.settings.open()).await {
+        match timeout(REOPEN_TIMEOUT, archiver.settings.open()).await {
             Ok(Ok(opened)) if is_same_repository(&opened, &self.repository) => {
                 self.repository = opened;
                 self.presence.record_repository();
@@ -291,95 +311,106 @@ impl Writer {
         Ok(())
     }
 
-    /// The number of agents that write before this one. An agent that wrote the last segment
-    /// continues until another one writes: agents with a better rank may not exist.
-    fn rank(&self, with: &Archiver<'_>) -> usize {
-        if self.wrote_last { 0 } else { (with.rank)() }
+    /// Returns the number of agents that take precedence over this one. The agent that wrote the
+    /// last segment has rank 0 until another agent writes, because agents with a better rank may
+    /// not exist.
+    fn rank(&self, archiver: &Archiver<'_>) -> usize {
+        if self.wrote_last { 0 } else { (archiver.rank)() }
     }
 
-    /// Notes up to where the cluster has dropped history.
-    async fn look_for_compaction(&mut self) -> Result<(), Error> {
-        let before = self.compactions.last();
-        if self.compactions.ask(&self.client).await? {
-            self.prover.compacted(before.filter(|_| keeps_hashes(&self.status.version)));
+    /// Fetches the cluster's compact revision, and notifies the hash checker if it has advanced.
+    async fn refresh_compaction(&mut self) -> Result<(), Error> {
+        let previous = self.compactions.latest();
+        if self.compactions.refresh(&self.client).await? {
+            self.hash_checker
+                .record_compaction(previous.filter(|_| keeps_hashes(&self.status.version)));
         }
         Ok(())
     }
 
-    fn say(&self, with: &Archiver<'_>) {
+    /// Reports the archive's progress to the caller, unless stored changes have been lost.
+    fn report_progress(&self, archiver: &Archiver<'_>) {
         if self.presence.is_lost() {
             return;
         }
-        let read = self.waiting.last().unwrap_or(self.written);
-        let current = self.observed.map_or(read, |(current, _)| current.max(read));
-        (with.hear)(Archived {
+        let last_received = self.pending.last_revision().unwrap_or(self.written_revision);
+        let current =
+            self.observed.map_or(last_received, |(current, _)| current.max(last_received));
+        (archiver.hear)(Archived {
             history: self.history,
-            durable: self.durable,
-            behind: (current.0 - self.durable.0).max(0),
-            until: self.until,
-            writes: self.rank(with) == 0,
-            compared: self.compared.max(self.witness.progress().same),
+            durable: self.durable_revision,
+            behind: (current.0 - self.durable_revision.0).max(0),
+            until: self.complete_until,
+            writes: self.rank(archiver) == 0,
+            compared: self.compared_until.max(self.witness.progress().matched_until),
         });
     }
 
-    /// Gives the store what it did not take before.
-    async fn send(&mut self) -> Result<(), Error> {
+    /// Uploads spooled segments and advances the durable revision.
+    async fn upload_spool(&mut self) -> Result<(), Error> {
         if self.presence.has_repository()
-            && let Some((history, last)) = self.spool.send(&self.repository).await?
+            && let Some((history, last)) = self.spool.upload(&self.repository).await?
             && history == self.history
         {
-            self.durable = self.durable.max(last);
+            self.durable_revision = self.durable_revision.max(last);
         }
         Ok(())
     }
 
-    /// Writes the rows that no other agent has written, if they are due.
-    async fn write_waiting(&mut self, with: &Archiver<'_>) -> Result<(), Error> {
+    /// Writes the records that no other agent has written, if they are due.
+    async fn write_pending(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let theirs = if self.wrote_last {
-                Theirs::Nothing
+            let peer_segments = if self.wrote_last {
+                PeerSegments::Absent
             } else {
-                match self.follow_others(with).await {
+                match self.adopt_peer_segments(archiver).await {
                     Err(Error::Repository(error)) if self.is_draining && is_damage(&error) => {
-                        return self.write_pack_of_waiting(with, error.into()).await;
+                        return self.write_pending_as_merged(archiver, error.into()).await;
                     }
-                    theirs => theirs?,
+                    peer_segments => peer_segments?,
                 }
             };
-            if self.unwritten().is_none() {
+            if self.unwritten_range().is_none() {
                 break;
             }
 
-            let config = &with.settings.config.stream;
-            let pending = Pending {
-                rank: self.rank(with),
-                age: self.waiting_since.get_or_insert_with(Instant::now).elapsed(),
+            let config = &archiver.settings.config.stream;
+            let schedule = WriteSchedule {
+                rank: self.rank(archiver),
+                age: self.pending_since.get_or_insert_with(Instant::now).elapsed(),
                 is_urgent: self.is_draining
-                    || self.waiting.bytes() as u64 > config.memory.0 / STANDBY_MEMORY_DIVISOR,
+                    || self.pending.memory_bytes() as u64
+                        > config.memory.0 / STANDBY_MEMORY_DIVISOR,
             };
-            if !(pending.is_due(theirs, config.interval.0) && self.write(with).await?) {
+            if !(schedule.is_due(peer_segments, config.interval.0)
+                && self.write_live_segment(archiver).await?)
+            {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Writes one live segment. Returns `false` if neither the store nor the spool accepts it.
-    async fn write(&mut self, with: &Archiver<'_>) -> Result<bool, Error> {
-        let Some(last) = self.waiting.last_within(MAX_SEGMENT_ROW_BYTES) else { return Ok(false) };
+    /// Writes one live segment. Returns `false` if neither the repository nor the spool accepts it.
+    async fn write_live_segment(&mut self, archiver: &Archiver<'_>) -> Result<bool, Error> {
+        let Some(last) = self.pending.last_revision_within(MAX_SEGMENT_ROW_BYTES) else {
+            return Ok(false);
+        };
         let hash = if self.is_draining {
             None
         } else {
-            self.prover.differ(self.witness.progress().differs);
-            self.prover.ask(&self.client, with, last).await?
+            self.hash_checker.record_mismatch(self.witness.progress().mismatch_until);
+            self.hash_checker.compare_if_due(&self.client, archiver, last).await?
         };
-        let until = self.observed.filter(|(current, _)| *current <= last).map(|(_, at)| at);
-        self.changed_accounts = (with.accounts)().changed.or(self.changed_accounts);
-        let rows = self.waiting.until(last);
-        let segment = self.seal(with, SegmentKind::Live, rows, until, hash.clone()).await?;
+
+        let until = self.observed.filter(|(current, _)| *current <= last).map(|(_, time)| time);
+        self.changed_accounts = (archiver.accounts)().changed.or(self.changed_accounts);
+        let rows = self.pending.clone_until(last);
+        let segment =
+            self.build_segment(archiver, SegmentKind::Live, rows, until, hash.clone()).await?;
 
         let mut stored = None;
-        if !self.spool.comes_first() && self.presence.has_repository() {
+        if !self.spool.should_bypass_store() && self.presence.has_repository() {
             stored = self.store(&segment).await?;
             match stored {
                 Some(true) => self.record_segment(segment.head()),
@@ -387,31 +418,34 @@ impl Writer {
                 None => self.spool.pause(),
             }
         }
-        if stored.is_none() && !self.spool.keep(&segment) {
-            // It stays in memory; the watch goes on filling that, up to its limit.
+        if stored.is_none() && !self.spool.push(&segment) {
+            // The records stay in memory, and the watch adds more until the memory limit is
+            // reached.
             return Ok(false);
         }
 
         self.wrote_last = stored != Some(false);
         if self.wrote_last {
-            self.witness.tell(segment.head());
-            self.done(with, last, hash);
+            self.witness.submit(segment.head());
+            self.mark_written(archiver, last, hash);
         }
         Ok(true)
     }
 
-    /// Writes the rows under the key of a pack, because a corrupt object has the key of the live
-    /// segment. Returns `corrupt` if both keys are taken.
-    async fn write_pack_of_waiting(
+    /// Writes the pending records as a merged segment, because a corrupt object occupies the key of
+    /// the live segment. Returns `corruption` if both keys are taken.
+    async fn write_pending_as_merged(
         &mut self,
-        with: &Archiver<'_>,
-        corrupt: Error,
+        archiver: &Archiver<'_>,
+        corruption: Error,
     ) -> Result<(), Error> {
-        let Some(last) = self.waiting.last() else { return Ok(()) };
-        let pack = self.seal(with, SegmentKind::Pack, self.waiting.clone(), None, None).await?;
+        let Some(last) = self.pending.last_revision() else { return Ok(()) };
+        let pack = self
+            .build_segment(archiver, SegmentKind::Pack, self.pending.clone(), None, None)
+            .await?;
         match self.store(&pack).await? {
-            Some(true) => self.done(with, last, None),
-            Some(false) => return Err(corrupt),
+            Some(true) => self.mark_written(archiver, last, None),
+            Some(false) => return Err(corruption),
             None => {}
         }
         Ok(())
@@ -423,77 +457,92 @@ impl Writer {
         }
     }
 
-    /// Notes that the rows up to `last` are written. Only here do rows leave `waiting`.
-    fn done(&mut self, with: &Archiver<'_>, last: Revision, hash: Option<StreamHash>) {
-        let rows = self.waiting.take_until(last);
-        self.written = last;
+    /// Marks the records up to revision `last` as written. This is the only place where records
+    /// leave `pending`.
+    fn mark_written(&mut self, archiver: &Archiver<'_>, last: Revision, hash: Option<StreamHash>) {
+        let rows = self.pending.take_until(last);
+        self.written_revision = last;
         if self.spool.is_empty() {
-            self.durable = last;
+            self.durable_revision = last;
         }
-        self.waiting_since = None;
-        // One agent packs. Where it dies, the next one begins with what it writes itself.
-        if self.rank(with) == 0 || !self.packing.is_empty() {
-            self.packing.add(rows, hash);
+        self.pending_since = None;
+        // Only one agent merges. If that agent fails, its successor starts merging with the first
+        // segment that it writes itself.
+        if self.rank(archiver) == 0 || !self.merge_buffer.is_empty() {
+            self.merge_buffer.add(rows, hash);
         }
     }
 
-    /// `None` when the store does not answer. `false`: another segment begins with this revision.
+    /// Uploads a segment. Returns `Some(false)` if another segment already starts at the same
+    /// revision, and `None` if the storage backend is unavailable.
     async fn store(&self, segment: &SealedSegment) -> Result<Option<bool>, Error> {
         let size = segment.bytes().len() as u64;
-        Ok(answered(size, self.repository.write_segment(segment)).await?)
+        Ok(try_request(size, self.repository.write_segment(segment)).await?)
     }
 
-    /// Takes over what others have written of what waits here, and compares it row by row.
+    /// Compares the pending records with the segments that other agents have stored, and marks the
+    /// matching records as written.
     ///
     /// # Errors
-    /// [`Error::Parted`] where the rows differ, or others go on with another history.
-    async fn follow_others(&mut self, with: &Archiver<'_>) -> Result<Theirs, Error> {
-        while let Some((first, last)) = self.unwritten() {
-            let head = match self.newest.clone().filter(|newest| newest.first == first) {
+    /// Returns [`Error::Parted`] if the records differ, and [`Error::Replaced`] if other agents
+    /// have started a newer timeline.
+    async fn adopt_peer_segments(
+        &mut self,
+        archiver: &Archiver<'_>,
+    ) -> Result<PeerSegments, Error> {
+        while let Some((first, last)) = self.unwritten_range() {
+            let head = match self.newest_head.clone().filter(|head| head.first == first) {
                 Some(head) => head,
-                None if self.spool.is_paused() => return Ok(Theirs::Unknown),
-                None => match answered(0, self.stored_head(first)).await? {
+                None if self.spool.is_paused() => return Ok(PeerSegments::Unknown),
+                None => match try_request(0, self.stored_head(first)).await? {
                     Some(Some(head)) => {
-                        if head.writer.instance != with.instance {
-                            (with.heard_other)();
+                        if head.writer.instance != archiver.instance {
+                            (archiver.heard_other)();
                         }
                         head
                     }
-                    // A newer history may begin after these rows, so they still belong here.
-                    Some(None) if self.is_draining || self.same_history().await? => break,
-                    Some(None) => return Ok(Theirs::Unknown),
+                    // A newer timeline may start after these records, so they still belong to this
+                    // one.
+                    Some(None) if self.is_draining || self.confirm_timeline().await? => break,
+                    Some(None) => return Ok(PeerSegments::Unknown),
                     None => {
                         self.spool.pause();
-                        return Ok(Theirs::Unknown);
+                        return Ok(PeerSegments::Unknown);
                     }
                 },
             };
+
             if last < head.last {
                 if self.is_draining {
-                    self.done(with, head.last, None);
+                    self.mark_written(archiver, head.last, None);
                 }
-                self.newest = Some(head);
-                return Ok(Theirs::NotYetHere);
+                self.newest_head = Some(head);
+                return Ok(PeerSegments::Ahead);
             }
-            if self.waiting.until(head.last).sum().await? != head.sum {
-                let (ours, theirs) = (self.status.member_id, head.writer.member);
+
+            if self.pending.clone_until(head.last).checksum().await? != head.sum {
+                let our_member = self.status.member_id;
+                let their_member = head.writer.member;
                 let what = format!(
-                    "the changes on member {ours} differ from those archived from member {theirs}"
+                    "the changes on member {our_member} differ from those archived from member \
+                     {their_member}"
                 );
                 return Err(Error::Parted { what, first });
             }
+
             if head.writer.member != self.status.member_id {
-                self.compared = Some(head.last);
+                self.compared_until = Some(head.last);
             }
-            // There is always something newer here: theirs says up to when nothing is missing.
-            self.until = self.until.max(head.until.or(Some(head.to)));
+            // A standby always has newer records pending, so the other agent's header determines
+            // the time up to which the archive is complete.
+            self.complete_until = self.complete_until.max(head.until.or(Some(head.to)));
             self.record_segment(&head);
-            self.done(with, head.last, head.hash_kv);
+            self.mark_written(archiver, head.last, head.hash_kv);
         }
-        Ok(Theirs::Nothing)
+        Ok(PeerSegments::Absent)
     }
 
-    /// Reads the head of the live segment that begins at `first`, if there is one.
+    /// Reads the header of the live segment that starts at revision `first`, if there is one.
     async fn stored_head(&self, first: Revision) -> Result<Option<SegmentHead>, RepositoryError> {
         let is_encrypted = self.keys.recipients.is_some();
         match self.repository.live_segment(&self.cluster, self.history, first, is_encrypted).await?
@@ -503,50 +552,60 @@ impl Writer {
         }
     }
 
-    /// Fails when a newer history was begun: the agents of a cluster write one. `false` when the
-    /// store does not say.
-    async fn same_history(&self) -> Result<bool, Error> {
-        let (cluster, status) = (&self.cluster, &self.status);
-        let recorded = answered(0, self.repository.recorded_histories(cluster)).await?;
-        match recorded.map(|histories| newest(histories, status)) {
+    /// Returns `true` if this timeline is still the newest, and `false` if the storage backend is
+    /// unavailable.
+    ///
+    /// # Errors
+    /// Returns [`Error::Replaced`] if a newer timeline exists, because all agents of a cluster must
+    /// write the same timeline.
+    async fn confirm_timeline(&self) -> Result<bool, Error> {
+        let recorded = try_request(0, self.repository.recorded_histories(&self.cluster)).await?;
+        match recorded.map(|histories| newest_timeline(histories, &self.status)) {
             Some(Some(newest)) if newest > self.history => Err(Error::Replaced { newest }),
-            found => Ok(found.is_some()),
+            newest => Ok(newest.is_some()),
         }
     }
 
-    /// Packs what was written since the last pack, where it is time, and deletes what is not needed
-    /// any more.
-    async fn pack(&mut self, with: &Archiver<'_>) -> Result<(), Error> {
-        let config = &with.settings.config.stream;
-        let due =
-            self.packing.is_due(config) && self.spool.is_empty() && self.presence.has_repository();
-        if !(due && self.same_history().await?) {
-            // The short segments stay where there is no room until the store answers.
-            self.packing.bound(config);
+    /// Merges the records written since the last merge into one segment if a merge is due, and then
+    /// deletes obsolete segments.
+    async fn merge_if_due(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        let config = &archiver.settings.config.stream;
+        let is_due = self.merge_buffer.is_due(config)
+            && self.spool.is_empty()
+            && self.presence.has_repository();
+        if !(is_due && self.confirm_timeline().await?) {
+            // If the buffer fills up before the storage backend responds, the short segments stay
+            // unmerged.
+            self.merge_buffer.clear_if_full(config);
             return Ok(());
         }
-        let Some(pack) = self.packing.take() else { return Ok(()) };
-        let until = self.until.filter(|_| self.durable == pack.last);
-        let packed = self.seal(with, SegmentKind::Pack, pack.rows, until, pack.hash).await?;
+
+        let Some(batch) = self.merge_buffer.take() else { return Ok(()) };
+        let until = self.complete_until.filter(|_| self.durable_revision == batch.last);
+        let segment =
+            self.build_segment(archiver, SegmentKind::Pack, batch.rows, until, batch.hash).await?;
         self.changed_accounts = None;
-        let refused = match self.store(&packed).await {
+
+        let failure = match self.store(&segment).await {
             Ok(Some(_)) => None,
             Ok(None) => Some("the storage backend is unavailable".to_owned()),
             Err(error) => Some(error.to_string()),
         };
-        if let Some(error) = refused {
+        if let Some(error) = failure {
             tracing::warn!(error, "cannot merge short segments; keeping them");
             return Ok(());
         }
-        if self.rank(with) == 0 {
-            let (repository, keeper) = (&self.repository, &mut self.keeper);
-            let kept = async {
-                // Another agent may have packed less from there on.
-                let stored = repository.head_in_place_of(&packed).await?;
-                let packed = (pack.first, stored.last.min(pack.last));
-                keeper.packed(with, repository, self.history, packed).await
+
+        if self.rank(archiver) == 0 {
+            let repository = &self.repository;
+            let housekeeper = &mut self.housekeeper;
+            let cleanup = async {
+                // Another agent may have stored a shorter merged segment under the same key.
+                let stored = repository.head_in_place_of(&segment).await?;
+                let merged_range = (batch.first, stored.last.min(batch.last));
+                housekeeper.run_after_merge(archiver, repository, self.history, merged_range).await
             };
-            if let Err(error) = kept.await {
+            if let Err(error) = cleanup.await {
                 tracing::debug!(%error, "cannot delete old segments");
             }
         }
@@ -554,61 +613,59 @@ impl Writer {
     }
 }
 
-// Whom segments are encrypted to, and what signs them. Both may be replaced while a watch goes on.
-
-/// How often they are read again, and how long the store may take for that.
-const EVERY: Duration = Duration::from_secs(30);
-const WITHIN: Duration = Duration::from_secs(5);
-
-struct SealKeys {
+/// The recipients that segments are encrypted to, and the key that signs them. Both can be replaced
+/// while a watch is running.
+struct SegmentKeys {
     pub recipients: Option<Recipients>,
     pub signing: Option<SigningKey>,
-    read: Instant,
+    loaded_at: Instant,
 }
 
-impl SealKeys {
-    async fn read(with: &Archiver<'_>, repository: &Repository) -> Result<Self, Error> {
-        let chosen = trust::recipients(with.settings, repository, (with.clock)()).await?;
-        let signing = with.settings.signing_key()?;
-        Ok(Self { recipients: chosen.recipients, signing, read: Instant::now() })
+impl SegmentKeys {
+    async fn load(archiver: &Archiver<'_>, repository: &Repository) -> Result<Self, Error> {
+        let chosen = trust::recipients(archiver.settings, repository, (archiver.clock)()).await?;
+        let signing = archiver.settings.signing_key()?;
+        Ok(Self { recipients: chosen.recipients, signing, loaded_at: Instant::now() })
     }
 
-    /// Reads them again where it is time. The old ones are used as long as the store does not
-    /// answer.
-    async fn read_again(&mut self, with: &Archiver<'_>) -> Result<(), Error> {
-        if self.read.elapsed() < EVERY {
+    /// Reloads the keys if the reload interval has elapsed. The old recipients stay in use while
+    /// the storage backend is unavailable.
+    async fn reload_if_due(&mut self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        if self.loaded_at.elapsed() < KEY_RELOAD_INTERVAL {
             return Ok(());
         }
-        self.read = Instant::now();
-        self.signing = with.settings.signing_key()?;
+
+        self.loaded_at = Instant::now();
+        self.signing = archiver.settings.signing_key()?;
+
         let chosen = async {
-            // One that is open knows the recipients of then.
-            let repository = with.settings.open().await?;
-            trust::recipients(with.settings, &repository, (with.clock)()).await
+            // Reopen the repository, because an open handle keeps the recipients that it was opened
+            // with.
+            let repository = archiver.settings.open().await?;
+            trust::recipients(archiver.settings, &repository, (archiver.clock)()).await
         };
-        if let Ok(Ok(chosen)) = timeout(WITHIN, chosen).await {
+        if let Ok(Ok(chosen)) = timeout(REOPEN_TIMEOUT, chosen).await {
             self.recipients = chosen.recipients;
         }
         Ok(())
     }
 }
 
-// Makes a segment of rows: short or long, it is the same.
-
-impl Writer {
-    /// Packs rows, with a head that says what they are.
-    async fn seal(
+impl ArchiveWriter {
+    /// Builds a short or merged segment from `rows`, including its header and its lease and
+    /// compaction metadata.
+    async fn build_segment(
         &mut self,
-        with: &Archiver<'_>,
+        archiver: &Archiver<'_>,
         kind: SegmentKind,
-        rows: Rows,
+        rows: RowBuffer,
         until: Option<DateTime<Utc>>,
         hash_kv: Option<StreamHash>,
     ) -> Result<SealedSegment, Error> {
         let client = Some(&self.client).filter(|_| !self.is_draining);
-        let mut metadata = self.leases.of(&rows, client).await;
-        if let Some((first, last)) = rows.first().zip(rows.last()) {
-            metadata.push_str(&self.compactions.lines(first, last));
+        let mut metadata = self.leases.metadata_lines(&rows, client).await;
+        if let Some((first, last)) = rows.first_revision().zip(rows.last_revision()) {
+            metadata.push_str(&self.compactions.metadata_lines(first, last));
         }
 
         let head = SegmentHead {
@@ -617,15 +674,15 @@ impl Writer {
             cluster: self.cluster.clone(),
             history: self.history,
             repository_id: Some(self.repository.id().to_owned()),
-            first: self.written,
-            last: self.written,
+            first: self.written_revision,
+            last: self.written_revision,
             rows: 0,
             sum: RowSum::default(),
             from: DateTime::UNIX_EPOCH,
             to: DateTime::UNIX_EPOCH,
             until,
             late: false,
-            writer: with.writer(&self.status),
+            writer: archiver.writer_info(&self.status),
             body: SegmentBody {
                 stored_size: 0,
                 stored_sha256: Sha256Digest::of(b""),
@@ -633,42 +690,43 @@ impl Writer {
                 recipients: Vec::new(),
             },
             hash_kv,
-            accounts: (with.accounts)().saved,
+            accounts: (archiver.accounts)().saved,
             changed_accounts: self.changed_accounts,
-            begun: self.begun.clone(),
+            begun: self.beginning.clone(),
             extra: Map::new(),
         };
-        let (recipients, key) = (self.keys.recipients.clone(), self.keys.signing.as_ref());
-        rows.seal(head, metadata, recipients, key).await
+        let recipients = self.keys.recipients.clone();
+        rows.into_segment(head, metadata, recipients, self.keys.signing.as_ref()).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Theirs::{NotYetHere, Nothing, Unknown};
+    use super::PeerSegments::{Absent, Ahead, Unknown};
     use super::*;
 
     #[test]
-    fn a_standby_waits_for_its_turn_unless_the_rows_could_be_lost() {
-        // Rank, age in seconds, urgency, the state of the store; whether the rows are written.
+    fn standby_waits_for_its_turn_unless_records_could_be_lost() {
+        // The rank, age in seconds, urgency and state of other agents' segments, and whether the
+        // records are due.
         let cases = [
-            (0, 0, false, Nothing, true),
+            (0, 0, false, Absent, true),
             (0, 0, false, Unknown, true),
-            (0, 99, false, NotYetHere, false),
-            (1, 9, false, Nothing, false),
-            (1, 10, false, Nothing, true),
-            (2, 19, false, Nothing, false),
-            (2, 20, false, Nothing, true),
+            (0, 99, false, Ahead, false),
+            (1, 9, false, Absent, false),
+            (1, 10, false, Absent, true),
+            (2, 19, false, Absent, false),
+            (2, 20, false, Absent, true),
             (2, 99, false, Unknown, false),
-            (2, 0, true, Nothing, true),
+            (2, 0, true, Absent, true),
             (2, 0, true, Unknown, true),
-            (2, 0, true, NotYetHere, false),
-            (usize::MAX, 0, true, Nothing, true),
+            (2, 0, true, Ahead, false),
+            (usize::MAX, 0, true, Absent, true),
         ];
-        for (rank, age, is_urgent, theirs, is_due) in cases {
-            let pending = Pending { rank, age: Duration::from_secs(age), is_urgent };
-            let decided = pending.is_due(theirs, Duration::from_secs(5));
-            assert_eq!(decided, is_due, "{pending:?} {theirs:?}");
+        for (rank, age, is_urgent, peer_segments, is_due) in cases {
+            let schedule = WriteSchedule { rank, age: Duration::from_secs(age), is_urgent };
+            let actual = schedule.is_due(peer_segments, Duration::from_secs(5));
+            assert_eq!(actual, is_due, "{schedule:?} {peer_segments:?}");
         }
     }
 }

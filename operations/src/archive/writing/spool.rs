@@ -1,5 +1,5 @@
-//! Changes that the store does not take for now. They wait as sealed segments in files of this
-//! machine, so that neither an outage nor a restart of the agent loses them.
+//! Stores finished segments in local files while the storage backend does not accept them, so that
+//! neither an outage nor a restart of the agent loses changes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,94 +16,112 @@ use tokio::time::{Instant, timeout};
 
 use crate::Error;
 use crate::archive::reading::coverage;
-use crate::archive::reading::survey::heads_of;
+use crate::archive::reading::survey::read_heads;
 use crate::setup::settings::Settings;
 
-/// What a request may take before its segment waits here instead.
-const PATIENCE: Duration = Duration::from_secs(4);
-/// Time between two tries to send what waits: changes are written to files meanwhile.
-const PAUSE: Duration = Duration::from_secs(5);
-/// Bytes a second of a slow store, for which large segments get more time.
-const SLOWLY: u64 = 100 << 10;
-/// Tries to read a file, with a pause after each: an agent may have too many files open.
-const MOST_UNREAD: u32 = 12;
+/// The base timeout of a storage request, after which its segment is spooled instead.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time between two attempts to upload the spool. New changes are spooled in the meantime.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The transfer rate assumed for a slow storage backend, used to extend the timeout for large
+/// segments.
+const MIN_BYTES_PER_SECOND: u64 = 100 << 10;
+/// The maximum number of retries for reading a spooled file, with a pause before each. A read can
+/// fail temporarily, for example if the agent has too many open files.
+const MAX_READ_RETRIES: u32 = 12;
 
-/// What the store answers in time; `None` where it does not, or refuses: it may be full, or its
-/// credentials may have ended, and changes wait until somebody has mended that.
-pub(super) async fn answered<T>(
+/// Runs a storage request with a timeout that grows with `bytes`.
+///
+/// Returns `None` if the request times out or is rejected, for example because the storage is full
+/// or the credentials have expired. The changes must then wait until the problem is fixed.
+pub(super) async fn try_request<T>(
     bytes: u64,
     request: impl Future<Output = Result<T, RepositoryError>>,
 ) -> Result<Option<T>, RepositoryError> {
-    match timeout(PATIENCE + Duration::from_secs(bytes / SLOWLY), request).await {
-        Ok(Err(error)) if waits(&error) => {
+    let time_limit = REQUEST_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+    match timeout(time_limit, request).await {
+        Ok(Err(error)) if is_storage_outage(&error) => {
             tracing::debug!(%error, "archiving is waiting for the storage backend");
             Ok(None)
         }
-        Ok(answer) => answer.map(Some),
+        Ok(result) => result.map(Some),
         Err(_) => Ok(None),
     }
 }
 
-/// Whether changes wait until somebody has mended this.
-pub(super) fn waits(error: &RepositoryError) -> bool {
-    let refused = |fault| !matches!(fault, StoreFault::Missing | StoreFault::Exists);
+/// Returns `true` if `error` is a temporary or fixable storage problem, in which case the changes
+/// are kept and the write is retried.
+pub(super) fn is_storage_outage(error: &RepositoryError) -> bool {
+    let is_rejection = |fault| !matches!(fault, StoreFault::Missing | StoreFault::Exists);
     !error.is_permanent()
         || matches!(error, RepositoryError::RepositoryMissing { .. })
-        || error.store_fault().is_some_and(refused)
+        || error.store_fault().is_some_and(is_rejection)
 }
 
-/// A file that waits.
+/// The name and size in bytes of a segment file in the spool.
 #[derive(Debug, Clone)]
-struct Waiting {
+struct SpooledFile {
     name: String,
     size: u64,
 }
 
-/// The files that wait, the oldest first.
+/// A queue of segment files on the local disk that await upload, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Spool {
-    /// None where this machine remembers nothing (`agent.state_dir`).
-    folder: Option<PathBuf>,
-    limit: u64,
-    files: VecDeque<Waiting>,
-    /// When the store is asked again.
-    again: Option<Instant>,
-    /// How often the oldest file could not be read.
-    unread: u32,
-    /// Signs what is written under another head.
-    key: Option<SigningKey>,
+    /// The spool directory, or `None` if the spool is disabled or the host has no local state
+    /// (`agent.state_dir`).
+    dir: Option<PathBuf>,
+    /// The maximum total size of the spooled files.
+    max_bytes: u64,
+    files: VecDeque<SpooledFile>,
+    /// The time before which no storage request is attempted.
+    retry_at: Option<Instant>,
+    /// The number of consecutive failures to read the oldest file.
+    read_failures: u32,
+    /// The key that signs the new header when a spooled segment is uploaded as a merged segment.
+    signing_key: Option<SigningKey>,
 }
 
 impl Spool {
-    /// Looks what waits.
+    /// Opens the spool and lists the files that await upload.
     pub(super) fn open(settings: &Settings) -> Result<Self, Error> {
-        let limit = settings.config.stream.spool.0;
-        let state = settings.state()?.filter(|_| limit > 0);
-        let folder = state.map(|state| state.stream(&settings.config.cluster));
-        let (files, key) = (VecDeque::new(), settings.signing_key()?);
-        let mut spool = Self { folder, limit, files, again: None, unread: 0, key };
-        if let Err(error) = spool.list() {
+        let max_bytes = settings.config.stream.spool.0;
+        let state = settings.state()?.filter(|_| max_bytes > 0);
+        let dir = state.map(|state| state.stream(&settings.config.cluster));
+        let signing_key = settings.signing_key()?;
+
+        let mut spool = Self {
+            dir,
+            max_bytes,
+            files: VecDeque::new(),
+            retry_at: None,
+            read_failures: 0,
+            signing_key,
+        };
+        if let Err(error) = spool.list_files() {
             tracing::warn!(%error, "cannot list spooled changes");
         }
         Ok(spool)
     }
 
-    fn list(&mut self) -> io::Result<()> {
-        let Some(folder) = &self.folder else { return Ok(()) };
-        let entries = match folder.read_dir() {
+    fn list_files(&mut self) -> io::Result<()> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let entries = match dir.read_dir() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries?,
         };
+
         let mut files = Vec::new();
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // What was not renamed is no segment.
+            // Hidden files are either incomplete or have been set aside.
             if !name.starts_with('.') {
-                files.push(Waiting { name, size: entry.metadata()?.len() });
+                files.push(SpooledFile { name, size: entry.metadata()?.len() });
             }
         }
-        files.sort_by(|one, other| one.name.cmp(&other.name));
+
+        files.sort_by(|left, right| left.name.cmp(&right.name));
         self.files = files.into();
         Ok(())
     }
@@ -112,143 +130,160 @@ impl Spool {
         self.files.is_empty()
     }
 
-    /// Whether changes are written here: others wait already, or the store did not answer a moment
-    /// ago.
-    pub(super) fn comes_first(&self) -> bool {
+    /// Returns `true` if new segments must go to the spool, because older segments are still
+    /// spooled or a storage request has recently failed.
+    pub(super) fn should_bypass_store(&self) -> bool {
         !self.is_empty() || self.is_paused()
     }
 
-    /// Returns whether a request to the store failed a moment ago.
+    /// Returns `true` if a storage request has recently failed and the retry is not due yet.
     pub(super) fn is_paused(&self) -> bool {
-        self.again.is_some_and(|again| Instant::now() < again)
+        self.retry_at.is_some_and(|retry_at| Instant::now() < retry_at)
     }
 
-    /// Notes that the store did not answer.
+    /// Postpones storage requests after a failure.
     pub(super) fn pause(&mut self) {
-        self.again = Some(Instant::now() + PAUSE);
+        self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
     }
 
-    /// The head of the newest one.
-    pub(super) fn newest(&self) -> Option<SegmentHead> {
+    /// Returns the header of the newest spooled segment, or `None` if there is none or it is
+    /// unreadable.
+    pub(super) fn newest_head(&self) -> Option<SegmentHead> {
         let newest = self.files.back()?;
-        Some(self.read(newest).ok()?.head().clone())
+        Some(self.read_segment(newest).ok()?.head().clone())
     }
 
-    fn read(&self, file: &Waiting) -> Result<SealedSegment, Error> {
-        let path = self.folder.as_deref().unwrap_or_else(|| "".as_ref()).join(&file.name);
+    fn read_segment(&self, file: &SpooledFile) -> Result<SealedSegment, Error> {
+        let path = self.dir.as_deref().unwrap_or_else(|| "".as_ref()).join(&file.name);
         if path.metadata()?.len() > MAX_SEGMENT_BYTES {
             return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
         }
         Ok(SealedSegment::from_file(&file.name, std::fs::read(path)?.into())?)
     }
 
-    /// Keeps a segment until the store takes it. `false`: there is no room.
-    pub(super) fn keep(&mut self, segment: &SealedSegment) -> bool {
-        let (name, size) = (segment.file_name(), segment.bytes().len() as u64);
-        let used = self.files.iter().map(|file| file.size).fold(size, u64::saturating_add);
-        let Some(folder) = self.folder.as_ref().filter(|_| used <= self.limit) else {
+    /// Writes a segment to the spool. Returns `false` if the spool is full, disabled or not
+    /// writable.
+    pub(super) fn push(&mut self, segment: &SealedSegment) -> bool {
+        let name = segment.file_name();
+        let size = segment.bytes().len() as u64;
+        let total_bytes = self.files.iter().map(|file| file.size).fold(size, u64::saturating_add);
+        let Some(dir) = self.dir.as_ref().filter(|_| total_bytes <= self.max_bytes) else {
             return false;
         };
-        if let Err(error) = outfile::replace(&folder.join(&name), segment.bytes()) {
+
+        if let Err(error) = outfile::replace(&dir.join(&name), segment.bytes()) {
             tracing::warn!(%error, "cannot write changes to the spool");
             return false;
         }
+
         if self.files.is_empty() {
-            let folder = folder.display();
+            let folder = dir.display();
             tracing::warn!(
                 %folder,
                 "the storage backend is not accepting changes; spooling them to local disk"
             );
         }
-        self.files.push_back(Waiting { name, size });
+        self.files.push_back(SpooledFile { name, size });
         true
     }
 
-    /// Writes what waits into the store, as long as that takes it. Gives the last revision of a
-    /// history that it has now.
+    /// Uploads spooled segments for as long as the storage backend accepts them. Returns the
+    /// timeline and last revision of the last uploaded segment.
     ///
     /// # Errors
-    /// [`Error::NoBase`] when others have written a part of the same changes, as a short segment
-    /// and as a long one. The file is kept under another name.
-    pub(super) async fn send(
+    /// Returns [`Error::NoBase`] if a file is unreadable, or if other agents have stored only part
+    /// of its changes under the keys of both the short and the merged segment. The file is then
+    /// kept under another name.
+    pub(super) async fn upload(
         &mut self,
         repository: &Repository,
     ) -> Result<Option<(HistoryId, Revision)>, Error> {
-        let mut last = None;
+        let mut last_uploaded = None;
         if self.is_paused() {
-            return Ok(last);
+            return Ok(last_uploaded);
         }
+
         while let Some(file) = self.files.front().cloned() {
-            let segment = match self.read(&file) {
+            let segment = match self.read_segment(&file) {
                 Ok(segment) => segment,
-                Err(Error::Io(error)) if self.unread < MOST_UNREAD => {
+                Err(Error::Io(error)) if self.read_failures < MAX_READ_RETRIES => {
                     tracing::warn!(%error, file = file.name, "cannot read spooled changes");
-                    self.unread += 1;
+                    self.read_failures += 1;
                     self.pause();
-                    return Ok(last);
+                    return Ok(last_uploaded);
                 }
                 Err(error) => {
-                    let place = self.set_aside(&file, "unread");
-                    let why = format!("cannot read {} ({error})", place.display());
+                    let path = self.set_aside(&file, "unread");
+                    let why = format!("cannot read {} ({error})", path.display());
                     return Err(Error::NoBase { why });
                 }
             };
-            self.unread = 0;
+            self.read_failures = 0;
+
             let head = segment.head();
-            let written = answered(file.size, repository.write_segment(&segment)).await?;
-            let Some(written) = written else {
+            let is_created = try_request(file.size, repository.write_segment(&segment)).await?;
+            let Some(is_created) = is_created else {
                 self.pause();
-                return Ok(last);
+                return Ok(last_uploaded);
             };
-            let reached = (head.history, head.last);
-            if !written && !is_there(repository, head).await? {
-                // Another agent has written fewer of them.
-                let (first, pack) = (head.first, segment.into_pack(self.key.as_ref())?);
-                match answered(file.size, repository.write_segment(&pack)).await? {
+
+            let segment_end = (head.history, head.last);
+            if !is_created && !is_fully_stored(repository, head).await? {
+                // Another agent has stored a shorter segment under this key, so use the key of a
+                // merged segment.
+                let first = head.first;
+                let pack = segment.into_pack(self.signing_key.as_ref())?;
+                match try_request(file.size, repository.write_segment(&pack)).await? {
                     None => {
                         self.pause();
-                        return Ok(last);
+                        return Ok(last_uploaded);
                     }
                     Some(true) => {}
                     // An earlier attempt may have succeeded without a response.
-                    Some(false) if is_there(repository, pack.head()).await? => {}
+                    Some(false) if is_fully_stored(repository, pack.head()).await? => {}
                     Some(false) => {
-                        let place = self.set_aside(&file, "unsent");
+                        let path = self.set_aside(&file, "unsent");
                         let why = format!(
                             "cannot upload {}: the change archive already has shorter segments \
                              that start at revision {first}",
-                            place.display()
+                            path.display()
                         );
                         return Err(Error::NoBase { why });
                     }
                 }
             }
-            last = Some(reached);
-            self.forget();
+
+            last_uploaded = Some(segment_end);
+            self.delete_oldest();
             if self.files.is_empty() {
-                tracing::info!(revision = reached.1.0, "all spooled changes have been uploaded");
+                tracing::info!(
+                    revision = segment_end.1.0,
+                    "all spooled changes have been uploaded"
+                );
             }
         }
-        Ok(last)
+        Ok(last_uploaded)
     }
 
-    /// Gives the oldest file another name, and leaves it there: nothing else may have its changes,
-    /// and the next ones must not wait for it.
-    fn set_aside(&mut self, file: &Waiting, reason: &str) -> PathBuf {
-        self.unread = 0;
+    /// Removes the oldest file from the queue so that it does not block later files, and returns
+    /// its path. The file is renamed rather than deleted, because it may be the only copy of its
+    /// changes.
+    fn set_aside(&mut self, file: &SpooledFile, reason: &str) -> PathBuf {
+        self.read_failures = 0;
         self.files.pop_front();
-        let folder = self.folder.clone().unwrap_or_default();
-        let (path, aside) =
-            (folder.join(&file.name), folder.join(format!(".{reason}-{}", file.name)));
+
+        let dir = self.dir.clone().unwrap_or_default();
+        let path = dir.join(&file.name);
+        let aside = dir.join(format!(".{reason}-{}", file.name));
         if std::fs::rename(&path, &aside).is_ok() { aside } else { path }
     }
 
     /// Deletes the oldest file.
-    fn forget(&mut self) {
-        if let (Some(folder), Some(file)) = (&self.folder, self.files.pop_front())
-            && let Err(error) = std::fs::remove_file(folder.join(&file.name))
+    fn delete_oldest(&mut self) {
+        if let (Some(dir), Some(file)) = (&self.dir, self.files.pop_front())
+            && let Err(error) = std::fs::remove_file(dir.join(&file.name))
         {
-            // It is there already when it is sent again.
+            // This is harmless: a second upload finds that the segment already exists.
             tracing::debug!(
                 %error,
                 file = file.name,
@@ -258,14 +293,14 @@ impl Spool {
     }
 }
 
-/// Returns whether the repository has every revision of a segment.
-async fn is_there(repository: &Repository, head: &SegmentHead) -> Result<bool, Error> {
+/// Returns `true` if the repository contains every revision of the segment described by `head`.
+async fn is_fully_stored(repository: &Repository, head: &SegmentHead) -> Result<bool, Error> {
     let before = Revision(head.first.0 - 1);
     let listed = repository.segments(&head.cluster, head.history).await?;
     let candidates = listed.get(coverage::between(&listed, before, head.last)).unwrap_or_default();
 
-    let stored = heads_of(repository, candidates.to_vec()).await?;
-    let heads = stored.iter().filter_map(|one| one.head.as_ref().ok());
+    let stored = read_heads(repository, candidates.to_vec()).await?;
+    let heads = stored.iter().filter_map(|segment| segment.head.as_ref().ok());
     let ranges: Vec<_> = heads.map(|head| (head.first, head.last)).collect();
     Ok(coverage::way(&ranges, before, head.last).is_ok())
 }
@@ -279,7 +314,7 @@ mod tests {
     use etcdr_schemas::{MemberId, Sha256Digest};
 
     use super::*;
-    use crate::archive::writing::changes::Rows;
+    use crate::archive::writing::changes::RowBuffer;
 
     async fn segment(kind: SegmentKind, revisions: RangeInclusive<u8>) -> SealedSegment {
         let head = serde_json::json!({
@@ -290,13 +325,17 @@ mod tests {
             "body": { "stored_size": 0, "stored_sha256": Sha256Digest::of(b""), "frames": 0 },
         });
         let head = serde_json::from_value(head).unwrap();
-        Rows::of_leased_puts(revisions, 1).seal(head, String::new(), None, None).await.unwrap()
+        RowBuffer::from_leased_puts(revisions, 1)
+            .into_segment(head, String::new(), None, None)
+            .await
+            .unwrap()
     }
 
     #[tokio::test]
-    async fn a_file_is_deleted_only_if_all_its_revisions_are_stored() {
+    async fn upload_deletes_file_only_if_all_its_revisions_are_stored() {
         use SegmentKind::{Live, Pack};
-        // What other agents stored of revisions 10 to 20; the objects and files afterwards.
+        // The segments that other agents stored for revisions 10 to 20, and the expected numbers of
+        // objects and spooled files after the upload.
         let cases = [
             ("nothing", vec![], 1, 0),
             ("all, in two segments", vec![(Live, 10..=12), (Live, 13..=25)], 2, 0),
@@ -305,22 +344,22 @@ mod tests {
             ("the beginning under both keys", vec![(Live, 10..=12), (Pack, 10..=15)], 2, 1),
         ];
         for (name, stored, objects, files) in cases {
-            let folder = tempfile::tempdir().unwrap();
+            let dir = tempfile::tempdir().unwrap();
             let repository = empty_repository().await;
             for (kind, revisions) in stored {
                 repository.write_segment(&segment(kind, revisions).await).await.unwrap();
             }
-            let own = segment(Live, 10..=20).await;
-            let path = Some(folder.path().to_owned());
-            let mut spool = Spool { folder: path, limit: u64::MAX, ..Spool::default() };
-            assert!(spool.keep(&own));
+            let spooled = segment(Live, 10..=20).await;
+            let path = Some(dir.path().to_owned());
+            let mut spool = Spool { dir: path, max_bytes: u64::MAX, ..Spool::default() };
+            assert!(spool.push(&spooled));
 
-            let sent = spool.send(&repository).await;
+            let result = spool.upload(&repository).await;
 
-            let listed = repository.segments(&own.head().cluster, own.head().history).await;
+            let listed = repository.segments(&spooled.head().cluster, spooled.head().history).await;
             assert_eq!(listed.unwrap().len(), objects, "{name}");
-            assert_eq!(folder.path().read_dir().unwrap().count(), files, "{name}");
-            assert_eq!(sent.is_ok(), files == 0, "{name}: {sent:?}");
+            assert_eq!(dir.path().read_dir().unwrap().count(), files, "{name}");
+            assert_eq!(result.is_ok(), files == 0, "{name}: {result:?}");
         }
     }
 
@@ -334,17 +373,19 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_makes_way_and_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("1"), "the only changes").unwrap();
-        std::fs::write(folder.path().join("2"), "the next ones").unwrap();
-        let mut spool = Spool { folder: Some(folder.path().to_owned()), ..Spool::default() };
-        spool.list().unwrap();
+    fn unreadable_file_is_renamed_and_leaves_the_queue() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("1"), "the only changes").unwrap();
+        std::fs::write(dir.path().join("2"), "the next ones").unwrap();
+        let mut spool = Spool { dir: Some(dir.path().to_owned()), ..Spool::default() };
+        spool.list_files().unwrap();
+
         let first = spool.files[0].clone();
-        assert_eq!(spool.set_aside(&first, "unread"), folder.path().join(".unread-1"));
-        let left = std::fs::read(folder.path().join(".unread-1")).unwrap();
-        assert_eq!(left, b"the only changes");
-        spool.list().unwrap();
+        assert_eq!(spool.set_aside(&first, "unread"), dir.path().join(".unread-1"));
+        let contents = std::fs::read(dir.path().join(".unread-1")).unwrap();
+        assert_eq!(contents, b"the only changes");
+
+        spool.list_files().unwrap();
         let names: Vec<_> = spool.files.iter().map(|file| file.name.as_str()).collect();
         assert_eq!(names, ["2"]);
     }

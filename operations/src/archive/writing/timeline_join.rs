@@ -1,134 +1,155 @@
-//! Goes on with a history that is there, where the member has the same changes.
+//! Continues an existing timeline after checking that the member has the same changes.
 
 use etcdr_repository::{Identities, ListedSegment, Repository, StoreFault};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 
-use super::archiver::{Archiver, Position, Session, newest};
-use super::changes::MOST_BEHIND;
+use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
+use super::changes::MAX_CATCH_UP_REVISIONS;
 use super::offline_start::OfflineReader;
-use super::timeline_start::Joined;
+use super::timeline_start::ActiveTimeline;
 use crate::Error;
-use crate::archive::reading::base_snapshots::{goes_on, state};
+use crate::archive::reading::base_snapshots::{is_continuation, log_position};
 use crate::archive::reading::finder::Finder;
 use crate::archive::reading::recovery_point::{FoundMoment, MomentName};
 use crate::archive::reading::timeline_records::{FoundRecord, is_damage, record_of};
 
-/// Segments before the newest one that are compared.
-const MOST_COMPARED: usize = 16;
-/// The same in revisions: a member reads them again.
-const FARTHEST: i64 = 2000;
+/// The maximum number of segments before the newest one that are compared with the member.
+const MAX_COMPARED_SEGMENTS: usize = 16;
+/// The maximum number of revisions that the comparison looks back, because the member must read
+/// them again.
+const MAX_COMPARED_REVISIONS: i64 = 2000;
 
 impl<'a> Archiver<'a> {
-    /// Goes on with the newest history of the cluster. The watch begins where the newest segment
-    /// does, so that its rows can be compared with those that this member has. `offline` may have
-    /// read them already; it is taken only on success.
-    pub(super) async fn join(
+    /// Continues the newest timeline of the cluster.
+    ///
+    /// The watch starts at the first revision of the newest segment, so that the segment's records
+    /// can be compared with the member's. `offline` may have read those records already. It is
+    /// consumed only on success.
+    pub(super) async fn join_timeline(
         &self,
-        session: &Session,
+        session: &ArchiveSession,
         offline: &mut Option<OfflineReader<'a>>,
-    ) -> Result<Joined<'a>, Error> {
-        let Session { repository, client, status } = session;
+    ) -> Result<ActiveTimeline<'a>, Error> {
+        let ArchiveSession { repository, client, status } = session;
         let cluster = &self.settings.config.cluster;
         let no_base = |why: String| Err(Error::NoBase { why });
-        let Some(history) = newest(repository.histories(cluster).await?, status) else {
+
+        let Some(history) = newest_timeline(repository.histories(cluster).await?, status) else {
             return no_base("no changes have been archived for this cluster".to_owned());
         };
-        // As when a restore was undone: the old cluster goes on, and is the newest one again.
+        // Undoing a restore brings back the old cluster, which then needs a new timeline to become
+        // the newest again.
         if self
-            .last_history(repository)
+            .last_timeline(repository)
             .await?
             .is_some_and(|last| last.cluster_id != history.cluster_id)
         {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }
+
         let segments = repository.segments(cluster, history).await?;
-        let newest = match segments.last() {
-            Some(newest) => Some(repository.segment_head(newest).await?),
+        let newest_head = match segments.last() {
+            Some(segment) => Some(repository.segment_head(segment).await?),
             None => None,
         };
-        let (after, last) = match &newest {
+        let (start_after, last) = match &newest_head {
             Some(head) => (Revision(head.first.0 - 1), head.last),
             None => {
-                let Some(found) = record_of(repository, cluster, history).await? else {
+                let Some(resolved) = record_of(repository, cluster, history).await? else {
                     return no_base(format!("timeline {history} no longer exists"));
                 };
-                let base = found.record.base.revision();
+                let base = resolved.record.base.revision();
                 (base, base)
             }
         };
-        let base = self.is_whole(repository, history).await?.base;
-        // An answer that all members agree on: one that is behind for a moment does not count.
+        let base = self.verify_restorable(repository, history).await?.base;
+
+        // This read is linearizable, so a member that lags briefly is not mistaken for a rollback.
         let current = client.current_revision().await?;
         if current < last {
             let what = format!("the cluster went back from revision {last} to {current}");
             return Err(Error::Parted { what, first: Revision(current.0 + 1) });
         }
-        let index = client.status().await?.raft_index;
+        let raft_index = client.status().await?.raft_index;
         if let Ok(base) = repository.manifest(cluster, &base).await
-            && !goes_on(state(&base.manifest), (current, Some(index)))
+            && !is_continuation(log_position(&base.manifest), (current, Some(raft_index)))
         {
             let what = "the cluster has a new Raft log".to_owned();
             return Err(Error::Parted { what, first: Revision(base.manifest.revision.0 + 1) });
         }
+
         let compacted = client.compact_revision(None).await?.unwrap_or_default();
-        if let Some(newest) = &newest {
-            self.compare_before(session, &segments, newest, compacted).await?;
+        if let Some(newest_head) = &newest_head {
+            self.compare_earlier_segments(session, &segments, newest_head, compacted).await?;
         }
-        let position = Position { history, base, after, newest };
-        if let Some(OfflineReader { reader, .. }) = offline.take_if(|it| it.reader.after <= after) {
-            return Ok(Joined { position, reader });
+
+        let position = ResumePosition { history, base, start_after, newest_head };
+        if let Some(OfflineReader { reader, .. }) =
+            offline.take_if(|offline| offline.reader.start_after <= start_after)
+        {
+            return Ok(ActiveTimeline { position, reader });
         }
-        if compacted > after {
+
+        if compacted > start_after {
             return no_base(
                 "etcd has compacted the revisions needed to resume archiving".to_owned(),
             );
         }
-        if current.0 - after.0 > MOST_BEHIND {
+        if current.0 - start_after.0 > MAX_CATCH_UP_REVISIONS {
             return no_base(format!(
                 "the change archive ends at revision {last}, which is too far behind to catch up"
             ));
         }
-        let reader = self.read(client, after).await?;
+
+        let reader = self.open_watch(client, start_after).await?;
         *offline = None;
-        Ok(Joined { position, reader })
+        Ok(ActiveTimeline { position, reader })
     }
 
-    /// Compares what was archived before the newest segment. A cluster that was set back may have
-    /// the same changes as that one again: a deployment that is repeated ends with the same words.
-    async fn compare_before(
+    /// Compares the segments before the newest one with the member's records.
+    ///
+    /// Comparing only the newest segment is not enough. A cluster that was rolled back may produce
+    /// the same final changes again, for example when a deployment is repeated.
+    async fn compare_earlier_segments(
         &self,
-        session: &Session,
+        session: &ArchiveSession,
         segments: &[ListedSegment],
         newest: &SegmentHead,
         compacted: Revision,
     ) -> Result<(), Error> {
         let last = Revision(newest.first.0 - 1);
-        let near = |one: &&ListedSegment| one.first <= last && last.0 - one.first.0 < FARTHEST;
+        let is_recent = |segment: &&ListedSegment| {
+            segment.first <= last && last.0 - segment.first.0 < MAX_COMPARED_REVISIONS
+        };
         let mut heads = Vec::new();
-        let before = segments.iter().rev().filter(near).take(MOST_COMPARED);
-        for one in before.filter(|one| one.first > compacted) {
-            match session.repository.segment_head(one).await {
+        let earlier = segments.iter().rev().filter(is_recent).take(MAX_COMPARED_SEGMENTS);
+        for segment in earlier.filter(|segment| segment.first > compacted) {
+            match session.repository.segment_head(segment).await {
                 Err(error) if is_damage(&error) => {}
-                // Another agent has packed it just now.
+                // Another agent has just merged this segment.
                 Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
                 head => heads.extend(Some(head?).filter(|head| head.last <= newest.last)),
             }
         }
+
         let Some(first) = heads.iter().map(|head| head.first).min() else { return Ok(()) };
         let last = heads.iter().map(|head| head.last).fold(last, Revision::max);
-        let mut reader = self.read(&session.client, Revision(first.0 - 1)).await?;
-        match reader.until(last).await {
-            // There is more than fits into memory.
+        let mut reader = self.open_watch(&session.client, Revision(first.0 - 1)).await?;
+        match reader.read_until(last).await {
+            // The changes do not fit in memory.
             Err(Error::NoBase { .. }) => return Ok(()),
-            read => read?,
+            result => result?,
         }
+
         for SegmentHead { first, last, sum, writer, .. } in heads.into_iter().rev() {
-            let ours = reader.rows().after(Revision(first.0 - 1)).until(last);
-            if ours.sum().await? != sum {
-                let (ours, theirs) = (session.status.member_id, writer.member);
+            let member_rows = reader.rows().clone_after(Revision(first.0 - 1)).clone_until(last);
+            if member_rows.checksum().await? != sum {
+                let our_member = session.status.member_id;
+                let their_member = writer.member;
                 let what = format!(
-                    "the changes on member {ours} differ from those archived from member {theirs}"
+                    "the changes on member {our_member} differ from those archived from member \
+                     {their_member}"
                 );
                 return Err(Error::Parted { what, first });
             }
@@ -136,28 +157,31 @@ impl<'a> Archiver<'a> {
         Ok(())
     }
 
-    /// Returns the newest moment of a history, and fails if no snapshot leads to it.
-    /// The record of the history is written again where it is lost.
-    pub(super) async fn is_whole(
+    /// Returns the newest recovery point of a timeline, and fails if that point cannot be reached
+    /// from a snapshot. Also rewrites the timeline record if it is missing or corrupt.
+    pub(super) async fn verify_restorable(
         &self,
         repository: &Repository,
         history: HistoryId,
     ) -> Result<FoundMoment, Error> {
-        let (identities, now) = (&Identities::default(), (self.clock)());
+        let identities = &Identities::default();
+        let now = (self.clock)();
         let cluster = &self.settings.config.cluster;
-        if let Some(FoundRecord { record, lost: Some(why) }) =
+
+        if let Some(FoundRecord { record, problem: Some(why) }) =
             record_of(repository, cluster, history).await?
             && (self.rank)() == 0
         {
             tracing::warn!(%history, why, "rewriting the timeline record");
             repository.mend_history(&record).await?;
         }
+
         let finder = Finder::new(repository, cluster, identities, now);
         match finder.find_of(history, MomentName::Now).await {
             Err(Error::NotCovered { .. }) => {
                 Err(Error::NoBase { why: "the change archive has a gap".to_owned() })
             }
-            found => found,
+            result => result,
         }
     }
 }

@@ -1,160 +1,194 @@
-//! Begins a history: a new snapshot, and the changes after it.
+//! Starts a new timeline from a new snapshot.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::stream::{HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, StreamHash};
-use etcdr_schemas::{ClusterId, ClusterName, Revision};
+use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use futures_util::future::join;
 
-use super::archiver::{Archiver, Position, Session, newest};
-use super::changes::Reader;
+use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
+use super::changes::WatchReader;
 use crate::Error;
 use crate::archive::reading::finder::Finder;
 use crate::archive::reading::timeline_records::{is_damage, record_of};
-use crate::archive::retention::expiration::Keep;
+use crate::archive::retention::expiration::RetentionWindow;
 use crate::setup::settings::{Settings, each_further};
 
-/// Heads that are searched for the last hash on which members agreed: a day of packs, and more.
-const MOST_HEADS: usize = 1000;
+/// The maximum number of segment headers searched for the last hash that the members agreed on.
+/// This covers more than a day of merged segments.
+const MAX_SEARCHED_HEADERS: usize = 1000;
 
-/// Histories that may begin within an hour where the one before cannot be read.
-const MOST_BEGUN: usize = 4;
+/// The maximum number of timelines that may start within an hour because their predecessor is
+/// unreadable.
+const MAX_TIMELINES_PER_HOUR: usize = 4;
 
-/// A history that is written on, and the watch that begins at its end.
-pub(super) struct Joined<'a> {
-    pub(super) position: Position,
-    pub(super) reader: Reader<'a>,
+/// A timeline that is open for writing, with a watch positioned at its end.
+pub(super) struct ActiveTimeline<'a> {
+    pub(super) position: ResumePosition,
+    pub(super) reader: WatchReader<'a>,
 }
 
-/// Why a new history begins.
-pub(super) enum Why {
-    /// Something is missing between the old one and what the cluster has.
+/// The reason for starting a new timeline. Each variant holds a description for the user.
+pub(super) enum StartReason {
+    /// Revisions are missing between the previous timeline and the cluster's current state.
     Gap(String),
-    /// The cluster has other rows.
-    Parted(String),
-    /// The old one was written beside a member that the others do not agree with.
+    /// The cluster's records differ from those in the previous timeline.
+    Diverged(String),
+    /// The previous timeline was archived from a member whose data differs from the majority's.
     Outvoted(String),
 }
 
 impl<'a> Archiver<'a> {
-    /// The last revision of a history on which members agreed, as its heads say.
-    async fn agreed_until(
+    /// Returns the last revision of a timeline on which the members agreed, according to the
+    /// segment headers. Falls back to the revision of the base snapshot.
+    async fn last_agreed_revision(
         &self,
         repository: &Repository,
         history: HistoryId,
     ) -> Result<Revision, Error> {
         let cluster = &self.settings.config.cluster;
-        for one in repository.segments(cluster, history).await?.iter().rev().take(MOST_HEADS) {
-            let head = match repository.segment_head(one).await {
+        for segment in
+            repository.segments(cluster, history).await?.iter().rev().take(MAX_SEARCHED_HEADERS)
+        {
+            let head = match repository.segment_head(segment).await {
                 Err(error) if is_damage(&error) => continue,
                 head => head?,
             };
-            let agreed = |hash: &StreamHash| hash.agreed.len() > 1 && hash.dissented.is_empty();
-            if let Some(hash) = head.hash_kv.filter(agreed) {
+            let is_unanimous =
+                |hash: &StreamHash| hash.agreed.len() > 1 && hash.dissented.is_empty();
+            if let Some(hash) = head.hash_kv.filter(is_unanimous) {
                 return Ok(hash.revision);
             }
         }
-        let begun = record_of(repository, cluster, history).await?;
-        Ok(begun.map(|found| found.record.base.revision()).unwrap_or_default())
+
+        let resolved = record_of(repository, cluster, history).await?;
+        Ok(resolved.map(|resolved| resolved.record.base.revision()).unwrap_or_default())
     }
 
-    /// The last history of all clusters that were saved under this name.
-    pub(super) async fn last_history(
+    /// Returns the newest timeline among all etcd clusters that were saved under this cluster name.
+    pub(super) async fn last_timeline(
         &self,
         repository: &Repository,
     ) -> Result<Option<HistoryId>, Error> {
-        let (cluster, none) = (&self.settings.config.cluster, Identities::default());
-        let finder = Finder::new(repository, cluster, &none, (self.clock)());
-        Ok(finder.histories().await?.last().map(|history| history.id))
+        let cluster = &self.settings.config.cluster;
+        let no_identities = Identities::default();
+        let finder = Finder::new(repository, cluster, &no_identities, (self.clock)());
+        Ok(finder.timelines().await?.last().map(|timeline| timeline.id))
     }
 
-    /// Whether many histories were begun in the last hour. An agent without a signing key spoils
-    /// each one for those that want signatures.
-    pub(super) async fn begins_again_and_again(&self, session: &Session) -> Result<bool, Error> {
-        let (cluster, now) = (&self.settings.config.cluster, (self.clock)());
-        let mut histories = session.repository.histories(cluster).await?;
-        histories.retain(|one| one.cluster_id == session.status.cluster_id);
-        let Some(before) = histories.iter().rev().nth(MOST_BEGUN) else { return Ok(false) };
-        let record = record_of(&session.repository, cluster, *before).await?;
-        Ok(record.is_some_and(|found| now - found.record.begun_at < TimeDelta::hours(1)))
-    }
-
-    /// Begins a history with a new snapshot. The watch is opened before it is taken, so that
-    /// nothing lies between them, however long that takes. Returns `None` while it is another
-    /// agent's turn to begin one.
-    pub(super) async fn begin(
+    /// Returns `true` if too many timelines were started in the last hour. This happens if an agent
+    /// without a signing key makes each timeline unusable for agents that require signatures.
+    pub(super) async fn has_many_recent_timelines(
         &self,
-        session: &Session,
-        why: Why,
-    ) -> Result<Option<Joined<'a>>, Error> {
-        // A standby whose member differs must not replace the history of a healthy writer.
-        if let Why::Parted(why) | Why::Outvoted(why) = &why
+        session: &ArchiveSession,
+    ) -> Result<bool, Error> {
+        let cluster = &self.settings.config.cluster;
+        let now = (self.clock)();
+        let mut histories = session.repository.histories(cluster).await?;
+        histories.retain(|history| history.cluster_id == session.status.cluster_id);
+
+        let Some(earlier) = histories.iter().rev().nth(MAX_TIMELINES_PER_HOUR) else {
+            return Ok(false);
+        };
+        let record = record_of(&session.repository, cluster, *earlier).await?;
+        Ok(record.is_some_and(|resolved| now - resolved.record.begun_at < TimeDelta::hours(1)))
+    }
+
+    /// Starts a timeline from a new snapshot. Returns `None` while it is another agent's turn to
+    /// start one.
+    ///
+    /// The watch is opened before the snapshot is taken, so that no revision is missed however long
+    /// the snapshot takes.
+    pub(super) async fn start_timeline(
+        &self,
+        session: &ArchiveSession,
+        reason: StartReason,
+    ) -> Result<Option<ActiveTimeline<'a>>, Error> {
+        // A standby whose member differs must not replace the timeline of a healthy writer.
+        if let StartReason::Diverged(message) | StartReason::Outvoted(message) = &reason
             && (self.rank)() > 0
         {
-            return Err(Error::NoBase { why: why.clone() });
+            return Err(Error::NoBase { why: message.clone() });
         }
+
         if !(self.may_begin)().await {
             return Ok(None);
         }
-        self.create_history(session, why).await.map(Some)
+        self.create_timeline(session, reason).await.map(Some)
     }
 
-    async fn create_history(&self, session: &Session, why: Why) -> Result<Joined<'a>, Error> {
-        let Session { repository, client, status } = session;
-        // A new history keeps other rows apart.
-        let apart = matches!(why, Why::Parted(_));
-        let outvoted = matches!(why, Why::Outvoted(_));
-        let (Why::Gap(why) | Why::Parted(why) | Why::Outvoted(why)) = why;
-        // Before the snapshot: another agent may begin the same one meanwhile.
+    /// Opens a watch, takes the base snapshot and writes the timeline record.
+    async fn create_timeline(
+        &self,
+        session: &ArchiveSession,
+        reason: StartReason,
+    ) -> Result<ActiveTimeline<'a>, Error> {
+        let ArchiveSession { repository, client, status } = session;
+        let has_diverged = matches!(reason, StartReason::Diverged(_));
+        let was_outvoted = matches!(reason, StartReason::Outvoted(_));
+        let (StartReason::Gap(why) | StartReason::Diverged(why) | StartReason::Outvoted(why)) =
+            reason;
+
+        // List the timelines before taking the snapshot, because another agent may start the same
+        // timeline in the meantime.
         let cluster = &self.settings.config.cluster;
-        let here = newest(repository.histories(cluster).await?, status);
-        // Before etcd is asked: other agents go on with it until they hear of the new one, and only
-        // an etcd that is not as far as what was archived before has gone back.
-        let reached_here = match here {
-            Some(here) => reached(repository, cluster, here, (self.clock)()).await?,
+        let primary_newest = newest_timeline(repository.histories(cluster).await?, status);
+
+        // Read the archive before querying etcd. Other agents extend the old timeline until they
+        // notice the new one, so etcd was rolled back only if it is behind what had been archived
+        // before the query.
+        let primary_reached = match primary_newest {
+            Some(newest) => {
+                last_archived_revision(repository, cluster, newest, (self.clock)()).await?
+            }
             None => Revision::default(),
         };
-        let from = client.current_revision().await?;
-        let mut reader = self.read(client, from).await?;
-        // Changes are copied between repositories, and one name must not mean two histories.
-        let elsewhere = newest_elsewhere(self.settings, status.cluster_id, (self.clock)());
-        let (base, elsewhere) = reader.complete(join((self.take_base)(), elsewhere)).await;
+        let watch_start = client.current_revision().await?;
+        let mut reader = self.open_watch(client, watch_start).await?;
+
+        // Changes are copied between repositories, so a timeline ID must be unique across all of
+        // them.
+        let replica_lookup = newest_in_replicas(self.settings, status.cluster_id, (self.clock)());
+        let (base, replica_newest) =
+            reader.run_to_completion(join((self.take_base)(), replica_lookup)).await;
         let base = base.map_err(|why| Error::NoBase { why })?;
-        let own = here.max(elsewhere.map(|(history, _)| history));
-        if base.revision() < from {
+        let newest = primary_newest.max(replica_newest.map(|(history, _)| history));
+        if base.revision() < watch_start {
             let why = format!("snapshot {base} is older than the revision where the watch started");
             return Err(Error::NoBase { why });
         }
-        let number = own.map_or(0, |own| own.number.saturating_add(1));
+
+        let number = newest.map_or(0, |newest| newest.number.saturating_add(1));
         let history = HistoryId { cluster_id: status.cluster_id, number };
-        let before = match own {
-            None => self.last_history(repository).await?,
-            own => own,
+        let previous = match newest {
+            None => self.last_timeline(repository).await?,
+            newest => newest,
         };
-        let (reached, now) = match (here, elsewhere) {
+        let (reached, now) = match (primary_newest, replica_newest) {
             (None, Some((_, reached))) => {
-                (reached, reader.complete(client.current_revision()).await?)
+                (reached, reader.run_to_completion(client.current_revision()).await?)
             }
-            _ => (reached_here, from),
+            _ => (primary_reached, watch_start),
         };
-        // Another cluster is a restored one, and one that was farther was set back.
-        let apart = apart || own.is_none() || reached > now;
-        let agreed_until = match before.filter(|_| outvoted) {
-            Some(before) => Some(self.agreed_until(repository, before).await?),
+
+        // A new cluster ID indicates a restore, and a lower revision indicates a rollback.
+        let apart = has_diverged || newest.is_none() || reached > now;
+        let agreed_until = match previous.filter(|_| was_outvoted) {
+            Some(previous) => Some(self.last_agreed_revision(repository, previous).await?),
             None => None,
         };
         if reached > now {
             tracing::warn!(%reached, %now, "the cluster was rolled back to an earlier revision");
         }
+
         tracing::info!(why, snapshot = %base, "starting a new timeline from a new snapshot");
-        let after = |history| HistoryAfter { history, why, apart, agreed_until };
         let record = HistoryRecord {
             format: STREAM_FORMAT,
             cluster: self.settings.config.cluster.clone(),
             history,
             begun_at: (self.clock)(),
             base,
-            after: before.map(after),
+            after: previous.map(|history| HistoryAfter { history, why, apart, agreed_until }),
             by: self.agent.to_owned(),
         };
         if !repository.begin_history(&record).await? {
@@ -162,44 +196,55 @@ impl<'a> Archiver<'a> {
                 why: "another agent has already started a new timeline".to_owned(),
             });
         }
-        let (config, now) = (&self.settings.config, (self.clock)());
-        let keep = Keep::new(config.stream.keep, now);
-        if let Err(error) = keep.hold(repository, &config.cluster, base, self.agent).await {
+        self.hold_base(repository, base).await;
+
+        let position =
+            ResumePosition { history, base, start_after: base.revision(), newest_head: None };
+        Ok(ActiveTimeline { position, reader })
+    }
+
+    /// Protects the base snapshot of a new timeline from pruning. A failure is only logged.
+    async fn hold_base(&self, repository: &Repository, base: SnapshotId) {
+        let config = &self.settings.config;
+        let retention = RetentionWindow::new(config.stream.keep, (self.clock)());
+        if let Err(error) =
+            retention.hold_snapshot(repository, &config.cluster, base, self.agent).await
+        {
             tracing::warn!(%error, snapshot = %base, "cannot place a hold on the base snapshot");
         }
-        let position = Position { history, base, after: base.revision(), newest: None };
-        Ok(Joined { position, reader })
     }
 }
 
-/// The last change that is archived of a history. What cannot be read, or is not signed as it must
-/// be, shows nothing.
-async fn reached(
+/// Returns the last archived revision of a timeline, ignoring segments that are unreadable or lack
+/// a required signature.
+async fn last_archived_revision(
     repository: &Repository,
     cluster: &ClusterName,
     history: HistoryId,
     now: DateTime<Utc>,
 ) -> Result<Revision, Error> {
-    let none = Identities::default();
-    let finder = Finder::new(repository, cluster, &none, now);
-    Ok(finder.last_of(history).await?.map(|last| last.revision).unwrap_or_default())
+    let no_identities = Identities::default();
+    let finder = Finder::new(repository, cluster, &no_identities, now);
+    Ok(finder.last_change_in(history).await?.map(|last| last.revision).unwrap_or_default())
 }
 
-/// The newest history of an etcd cluster that the further repositories have, and the revision that
-/// it had reached.
-async fn newest_elsewhere(
+/// Returns the newest timeline of an etcd cluster in the secondary repositories, with its last
+/// archived revision.
+async fn newest_in_replicas(
     settings: &Settings,
     cluster_id: ClusterId,
     now: DateTime<Utc>,
 ) -> Option<(HistoryId, Revision)> {
     let cluster = &settings.config.cluster;
-    let found = each_further(settings, |opened| async move {
-        let mut histories = opened.histories(cluster).await?;
-        histories.retain(|one| one.cluster_id == cluster_id);
+    let lookups = each_further(settings, |replica| async move {
+        let mut histories = replica.histories(cluster).await?;
+        histories.retain(|history| history.cluster_id == cluster_id);
         let Some(newest) = histories.last().copied() else { return Ok(None) };
-        // Its name must not be used again, whatever can be read of it.
-        let reached = reached(&opened, cluster, newest, now).await.unwrap_or_default();
+
+        // The timeline's ID must not be reused, even if its segments are unreadable.
+        let reached =
+            last_archived_revision(&replica, cluster, newest, now).await.unwrap_or_default();
         Ok(Some((newest, reached)))
     });
-    found.await.into_iter().filter_map(|(_, newest)| newest).max()
+    lookups.await.into_iter().filter_map(|(_, newest)| newest).max()
 }

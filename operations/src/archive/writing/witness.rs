@@ -1,6 +1,6 @@
-//! A second member, which is asked for the same changes as those that are written
-//! (`stream.witness`). Where agents run beside several members, they compare these among
-//! themselves.
+//! Compares archived changes with the changes on a second member, the witness (`stream.witness`).
+//!
+//! If agents run next to several members, the agents already compare their changes with each other.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -11,102 +11,114 @@ use etcdr_schemas::stream::{RowSum, SegmentHead};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use super::archiver::{Archiver, Session, others};
+use super::archiver::{ArchiveSession, Archiver, other_voting_members};
 use crate::Error;
 
-/// How long one member is read, until it is the turn of the next one.
-const EACH: Duration = Duration::from_secs(3600);
-/// Pause after one that does not answer.
-const PAUSE: Duration = Duration::from_secs(10);
-/// Most segments that wait to be compared; while there are so many, new ones are passed over.
-const MOST_WAITING: usize = 64;
+/// The time for which one member serves as the witness before the next member takes over.
+const ROTATION_INTERVAL: Duration = Duration::from_secs(3600);
+/// The delay after a witness fails to respond.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The maximum number of segments queued for comparison. New segments are skipped while the queue
+/// is full.
+const MAX_QUEUED_SEGMENTS: usize = 64;
 
-/// What was written.
+/// The revision range and checksum of a written segment.
 #[derive(Debug, Clone, Copy)]
-struct Written {
+struct SegmentSummary {
     first: Revision,
     last: Revision,
     sum: RowSum,
 }
 
-/// What other members said of it.
+/// The results of comparing written segments with the witness.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Witnessed {
-    /// The last revision up to which one had the same rows.
-    pub same: Option<Revision>,
-    /// The last one up to which one had others.
-    pub differs: Option<Revision>,
+pub(super) struct WitnessProgress {
+    /// The last revision of the newest segment whose records matched those of the witness.
+    pub matched_until: Option<Revision>,
+    /// The last revision of the newest segment whose records differed from those of the witness.
+    pub mismatch_until: Option<Revision>,
 }
 
-/// Tells what is written, and hears what comes of it.
+/// The writer's handle for submitting segments to the comparison task and reading its results.
 pub(super) struct Witness {
-    written: mpsc::Sender<Written>,
-    witnessed: watch::Receiver<Witnessed>,
+    segments: mpsc::Sender<SegmentSummary>,
+    progress: watch::Receiver<WitnessProgress>,
 }
 
-/// The other end.
-pub(super) struct Comparison {
-    written: mpsc::Receiver<Written>,
-    witnessed: watch::Sender<Witnessed>,
+/// The comparison task's end of the channels of a [`Witness`].
+pub(super) struct WitnessQueue {
+    segments: mpsc::Receiver<SegmentSummary>,
+    progress: watch::Sender<WitnessProgress>,
 }
 
 impl Witness {
-    pub(super) fn new() -> (Self, Comparison) {
-        let (tell, written) = mpsc::channel(MOST_WAITING);
-        let (witnessed, hear) = watch::channel(Witnessed::default());
-        (Self { written: tell, witnessed: hear }, Comparison { written, witnessed })
+    pub(super) fn new() -> (Self, WitnessQueue) {
+        let (segments_tx, segments_rx) = mpsc::channel(MAX_QUEUED_SEGMENTS);
+        let (progress_tx, progress_rx) = watch::channel(WitnessProgress::default());
+
+        let witness = Self { segments: segments_tx, progress: progress_rx };
+        (witness, WitnessQueue { segments: segments_rx, progress: progress_tx })
     }
 
-    /// Notes what was written. Nobody waits for its comparison.
-    pub(super) fn tell(&self, SegmentHead { first, last, sum, .. }: &SegmentHead) {
-        let _ = self.written.try_send(Written { first: *first, last: *last, sum: *sum });
+    /// Queues a written segment for comparison, without waiting for the result.
+    pub(super) fn submit(&self, SegmentHead { first, last, sum, .. }: &SegmentHead) {
+        let _ = self.segments.try_send(SegmentSummary { first: *first, last: *last, sum: *sum });
     }
 
-    pub(super) fn progress(&self) -> Witnessed {
-        *self.witnessed.borrow()
+    pub(super) fn progress(&self) -> WitnessProgress {
+        *self.progress.borrow()
     }
 }
 
 impl Archiver<'_> {
-    /// Compares what is written with what the other members have, one after the other.
-    pub(super) async fn compare(&self, session: &Session, mut with: Comparison) -> Infallible {
+    /// Compares written segments with the changes on the other members, using each member in turn.
+    pub(super) async fn run_witness(
+        &self,
+        session: &ArchiveSession,
+        mut queue: WitnessQueue,
+    ) -> Infallible {
         let mut turn = 0;
         loop {
-            if let Err(error) = self.compare_with_one(session, turn, &mut with).await {
+            if let Err(error) = self.compare_with_member(session, turn, &mut queue).await {
                 tracing::debug!(
                     %error,
                     "cannot compare changes with this member; trying the next one"
                 );
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             turn += 1;
         }
     }
 
-    async fn compare_with_one(
+    /// Compares queued segments with the member selected by `turn`, for one rotation interval.
+    async fn compare_with_member(
         &self,
-        session: &Session,
+        session: &ArchiveSession,
         turn: usize,
-        with: &mut Comparison,
+        queue: &mut WitnessQueue,
     ) -> Result<(), Error> {
-        let Some(mut next) = with.written.recv().await else { return pending().await };
-        let mut members = others(&session.client, session.status.member_id).await;
-        let count = members.len().max(1);
-        members.rotate_left(turn % count);
-        let Some((client, status)) = self.first_of(members).await? else {
-            sleep(PAUSE).await;
+        let Some(mut segment) = queue.segments.recv().await else { return pending().await };
+
+        let mut members = other_voting_members(&session.client, session.status.member_id).await;
+        let member_count = members.len().max(1);
+        members.rotate_left(turn % member_count);
+        let Some((client, status)) = self.connect_to_any(members).await? else {
+            sleep(RETRY_DELAY).await;
             return Ok(());
         };
-        let mut reader = self.read(&client, Revision(next.first.0 - 1)).await?;
-        let began = Instant::now();
-        while began.elapsed() < EACH {
-            let Written { first, last, sum } = next;
-            reader.until(last).await?;
-            let theirs = reader.rows().after(Revision(first.0 - 1)).until(last);
-            reader.forget(last);
-            let same = reader.during(theirs.sum()).await?? == sum;
-            if !same {
-                let (one, other) = (session.status.member_id, status.member_id);
+
+        let mut reader = self.open_watch(&client, Revision(segment.first.0 - 1)).await?;
+        let started_at = Instant::now();
+        while started_at.elapsed() < ROTATION_INTERVAL {
+            let SegmentSummary { first, last, sum } = segment;
+            reader.read_until(last).await?;
+            let witness_rows = reader.rows().clone_after(Revision(first.0 - 1)).clone_until(last);
+            reader.discard_until(last);
+            let is_match = reader.read_during(witness_rows.checksum()).await?? == sum;
+
+            if !is_match {
+                let one = session.status.member_id;
+                let other = status.member_id;
                 tracing::error!(
                     %one,
                     %other,
@@ -115,11 +127,16 @@ impl Archiver<'_> {
                     "two members report different changes for the same revisions"
                 );
             }
-            with.witnessed.send_modify(|witnessed| {
-                *(if same { &mut witnessed.same } else { &mut witnessed.differs }) = Some(last);
+
+            queue.progress.send_modify(|progress| {
+                if is_match {
+                    progress.matched_until = Some(last);
+                } else {
+                    progress.mismatch_until = Some(last);
+                }
             });
-            next = match reader.during(with.written.recv()).await? {
-                Some(next) => next,
+            segment = match reader.read_during(queue.segments.recv()).await? {
+                Some(segment) => segment,
                 None => return pending().await,
             };
         }

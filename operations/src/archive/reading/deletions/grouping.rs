@@ -1,11 +1,12 @@
 //! Decides which removals belong to one command.
 //!
-//! 1. What is removed while its namespace or definition terminates belongs to that deletion,
-//!    however long it takes.
-//! 2. Other removals in one namespace belong together while they start within a few seconds.
-//! 3. Groups that overlap or follow each other at once are one command across namespaces.
+//! 1. An object that is removed while its namespace or CustomResourceDefinition is terminating
+//!    belongs to that deletion, however long the deletion takes.
+//! 2. Other removals in one namespace belong together if each starts within a few seconds of the
+//!    previous one.
+//! 3. Groups that overlap or immediately follow each other are one command across namespaces.
 //!
-//! In doubt removals are joined: a revision that is slightly too early still has every object.
+//! When in doubt, removals are grouped, because a slightly earlier revision still has every object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,25 +15,28 @@ use etcdr_schemas::report::KeyChange;
 
 use super::removals::Removal;
 
+/// The minimum number of keys in a mass deletion that does not include a namespace.
 const MASS_DELETION_THRESHOLD: usize = 10;
 /// The longest pause between two deletions of a script or controller in one namespace.
 pub(super) const SAME_NAMESPACE_GAP: TimeDelta = TimeDelta::seconds(10);
 /// The longest pause between two requests of one command. client-go sends five a second.
 const SAME_COMMAND_GAP: TimeDelta = TimeDelta::seconds(1);
-/// How long after a claim its provisioner may delete the volume.
+/// The longest time between the deletion of a PersistentVolumeClaim and the deletion of its volume
+/// by the provisioner.
 const VOLUME_RECLAIM_GAP: TimeDelta = TimeDelta::minutes(5);
 
-/// Removals that belong together.
+/// A set of removals that are attributed to one command.
 #[derive(Debug)]
-pub(super) struct Group<'h> {
-    /// The first change.
+pub(super) struct DeletionGroup<'h> {
+    /// The first change of the earliest removal.
     pub(super) start: &'h KeyChange,
-    /// When the last deletion was requested. Those that follow from a container's do not count.
+    /// The time of the last deletion request, excluding deletions caused by a terminating namespace
+    /// or CustomResourceDefinition.
     last_request: DateTime<Utc>,
     removals: Vec<Removal<'h>>,
 }
 
-impl<'h> Group<'h> {
+impl<'h> DeletionGroup<'h> {
     fn new(first: Removal<'h>) -> Self {
         Self { start: first.start, last_request: first.start.at, removals: vec![first] }
     }
@@ -45,7 +49,7 @@ impl<'h> Group<'h> {
         self.has_namespace() || self.keys().len() >= MASS_DELETION_THRESHOLD
     }
 
-    /// The namespace that all removals belong to.
+    /// Returns the namespace if all removals belong to the same one.
     pub(super) fn namespace(&self) -> Option<&'h str> {
         let first = self.removals.first()?.namespace()?;
         self.removals.iter().all(|removal| removal.namespace() == Some(first)).then_some(first)
@@ -55,16 +59,17 @@ impl<'h> Group<'h> {
         self.removals.iter().any(Removal::is_namespace)
     }
 
-    /// Whether the container that began this group still existed when `removal` started.
+    /// Returns `true` if the namespace or CustomResourceDefinition that started this group still
+    /// existed when `removal` started.
     fn was_terminating_at(&self, removal: &Removal<'_>) -> bool {
         let end = self.removals.first().and_then(|container| container.end);
         end.is_none_or(|end| removal.start.revision <= end.revision)
     }
 }
 
-/// Groups removals that are sorted by their start. The groups are in the same order.
-pub(super) fn group(removals: Vec<Removal<'_>>) -> Vec<Group<'_>> {
-    let mut commands: Vec<(DateTime<Utc>, Vec<Group<'_>>)> = Vec::new();
+/// Groups `removals`, which must be sorted by start revision. The groups are in the same order.
+pub(super) fn group_removals(removals: Vec<Removal<'_>>) -> Vec<DeletionGroup<'_>> {
+    let mut commands: Vec<(DateTime<Utc>, Vec<DeletionGroup<'_>>)> = Vec::new();
     for group in group_by_scope(without_reclaimed_volumes(removals)) {
         match commands.last_mut() {
             Some((last_request, groups)) if group.start.at - *last_request <= SAME_COMMAND_GAP => {
@@ -74,10 +79,11 @@ pub(super) fn group(removals: Vec<Removal<'_>>) -> Vec<Group<'_>> {
             _ => commands.push((group.last_request, vec![group])),
         }
     }
-    commands.into_iter().filter_map(|(_, groups)| merge(groups)).collect()
+    commands.into_iter().filter_map(|(_, groups)| merge_groups(groups)).collect()
 }
 
-/// Drops the volumes that follow their claims. They would otherwise look like a later deletion.
+/// Drops the PersistentVolumes that were deleted shortly after a claim. They would otherwise look
+/// like a separate, later deletion.
 fn without_reclaimed_volumes(mut removals: Vec<Removal<'_>>) -> Vec<Removal<'_>> {
     let mut last_claim: Option<DateTime<Utc>> = None;
     removals.retain(|removal| match removal.object.map(|object| object.resource) {
@@ -93,60 +99,63 @@ fn without_reclaimed_volumes(mut removals: Vec<Removal<'_>>) -> Vec<Removal<'_>>
     removals
 }
 
-/// What a group is open for.
+/// The scope from which an open group accepts further removals.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Scope<'h> {
+enum GroupScope<'h> {
+    /// The objects in a terminating namespace.
     TerminatingNamespace(&'h str),
-    /// The full name of the resource.
+    /// The objects of a terminating CustomResourceDefinition, identified by the full resource name.
     TerminatingDefinition(String),
-    /// A namespace, or the cluster scope.
+    /// Individual delete requests in a namespace, or in the cluster scope if `None`.
     Requests(Option<&'h str>),
 }
 
-/// Applies the first two rules.
-fn group_by_scope(removals: Vec<Removal<'_>>) -> Vec<Group<'_>> {
-    let mut groups: Vec<Group<'_>> = Vec::new();
-    let mut open: BTreeMap<Scope<'_>, usize> = BTreeMap::new();
+/// Groups removals by terminating container, or else by namespace and time (rules 1 and 2 in the
+/// module documentation).
+fn group_by_scope(removals: Vec<Removal<'_>>) -> Vec<DeletionGroup<'_>> {
+    let mut groups: Vec<DeletionGroup<'_>> = Vec::new();
+    let mut open_groups: BTreeMap<GroupScope<'_>, usize> = BTreeMap::new();
     for removal in removals {
         let containers = removal.object.into_iter().flat_map(|object| {
-            let namespace = object.namespace.map(Scope::TerminatingNamespace);
-            namespace.into_iter().chain([Scope::TerminatingDefinition(object.full_resource())])
+            let namespace = object.namespace.map(GroupScope::TerminatingNamespace);
+            namespace.into_iter().chain([GroupScope::TerminatingDefinition(object.full_resource())])
         });
-        let container = containers.filter_map(|scope| open.get(&scope).copied()).find(|index| {
-            groups.get(*index).is_some_and(|group| group.was_terminating_at(&removal))
-        });
+        let container =
+            containers.filter_map(|scope| open_groups.get(&scope).copied()).find(|index| {
+                groups.get(*index).is_some_and(|group| group.was_terminating_at(&removal))
+            });
         if let Some(group) = container.and_then(|index| groups.get_mut(index)) {
             group.removals.push(removal);
             continue;
         }
 
         let scope = match removal.object {
-            Some(object) if object.is_namespace() => Scope::TerminatingNamespace(object.name),
+            Some(object) if object.is_namespace() => GroupScope::TerminatingNamespace(object.name),
             Some(object) if object.is_definition() => {
-                Scope::TerminatingDefinition(object.name.to_owned())
+                GroupScope::TerminatingDefinition(object.name.to_owned())
             }
-            _ => Scope::Requests(removal.namespace()),
+            _ => GroupScope::Requests(removal.namespace()),
         };
-        let run = open.get(&scope).filter(|_| !removal.is_container());
-        match run.and_then(|index| groups.get_mut(*index)) {
-            Some(run) if removal.start.at - run.last_request <= SAME_NAMESPACE_GAP => {
-                run.last_request = removal.start.at;
-                run.removals.push(removal);
+        let open_index = open_groups.get(&scope).filter(|_| !removal.is_container());
+        match open_index.and_then(|index| groups.get_mut(*index)) {
+            Some(group) if removal.start.at - group.last_request <= SAME_NAMESPACE_GAP => {
+                group.last_request = removal.start.at;
+                group.removals.push(removal);
             }
             _ => {
-                open.insert(scope, groups.len());
-                groups.push(Group::new(removal));
+                open_groups.insert(scope, groups.len());
+                groups.push(DeletionGroup::new(removal));
             }
         }
     }
     groups
 }
 
-/// Merges the groups of one command. Next to the deletion of a namespace, a few objects elsewhere
-/// are a coincidence.
-fn merge(mut groups: Vec<Group<'_>>) -> Option<Group<'_>> {
-    if groups.iter().any(Group::has_namespace) {
-        groups.retain(Group::is_mass);
+/// Merges the groups of one command. If the command deletes a namespace, small groups elsewhere are
+/// considered unrelated and dropped.
+fn merge_groups(mut groups: Vec<DeletionGroup<'_>>) -> Option<DeletionGroup<'_>> {
+    if groups.iter().any(DeletionGroup::has_namespace) {
+        groups.retain(DeletionGroup::is_mass);
     }
     groups.into_iter().reduce(|mut merged, group| {
         merged.last_request = merged.last_request.max(group.last_request);

@@ -35,11 +35,12 @@ const MAX_NAMESPACE_PAUSE: TimeDelta = TimeDelta::seconds(60);
 /// The deletion of one key.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Removal<'h> {
-    /// The object, if the key names one.
+    /// The Kubernetes object, or `None` if the key is not an object key.
     pub(super) object: Option<ObjectKey<'h>>,
     /// The update that set the deletion timestamp, or else the removal itself.
     pub(super) start: &'h KeyChange,
-    /// The removal; `None` for a namespace or definition that is still terminating.
+    /// The change that removed the key, or `None` for a namespace or CustomResourceDefinition that
+    /// is still terminating.
     pub(super) end: Option<&'h KeyChange>,
     key: &'h str,
 }
@@ -54,7 +55,7 @@ impl<'h> Removal<'h> {
         self.key
     }
 
-    /// The namespace of the object. A Namespace belongs to itself.
+    /// Returns the namespace of the object. A Namespace belongs to itself.
     pub(super) fn namespace(&self) -> Option<&'h str> {
         namespace_of(&self.object?)
     }
@@ -63,22 +64,22 @@ impl<'h> Removal<'h> {
         self.object.is_some_and(|object| object.is_namespace())
     }
 
-    /// Whether Kubernetes deletes other objects because this one is deleted.
+    /// Returns `true` if deleting this object makes Kubernetes delete other objects.
     pub(super) fn is_container(&self) -> bool {
         self.object.is_some_and(|object| object.is_namespace() || object.is_definition())
     }
 }
 
 /// Returns the removals in one timeline, in the order in which they started.
-pub(super) fn removals(changes: &[KeyChange]) -> Vec<Removal<'_>> {
+pub(super) fn find_removals(changes: &[KeyChange]) -> Vec<Removal<'_>> {
     let mut terminating: BTreeMap<&str, &KeyChange> = BTreeMap::new();
     let mut unmarked = UnmarkedNamespaces::default();
-    let mut all = Vec::new();
+    let mut removals = Vec::new();
     for change in changes {
-        let inferred_start = unmarked.follow(change);
+        let inferred_start = unmarked.observe(change);
         if change.deleted {
             let start = terminating.remove(change.key.as_str()).or(inferred_start);
-            all.push(Removal::new(start.unwrap_or(change), Some(change)));
+            removals.push(Removal::new(start.unwrap_or(change), Some(change)));
         } else if change.deleting {
             terminating.entry(&change.key).or_insert(change);
         } else {
@@ -88,22 +89,23 @@ pub(super) fn removals(changes: &[KeyChange]) -> Vec<Removal<'_>> {
 
     // A namespace that is stuck on a finalizer has already lost everything else.
     let unfinished = terminating.into_values().map(|start| Removal::new(start, None));
-    all.extend(unfinished.filter(Removal::is_container));
-    all.sort_by_key(|removal| (removal.start.revision, !removal.is_container()));
-    all
+    removals.extend(unfinished.filter(Removal::is_container));
+    removals.sort_by_key(|removal| (removal.start.revision, !removal.is_container()));
+    removals
 }
 
 /// Infers where the deletion of a namespace began if its deletion timestamp is unreadable, as with
 /// encryption at rest: at the first of its updates and deletions that follow without a long pause.
 #[derive(Default)]
 struct UnmarkedNamespaces<'h> {
-    /// The first and the last change of each namespace's current run.
+    /// For each namespace, the first and last change of its current run of closely spaced changes.
     runs: BTreeMap<&'h str, (&'h KeyChange, &'h KeyChange)>,
 }
 
 impl<'h> UnmarkedNamespaces<'h> {
-    /// Returns the start of the run if `change` removes a namespace.
-    fn follow(&mut self, change: &'h KeyChange) -> Option<&'h KeyChange> {
+    /// Adds `change` to its namespace's run. If `change` removes the namespace, returns the first
+    /// change of that run.
+    fn observe(&mut self, change: &'h KeyChange) -> Option<&'h KeyChange> {
         let object = ObjectKey::parse(change.key.as_bytes())?;
         let namespace = namespace_of(&object)?;
         let is_update = object.is_namespace() && change.version > 1;
@@ -126,7 +128,7 @@ fn namespace_of<'k>(object: &ObjectKey<'k>) -> Option<&'k str> {
     if object.is_namespace() { Some(object.name) } else { object.namespace }
 }
 
-/// Returns whether a healthy cluster deletes keys like this one all the time.
+/// Returns `true` if a healthy cluster routinely deletes keys like this one.
 pub(super) fn is_routine(key: &str) -> bool {
     ObjectKey::parse(key.as_bytes()).is_some_and(|object| {
         let is_token = (object.resource, object.namespace) == ("secrets", Some("kube-system"))
@@ -135,7 +137,7 @@ pub(super) fn is_routine(key: &str) -> bool {
     })
 }
 
-/// Returns whether a change can be part of a mass deletion.
+/// Returns `true` if a change can be part of a mass deletion.
 pub(super) fn is_relevant(change: &KeyChange) -> bool {
     if change.deleted || change.deleting {
         return !is_routine(&change.key);

@@ -1,15 +1,15 @@
-//! Finds where the most recent deletion of the objects that `undelete` was asked for began.
+//! Finds the start of the most recent deletion of the objects passed to `undelete`.
 
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 
-use super::grouping::group;
-use super::removals::{Removal, is_routine, removals};
-use super::{MAX_CHANGES, timelines};
+use super::grouping::group_removals;
+use super::removals::{Removal, find_removals, is_routine};
+use super::{MAX_CHANGES, split_timelines};
 use crate::Error;
 use crate::archive::reading::finder::Finder;
-use crate::archive::reading::key_history::{Filter, HistoryQuestion, filtered_history};
+use crate::archive::reading::key_history::{ChangeFilter, HistoryQuestion, filtered_history};
 
 /// Reads the changes that [`start_of_last_deletion`] needs.
 pub(crate) async fn lifecycle_history(
@@ -19,10 +19,10 @@ pub(crate) async fn lifecycle_history(
 ) -> Result<KeyHistoryReport, Error> {
     let spans_kinds = selector.is_whole_namespace()
         || PREFIXES.iter().any(|prefix| selector.fits(prefix.as_bytes()));
-    let keeps: fn(&KeyChange) -> bool = if spans_kinds {
-        |change| is_lifecycle(change) && !is_routine(&change.key)
+    let predicate: fn(&KeyChange) -> bool = if spans_kinds {
+        |change| is_lifecycle_change(change) && !is_routine(&change.key)
     } else {
-        is_lifecycle
+        is_lifecycle_change
     };
 
     // The objects may have been deleted with their namespace.
@@ -31,12 +31,15 @@ pub(crate) async fn lifecycle_history(
         selector.keys.extend(PREFIXES.map(|prefix| format!("{prefix}namespaces/{name}").into()));
     }
 
-    let question = HistoryQuestion { selector, since, to: None };
-    filtered_history(finder, question, Filter { keeps, max_changes: MAX_CHANGES }).await
+    let query = HistoryQuestion { selector, since, to: None };
+    filtered_history(finder, query, ChangeFilter { predicate, max_changes: MAX_CHANGES }).await
 }
 
-fn is_lifecycle(change: &KeyChange) -> bool {
-    let is_namespace = ObjectKey::parse(change.key.as_bytes()).is_some_and(|it| it.is_namespace());
+/// Returns `true` if a change creates or deletes an object, marks it for deletion, or modifies a
+/// namespace.
+fn is_lifecycle_change(change: &KeyChange) -> bool {
+    let is_namespace =
+        ObjectKey::parse(change.key.as_bytes()).is_some_and(|object| object.is_namespace());
     change.deleted || change.deleting || change.version == 1 || is_namespace
 }
 
@@ -46,22 +49,23 @@ pub(crate) fn start_of_last_deletion<'h>(
     names: &[Selector],
 ) -> Vec<&'h KeyChange> {
     let starts = |timeline| {
-        let all = removals(timeline);
-        names.iter().filter_map(|name| last_start(&all, name)).collect::<Vec<_>>()
+        let removals = find_removals(timeline);
+        names.iter().filter_map(|name| last_deletion_start(&removals, name)).collect::<Vec<_>>()
     };
-    timelines(history).map(starts).find(|starts| !starts.is_empty()).unwrap_or_default()
+    split_timelines(history).map(starts).find(|starts| !starts.is_empty()).unwrap_or_default()
 }
 
-fn last_start<'h>(all: &[Removal<'h>], name: &Selector) -> Option<&'h KeyChange> {
+/// Returns the first change of the last deletion that matches `name`.
+fn last_deletion_start<'h>(removals: &[Removal<'h>], name: &Selector) -> Option<&'h KeyChange> {
     let mut matching: Vec<_> =
-        all.iter().filter(|removal| name.fits(removal.key().as_bytes())).copied().collect();
+        removals.iter().filter(|removal| name.fits(removal.key().as_bytes())).copied().collect();
     let last = *matching.last()?;
     let ends_before = |namespace: &Removal<'_>, removal: &Removal<'_>| {
         namespace.end.is_some_and(|end| end.revision < removal.start.revision)
     };
 
     // A namespace is emptied before it is removed.
-    let namespace = all.iter().rfind(|removal| {
+    let namespace = removals.iter().rfind(|removal| {
         removal.is_namespace()
             && removal.namespace() == last.namespace()
             && removal.start.revision <= last.start.revision
@@ -76,7 +80,11 @@ fn last_start<'h>(all: &[Removal<'h>], name: &Selector) -> Option<&'h KeyChange>
         _ => {}
     }
 
-    if name.is_single() { Some(last.start) } else { group(matching).pop().map(|last| last.start) }
+    if name.is_single() {
+        Some(last.start)
+    } else {
+        group_removals(matching).pop().map(|last| last.start)
+    }
 }
 
 #[cfg(test)]
@@ -86,9 +94,10 @@ mod tests {
 
     use super::*;
 
-    /// Each word is `KEY:EVENT`, one second and one revision after the previous one, from 1 on.
-    /// The events are `created`, `marked` and `deleted`; a lone `.` lets a minute pass.
-    fn changes(script: &str) -> Vec<KeyChange> {
+    /// Builds changes from a script of `KEY:EVENT` words, one second and one revision apart,
+    /// starting at 1. The events are `created`, `marked` and `deleted`. A lone `.` adds a
+    /// one-minute pause.
+    fn parse_changes(script: &str) -> Vec<KeyChange> {
         let mut changes = Vec::new();
         let mut seconds = 0;
         for word in script.split(' ') {
@@ -115,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_deletion_begins_with_its_first_mark() {
+    fn last_deletion_starts_at_first_deletion_timestamp() {
         let cases = [
             ("cm/a", "a:created", None),
             ("cm/a", "a:created a:deleted b:deleted", Some(2)),
@@ -136,8 +145,9 @@ mod tests {
                 namespace: Some("shop".to_owned()),
                 ..Selector::default()
             };
-            let changes = changes(script);
-            let start = last_start(&removals(&changes), &name).map(|start| start.revision.0);
+            let changes = parse_changes(script);
+            let start =
+                last_deletion_start(&find_removals(&changes), &name).map(|start| start.revision.0);
             assert_eq!(start, expected, "{object}: {script}");
         }
     }

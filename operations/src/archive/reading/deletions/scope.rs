@@ -1,4 +1,4 @@
-//! Names deleted keys with a few prefixes.
+//! Derives a few key prefixes that cover a set of deleted keys.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES};
 
 use crate::support::key_prefix::kind_prefix;
 
-/// With more prefixes than this, whole resources are named instead.
+/// The maximum number of per-namespace prefixes. Above it, one prefix per resource is used instead.
 const MAX_NARROW_PREFIXES: usize = 16;
 
 /// Returns prefixes that cover all `keys`, and never the whole key space of Kubernetes.
@@ -18,13 +18,15 @@ pub(super) fn prefixes(keys: &[String]) -> BTreeSet<String> {
     keys.iter().map(|key| wide_prefix(key).to_owned()).collect()
 }
 
-/// One resource in one namespace, or else the key itself.
+/// Returns the prefix of the key's resource within its namespace, or the key itself if the key is
+/// not namespaced.
 fn narrow_prefix(key: &str) -> &str {
     let namespaced = ObjectKey::parse(key.as_bytes()).filter(|object| object.namespace.is_some());
     namespaced.and_then(|object| key.strip_suffix(object.name)).unwrap_or(key)
 }
 
-/// One resource in all namespaces, or the key itself if it has no prefix of its own.
+/// Returns the prefix of the key's resource across all namespaces, or the key itself if it has no
+/// resource prefix.
 fn wide_prefix(key: &str) -> &str {
     let prefix = key.get(..kind_prefix(key.as_bytes()).len());
     prefix.filter(|prefix| !prefix.is_empty() && !PREFIXES.contains(prefix)).unwrap_or(key)

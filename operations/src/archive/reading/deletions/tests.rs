@@ -1,12 +1,15 @@
+//! Tests the detection of deletions in scripted key histories.
+
 use chrono::TimeDelta;
 use etcdr_schemas::ClusterName;
 
 use super::*;
 
-/// Builds a history from steps such as `5.5 mark namespaces/shop` or `9 delete secrets/shop/s*12`:
-/// the second, the action and the key. `*12` stands for twelve keys. The step that starts with `>`
-/// is where the expected deletion begins; the revision before it is returned.
-fn history(steps: &str, with_churn: bool) -> (KeyHistoryReport, Option<Revision>) {
+/// Builds a key history from steps such as `5.5 mark namespaces/shop` or `9 delete
+/// secrets/shop/s*12`: the second, the action and the key. `*12` stands for twelve keys. The step
+/// that starts with `>` is where the expected deletion begins, and the revision before it is
+/// returned.
+fn build_history(steps: &str, with_churn: bool) -> (KeyHistoryReport, Option<Revision>) {
     let mut changes: Vec<KeyChange> = Vec::new();
     let mut expected = None;
     for step in steps.split(';') {
@@ -17,14 +20,14 @@ fn history(steps: &str, with_churn: bool) -> (KeyHistoryReport, Option<Revision>
         if with_churn {
             for kind in ["events/shop", "leases/kube-system", "masterleases", "pods/ci", "jobs/ci"]
             {
-                push(&mut changes, at, "delete", &format!("{kind}/churn*11"));
+                push_changes(&mut changes, at, "delete", &format!("{kind}/churn*11"));
             }
-            push(&mut changes, at, "delete", "secrets/kube-system/bootstrap-token-*11");
+            push_changes(&mut changes, at, "delete", "secrets/kube-system/bootstrap-token-*11");
         }
         if step.trim().starts_with('>') {
             expected = Some(Revision(changes.last().map_or(0, |last| last.revision.0)));
         }
-        push(&mut changes, at, words[1], words[2]);
+        push_changes(&mut changes, at, words[1], words[2]);
     }
 
     let report = KeyHistoryReport {
@@ -43,7 +46,7 @@ fn history(steps: &str, with_churn: bool) -> (KeyHistoryReport, Option<Revision>
     (report, expected)
 }
 
-fn push(changes: &mut Vec<KeyChange>, at: DateTime<Utc>, action: &str, keys: &str) {
+fn push_changes(changes: &mut Vec<KeyChange>, at: DateTime<Utc>, action: &str, keys: &str) {
     let keys = match keys.split_once('*') {
         Some((stem, count)) => {
             (0..count.parse().unwrap()).map(|n: u32| format!("{stem}{n}")).collect()
@@ -71,7 +74,8 @@ fn push(changes: &mut Vec<KeyChange>, at: DateTime<Utc>, action: &str, keys: &st
     }
 }
 
-/// The name, the steps, the number of keys and the arguments for `undelete`.
+/// The test cases: a name, the steps, the expected number of keys and the expected `undelete`
+/// arguments.
 const CASES: &[(&str, &str, usize, &str)] = &[
     ("only churn", "0 delete pods/shop/p*50; 1 delete replicasets/shop/r*20", 0, ""),
     ("nine objects", "0 delete secrets/shop/s*9", 0, ""),
@@ -177,28 +181,28 @@ const CASES: &[(&str, &str, usize, &str)] = &[
 ];
 
 #[test]
-fn the_revision_just_before_the_last_mass_deletion_is_found() {
+fn finds_revision_before_last_mass_deletion() {
     for (name, steps, keys, arguments) in CASES {
         for with_churn in [false, true] {
-            let (mut history, expected) = history(steps, with_churn);
-            let found = last_mass_deletion(&history);
-            assert_eq!(found.as_ref().map(|found| found.before), expected, "{name}");
+            let (mut history, expected) = build_history(steps, with_churn);
+            let deletion = last_mass_deletion(&history);
+            assert_eq!(deletion.as_ref().map(|deletion| deletion.before), expected, "{name}");
 
-            if let Some(found) = &found {
-                assert_eq!(found.keys.len(), *keys, "{name}");
-                assert_eq!(found.undelete_arguments().join(" "), *arguments, "{name}");
-                assert_eq!(last_deletion(&history).unwrap().before, found.before, "{name}");
+            if let Some(deletion) = &deletion {
+                assert_eq!(deletion.keys.len(), *keys, "{name}");
+                assert_eq!(deletion.undelete_arguments().join(" "), *arguments, "{name}");
+                assert_eq!(last_deletion(&history).unwrap().before, deletion.before, "{name}");
             }
 
             history.changes.retain(is_relevant);
-            assert_eq!(last_mass_deletion(&history), found, "{name}, filtered");
+            assert_eq!(last_mass_deletion(&history), deletion, "{name}, filtered");
         }
     }
 }
 
 #[test]
-fn no_revision_is_offered_from_a_truncated_or_replaced_history() {
-    let (complete, _) = history("0 update secrets/a/x; 60 delete secrets/a/s*12", false);
+fn truncated_or_replaced_history_has_no_mass_deletion() {
+    let (complete, _) = build_history("0 update secrets/a/x; 60 delete secrets/a/s*12", false);
     assert!(last_mass_deletion(&KeyHistoryReport { cut: true, ..complete.clone() }).is_some());
 
     let mut truncated = KeyHistoryReport { cut: true, ..complete.clone() };
@@ -215,16 +219,16 @@ fn no_revision_is_offered_from_a_truncated_or_replaced_history() {
 }
 
 #[test]
-fn without_a_mass_deletion_the_last_deliberate_one_is_found() {
+fn last_deletion_prefers_non_routine_deletions() {
     let cases = [
         ("0 delete secrets/a/x; >30 delete secrets/b/y*2; 40 delete pods/b/p", 2),
         ("0 delete pods/a/p; >30 delete pods/a/q*3", 3),
         ("0 delete secrets/a/x; 1 create secrets/a/x; >2 delete secrets/a/x", 1),
     ];
     for (steps, keys) in cases {
-        let (history, expected) = history(steps, false);
-        let found = last_deletion(&history).unwrap();
-        assert_eq!((Some(found.before), found.keys), (expected, keys), "{steps}");
+        let (history, expected) = build_history(steps, false);
+        let deletion = last_deletion(&history).unwrap();
+        assert_eq!((Some(deletion.before), deletion.keys), (expected, keys), "{steps}");
     }
 }
 
