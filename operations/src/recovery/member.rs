@@ -1,20 +1,20 @@
-//! The etcd member of this machine: whether its data are sound, and how it joins its cluster again
-//! when they are lost.
+//! Checks the data of the etcd member that `etcdr node` supervises, and rejoins the member to its
+//! cluster if that data is lost.
 //!
-//! Healing is dangerous. A member that comes back without its data and under its old id has
-//! forgotten what it promised to the others, and so the cluster may lose writes that it has
-//! acknowledged. So a member whose data are lost always becomes a new one, with a new id, and only
-//! while the others have quorum. What could not be looked at is never taken for lost.
+//! Automatic repair is dangerous. A member that restarts without its data but with its old ID has
+//! lost its Raft votes and log entries, so the cluster may lose writes that it has acknowledged. A
+//! member that has lost its data therefore always rejoins as a new member with a new ID, and only
+//! while the other members have quorum. Data that could not be examined is never treated as lost.
 //!
-//! - [`etcd_settings`] reads etcd's own settings, and makes its command line of them.
-//! - [`record`] is what this machine remembers of its member, on another disk than the data.
-//! - [`examine`] compares the data directory with that.
-//! - [`hindrance`] says what keeps an etcd from running, and may pass.
-//! - [`join`] decides the next step of a member that comes back (pure), and carries it out.
-//! - [`recover`] is for a cluster whose quorum is lost for good.
-//! - [`survivor`] asks a member of it that still answers what it has.
-//! - [`moment`] saves what was archived after its newest snapshot.
-//! - [`aside`] moves old data away. Nothing is deleted.
+//! - [`etcd_settings`] validates etcd's settings, and builds its command line.
+//! - [`record`] stores this host's record of its member, on a different disk than the data.
+//! - [`examine`] checks the data directory against that record.
+//! - [`hindrance()`] detects temporary conditions that prevent etcd from running.
+//! - [`join`] decides and applies the next membership change for a rejoining member.
+//! - [`recover`] restores a cluster that has permanently lost its quorum.
+//! - [`survivor`] queries the members of such a cluster that still respond.
+//! - [`moment`] saves a point in time from the change archive as a snapshot.
+//! - [`aside`] moves old data aside. Nothing is deleted.
 
 pub mod aside;
 pub mod etcd_settings;

@@ -4,8 +4,8 @@
 //! probe ─▶ diagnose ─▶ plan ─▶ preflight ─▶ execute ─▶ confirm
 //! (reads)  (pure)      (pure)  (reads)      (journaled)
 //! ```
-//! [`run`] is the entry point. Without [`Mode::Execute`] it stops after the preflight, and reports
-//! the commands that would run the plan on each host.
+//! [`run`] is the entry point. Without [`Mode::Execute`], it stops after the preflight checks and
+//! reports the commands that would run the plan on each host.
 
 use etcdr_schemas::report::{Instead, RecoverInstruction, RecoverReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
@@ -75,39 +75,40 @@ pub(crate) use wait::POD_TIMEOUT;
 use advice::Adviser;
 use execute::Execution;
 use facts::Facts;
-use plan::{Objection, Plan, Source, Task};
-use steps::Steps;
+use plan::{Objection, Plan, RestoreSource, Task};
+use steps::StepRecorder;
 
-/// The result of a run.
+/// The result of one run of `etcdr recover`.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The report.
+    /// The report to show to the operator.
     pub report: RecoverReport,
-    /// The exit code, unless there is a `failure`.
+    /// The exit code. It does not apply if `failure` is set.
     pub code: ExitCode,
-    /// Whether the plan was executed.
+    /// `true` if the plan was executed, and `false` if it was only previewed.
     pub is_executed: bool,
-    /// The command that previews how to undo a restore.
+    /// The command that previews undoing the restore, or `None` if there is no restore to undo.
     pub undo_command: Option<String>,
-    /// The error of a dry run's preflight, to be shown after the report.
+    /// The error from the preflight checks of a dry run. The caller shows it after the report.
     pub failure: Option<Error>,
-    /// The same as a warning, for a run that only diagnoses.
+    /// The error from the preflight checks as a warning, if the run is not a dry run.
     pub warning: Option<Notice>,
 }
 
-/// Diagnoses this host, and runs the recovery if the request says so.
+/// Diagnoses this host, and runs the recovery if the request's mode is [`Mode::Execute`].
 ///
 /// # Errors
-/// Fails if the host cannot be examined, or if an executed step fails. The journal then allows the
-/// same request to continue.
+/// Returns an error if the host cannot be examined, or if a step of the recovery fails. After a
+/// failed step, repeating the request resumes the recovery from the journal.
 pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Error> {
     run_with_diagnosis(request, context).await.map(|(outcome, _)| outcome)
 }
 
-/// Like [`run`], but also returns the diagnosis, of which the report has only the code.
+/// Like [`run`], but also returns the diagnosis as a [`Situation`]. The report contains only the
+/// code of the diagnosis.
 ///
 /// # Errors
-/// Those of [`run`].
+/// Returns the same errors as [`run`].
 pub async fn run_with_diagnosis(
     request: &Request,
     context: &Context<'_>,
@@ -116,7 +117,7 @@ pub async fn run_with_diagnosis(
     let facts = Box::pin(probe::probe(request, context, &recovery)).await?;
     let plan = plan::plan(request, &facts)?;
     let situation = plan.situation;
-    let report = findings::report(&facts, situation);
+    let report = findings::build_report(&facts, situation);
 
     let is_supported =
         facts.host.is_some() || matches!(plan.task, Task::RestoreFiles | Task::ReclaimSpace);
@@ -128,7 +129,9 @@ pub async fn run_with_diagnosis(
         return Ok((outcome, situation));
     }
 
-    report.found.iter().for_each(|finding| (context.on_event)(Event::Info(finding)));
+    for finding in &report.found {
+        (context.on_event)(Event::Info(finding));
+    }
     for name in &request.give_up {
         context.notify(&NoticeKind::RecoverFenceHost.with(format!(
             "keep {name} off the network until you can run `etcdr recover` on it. With its old \
@@ -140,7 +143,7 @@ pub async fn run_with_diagnosis(
         Task::Continue(journal) => !matches!(journal.origin, Origin::Cluster(_)),
         task => matches!(task, Task::Restore(_)),
     };
-    let steps = Steps::start(context.on_event);
+    let steps = StepRecorder::start(context.on_event);
     let execution =
         Execution { request, context, facts: &facts, recovery: &recovery, steps, report };
     let report = Box::pin(execution.run(plan.task)).await.inspect_err(|_| {
@@ -166,7 +169,8 @@ pub async fn run_with_diagnosis(
     Ok((outcome, situation))
 }
 
-/// Runs the preflight, and completes the report with the commands to run next.
+/// Runs the preflight checks without executing the plan, and adds the commands to run next to the
+/// report.
 async fn preview(
     request: &Request,
     context: &Context<'_>,
@@ -185,28 +189,32 @@ async fn preview(
     }
 
     if let Task::Restore(sources) = &plan.task {
-        report.moments = facts.backups.offered();
-        report.survivors = findings::local_databases(facts);
-        let is_named = request.action != Action::Recover;
-        let source = sources.first().filter(|_| plan.objection.is_none() || is_dry_run || is_named);
+        report.moments = facts.backups.offered_points();
+        report.survivors = findings::describe_local_databases(facts);
+        let is_source_explicit = request.action != Action::Recover;
+        let shows_source = plan.objection.is_none() || is_dry_run || is_source_explicit;
+        let source = sources.first().filter(|_| shows_source);
         report.found.extend(source.map(|source| findings::describe_source(facts, source)));
-        report.source = source.map(|source: &Source| source.report(facts));
+        report.source = source.map(|source: &RestoreSource| source.report(facts));
     }
+
     if is_dry_run && facts.host.is_some() {
-        report.plan = instructions::steps(facts, &plan.task);
+        report.plan = instructions::dry_run_steps(facts, &plan.task);
     }
 
     report.instructions = match plan.objection {
         Some(Objection::WrongRemedy) => Adviser { request, facts }.advise(plan.situation),
-        Some(Objection::ChoiceRequired(doubt)) => instructions::to_choose(request, facts, doubt),
+        Some(Objection::ChoiceRequired(reason)) => {
+            instructions::for_source_choice(request, facts, reason)
+        }
         None if failure.is_some() => Vec::new(),
-        None => instructions::to_run(request, facts, &plan),
+        None => instructions::for_plan(request, facts, &plan),
     };
     if plan.objection.is_some() {
         report.instead = report.instructions.first().map(instead);
     } else if facts.host.is_none() {
-        let here = report.instructions.iter().filter(|step| step.host.is_some());
-        report.next = here.flat_map(|step| step.commands.clone()).collect();
+        let host_steps = report.instructions.iter().filter(|step| step.host.is_some());
+        report.next = host_steps.flat_map(|step| step.commands.clone()).collect();
     }
 
     let is_blocked = plan.objection.is_some() || failure.is_some();
@@ -219,6 +227,7 @@ async fn preview(
     Outcome { report, code, is_executed: false, undo_command: None, failure, warning }
 }
 
+/// Converts an instruction into the alternative that the report recommends instead of the plan.
 fn instead(instruction: &RecoverInstruction) -> Instead {
     Instead { why: instruction.why.clone(), command: instruction.commands.join(" && ") }
 }

@@ -1,7 +1,7 @@
-//! etcd's own settings, as a person wrote them, and the command line that follows from them.
+//! Validates the etcd settings that the operator configured, and builds etcd's command line.
 //!
-//! With a configuration file etcd ignores its flags, and so a file is written anew with what the
-//! node decides. What would make two clusters out of one is refused.
+//! etcd ignores its flags if it has a configuration file. In that case, the supervisor writes a new
+//! file that includes its own settings. Settings that could split the cluster in two are rejected.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::config::{FlagValue, Problem};
 use serde_json::{Map, Value};
 
-/// What a node does not let etcd do.
-const REFUSED: [(&str, &str); 6] = [
+/// The etcd settings that the supervisor rejects, each with the reason or the alternative.
+const FORBIDDEN_SETTINGS: [(&str, &str); 6] = [
     ("config-file", "set node.config_file instead"),
     ("force-new-cluster", "it would create a second cluster from one member's data"),
     ("initial-cluster-state", "the supervisor sets it automatically"),
@@ -20,56 +20,61 @@ const REFUSED: [(&str, &str); 6] = [
 ];
 
 const INITIAL_CLUSTER: &str = "initial-cluster";
-const INITIAL_TOKEN: &str = "initial-cluster-token";
-const INITIAL_STATE: &str = "initial-cluster-state";
+const INITIAL_CLUSTER_TOKEN: &str = "initial-cluster-token";
+const INITIAL_CLUSTER_STATE: &str = "initial-cluster-state";
 
-/// Settings of one etcd member.
+/// The validated settings of one etcd member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EtcdSettings {
     values: Map<String, Value>,
-    from_file: bool,
+    /// `true` if the settings came from a configuration file rather than from flags.
+    uses_config_file: bool,
     data_dir: PathBuf,
 }
 
-/// How a member begins.
+/// The way in which a starting member finds or forms its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Formation {
-    /// It has data: they say which cluster it is of.
+    /// The member has existing data, which determines its cluster.
     Continued,
-    /// It is one of the first members of a new cluster.
+    /// The member is one of the initial members of a new cluster.
     New,
-    /// It joins a cluster with these members, itself among them: `a=URL,b=URL`.
+    /// The member joins an existing cluster. Contains the value of `--initial-cluster`, such as
+    /// `a=URL,b=URL`, which includes this member.
     Joining(String),
 }
 
-/// How etcd is started.
+/// The arguments and the configuration file with which etcd is started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandLine {
-    /// Its arguments.
+    /// The command-line arguments.
     pub args: Vec<String>,
-    /// Content of the file that they name, where they name one.
+    /// The content of the configuration file that `args` refers to, or `None` if etcd is started
+    /// with flags.
     pub file: Option<Vec<u8>>,
 }
 
 impl EtcdSettings {
-    /// Reads `node.flags`.
+    /// Creates the settings from the flags in `node.flags`.
     ///
     /// # Errors
-    /// Everything that a node cannot work with, with the path of its key.
+    /// Returns every setting that the supervisor cannot accept, each with its path in the
+    /// configuration.
     pub fn of_flags(flags: &BTreeMap<String, FlagValue>) -> Result<Self, Vec<Problem>> {
-        let value = |value: &FlagValue| match value {
+        let to_json = |value: &FlagValue| match value {
             FlagValue::Switch(value) => Value::from(*value),
             FlagValue::Number(value) => Value::from(*value),
             FlagValue::Text(value) => Value::from(value.as_str()),
         };
-        let values = flags.iter().map(|(name, one)| (name.clone(), value(one))).collect();
+        let values = flags.iter().map(|(name, value)| (name.clone(), to_json(value))).collect();
         Self::new(values, false, "node.flags.")
     }
 
-    /// Reads etcd's configuration file.
+    /// Creates the settings from the parsed content of etcd's configuration file.
     ///
     /// # Errors
-    /// As [`EtcdSettings::of_flags`].
+    /// Returns the same problems as [`EtcdSettings::of_flags`], or a problem if the document is not
+    /// a mapping.
     pub fn of_file(document: Value) -> Result<Self, Vec<Problem>> {
         match document {
             Value::Object(values) => Self::new(values, true, "node.config_file: "),
@@ -77,61 +82,75 @@ impl EtcdSettings {
         }
     }
 
-    fn new(values: Map<String, Value>, from_file: bool, at: &str) -> Result<Self, Vec<Problem>> {
+    /// Validates `values`. The path of each reported problem starts with `path_prefix`.
+    fn new(
+        values: Map<String, Value>,
+        uses_config_file: bool,
+        path_prefix: &str,
+    ) -> Result<Self, Vec<Problem>> {
         let mut problems = Vec::new();
-        for (name, why) in REFUSED {
-            let set = values.get(name).is_some_and(|value| !is_off(value));
-            if set {
+        for (name, reason) in FORBIDDEN_SETTINGS {
+            let is_set = values.get(name).is_some_and(|value| !is_disabled(value));
+            if is_set {
                 problems.push(Problem::new(
-                    format!("{at}{name}"),
-                    format!("remove this setting: {why}"),
+                    format!("{path_prefix}{name}"),
+                    format!("remove this setting: {reason}"),
                 ));
             }
         }
-        let strict = "strict-reconfig-check";
-        if values.get(strict).is_some_and(is_off) {
-            let why = "must stay enabled, because it prevents membership changes that would cause \
-                       a loss of quorum";
-            problems.push(Problem::new(format!("{at}{strict}"), why));
+
+        let strict_check = "strict-reconfig-check";
+        if values.get(strict_check).is_some_and(is_disabled) {
+            let reason = "must stay enabled, because it prevents membership changes that would \
+                          cause a loss of quorum";
+            problems.push(Problem::new(format!("{path_prefix}{strict_check}"), reason));
         }
-        let data_dir = values.get("data-dir").map(text).unwrap_or_default();
+
+        let data_dir = values.get("data-dir").map(value_to_string).unwrap_or_default();
         let data_dir = PathBuf::from(data_dir);
         if !data_dir.is_absolute() {
-            let why = "must be set to an absolute path, such as /var/lib/etcd";
-            problems.push(Problem::new(format!("{at}data-dir"), why));
+            let reason = "must be set to an absolute path, such as /var/lib/etcd";
+            problems.push(Problem::new(format!("{path_prefix}data-dir"), reason));
         }
-        if problems.is_empty() { Ok(Self { values, from_file, data_dir }) } else { Err(problems) }
+
+        if problems.is_empty() {
+            Ok(Self { values, uses_config_file, data_dir })
+        } else {
+            Err(problems)
+        }
     }
 
+    /// Returns the value of a setting as text, or `None` if the setting is missing or empty.
     fn get(&self, name: &str) -> Option<String> {
-        self.values.get(name).map(text).filter(|text| !text.is_empty())
+        self.values.get(name).map(value_to_string).filter(|text| !text.is_empty())
     }
 
-    /// Name of the member.
+    /// Returns the name of the member, or etcd's default name if none is set.
     #[must_use]
     pub fn name(&self) -> String {
         self.get("name").unwrap_or_else(|| "default".to_owned())
     }
 
-    /// Its data directory.
+    /// Returns the member's data directory.
     #[must_use]
     pub fn data_dir(&self) -> &Path {
         &self.data_dir
     }
 
-    /// Its log, where that is outside.
+    /// Returns the dedicated WAL directory, or `None` if the WAL is in the data directory.
     #[must_use]
     pub fn wal_dir(&self) -> Option<PathBuf> {
         self.get("wal-dir").map(PathBuf::from)
     }
 
-    /// Where its peers reach it, sorted.
+    /// Returns the member's peer URLs in sorted order, or etcd's default URL if none are set.
     #[must_use]
     pub fn peer_urls(&self) -> Vec<String> {
         self.advertised().unwrap_or_else(|| vec!["http://localhost:2380".to_owned()])
     }
 
-    /// The same, where the settings say it.
+    /// Returns the URLs in `initial-advertise-peer-urls` in sorted order, or `None` if none are
+    /// set.
     #[must_use]
     pub fn advertised(&self) -> Option<Vec<String>> {
         let mut urls = self.urls("initial-advertise-peer-urls");
@@ -139,57 +158,66 @@ impl EtcdSettings {
         (!urls.is_empty()).then_some(urls)
     }
 
-    /// Where it listens, as far as the settings say it.
+    /// Returns the client, peer and metrics URLs that etcd is configured to listen on. etcd's
+    /// defaults are not included.
     #[must_use]
     pub fn listens(&self) -> Vec<String> {
         let flags = ["listen-client-urls", "listen-peer-urls", "listen-metrics-urls"];
         flags.iter().flat_map(|flag| self.urls(flag)).collect()
     }
 
+    /// Returns the URLs in a comma-separated setting.
     fn urls(&self, name: &str) -> Vec<String> {
         let urls = self.get(name).unwrap_or_default();
         let urls = urls.split(',').map(|url| url.trim().to_owned());
         urls.filter(|url| !url.is_empty()).collect()
     }
 
-    /// How the member is started. `file` is where the content of a configuration file goes.
+    /// Builds the command line that starts the member. If the settings came from a configuration
+    /// file, the caller must write the returned file content to `file`.
     #[must_use]
     pub fn command_line(&self, formation: &Formation, file: &Path) -> CommandLine {
         let mut values = self.values.clone();
-        let mut decided = |name: &str, value: Option<&str>| {
+        let mut override_setting = |name: &str, value: Option<&str>| {
             values.remove(name);
             values.extend(value.map(|value| (name.to_owned(), Value::from(value))));
         };
+
         match formation {
-            // etcd reads neither where there are data.
+            // etcd ignores these settings if the member already has data.
             Formation::Continued => {
-                decided(INITIAL_CLUSTER, None);
-                decided(INITIAL_TOKEN, None);
-                decided(INITIAL_STATE, None);
+                override_setting(INITIAL_CLUSTER, None);
+                override_setting(INITIAL_CLUSTER_TOKEN, None);
+                override_setting(INITIAL_CLUSTER_STATE, None);
             }
-            Formation::New => decided(INITIAL_STATE, Some("new")),
+            Formation::New => override_setting(INITIAL_CLUSTER_STATE, Some("new")),
             Formation::Joining(members) => {
-                decided(INITIAL_CLUSTER, Some(members));
-                decided(INITIAL_STATE, Some("existing"));
+                override_setting(INITIAL_CLUSTER, Some(members));
+                override_setting(INITIAL_CLUSTER_STATE, Some("existing"));
             }
         }
-        if self.from_file {
+
+        if self.uses_config_file {
             let mut json = serde_json::to_vec_pretty(&values).unwrap_or_default();
             json.push(b'\n');
             let args = vec![format!("--config-file={}", file.display())];
             return CommandLine { args, file: Some(json) };
         }
-        let args = values.iter().map(|(name, value)| format!("--{name}={}", text(value)));
+
+        let args =
+            values.iter().map(|(name, value)| format!("--{name}={}", value_to_string(value)));
         CommandLine { args: args.collect(), file: None }
     }
 }
 
-fn is_off(value: &Value) -> bool {
+/// Returns `true` if a setting is null, false or empty.
+fn is_disabled(value: &Value) -> bool {
     matches!(value, Value::Null | Value::Bool(false))
         || value.as_str().is_some_and(|text| text.is_empty() || text == "false")
 }
 
-fn text(value: &Value) -> String {
+/// Formats a setting as a flag value, without JSON quotes around strings.
+fn value_to_string(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
@@ -199,15 +227,16 @@ mod tests {
 
     use super::*;
 
-    fn settings(document: Value) -> Result<EtcdSettings, Vec<Problem>> {
+    fn parse_settings(document: Value) -> Result<EtcdSettings, Vec<Problem>> {
         EtcdSettings::of_file(document)
     }
 
     #[test]
-    fn what_would_split_a_cluster_is_refused_by_name() {
-        let good = json!({"name": "a", "data-dir": "/d", "force-new-cluster": false});
-        assert!(settings(good.clone()).is_ok());
-        let bad = [
+    fn unsafe_settings_are_rejected_by_name() {
+        let valid = json!({"name": "a", "data-dir": "/d", "force-new-cluster": false});
+        assert!(parse_settings(valid.clone()).is_ok());
+
+        let invalid = [
             ("force-new-cluster", json!(true)),
             ("initial-cluster-state", json!("new")),
             ("strict-reconfig-check", json!(false)),
@@ -216,21 +245,23 @@ mod tests {
             ("data-dir", json!("relative")),
             ("data-dir", json!(null)),
         ];
-        for (name, value) in bad {
-            let mut document = good.clone();
+        for (name, value) in invalid {
+            let mut document = valid.clone();
             document[name] = value;
-            let problems = settings(document).unwrap_err();
+            let problems = parse_settings(document).unwrap_err();
             assert!(problems[0].path.ends_with(name), "{name}: {problems:?}");
         }
     }
 
     #[test]
-    fn the_node_decides_how_a_member_begins() {
+    fn command_line_overrides_initial_cluster_settings() {
         let document = json!({
             "name": "a", "data-dir": "/d", "initial-cluster": "a=http://a:2380",
             "client-transport-security": {"cert-file": "/c"},
         });
-        let (file, member) = (Path::new("/s/etcd.json"), settings(document).unwrap());
+        let file = Path::new("/s/etcd.json");
+        let member = parse_settings(document).unwrap();
+
         let joining = Formation::Joining("a=http://a:2380,b=http://b:2380".to_owned());
         let line = member.command_line(&joining, file);
         assert_eq!(line.args, ["--config-file=/s/etcd.json"]);
@@ -238,6 +269,7 @@ mod tests {
         assert_eq!(written["initial-cluster-state"], "existing");
         assert_eq!(written["initial-cluster"], "a=http://a:2380,b=http://b:2380");
         assert_eq!(written["client-transport-security"]["cert-file"], "/c");
+
         let flags = [
             ("data-dir", FlagValue::Text("/d".to_owned())),
             ("initial-cluster", FlagValue::Text("a=http://a:2380".to_owned())),

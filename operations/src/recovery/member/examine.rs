@@ -1,7 +1,8 @@
-//! Whether a member can be started on its data directory.
+//! Checks whether a member can be started on its data directory.
 //!
-//! Only what was looked at and found wrong is damaged, and only what is provably gone is lost. What
-//! could not be looked at is neither: a person, or time, may change it.
+//! Data is reported as corrupt only if a check found an error, and as lost only if it is certainly
+//! gone. Data that could not be examined is neither, because the cause may be temporary or the
+//! operator may fix it.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -18,85 +19,90 @@ use etcdr_schemas::{
 use super::etcd_settings::EtcdSettings;
 use super::record::{Disk, MemberRecord};
 
-/// The file beside the data that says which disk this is.
-const MARK: &str = ".etcdr-disk";
+/// The name of the marker file in the data directory that identifies its disk.
+const DISK_MARKER_FILE: &str = ".etcdr-disk";
 
-const COMPARE: &str = "Compare the members with `etcdctl endpoint hashkv --cluster`. If only this \
-                       member differs, run `etcdr node replace` to rebuild it from the other \
-                       members.";
+const COMPARE_MEMBERS_ADVICE: &str = "Compare the members with `etcdctl endpoint hashkv \
+    --cluster`. If only this member differs, run `etcdr node replace` to rebuild it from the \
+    other members.";
 
-/// What became of a member's data.
+/// The result of examining a member's data directory.
 #[derive(Debug)]
 pub enum Condition {
-    /// There are none, and there never were.
+    /// There is no data, and this host has no record of an earlier member.
     Fresh,
-    /// A member can be started on them.
+    /// The data is intact, and the member can be started on it.
     Sound {
-        /// What a person must know all the same.
+        /// A finding that the operator should see, although it does not prevent the start.
         remark: Option<Finding>,
     },
-    /// They are gone.
+    /// The data existed, but is gone. Contains a description.
     Lost(String),
-    /// They are there and cannot be used.
+    /// The data exists, but is corrupt. Contains a description.
     Damaged(String),
-    /// They are sound, and those of another member.
+    /// The data is intact, but belongs to a different member.
     Foreign {
-        /// That member.
+        /// The ID of the member that the data belongs to.
         member: MemberId,
-        /// Its cluster.
+        /// The ID of the cluster that the data belongs to.
         cluster: ClusterId,
-        /// The same in words.
+        /// A description of the mismatch.
         why: String,
     },
-    /// That could not be found out, or a person must decide.
+    /// The data could not be examined, or the operator must decide how to proceed.
     Unchecked {
-        /// Why.
+        /// A description of the problem.
         why: String,
-        /// What to do.
+        /// The advice for the operator, as plain text.
         next: String,
-        /// The parts of `next`; empty if it is plain text.
+        /// The advice in `next`, split into text and commands. Empty if the advice is only text.
         next_parts: Vec<MessagePart>,
     },
 }
 
-/// What a data directory is compared with.
+/// The inputs for examining a member's data directory.
 pub struct Examination<'a> {
-    /// etcd's settings.
+    /// The etcd settings, which specify the data directory and the WAL directory.
     pub settings: &'a EtcdSettings,
-    /// What this machine remembers.
+    /// This host's record of its member, or `None` if no member has run here.
     pub record: Option<&'a MemberRecord>,
-    /// Version of the etcd that is to be started.
+    /// The version of the etcd binary that will be started.
     pub etcd: EtcdVersion,
-    /// Follows a check of every page; `None`: only what etcd reads when it starts is checked.
+    /// The progress reporter for a check of every database page. With `None`, only the data that
+    /// etcd reads at startup is checked.
     pub pages: Option<&'a dyn Progress>,
 }
 
-fn unchecked(why: impl Into<String>, next: impl Into<Message>) -> Condition {
-    let (next, next_parts) = next.into().into_fields();
-    Condition::Unchecked { why: why.into(), next, next_parts }
+/// Builds a [`Condition::Unchecked`] from a description of the problem and advice.
+fn unchecked(reason: impl Into<String>, advice: impl Into<Message>) -> Condition {
+    let (next, next_parts) = advice.into().into_fields();
+    Condition::Unchecked { why: reason.into(), next, next_parts }
 }
 
 impl Examination<'_> {
-    /// Looks at the directory.
+    /// Examines the data directory, and returns its condition.
     #[must_use]
     pub fn run(&self) -> Condition {
         let dir = self.settings.data_dir();
         match dir.join("member").symlink_metadata() {
-            Err(error) if error.kind() == ErrorKind::NotFound => return self.absent(),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return self.classify_missing_data();
+            }
             Err(error) => {
-                let why = format!("cannot access {}: {error}", dir.display());
+                let reason = format!("cannot access {}: {error}", dir.display());
                 return unchecked(
-                    why,
+                    reason,
                     "Check the owner, permissions and mount of the data directory.",
                 );
             }
             Ok(_) => {}
         }
+
         match data_dir::is_in_use(dir) {
             Ok(false) => {}
             Ok(true) => {
-                let why = format!("another etcd process is using {}", dir.display());
-                return unchecked(why, "Stop that process. The supervisor starts etcd itself.");
+                let reason = format!("another etcd process is using {}", dir.display());
+                return unchecked(reason, "Stop that process. The supervisor starts etcd itself.");
             }
             Err(error) => {
                 return unchecked(
@@ -105,14 +111,15 @@ impl Examination<'_> {
                 );
             }
         }
-        let wal = self.settings.wal_dir();
-        let found = match self.pages {
-            Some(progress) => data_dir::data_dir(dir, wal.as_deref(), progress),
-            None => data_dir::data_dir_quickly(dir, wal.as_deref()),
+
+        let wal_dir = self.settings.wal_dir();
+        let result = match self.pages {
+            Some(progress) => data_dir::data_dir(dir, wal_dir.as_deref(), progress),
+            None => data_dir::data_dir_quickly(dir, wal_dir.as_deref()),
         };
-        match found {
-            Ok(found) => self.judge(found),
-            Err(error) if is_damage(&error) => Condition::Damaged(error.to_string()),
+        match result {
+            Ok(checked) => self.classify_data(checked),
+            Err(error) if is_corruption(&error) => Condition::Damaged(error.to_string()),
             Err(error) => unchecked(
                 error.to_string(),
                 "Check that the data directory and the WAL are mounted and readable.",
@@ -120,16 +127,21 @@ impl Examination<'_> {
         }
     }
 
-    /// The data are not there: were they ever, and is it their disk that is looked at?
-    fn absent(&self) -> Condition {
+    /// Classifies a data directory that has no `member` directory. The data is lost only if a
+    /// member has run here before and its original disk is mounted.
+    fn classify_missing_data(&self) -> Condition {
         let Some(record) = self.record else { return Condition::Fresh };
         let dir = self.settings.data_dir();
-        let marked = fs::read_to_string(dir.join(MARK)).is_ok_and(|id| id.trim() == record.disk.id);
-        let here = file_system(dir);
-        if marked || here == Some(record.disk.file_system) {
-            let (member, dir) = (record.member_id, dir.display());
+
+        let has_marker = fs::read_to_string(dir.join(DISK_MARKER_FILE))
+            .is_ok_and(|id| id.trim() == record.disk.id);
+        let current_file_system = file_system_id(dir);
+        if has_marker || current_file_system == Some(record.disk.file_system) {
+            let member = record.member_id;
+            let dir = dir.display();
             return Condition::Lost(format!("the data of member {member} is missing from {dir}"));
         }
+
         unchecked(
             format!("{} is not on the disk that previously held this member's data", dir.display()),
             message![
@@ -140,84 +152,103 @@ impl Examination<'_> {
         )
     }
 
-    fn judge(&self, found: DataDir) -> Condition {
-        let minds = |one: &&Finding| {
-            one.severity == Severity::Damage
-                && !(one.code == findings::SNAP_MISSING.code && begins_with_log(self.etcd))
+    /// Classifies a data directory from the findings of its check, the member record and the etcd
+    /// version.
+    fn classify_data(&self, checked: DataDir) -> Condition {
+        let prevents_start = |finding: &&Finding| {
+            finding.severity == Severity::Damage
+                && !(finding.code == findings::SNAP_MISSING.code
+                    && starts_without_raft_snapshot(self.etcd))
         };
-        if let Some(damage) = found.findings.iter().find(minds) {
-            return Condition::Damaged(format!("{}: {}", damage.place, damage.message));
+        if let Some(corruption) = checked.findings.iter().find(prevents_start) {
+            return Condition::Damaged(format!("{}: {}", corruption.place, corruption.message));
         }
+
         if let Some(record) = self.record
-            && (record.member_id, record.cluster_id) != (found.member, found.cluster)
+            && (record.member_id, record.cluster_id) != (checked.member, checked.cluster)
         {
-            let why = format!(
+            let reason = format!(
                 "the data directory belongs to member {} of cluster {}, not to member {} of \
                  cluster {}",
-                found.member, found.cluster, record.member_id, record.cluster_id
+                checked.member, checked.cluster, record.member_id, record.cluster_id
             );
-            return Condition::Foreign { member: found.member, cluster: found.cluster, why };
+            return Condition::Foreign {
+                member: checked.member,
+                cluster: checked.cluster,
+                why: reason,
+            };
         }
-        let differ = found.findings.iter().find(|one| one.code == findings::MEMBERS_DIFFER.code);
-        if let Some(differ) = differ
-            && reads_database(self.etcd)
-            && !found.cluster_version.is_some_and(reads_database)
+
+        let members_mismatch =
+            checked.findings.iter().find(|finding| finding.code == findings::MEMBERS_DIFFER.code);
+        if let Some(members_mismatch) = members_mismatch
+            && reads_members_from_database(self.etcd)
+            && !checked.cluster_version.is_some_and(reads_members_from_database)
         {
-            let (etcd, what) = (self.etcd, &differ.message);
-            let why = format!("etcd {etcd} would start with the wrong member list: {what}");
-            return unchecked(why, differ.advice.clone());
+            let etcd = self.etcd;
+            let details = &members_mismatch.message;
+            let reason = format!("etcd {etcd} would start with the wrong member list: {details}");
+            return unchecked(reason, members_mismatch.advice.clone());
         }
-        let version = found.cluster_version;
-        let sound = Condition::Sound { remark: remark(found) };
-        let Some(data) = version else { return sound };
-        match self.unfit(data) {
+
+        let cluster_version = checked.cluster_version;
+        let intact = Condition::Sound { remark: non_fatal_finding(checked) };
+        let Some(data_version) = cluster_version else { return intact };
+        match self.version_conflict(data_version) {
             Some(rule) => unchecked(
-                format!("etcd {} cannot start on data from version {data}: {rule}", self.etcd),
-                format!("Install etcd 3.{} or the next minor version.", data.minor),
+                format!(
+                    "etcd {} cannot start on data from version {data_version}: {rule}",
+                    self.etcd
+                ),
+                format!("Install etcd 3.{} or the next minor version.", data_version.minor),
             ),
-            None => sound,
+            None => intact,
         }
     }
 
-    /// The rule that the etcd at hand breaks on data of this version.
-    fn unfit(&self, data: EtcdVersion) -> Option<&'static str> {
-        let (etcd, data) = ((self.etcd.major, self.etcd.minor), (data.major, data.minor));
-        match () {
-            () if etcd < data => Some("etcd does not downgrade data automatically"),
-            () if etcd.0 != data.0 || etcd.1 > data.1 + 1 => {
-                Some("upgrades cannot skip a minor version")
-            }
-            () => None,
+    /// Returns the reason why this etcd version cannot start on data from `data_version`, or `None`
+    /// if it can.
+    fn version_conflict(&self, data_version: EtcdVersion) -> Option<&'static str> {
+        let etcd = self.etcd;
+        if (etcd.major, etcd.minor) < (data_version.major, data_version.minor) {
+            Some("etcd does not downgrade data automatically")
+        } else if etcd.major != data_version.major || etcd.minor > data_version.minor + 1 {
+            Some("upgrades cannot skip a minor version")
+        } else {
+            None
         }
     }
 }
 
-/// What is said of sound data. A row that etcd cannot have written is no reason to keep the member
-/// down: etcd serves it, and after a power cut all members would stay down that have it from one
-/// snapshot.
-fn remark(found: DataDir) -> Option<Finding> {
-    let DataDir { findings, rows, .. } = found;
+/// Returns the first warning about a usable data directory, or else its first invalid record.
+///
+/// A record that etcd cannot have written does not prevent the start. etcd serves such a record,
+/// and if all members got it from one snapshot, they would all stay down after a power failure.
+fn non_fatal_finding(checked: DataDir) -> Option<Finding> {
+    let DataDir { findings, rows, .. } = checked;
     let warning = findings.into_iter().find(|finding| finding.severity == Severity::Warning);
     warning.or_else(|| {
         let first = rows.into_iter().find(|finding| finding.severity == Severity::Damage)?;
         let message = format!("the member has invalid data at {}: {}", first.place, first.message);
         let commands = vec![Subcommand::NodeReplace.command()];
-        Some(Finding { message, advice: COMPARE.to_owned(), commands, ..first })
+        Some(Finding { message, advice: COMPARE_MEMBERS_ADVICE.to_owned(), commands, ..first })
     })
 }
 
-/// Whether this etcd takes the members of its cluster from the database, and not from the log.
-const fn reads_database(version: EtcdVersion) -> bool {
+/// Returns `true` if this etcd version reads the member list from the database rather than from the
+/// WAL.
+const fn reads_members_from_database(version: EtcdVersion) -> bool {
     version.major > 3 || version.minor >= 6
 }
 
-/// Whether this etcd reads no raft snapshot when it starts: the log names one, and that is enough.
-const fn begins_with_log(version: EtcdVersion) -> bool {
+/// Returns `true` if this etcd version does not read a Raft snapshot file at startup. The snapshot
+/// record in the WAL is enough.
+const fn starts_without_raft_snapshot(version: EtcdVersion) -> bool {
     version.major > 3 || version.minor >= 7
 }
 
-/// Errors that say that something is missing or damaged, and not that it could not be read.
-fn is_damage(error: &EngineError) -> bool {
+/// Returns `true` if the error means that a file is missing or corrupt, rather than unreadable.
+fn is_corruption(error: &EngineError) -> bool {
     match error {
         EngineError::Wal { .. } | EngineError::Snap { .. } => true,
         EngineError::Local { source, .. } => source.kind() == ErrorKind::NotFound,
@@ -225,23 +256,25 @@ fn is_damage(error: &EngineError) -> bool {
     }
 }
 
-/// Marks the disk of a data directory, which exists, and gives how it is recognised.
+/// Writes a marker file into an existing data directory, and returns the identifiers of its disk.
+/// If the directory already has a marker, the existing ID is kept instead of `id`.
 ///
 /// # Errors
-/// When the mark cannot be written.
+/// Returns an error if the marker file cannot be written.
 pub fn mark(data_dir: &Path, id: &str) -> std::io::Result<Disk> {
-    let file = data_dir.join(MARK);
-    let known = fs::read_to_string(&file).map(|text| text.trim().to_owned()).unwrap_or_default();
-    let id = if known.is_empty() { id.to_owned() } else { known };
-    fs::write(&file, format!("{id}\n"))?;
-    Ok(Disk { id, file_system: file_system(data_dir).unwrap_or_default() })
+    let marker_path = data_dir.join(DISK_MARKER_FILE);
+    let existing_id =
+        fs::read_to_string(&marker_path).map(|text| text.trim().to_owned()).unwrap_or_default();
+    let id = if existing_id.is_empty() { id.to_owned() } else { existing_id };
+    fs::write(&marker_path, format!("{id}\n"))?;
+    Ok(Disk { id, file_system: file_system_id(data_dir).unwrap_or_default() })
 }
 
-/// The number of the file system that a path is on, or would be on.
-fn file_system(path: &Path) -> Option<u64> {
-    let mut place: PathBuf = path.to_owned();
-    while !place.exists() {
-        place = place.parent()?.to_owned();
+/// Returns the ID of the file system that contains `path`, or that would contain it if it existed.
+fn file_system_id(path: &Path) -> Option<u64> {
+    let mut ancestor: PathBuf = path.to_owned();
+    while !ancestor.exists() {
+        ancestor = ancestor.parent()?.to_owned();
     }
-    local::file_system_id(&place).ok()
+    local::file_system_id(&ancestor).ok()
 }

@@ -1,11 +1,11 @@
-//! How a member that has lost its data comes back: as a new one, and only while the others have
-//! quorum after each step.
+//! Rejoins a member that has lost its data as a new member, but only if the other members keep
+//! their quorum after each step.
 //!
 //! ```text
 //! remove the old member -> add a learner -> start it empty -> promote it when it has caught up
 //! ```
-//! Each step is decided anew from the list of members, so that a node that is killed goes on where
-//! it was.
+//! Each step is derived from the current member list, so a supervisor that is killed resumes where
+//! it stopped.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,87 +16,87 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};
 use futures_util::future::join_all;
 
-/// Longest wait for one member.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// Most endpoints that are asked.
-const MAX_ASKED: usize = 32;
+/// The maximum time to wait for a response from one member.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of endpoints or members to query.
+const MAX_QUERIED_MEMBERS: usize = 32;
 
-/// The member that comes back.
+/// A member that has lost its data and is rejoining its cluster.
 #[derive(Debug, Clone)]
 pub struct Returning {
-    /// Its name.
+    /// The name of the member.
     pub name: String,
-    /// Where its peers reach it, sorted.
+    /// The peer URLs of the member, sorted.
     pub peer_urls: Vec<String>,
-    /// The member that it was, where that is known.
+    /// The ID that the member had before it lost its data, or `None` if that ID is unknown.
     pub lost: Option<MemberId>,
-    /// Its cluster, where that is known.
+    /// The ID of the member's cluster, or `None` if it is unknown.
     pub cluster_id: Option<ClusterId>,
 }
 
-/// What the others say.
+/// The cluster's membership as reported by the other members, with a client for changing it.
 #[derive(Debug)]
 pub struct Others {
-    /// How members are reached.
+    /// The connection options, which are reused for each member's endpoint.
     connect: ConnectOptions,
     client: Client,
     cluster_id: ClusterId,
     leader: Option<MemberId>,
     members: Vec<Member>,
-    /// Those that answer and know a leader.
+    /// The members that respond and report a leader.
     serving: BTreeSet<MemberId>,
 }
 
-/// The next step.
+/// A step in the process of rejoining a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// The old member is removed.
+    /// Remove the old member, which has this ID.
     Remove(MemberId),
-    /// A new one is added that does not vote yet.
+    /// Add the new member as a learner.
     Add,
-    /// It is started with an empty data directory and these members: `a=URL,b=URL`.
+    /// Start the new member with an empty data directory.
     Start {
-        /// Its new id.
+        /// The ID of the new member.
         member: MemberId,
-        /// Its cluster.
+        /// The ID of the cluster.
         cluster: ClusterId,
-        /// All members, itself among them.
+        /// All members of the cluster, including the new one.
         members: Vec<Member>,
-        /// The value of `--initial-cluster`.
+        /// The value of `--initial-cluster`, such as `a=URL,b=URL`.
         initial_cluster: String,
     },
 }
 
-/// Why there is no next step now.
+/// The reason why a membership change is not possible at present.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Obstacle {
-    /// No other member answers, or none knows a leader.
+    /// No other member responds, or none has a leader. Contains the last error message.
     NoCluster(String),
-    /// The cluster that answers is another one.
+    /// The members that respond belong to a different cluster, which has this ID.
     OtherCluster(ClusterId),
-    /// Too few of the others serve.
+    /// Too few of the other voting members are serving to keep a quorum.
     TooFew {
-        /// Voters that serve.
+        /// The number of voting members that are serving.
         serving: usize,
-        /// Voters that must.
+        /// The number of voting members that must be serving.
         needed: usize,
     },
-    /// It is the only member: its data were all that there was.
+    /// This is the only voting member, so there is no other copy of the data.
     Alone,
-    /// The member that is thought lost answers.
+    /// The member that was assumed to be lost still responds.
     Alive(MemberId),
-    /// The recorded member has another name or other URLs now.
+    /// The member with the recorded ID has a different name or different peer URLs.
     Changed(MemberId),
-    /// Another member has these peer URLs.
+    /// Another member already uses this host's peer URLs.
     UrlsTaken(MemberId),
-    /// Another member is just joining, and etcd takes one at a time.
+    /// Another member is joining, and etcd admits only one learner at a time.
     AnotherLearner(MemberId),
-    /// etcd refuses the step now.
+    /// etcd rejected the membership change. Contains the error message.
     Refused(String),
 }
 
 impl Obstacle {
-    /// Whether time may remove it.
+    /// Returns `true` if the obstacle may go away on its own, so that a retry can succeed.
     #[must_use]
     pub const fn passes(&self) -> bool {
         match self {
@@ -116,8 +116,8 @@ impl Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoCluster(why) => {
-                write!(f, "no other member can process a membership change: {why}")
+            Self::NoCluster(reason) => {
+                write!(f, "no other member can process a membership change: {reason}")
             }
             Self::OtherCluster(id) => {
                 write!(f, "the reachable members belong to a different cluster, {id}")
@@ -137,89 +137,106 @@ impl fmt::Display for Obstacle {
             }
             Self::UrlsTaken(id) => write!(f, "member {id} already uses this host's peer URLs"),
             Self::AnotherLearner(id) => write!(f, "learner {id} must be promoted or removed first"),
-            Self::Refused(why) => write!(f, "etcd rejected the membership change for now: {why}"),
+            Self::Refused(reason) => {
+                write!(f, "etcd rejected the membership change for now: {reason}")
+            }
         }
     }
 }
 
+/// Returns the number of members that form a majority of `voters`.
 const fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Decides the next step. `members` are all of the cluster, `serving` those that answer and know a
-/// leader.
+/// Returns the next step for the rejoining member `own`. `members` lists all members of the
+/// cluster, and `serving` contains those that respond and report a leader.
 ///
 /// # Errors
-/// What is in the way.
+/// Returns the [`Obstacle`] that prevents the next step.
 pub fn next_step(
     own: &Returning,
     cluster: ClusterId,
     members: &[Member],
     serving: &BTreeSet<MemberId>,
 ) -> Result<Step, Obstacle> {
-    if own.cluster_id.is_some_and(|known| known != cluster) {
+    if own.cluster_id.is_some_and(|expected| expected != cluster) {
         return Err(Obstacle::OtherCluster(cluster));
     }
-    let same_urls = |member: &Member| {
-        let mut urls = member.peer_urls.clone();
-        urls.sort();
-        urls == own.peer_urls
+
+    // Returns the number of voting members except `excluded`, and how many of them are serving.
+    let count_voters = |excluded: Option<MemberId>| {
+        let voters = members.iter().filter(|member| !member.learner && Some(member.id) != excluded);
+        let voter_ids: Vec<_> = voters.map(|member| member.id).collect();
+        let serving_voters = voter_ids.iter().filter(|id| serving.contains(id)).count();
+        (voter_ids.len(), serving_voters)
     };
-    let lost = own.lost.and_then(|lost| members.iter().find(|member| member.id == lost));
-    let others = |but: Option<MemberId>| {
-        let voters = members.iter().filter(|member| !member.learner && Some(member.id) != but);
-        let voters: Vec<_> = voters.map(|member| member.id).collect();
-        let serve = voters.iter().filter(|id| serving.contains(id)).count();
-        (voters.len(), serve)
-    };
+
+    // If the old member is still listed, it must be removed first.
+    let lost = own.lost.and_then(|lost_id| members.iter().find(|member| member.id == lost_id));
     if let Some(lost) = lost {
         if serving.contains(&lost.id) {
             return Err(Obstacle::Alive(lost.id));
         }
-        if !same_urls(lost) || !(lost.name.is_empty() || lost.name == own.name) {
+        if !has_peer_urls(lost, &own.peer_urls) || !(lost.name.is_empty() || lost.name == own.name)
+        {
             return Err(Obstacle::Changed(lost.id));
         }
-        let (left, serve) = others(Some(lost.id));
-        if left == 0 {
+
+        let (remaining_voters, serving_voters) = count_voters(Some(lost.id));
+        if remaining_voters == 0 {
             return Err(Obstacle::Alone);
         }
-        // Both the cluster that must agree to it, and the one that is left.
-        let voters = left + usize::from(!lost.learner);
-        let needed = quorum(voters).max(quorum(left));
-        return if serve >= needed {
+
+        // The cluster needs a quorum both to commit the removal and to keep serving afterward.
+        let current_voters = remaining_voters + usize::from(!lost.learner);
+        let needed = quorum(current_voters).max(quorum(remaining_voters));
+        return if serving_voters >= needed {
             Ok(Step::Remove(lost.id))
         } else {
-            Err(Obstacle::TooFew { serving: serve, needed })
+            Err(Obstacle::TooFew { serving: serving_voters, needed })
         };
     }
-    if let Some(ours) = members.iter().find(|member| same_urls(member)) {
-        return if ours.learner && ours.name.is_empty() {
+
+    // A learner without a name has been added, but has not started yet.
+    if let Some(listed) = members.iter().find(|member| has_peer_urls(member, &own.peer_urls)) {
+        return if listed.learner && listed.name.is_empty() {
             Ok(Step::Start {
-                member: ours.id,
+                member: listed.id,
                 cluster,
                 members: members.to_vec(),
-                initial_cluster: initial_cluster(members, ours.id, &own.name),
+                initial_cluster: initial_cluster(members, listed.id, &own.name),
             })
         } else {
-            Err(Obstacle::UrlsTaken(ours.id))
+            Err(Obstacle::UrlsTaken(listed.id))
         };
     }
-    if let Some(other) = members.iter().find(|member| member.learner) {
-        return Err(Obstacle::AnotherLearner(other.id));
+
+    if let Some(learner) = members.iter().find(|member| member.learner) {
+        return Err(Obstacle::AnotherLearner(learner.id));
     }
-    let (voters, serve) = others(None);
-    if serve >= quorum(voters) {
+
+    let (voters, serving_voters) = count_voters(None);
+    if serving_voters >= quorum(voters) {
         Ok(Step::Add)
     } else {
-        Err(Obstacle::TooFew { serving: serve, needed: quorum(voters) })
+        Err(Obstacle::TooFew { serving: serving_voters, needed: quorum(voters) })
     }
 }
 
-/// The value of `--initial-cluster`. Members that have not started have no name yet.
-fn initial_cluster(members: &[Member], own: MemberId, name: &str) -> String {
+/// Returns `true` if `member` has exactly the peer URLs in `sorted_urls`, in any order.
+fn has_peer_urls(member: &Member, sorted_urls: &[String]) -> bool {
+    let mut urls = member.peer_urls.clone();
+    urls.sort();
+    urls == sorted_urls
+}
+
+/// Builds the value of `--initial-cluster`. Other members that have not started have no name yet,
+/// so their ID is used instead.
+fn initial_cluster(members: &[Member], own_id: MemberId, own_name: &str) -> String {
     let pairs = members.iter().flat_map(|member| {
         let name = match member.name.as_str() {
-            _ if member.id == own => name.to_owned(),
+            _ if member.id == own_id => own_name.to_owned(),
             "" => member.id.to_string(),
             name => name.to_owned(),
         };
@@ -229,173 +246,186 @@ fn initial_cluster(members: &[Member], own: MemberId, name: &str) -> String {
 }
 
 impl Others {
-    /// Asks the other members, at these endpoints, who belongs to the cluster and who serves.
+    /// Reads the member list from the first of `endpoints` that has quorum, and checks which
+    /// members are serving. The member `own` is considered serving even if it reports no leader.
     ///
     /// # Errors
-    /// [`Obstacle::NoCluster`].
+    /// Returns [`Obstacle::NoCluster`] if no endpoint responds with a member list.
     pub async fn ask(
         connect: &ConnectOptions,
         endpoints: &[String],
         own: Option<MemberId>,
     ) -> Result<Self, Obstacle> {
-        let mut why = "this host has no record of any other member".to_owned();
-        for endpoint in endpoints.iter().take(MAX_ASKED) {
-            match Self::ask_one(&connect.at(endpoint), own).await {
+        let mut last_error = "this host has no record of any other member".to_owned();
+        for endpoint in endpoints.iter().take(MAX_QUERIED_MEMBERS) {
+            match Self::query_endpoint(&connect.at(endpoint), own).await {
                 Ok(others) => return Ok(others),
-                Err(error) => why = error.to_string(),
+                Err(error) => last_error = error.to_string(),
             }
         }
-        Err(Obstacle::NoCluster(why))
+        Err(Obstacle::NoCluster(last_error))
     }
 
-    async fn ask_one(connect: &ConnectOptions, own: Option<MemberId>) -> Result<Self, NodeError> {
-        let late = |_| NodeError::Timeout {
+    /// Reads the member list from one endpoint, and checks which members are serving.
+    async fn query_endpoint(
+        connect: &ConnectOptions,
+        own: Option<MemberId>,
+    ) -> Result<Self, NodeError> {
+        let timeout_error = |_| NodeError::Timeout {
             endpoint: connect.endpoint.clone(),
             call: "MemberList",
-            after: PATIENCE,
+            after: QUERY_TIMEOUT,
         };
-        let asked = async {
+        let query = async {
             let client = Client::connect(connect).await?;
             let status = client.status().await?;
-            // etcd 3.4 answers for the list from its memory: only a read shows that there is a
-            // leader.
+            // etcd 3.4 serves the member list from memory, so only a linearizable read shows that
+            // the cluster has a leader.
             client.current_revision().await?;
             let members = client.member_list(true).await?;
             Ok::<_, NodeError>((client, status, members))
         };
-        let asked = tokio::time::timeout(PATIENCE, asked).await.map_err(late)?;
-        let (client, status, members) = asked?;
-        let looks = members.iter().take(MAX_ASKED).map(|member| serves(connect, member, own));
-        let serving = join_all(looks).await.into_iter().flatten().collect();
-        let (cluster_id, leader) = (status.cluster_id, status.leader);
-        Ok(Self { connect: connect.clone(), client, cluster_id, leader, members, serving })
+        let response = tokio::time::timeout(QUERY_TIMEOUT, query).await.map_err(timeout_error)?;
+        let (client, status, members) = response?;
+
+        let queried = members.iter().take(MAX_QUERIED_MEMBERS);
+        let checks = queried.map(|member| id_if_serving(connect, member, own));
+        let serving = join_all(checks).await.into_iter().flatten().collect();
+
+        Ok(Self {
+            connect: connect.clone(),
+            client,
+            cluster_id: status.cluster_id,
+            leader: status.leader,
+            members,
+            serving,
+        })
     }
 
-    /// The next step of a member that comes back.
+    /// Returns the next step for the rejoining member `own`.
     ///
     /// # Errors
-    /// What is in the way.
+    /// Returns the [`Obstacle`] that prevents the next step.
     pub fn next(&self, own: &Returning) -> Result<Step, Obstacle> {
         next_step(own, self.cluster_id, &self.members, &self.serving)
     }
 
-    /// Removes a member, or adds one that does not vote yet; a start is not for the others to do.
+    /// Applies a step by removing the old member or adding a learner. Does nothing for
+    /// [`Step::Start`], because the caller starts etcd.
     ///
     /// # Errors
-    /// [`Obstacle::Refused`].
+    /// Returns [`Obstacle::Refused`] if the membership change fails.
     pub async fn carry_out(&self, step: &Step, own: &Returning) -> Result<(), Obstacle> {
         let membership = self.client.membership();
-        let done = match step {
+        let result = match step {
             Step::Remove(member) => membership.remove(*member).await,
             Step::Add => membership.add_learner(own.peer_urls.clone()).await.map(drop),
             Step::Start { .. } => Ok(()),
         };
-        done.map_err(|error| Obstacle::Refused(error.to_string()))
+        result.map_err(|error| Obstacle::Refused(error.to_string()))
     }
 
-    /// The member that has this name and these peer URLs: what a person who gives its data up means
-    /// where this machine remembers nothing.
+    /// Returns the ID of the member that has the name and the peer URLs of `own`. This identifies
+    /// the member to replace if the operator requests a replacement and this host has no record of
+    /// its member.
     #[must_use]
     pub fn namesake(&self, own: &Returning) -> Option<MemberId> {
-        let same = |member: &&Member| {
-            let mut urls = member.peer_urls.clone();
-            urls.sort();
-            urls == own.peer_urls && member.name == own.name
-        };
-        self.members.iter().find(same).map(|member| member.id)
+        let is_match =
+            |member: &&Member| has_peer_urls(member, &own.peer_urls) && member.name == own.name;
+        self.members.iter().find(is_match).map(|member| member.id)
     }
 
     /// Returns the member that has the peer URLs of `own`.
-    pub(crate) fn member_at(&self, own: &Returning) -> Option<&Member> {
-        self.members.iter().find(|member| {
-            let mut urls = member.peer_urls.clone();
-            urls.sort();
-            urls == own.peer_urls
-        })
+    pub(crate) fn member_with_peer_urls(&self, own: &Returning) -> Option<&Member> {
+        self.members.iter().find(|member| has_peer_urls(member, &own.peer_urls))
     }
 
     /// Returns the step that will follow once the member `own.lost` has been stopped.
-    pub(crate) fn next_once_stopped(&self, own: &Returning) -> Result<Step, Obstacle> {
+    pub(crate) fn next_step_once_stopped(&self, own: &Returning) -> Result<Step, Obstacle> {
         let mut serving = self.serving.clone();
         serving.retain(|id| Some(*id) != own.lost);
         next_step(own, self.cluster_id, &self.members, &serving)
     }
 
-    /// Their cluster.
+    /// Returns the ID of the cluster that the members belong to.
     #[must_use]
     pub const fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
 
-    /// The member that does not vote yet, where there is one.
+    /// Returns the ID of the cluster's learner, or `None` if all members are voting members.
     #[must_use]
     pub fn learner(&self) -> Option<MemberId> {
         self.members.iter().find(|member| member.learner).map(|member| member.id)
     }
 
-    /// Whether a member does not vote yet.
+    /// Returns `true` if `member` is a learner.
     #[must_use]
     pub fn is_learner(&self, member: MemberId) -> bool {
-        self.members.iter().any(|one| one.id == member && one.learner)
+        self.members.iter().any(|listed| listed.id == member && listed.learner)
     }
 
-    /// Lets a learner vote, where it has caught up.
+    /// Promotes a learner to a voting member.
     ///
     /// # Errors
-    /// [`Obstacle::Refused`].
+    /// Returns [`Obstacle::Refused`] if the promotion fails, for example because the learner has
+    /// not caught up.
     pub async fn promote(&self, member: MemberId) -> Result<(), Obstacle> {
-        // Where users have passwords, other members do not pass it on to the leader (etcd 3.4, and
-        // 3.5 before 3.5.28).
-        let leader = self.leader().await;
-        let promoted = leader.as_ref().unwrap_or(&self.client).membership().promote(member).await;
-        promoted.map_err(|error| Obstacle::Refused(error.to_string()))
+        // Prefer the leader. With password authentication, other members do not forward this
+        // request to it (etcd 3.4, and 3.5 before 3.5.28).
+        let leader = self.connect_to_leader().await;
+        let result = leader.as_ref().unwrap_or(&self.client).membership().promote(member).await;
+        result.map_err(|error| Obstacle::Refused(error.to_string()))
     }
 
-    /// The leader, where it can be reached.
-    async fn leader(&self) -> Option<Client> {
+    /// Connects to the leader. Returns `None` if there is no leader or it is unreachable.
+    async fn connect_to_leader(&self) -> Option<Client> {
         let leader = self.members.iter().find(|member| Some(member.id) == self.leader)?;
         for url in &leader.client_urls {
             let connect = self.connect.at(url);
-            let connected = tokio::time::timeout(PATIENCE, Client::connect(&connect)).await;
-            if let Ok(Ok(client)) = connected {
+            let connection = tokio::time::timeout(QUERY_TIMEOUT, Client::connect(&connect)).await;
+            if let Ok(Ok(client)) = connection {
                 return Some(client);
             }
         }
         None
     }
 
-    /// Removes a member that leaves for good, where the cluster keeps its quorum without it.
+    /// Permanently removes a member, provided that the cluster keeps its quorum without it.
     ///
     /// # Errors
-    /// What is in the way.
+    /// Returns the [`Obstacle`] that prevents the removal.
     pub async fn leave(&self, member: MemberId) -> Result<(), Obstacle> {
-        self.can_go(member)?;
-        let removed = self.client.membership().remove(member).await;
-        removed.map_err(|error| Obstacle::Refused(error.to_string()))
+        self.check_removable(member)?;
+        let result = self.client.membership().remove(member).await;
+        result.map_err(|error| Obstacle::Refused(error.to_string()))
     }
 
-    fn can_go(&self, member: MemberId) -> Result<(), Obstacle> {
-        let voters = self.members.iter().filter(|one| !one.learner && one.id != member);
-        let voters: Vec<_> = voters.map(|one| one.id).collect();
-        let serving = voters.iter().filter(|id| self.serving.contains(id)).count();
-        match quorum(voters.len()) {
-            _ if voters.is_empty() => Err(Obstacle::Alone),
-            needed if serving < needed => Err(Obstacle::TooFew { serving, needed }),
-            _ => Ok(()),
+    /// Checks that the remaining voting members have a quorum without the member `leaving`.
+    fn check_removable(&self, leaving: MemberId) -> Result<(), Obstacle> {
+        let voters = self.members.iter().filter(|member| !member.learner && member.id != leaving);
+        let voter_ids: Vec<_> = voters.map(|member| member.id).collect();
+        if voter_ids.is_empty() {
+            return Err(Obstacle::Alone);
         }
+
+        let serving = voter_ids.iter().filter(|id| self.serving.contains(id)).count();
+        let needed = quorum(voter_ids.len());
+        if serving < needed { Err(Obstacle::TooFew { serving, needed }) } else { Ok(()) }
     }
 }
 
-/// The member, where it answers and knows a leader.
-async fn serves(
+/// Returns the ID of `member` if it responds and reports a leader. The member `own` only needs to
+/// respond.
+async fn id_if_serving(
     connect: &ConnectOptions,
     member: &Member,
     own: Option<MemberId>,
 ) -> Option<MemberId> {
     for url in &member.client_urls {
         let connect = connect.at(url);
-        let asked = async { Client::connect(&connect).await?.status().await };
-        if let Ok(Ok(status)) = tokio::time::timeout(PATIENCE, asked).await
+        let query = async { Client::connect(&connect).await?.status().await };
+        if let Ok(Ok(status)) = tokio::time::timeout(QUERY_TIMEOUT, query).await
             && status.member_id == member.id
             && (status.leader.is_some() || Some(member.id) == own)
         {
@@ -421,8 +451,8 @@ mod tests {
         }
     }
 
-    /// Member 3 of three lost its data.
-    fn own() -> Returning {
+    /// Returns member 3 of a three-member cluster, which has lost its data.
+    fn rejoining_member() -> Returning {
         Returning {
             name: "c".to_owned(),
             peer_urls: vec!["http://3:2380".to_owned()],
@@ -437,42 +467,62 @@ mod tests {
     }
 
     #[test]
-    fn a_member_comes_back_step_by_step() {
-        let (one, two) = (member(1, "a", false), member(2, "b", false));
-        let three = [one.clone(), two.clone(), member(3, "c", false)];
-        assert_eq!(decide(&own(), &three, &[1, 2]), Ok(Step::Remove(MemberId(3))));
-        assert_eq!(decide(&own(), &three[..2], &[1, 2]), Ok(Step::Add));
+    fn rejoin_removes_adds_and_starts_member() {
+        let first = member(1, "a", false);
+        let second = member(2, "b", false);
+        let members = [first.clone(), second.clone(), member(3, "c", false)];
+        assert_eq!(decide(&rejoining_member(), &members, &[1, 2]), Ok(Step::Remove(MemberId(3))));
+        assert_eq!(decide(&rejoining_member(), &members[..2], &[1, 2]), Ok(Step::Add));
+
         let mut learner = member(4, "", true);
-        learner.peer_urls = own().peer_urls;
-        let step = decide(&own(), &[one, two, learner], &[1, 2]).unwrap();
+        learner.peer_urls = rejoining_member().peer_urls;
+        let step = decide(&rejoining_member(), &[first, second, learner], &[1, 2]).unwrap();
         let Step::Start { member, initial_cluster, .. } = step else { panic!("{step:?}") };
         assert_eq!(member, MemberId(4));
         assert_eq!(initial_cluster, "a=http://1:2380,b=http://2:2380,c=http://3:2380");
     }
 
     #[test]
-    fn nothing_is_done_that_could_cost_the_quorum_or_hit_another_member() {
-        let three = || vec![member(1, "a", false), member(2, "b", false), member(3, "c", false)];
+    fn rejoin_never_risks_quorum_or_affects_another_member() {
+        let three_voters =
+            || vec![member(1, "a", false), member(2, "b", false), member(3, "c", false)];
         let too_few = |serving, needed| Err(Obstacle::TooFew { serving, needed });
-        assert_eq!(decide(&own(), &three(), &[1]), too_few(1, 2));
-        assert_eq!(decide(&own(), &three(), &[1, 2, 3]), Err(Obstacle::Alive(MemberId(3))));
-        assert_eq!(decide(&own(), &three()[..2], &[1]), too_few(1, 2));
-        assert_eq!(decide(&own(), &three()[2..], &[]), Err(Obstacle::Alone));
-        let mut renamed = three();
+        assert_eq!(decide(&rejoining_member(), &three_voters(), &[1]), too_few(1, 2));
+        assert_eq!(
+            decide(&rejoining_member(), &three_voters(), &[1, 2, 3]),
+            Err(Obstacle::Alive(MemberId(3)))
+        );
+        assert_eq!(decide(&rejoining_member(), &three_voters()[..2], &[1]), too_few(1, 2));
+        assert_eq!(decide(&rejoining_member(), &three_voters()[2..], &[]), Err(Obstacle::Alone));
+
+        let mut renamed = three_voters();
         renamed[2].name = "other".to_owned();
-        assert_eq!(decide(&own(), &renamed, &[1, 2]), Err(Obstacle::Changed(MemberId(3))));
-        let mut joining = three();
+        assert_eq!(
+            decide(&rejoining_member(), &renamed, &[1, 2]),
+            Err(Obstacle::Changed(MemberId(3)))
+        );
+
+        let mut joining = three_voters();
         joining[2] = member(5, "d", true);
-        let another = Err(Obstacle::AnotherLearner(MemberId(5)));
-        assert_eq!(decide(&own(), &joining, &[1, 2]), another);
-        let mut taken = three();
+        let another_learner = Err(Obstacle::AnotherLearner(MemberId(5)));
+        assert_eq!(decide(&rejoining_member(), &joining, &[1, 2]), another_learner);
+
+        let mut taken = three_voters();
         taken[2].id = MemberId(7);
-        assert_eq!(decide(&own(), &taken, &[1, 2, 7]), Err(Obstacle::UrlsTaken(MemberId(7))));
-        let stranger = Returning { cluster_id: Some(ClusterId(8)), ..own() };
-        assert_eq!(decide(&stranger, &three(), &[1, 2]), Err(Obstacle::OtherCluster(CLUSTER)));
-        // Four voters: without one, three are left, and two of them are enough; but now three of
-        // four must agree.
-        let four = [three(), vec![member(4, "d", false)]].concat();
-        assert_eq!(decide(&own(), &four, &[1, 2]), too_few(2, 3));
+        assert_eq!(
+            decide(&rejoining_member(), &taken, &[1, 2, 7]),
+            Err(Obstacle::UrlsTaken(MemberId(7)))
+        );
+
+        let from_other_cluster = Returning { cluster_id: Some(ClusterId(8)), ..rejoining_member() };
+        assert_eq!(
+            decide(&from_other_cluster, &three_voters(), &[1, 2]),
+            Err(Obstacle::OtherCluster(CLUSTER))
+        );
+
+        // With four voters, two are a quorum of the remaining three, but committing the removal
+        // takes three of the four.
+        let four_voters = [three_voters(), vec![member(4, "d", false)]].concat();
+        assert_eq!(decide(&rejoining_member(), &four_voters, &[1, 2]), too_few(2, 3));
     }
 }

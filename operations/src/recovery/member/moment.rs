@@ -1,5 +1,6 @@
-//! The newest state of a cluster that is lost. Where its changes were archived after the newest
-//! snapshot, they become a snapshot of their own, so that all nodes restore the same bytes.
+//! Saves a point in time of a lost cluster as a snapshot. This turns the changes that were archived
+//! after the newest snapshot into a snapshot of their own, so that all hosts restore the same
+//! bytes.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,24 +18,25 @@ use crate::setup::trust;
 use crate::snapshots::resolve::{BuildOptions, Query, Stored};
 use crate::{Clock, Error};
 
-/// How a snapshot is made of archived changes.
+/// The inputs for saving a point in time from the change archive as a snapshot.
 pub struct Folding<'a> {
-    /// How snapshots are packed, encrypted and signed.
+    /// The settings that determine how the snapshot is compressed, encrypted and signed.
     pub settings: &'a Settings,
-    /// Folder that has room for the database for a while.
+    /// A directory with enough disk space for a temporary copy of the database.
     pub room: PathBuf,
-    /// Random part of the snapshot's id.
+    /// The random part of the snapshot ID.
     pub nonce: u32,
-    /// Version recorded in the manifest.
+    /// The etcdr version to record in the snapshot manifest.
     pub tool_version: String,
-    /// Asks for the time.
+    /// The source of the current time.
     pub clock: &'a Clock,
-    /// Hears how far it is.
+    /// The receiver of progress updates.
     pub progress: Arc<dyn Progress>,
 }
 
 impl Folding<'_> {
-    /// Builds a point in time of the lost cluster, and saves it as a snapshot.
+    /// Builds the point in time that `query` selects, saves it as a snapshot, and returns the
+    /// snapshot's ID. If `query` selects an existing snapshot, returns that snapshot's ID instead.
     pub(super) async fn save(
         &self,
         finder: &Finder<'_>,
@@ -42,28 +44,32 @@ impl Folding<'_> {
         notices: &mut Vec<Notice>,
     ) -> Result<SnapshotId, Error> {
         let Finder { repository, cluster, now, .. } = *finder;
+
         fs::create_dir_all(&self.room)?;
         let path = self.room.join(format!(".etcdr-moment-{:08x}", self.nonce));
-        let file = || Ok(OutFile::create(&path)?);
-        let options = BuildOptions { history: History::All, file: &file, progress: &self.progress };
-        let BuiltMoment { found, mut written, .. } =
+        let create_file = || Ok(OutFile::create(&path)?);
+
+        let options =
+            BuildOptions { history: History::All, file: &create_file, progress: &self.progress };
+        let BuiltMoment { found: point, written: mut database, .. } =
             match query.build(finder, options, notices).await? {
                 Stored::Snapshot(snapshot) => return Ok(snapshot.id),
                 Stored::PointInTime(built) => built,
             };
 
-        written.seal().await?;
+        database.seal().await?;
         let recipients = trust::recipients(self.settings, repository, now).await?.recipients;
         let request = ImportRequest {
             cluster: cluster.clone(),
-            label: found.label(),
+            label: point.label(),
             seal: self.settings.seal(recipients),
             signing_key: self.settings.signing_key()?,
             nonce: self.nonce,
             tool_version: self.tool_version.clone(),
-            taken_at: found.taken_at(),
+            taken_at: point.taken_at(),
         };
-        let chunks = Box::new(unpack::open(&written.path())?);
+
+        let chunks = Box::new(unpack::open(&database.path())?);
         let saved = import::import(repository, request, chunks, self.clock, &self.progress).await?;
         Ok(saved.manifest.id)
     }

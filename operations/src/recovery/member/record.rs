@@ -1,5 +1,5 @@
-//! What this machine remembers of its member. It is kept on another disk than the data, so that a
-//! disk that is not mounted is not taken for one that is empty.
+//! Stores this host's record of its member. The record is kept on a different disk than the data,
+//! so that an unmounted disk is not mistaken for an empty one.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,84 +13,86 @@ use serde::{Deserialize, Serialize};
 
 use crate::setup::state::{read, write};
 
-/// The member, as it was last seen.
+/// The last known identity and state of this host's member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
-    /// Its id.
+    /// The ID of the member.
     pub member_id: MemberId,
-    /// Id of its cluster.
+    /// The ID of the member's cluster.
     pub cluster_id: ClusterId,
     /// All members of the cluster.
     pub members: Vec<Member>,
-    /// Raft index of the cluster when these were its members; 0 when it is not known.
+    /// The Raft index at which `members` was read, or 0 if it is unknown.
     #[serde(default)]
     pub raft_index: RaftIndex,
-    /// The peer URLs that its settings said when the others knew them. Where they say something
-    /// else now, it has moved. `None`: an earlier etcdr wrote this.
+    /// The configured peer URLs that the other members last accepted. If the settings contain
+    /// different URLs, the member has moved. `None` if an earlier version of etcdr wrote the
+    /// record.
     #[serde(default)]
     pub advertised: Option<Vec<String>>,
-    /// Where its data are.
+    /// The disk that contains the member's data.
     pub disk: Disk,
-    /// Whether etcd ended as it should, or has not run since.
+    /// `true` if etcd shut down cleanly, or has not run since the record was created.
     pub clean: bool,
-    /// When this was written.
+    /// The time at which the record was written.
     pub at: DateTime<Utc>,
 }
 
-/// How a disk is recognised.
+/// The identifiers by which the disk of a data directory is recognized.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// Random text, which is also in a file beside the data.
+    /// A random ID, which is also stored in a marker file in the data directory.
     pub id: String,
-    /// The number that the system gives to the file system.
+    /// The ID that the operating system assigns to the file system.
     pub file_system: u64,
 }
 
-/// What a person asked of a node.
+/// A request from the operator to the supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
-    /// To look again.
+    /// Check the data directory again.
     Retry,
-    /// To take the data that are there for this member's.
+    /// Accept the existing data directory as this member's data.
     Adopt,
-    /// To make the member a new one of its cluster: its data are given up.
+    /// Give up the member's data, and rejoin the cluster as a new member.
     Replace {
-        /// Client URLs of other members, where this machine does not know them.
+        /// The client URLs of other members, for a host that has no record of them.
         endpoints: Vec<String>,
     },
-    /// To leave the cluster for good.
+    /// Leave the cluster permanently.
     Leave,
 }
 
-/// The folder in which a node remembers its member.
+/// The supervisor's state directory, which contains the member record, the status and any pending
+/// request.
 #[derive(Debug, Clone)]
 pub struct NodeFolder(PathBuf);
 
 impl NodeFolder {
-    /// The folder of `node.state_dir`.
+    /// Creates a handle for the directory configured as `node.state_dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self(dir.into())
     }
 
-    /// Where it is.
+    /// Returns the path of the state directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// The member; `None` when none ever ran.
+    /// Reads the member record. Returns `None` if no member has run on this host.
     ///
     /// # Errors
-    /// When there is a file that cannot be read.
+    /// Returns an error if the file exists but cannot be read.
     pub fn record(&self) -> io::Result<Option<MemberRecord>> {
         read(&self.0.join("member.json"))
     }
 
-    /// Remembers the member.
+    /// Writes the member record, replacing the previous one.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn write_record(&self, record: &MemberRecord) -> io::Result<()> {
         write(&self.0.join("member.json"), record)
     }
@@ -98,29 +100,31 @@ impl NodeFolder {
     /// Writes the configuration file that etcd is started with.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn write_etcd_file(&self, content: &[u8]) -> io::Result<()> {
         outfile::replace(&self.etcd_file(), content).map_err(io::Error::other)
     }
 
-    /// What is in that file; `None` where etcd is started with flags.
+    /// Reads the configuration file that etcd is started with. Returns `None` if etcd is started
+    /// with flags instead.
     ///
     /// # Errors
-    /// When there is a file that cannot be read.
+    /// Returns an error if the file exists but cannot be read.
     pub fn etcd_settings(&self) -> io::Result<Option<serde_json::Value>> {
         read(&self.etcd_file())
     }
 
-    /// The configuration file that etcd is started with.
+    /// Returns the path of the configuration file that etcd is started with.
     #[must_use]
     pub fn etcd_file(&self) -> PathBuf {
         self.0.join("etcd.json")
     }
 
-    /// Forgets the member: what is there when the node looks again is taken for its data.
+    /// Deletes the member record, so that the supervisor's next check accepts the existing data
+    /// directory as this member's data.
     ///
     /// # Errors
-    /// When the file cannot be removed.
+    /// Returns an error if the file cannot be removed.
     pub fn forget(&self) -> io::Result<()> {
         match std::fs::remove_file(self.0.join("member.json")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -128,34 +132,35 @@ impl NodeFolder {
         }
     }
 
-    /// What the node does; `None` when none ever ran.
+    /// Reads the supervisor's status. Returns `None` if no supervisor has run on this host.
     ///
     /// # Errors
-    /// When there is a file that cannot be read.
+    /// Returns an error if the file exists but cannot be read.
     pub fn status(&self) -> io::Result<Option<NodeStatus>> {
         read(&self.0.join("status.json"))
     }
 
-    /// Says what the node does.
+    /// Writes the supervisor's status.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn write_status(&self, status: &NodeStatus) -> io::Result<()> {
         write(&self.0.join("status.json"), status)
     }
 
-    /// Asks something of the node. What was asked before and not yet heard is forgotten.
+    /// Writes a request for the supervisor, replacing any request that it has not read yet.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn order(&self, order: &Order) -> io::Result<()> {
         write(&self.0.join("order.json"), order)
     }
 
-    /// What was asked of the node, once.
+    /// Reads and deletes the pending request. Returns `None` if there is none.
     ///
     /// # Errors
-    /// When it cannot be read or removed: an order that stays would be carried out again.
+    /// Returns an error if the file cannot be read or removed. A request that is not removed would
+    /// be executed again.
     pub fn take_order(&self) -> io::Result<Option<Order>> {
         let path = self.0.join("order.json");
         let order = read(&path);

@@ -1,9 +1,9 @@
-//! Recovers a cluster that has lost its quorum for good: the nodes declare what they have lost, a
-//! person confirms one plan, and each node restores the same.
+//! Recovers a cluster that has permanently lost its quorum. The supervisors declare that their data
+//! is lost, the operator confirms one plan, and every supervisor restores that plan.
 //!
-//! The directory of a member that survived is worth more than last night's snapshot. So a plan
-//! needs the word of every voter that its data are lost, or that of more than half of them and a
-//! person's for each of the others.
+//! The data directory of a surviving member is usually newer than the last snapshot. A plan
+//! therefore requires a loss declaration from every voting member. Alternatively, more than half of
+//! them must declare a loss, and the operator must give up each of the others.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -34,118 +34,144 @@ use crate::setup::trust::memory::Memory;
 use crate::snapshots::resolve::{Query, Stored, find_snapshot, select};
 use crate::support::stop::StopFlag;
 
-/// A plan that nobody has confirmed yet.
+/// A recovery plan that the operator has not confirmed yet.
 #[derive(Debug)]
 pub struct Proposal {
-    /// The plan.
+    /// The proposed plan.
     pub plan: RecoveryPlan,
-    /// What the restore would warn of.
+    /// The warnings that the restore would report.
     pub warnings: Vec<String>,
-    /// How the point in time was built, such as the lease TTLs that were guessed.
+    /// Notes on how the point in time was built, such as the lease TTLs that were guessed.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
-    /// Why changes that are archived after the snapshot are left out, where they are.
+    /// The error that prevented the use of changes archived after the snapshot. `None` if no such
+    /// error occurred.
     pub left_out: Option<Error>,
 }
 
-/// The voters of a lost cluster, as the declarations list them, and those of them that are silent.
-/// A member that was replaced has the name of the one before it, and the later list knows it: what
-/// the earlier one declared does not speak for it. Which list is later, the raft log says: machines
-/// have different clocks.
-fn voters(losses: &[LossDeclaration]) -> (Vec<Member>, Vec<Member>) {
+/// Returns all voting members of a lost cluster, and those among them that have not declared a
+/// loss.
+///
+/// A replacement member has the same name as its predecessor, and the predecessor's declaration
+/// does not apply to it. For each name, the newest member list therefore takes precedence. The
+/// lists are ordered by Raft index first, because the clocks of the hosts may differ.
+fn voters_and_undeclared(losses: &[LossDeclaration]) -> (Vec<Member>, Vec<Member>) {
+    let mut newest_first: Vec<_> = losses.iter().collect();
+    newest_first.sort_by_key(|loss| std::cmp::Reverse((loss.raft_index, loss.declared_at)));
+
+    let mut seen_names = BTreeSet::new();
+    let voters: Vec<Member> = newest_first
+        .into_iter()
+        .flat_map(|loss| &loss.members)
+        .filter(|member| !member.learner && seen_names.insert(member.name.clone()))
+        .cloned()
+        .collect();
+
     let declared: BTreeSet<MemberId> = losses.iter().map(|loss| loss.member_id).collect();
-    let mut names = BTreeSet::new();
-    let mut newest: Vec<_> = losses.iter().collect();
-    newest.sort_by_key(|loss| std::cmp::Reverse((loss.raft_index, loss.declared_at)));
-    let members = newest.into_iter().flat_map(|loss| &loss.members);
-    let voters = members.filter(|member| !member.learner && names.insert(member.name.clone()));
-    let voters: Vec<Member> = voters.cloned().collect();
-    let silent = voters.iter().filter(|member| !declared.contains(&member.id)).cloned().collect();
-    (voters, silent)
+    let undeclared =
+        voters.iter().filter(|member| !declared.contains(&member.id)).cloned().collect();
+    (voters, undeclared)
 }
 
-/// What a plan is made of.
+/// The inputs for proposing a recovery plan.
 pub struct Proposing<'a> {
-    /// The repository, and the name of the cluster in it.
+    /// The repository that contains the backups and the loss declarations.
     pub repository: &'a Repository,
-    /// That name.
+    /// The name of the cluster in the repository.
     pub cluster: &'a ClusterName,
-    /// The cluster that is lost.
+    /// The ID of the etcd cluster that has lost its quorum.
     pub lost: ClusterId,
-    /// The snapshot to restore; `None`: the newest state of that cluster.
+    /// The snapshot or point in time to restore, or `None` for the newest recovery point.
     pub snapshot: Option<SnapshotName>,
-    /// How that becomes a snapshot, where changes were archived after the newest one.
+    /// The inputs for saving a point in time as a snapshot, if the plan restores archived changes.
     pub folding: Folding<'a>,
-    /// Names of members that a person gives up.
+    /// The names of the members that the operator gives up.
     pub given_up: &'a [String],
-    /// Keys that open the snapshot.
+    /// The keys that decrypt the snapshot.
     pub identities: &'a Identities,
-    /// What this machine has seen of the repository.
+    /// This host's local state for the repository.
     pub memory: &'a Memory,
-    /// Token of the new cluster: fresh and random.
+    /// A new, random token for the restored cluster.
     pub token: String,
-    /// The time.
+    /// The current time.
     pub now: DateTime<Utc>,
 }
 
 impl Proposing<'_> {
-    /// Makes a plan, and does not write it down.
+    /// Builds a recovery plan, without storing the plan in the repository.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Returns [`Error::NoCondition`] if the storage backend does not support conditional writes,
+    /// and [`Error::TooFewVoters`] if too few members have declared a loss. Also returns an error
+    /// if the restore cannot be planned.
     pub async fn propose(&self) -> Result<Proposal, Error> {
         if self.repository.write_condition() != WriteCondition::Kept {
             return Err(Error::NoCondition);
         }
+
         let losses = self.repository.losses(self.cluster, self.lost).await?;
-        let (voters, silent) = voters(&losses);
-        let declared = voters.len() - silent.len();
-        let is_given_up = |member: &&Member| self.given_up.contains(&member.name);
-        let names = silent.iter().filter(|member| !is_given_up(member));
-        let names: Vec<String> = names.map(|member| member.name.clone()).collect();
+        let (voters, undeclared) = voters_and_undeclared(&losses);
+        let declared = voters.len() - undeclared.len();
+        let are_rest_given_up =
+            undeclared.iter().all(|member| self.given_up.contains(&member.name));
+
         let connect = self.folding.settings.own_member()?;
-        let asked = silent.iter().map(|member| Survivor::ask(&connect, member));
-        let survivors: Vec<Survivor> = join_all(asked).await.into_iter().flatten().collect();
-        if !names.is_empty() || declared * 2 <= voters.len() {
-            let silent = silent.into_iter().map(|member| member.name).collect();
+        let queries = undeclared.iter().map(|member| Survivor::query(&connect, member));
+        let survivors: Vec<Survivor> = join_all(queries).await.into_iter().flatten().collect();
+        if !are_rest_given_up || declared * 2 <= voters.len() {
+            let silent = undeclared.into_iter().map(|member| member.name).collect();
             return Err(Error::TooFewVoters { declared, voters: voters.len(), silent, survivors });
         }
-        let kept = voters.iter().filter(|member| !silent.contains(member)).cloned().collect();
-        let given_up = silent.into_iter().map(|member| member.name).collect();
-        let mut proposal = self.plan(kept, given_up).await?;
+
+        let members =
+            voters.iter().filter(|member| !undeclared.contains(member)).cloned().collect();
+        let given_up = undeclared.into_iter().map(|member| member.name).collect();
+        let mut proposal = self.build_proposal(members, given_up).await?;
+
         let restored = proposal.plan.snapshot.revision();
-        let newer = survivors.iter().filter(|survivor| survivor.revision > restored);
-        let lost = newer.map(|one| {
+        let newer_survivors = survivors.iter().filter(|survivor| survivor.revision > restored);
+        let warnings = newer_survivors.map(|survivor| {
             NoticeKind::NodeNewerSurvivor
-                .with(format!("{one}, but the plan restores the older revision {restored}"))
+                .with(format!("{survivor}, but the plan restores the older revision {restored}"))
         });
-        proposal.prepend_notices(lost);
+        proposal.prepend_notices(warnings);
         Ok(proposal)
     }
 
-    async fn plan(&self, members: Vec<Member>, given_up: Vec<String>) -> Result<Proposal, Error> {
-        let (repository, cluster) = (self.repository, self.cluster);
+    /// Selects the snapshot, and plans its restore as a new cluster of `members`.
+    async fn build_proposal(
+        &self,
+        members: Vec<Member>,
+        given_up: Vec<String>,
+    ) -> Result<Proposal, Error> {
+        let Self { repository, cluster, .. } = *self;
         let finder = Finder::new(repository, cluster, self.identities, self.now);
         let finder = finder.with_memory(self.memory.clone());
-        let mut notices = Vec::from_iter(self.newer_in_secondary().await);
+        let mut notices = Vec::from_iter(self.newer_replica_warning().await);
         let (snapshot, left_out) = match &self.snapshot {
-            Some(name) => (self.snapshot_of(&finder, name, &mut notices).await?, None),
-            None => self.newest(&finder, &mut notices).await?,
+            Some(name) => (self.resolve_to_snapshot(&finder, name, &mut notices).await?, None),
+            None => self.snapshot_of_newest_state(&finder, &mut notices).await?,
         };
+
         let name = SnapshotName::from(snapshot);
         let open = || restore::open(&finder, Restorable::Snapshot(&name));
         let (opened, _) = open().await?;
-        let history = kept_history(repository, cluster, &snapshot).await?;
-        let options = |bump| {
-            let options = options(&members, &self.token, bump, Path::new("/no/such"), "", self.now);
-            options.map(|options| RestoreOptions { selection: only(history), ..options })
+        let history = history_to_restore(repository, cluster, &snapshot).await?;
+        let options_with_bump = |bump| {
+            let options =
+                restore_options(&members, &self.token, bump, Path::new("/no/such"), "", self.now);
+            let selection = selection_with_history(history);
+            options.map(|options| RestoreOptions { selection, ..options })
         };
-        let raised = opened.plan(options(Bump::AUTO)?)?.into_report();
-        let bump = raised.bump.map_or(0, |bump| bump.by);
-        // Once more as the nodes will: the id of the cluster follows from it.
-        let report = open().await?.0.plan(options(Bump::By(bump))?)?.into_report();
-        let urls = |name: &str| members.iter().find(|member| member.name == name);
+
+        let auto_bump_report = opened.plan(options_with_bump(Bump::AUTO)?)?.into_report();
+        let bump = auto_bump_report.bump.map_or(0, |bump| bump.by);
+        // Plan again with a fixed bump, exactly as the supervisors will, because the new cluster's
+        // ID is derived from that plan.
+        let report = open().await?.0.plan(options_with_bump(Bump::By(bump))?)?.into_report();
+
+        let find_member = |name: &str| members.iter().find(|member| member.name == name);
         let plan = RecoveryPlan {
             format: RECOVERY_FORMAT,
             lost: self.lost,
@@ -161,8 +187,8 @@ impl Proposing<'_> {
                     id: planned.id,
                     name: planned.name.clone(),
                     peer_urls: planned.peer_urls.clone(),
-                    client_urls: urls(&planned.name)
-                        .map(|one| one.client_urls.clone())
+                    client_urls: find_member(&planned.name)
+                        .map(|member| member.client_urls.clone())
                         .unwrap_or_default(),
                     learner: false,
                 })
@@ -170,6 +196,7 @@ impl Proposing<'_> {
             given_up,
             planned_at: self.now,
         };
+
         notices.retain(|notice| !report.notices.contains(notice));
         notices.extend(report.notices_at(NoticeLevel::Warning));
         Ok(Proposal {
@@ -182,9 +209,9 @@ impl Proposing<'_> {
         .with_notices(notices))
     }
 
-    /// Warns if a secondary repository has newer data. All nodes restore from the repository that
-    /// holds the plan, so that data must be copied there first.
-    async fn newer_in_secondary(&self) -> Option<Notice> {
+    /// Returns a warning if a replica has newer data. All hosts restore from the repository that
+    /// contains the plan, so the newer data must be copied there first.
+    async fn newer_replica_warning(&self) -> Option<Notice> {
         let name = self.snapshot.clone().unwrap_or(SnapshotName::now_of(self.lost));
         let settings = self.folding.settings;
         let secondary =
@@ -198,27 +225,29 @@ impl Proposing<'_> {
         ]))
     }
 
-    /// Returns the snapshot that a name refers to. A point in time is saved as a new snapshot.
-    async fn snapshot_of(
+    /// Returns the snapshot that `name` refers to. A point in time is first saved as a new
+    /// snapshot.
+    async fn resolve_to_snapshot(
         &self,
         finder: &Finder<'_>,
         name: &SnapshotName,
         notices: &mut Vec<Notice>,
     ) -> Result<SnapshotId, Error> {
         let query = Query::new(name, false).in_archive_of(self.lost);
-        let mut found_notices = Vec::new();
-        let id = match query.find(finder, &mut found_notices).await? {
+        let mut lookup_notices = Vec::new();
+        let id = match query.find(finder, &mut lookup_notices).await? {
             Stored::Snapshot(snapshot) => snapshot.id,
-            Stored::PointInTime(found) if found.revision == found.base.revision() => found.base,
+            Stored::PointInTime(point) if point.revision == point.base.revision() => point.base,
             Stored::PointInTime(_) => return self.folding.save(finder, query, notices).await,
         };
-        notices.extend(found_notices);
+        notices.extend(lookup_notices);
         Ok(id)
     }
 
-    /// Returns the newest state of the lost cluster. If the archived changes cannot be used, it
-    /// returns the newest snapshot and the reason.
-    async fn newest(
+    /// Returns a snapshot of the lost cluster's newest state, saving one from the change archive if
+    /// necessary. If the archived changes cannot be used, returns the newest existing snapshot
+    /// together with the error.
+    async fn snapshot_of_newest_state(
         &self,
         finder: &Finder<'_>,
         notices: &mut Vec<Notice>,
@@ -229,7 +258,7 @@ impl Proposing<'_> {
         let now = SnapshotName::now_of(self.lost);
         let query = Query::new(&now, false);
         let saved = match query.find(finder, &mut Vec::new()).await {
-            Ok(Stored::PointInTime(found)) if found.revision > latest.revision() => {
+            Ok(Stored::PointInTime(point)) if point.revision > latest.revision() => {
                 self.folding.save(finder, query, notices).await
             }
             Ok(_) => Ok(latest),
@@ -242,9 +271,10 @@ impl Proposing<'_> {
     }
 }
 
-/// Which revisions of a snapshot are restored. One that was made of archived changes may have more
-/// of them than fit into etcd's quota.
-async fn kept_history(
+/// Returns the revision history to restore from a snapshot. From an imported snapshot, only the
+/// current version of each key is restored, because a snapshot built from archived changes may
+/// contain more history than fits into etcd's quota.
+async fn history_to_restore(
     repository: &Repository,
     cluster: &ClusterName,
     snapshot: &SnapshotId,
@@ -253,12 +283,13 @@ async fn kept_history(
     Ok(if manifest.kind == ImageKind::Imported { History::Current } else { History::All })
 }
 
-fn only(history: History) -> Selection {
+fn selection_with_history(history: History) -> Selection {
     Selection { history, ..Selection::default() }
 }
 
-/// How the members of a plan are restored. Equal on all nodes, but for the target.
-fn options(
+/// Returns the options for restoring the member `name` into `data_dir`. An empty `name` selects the
+/// first member. All hosts use the same options, except for the target.
+fn restore_options(
     members: &[Member],
     token: &str,
     bump: Bump,
@@ -269,22 +300,27 @@ fn options(
     let pairs = members
         .iter()
         .flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));
-    let initial = InitialCluster::parse(&pairs.collect::<Vec<_>>().join(","))?;
-    let first = initial.names().next().unwrap_or_default().to_owned();
+    let initial_cluster = InitialCluster::parse(&pairs.collect::<Vec<_>>().join(","))?;
+
+    let first_name = initial_cluster.names().next().unwrap_or_default().to_owned();
     let target = Target {
-        name: if name.is_empty() { first } else { name.to_owned() },
+        name: if name.is_empty() { first_name } else { name.to_owned() },
         data_dir: data_dir.to_owned(),
         wal_dir: None,
         advertise: None,
     };
-    let options = RestoreOptions::new(String::new(), initial, token.to_owned(), vec![target], now);
+
+    let options =
+        RestoreOptions::new(String::new(), initial_cluster, token.to_owned(), vec![target], now);
     Ok(RestoreOptions { bump, mark_compacted: matches!(bump, Bump::By(1..)), ..options })
 }
 
-/// The plan that was confirmed for a lost cluster; `None` when there is none.
+/// Reads the confirmed recovery plan for a lost cluster. Returns `None` if no plan has been
+/// confirmed.
 ///
 /// # Errors
-/// [`Error::NoPlan`] when something else is in its place, and those of the repository.
+/// Returns [`Error::NoPlan`] if the stored object is not a valid plan, or an error from the
+/// repository.
 pub async fn confirmed(
     repository: &Repository,
     cluster: &ClusterName,
@@ -296,17 +332,21 @@ pub async fn confirmed(
     })
 }
 
-/// The restore of a plan that this machine comes to as well. Nothing is changed yet.
+/// A restore that this host has planned and found to match the confirmed plan. Nothing has been
+/// written yet.
 pub struct Prepared {
     planned: Planned,
-    beside: PathBuf,
+    /// The directory into which the data is restored before it is moved into place.
+    staging_dir: PathBuf,
 }
 
 impl Prepared {
-    /// Opens the snapshot of a plan, and compares what its restore comes to with the plan.
+    /// Opens the snapshot of a confirmed plan, plans its restore on this host, and checks that the
+    /// result matches the confirmed plan.
     ///
     /// # Errors
-    /// [`Error::PlanDiffers`] for a plan that says something else, and those of a restore.
+    /// Returns [`Error::PlanDiffers`] if the restore would create a different cluster ID, or an
+    /// error if the restore cannot be planned.
     pub async fn new(
         repository: &Repository,
         (cluster, plan): (&ClusterName, &RecoveryPlan),
@@ -318,58 +358,66 @@ impl Prepared {
         let name = SnapshotName::from(plan.snapshot);
         let finder = Finder::new(repository, cluster, identities, now).with_memory(memory.clone());
         let (opened, _) = restore::open(&finder, Restorable::Snapshot(&name)).await?;
-        // What was moved aside lies in the data directory, so the new data are written within it.
-        let beside = etcd.data_dir().join("recovered");
-        let own = plan.members.iter().find(|member| member.name == etcd.name());
-        let own = own.map_or("", |member| member.name.as_str());
+
+        // Stage the new data inside the data directory, because that directory cannot be replaced:
+        // it contains the data that was moved aside.
+        let staging_dir = etcd.data_dir().join("recovered");
+        let own_member = plan.members.iter().find(|member| member.name == etcd.name());
+        let own_name = own_member.map_or("", |member| member.name.as_str());
         let bump = Bump::By(plan.bump);
-        let options = options(&plan.members, &plan.token, bump, &beside, own, now)?;
-        let selection = only(kept_history(repository, cluster, &plan.snapshot).await?);
+        let options =
+            restore_options(&plan.members, &plan.token, bump, &staging_dir, own_name, now)?;
+        let selection =
+            selection_with_history(history_to_restore(repository, cluster, &plan.snapshot).await?);
         let planned = opened.plan(RestoreOptions { selection, ..options })?;
-        let found = planned.report().cluster_id;
-        if found != plan.cluster_id {
-            return Err(Error::PlanDiffers { found, planned: plan.cluster_id });
+
+        let cluster_id = planned.report().cluster_id;
+        if cluster_id != plan.cluster_id {
+            return Err(Error::PlanDiffers { found: cluster_id, planned: plan.cluster_id });
         }
-        Ok(Self { planned, beside })
+        Ok(Self { planned, staging_dir })
     }
 
-    /// Restores it into the data directory of its member, which is free.
+    /// Restores the snapshot into the member's data directory, which must not contain a member's
+    /// data.
     ///
     /// # Errors
-    /// [`Error`]; the directory is as it was then.
+    /// Returns an error if the restore fails. The data directory is then left as it was.
     pub async fn carry_out(self, etcd: &EtcdSettings, clock: Arc<Clock>) -> Result<(), Error> {
-        let Self { planned, beside } = self;
-        remove(&beside).map_err(Error::Install)?;
+        let Self { planned, staging_dir } = self;
+        remove_dir_if_present(&staging_dir).map_err(Error::Install)?;
         planned.carry_out(clock, Arc::new(Hidden), &StopFlag::default()).await?;
-        put_in_place(&beside, etcd).map_err(Error::Install)
+        install_restored_data(&staging_dir, etcd).map_err(Error::Install)
     }
 }
 
-fn remove(dir: &Path) -> io::Result<()> {
+fn remove_dir_if_present(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
 }
 
-/// Gives the restored data the names under which etcd looks for them: the log first, the database
-/// with one last rename.
-fn put_in_place(beside: &Path, etcd: &EtcdSettings) -> io::Result<()> {
+/// Moves the restored data to the paths where etcd expects it. An external WAL is copied first, and
+/// a final rename then commits the database.
+fn install_restored_data(staging_dir: &Path, etcd: &EtcdSettings) -> io::Result<()> {
     if let Some(wal_dir) = etcd.wal_dir() {
-        let inner = beside.join("member/wal");
+        let staged_wal_dir = staging_dir.join("member/wal");
         fs::create_dir_all(&wal_dir)?;
-        for entry in fs::read_dir(&inner)? {
+        for entry in fs::read_dir(&staged_wal_dir)? {
             let entry = entry?;
-            let to = wal_dir.join(entry.file_name());
-            fs::copy(entry.path(), &to)?;
-            fs::File::open(to)?.sync_all()?;
+            let destination = wal_dir.join(entry.file_name());
+            fs::copy(entry.path(), &destination)?;
+            fs::File::open(destination)?.sync_all()?;
         }
-        fs::remove_dir_all(inner)?;
+        fs::remove_dir_all(staged_wal_dir)?;
     }
-    fs::rename(beside.join("member"), etcd.data_dir().join("member"))?;
+
+    fs::rename(staging_dir.join("member"), etcd.data_dir().join("member"))?;
     fs::File::open(etcd.data_dir())?.sync_all()?;
-    // The receipt of the restore may be in it; nobody needs it here.
-    remove(beside)
+
+    // The staging directory may still contain the restore receipt, which is not needed here.
+    remove_dir_if_present(staging_dir)
 }
 
 etcdr_schemas::has_notices!(Proposal { warnings: Warning, notes: Note });
@@ -390,7 +438,8 @@ mod tests {
         }
     }
 
-    /// Seen at this index, with the clock of a machine that goes backwards.
+    /// Returns a loss declaration made at Raft index `index`. Its time decreases as the index
+    /// increases, to simulate clock skew.
     fn loss(id: u64, members: &[u64], index: u64) -> LossDeclaration {
         LossDeclaration {
             format: RECOVERY_FORMAT,
@@ -405,19 +454,22 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_is_asked_for_and_old_declarations_do_not_speak_for_new_members() {
-        let silent = |losses: &[LossDeclaration]| {
-            let (voters, silent) = voters(losses);
-            (voters.len(), silent.iter().map(|member| member.id.0).collect::<Vec<_>>())
+    fn undeclared_voters_include_replacements_and_exclude_learners() {
+        let undeclared = |losses: &[LossDeclaration]| {
+            let (voters, undeclared) = voters_and_undeclared(losses);
+            (voters.len(), undeclared.iter().map(|member| member.id.0).collect::<Vec<_>>())
         };
+
         let all = [loss(1, &[1, 2, 3], 1), loss(2, &[1, 2, 3], 2), loss(3, &[1, 2, 3], 3)];
-        assert_eq!(silent(&all), (3, vec![]));
-        assert_eq!(silent(&all[..2]), (3, vec![3]));
-        // Member 3 was lost long ago and came back as 4.
+        assert_eq!(undeclared(&all), (3, vec![]));
+        assert_eq!(undeclared(&all[..2]), (3, vec![3]));
+
+        // Member 3 was lost long ago, and rejoined as member 4 under the same name.
         let mut later = [loss(3, &[1, 2, 3], 1), loss(1, &[1, 2, 4], 9), loss(2, &[1, 2, 4], 9)];
         later[1..].iter_mut().for_each(|loss| loss.members[2].name = "m3".to_owned());
-        assert_eq!(silent(&later), (3, vec![4]));
-        // A learner has no say.
-        assert_eq!(silent(&[loss(1, &[1, 9], 1)]), (1, vec![]));
+        assert_eq!(undeclared(&later), (3, vec![4]));
+
+        // Learners are not counted as voters.
+        assert_eq!(undeclared(&[loss(1, &[1, 9], 1)]), (1, vec![]));
     }
 }

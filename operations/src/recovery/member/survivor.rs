@@ -1,5 +1,5 @@
-//! A member of a lost cluster that still answers. Without quorum it serves no client, and it says
-//! all the same how far it is.
+//! Queries the members of a lost cluster that still respond. A member without quorum cannot serve
+//! clients, but still reports its revision and Raft position.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,19 +8,19 @@ use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{RaftIndex, Revision, Term};
 
-/// Longest wait for it.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The maximum time to wait for a member's status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What it has.
+/// A member of a lost cluster that is still running, with the position of its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survivor {
-    /// Its name.
+    /// The name of the member.
     pub name: String,
-    /// Its revision.
+    /// The revision that the member reports.
     pub revision: Revision,
-    /// Term of its raft log.
+    /// The member's Raft term.
     pub term: Term,
-    /// Last index of its raft log.
+    /// The last index of the member's Raft log.
     pub index: RaftIndex,
 }
 
@@ -35,12 +35,13 @@ impl fmt::Display for Survivor {
 }
 
 impl Survivor {
-    /// Asks a member; `None` when it does not answer.
-    pub(super) async fn ask(connect: &ConnectOptions, member: &Member) -> Option<Self> {
+    /// Queries the status of `member`. Returns `None` if it does not respond at any of its client
+    /// URLs.
+    pub(super) async fn query(connect: &ConnectOptions, member: &Member) -> Option<Self> {
         for url in &member.client_urls {
             let connect = connect.at(url);
-            let asked = async { Client::connect(&connect).await?.status().await };
-            if let Ok(Ok(status)) = tokio::time::timeout(PATIENCE, asked).await
+            let request = async { Client::connect(&connect).await?.status().await };
+            if let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, request).await
                 && status.member_id == member.id
             {
                 return Some(Self {

@@ -1,99 +1,126 @@
-//! Turns a diagnosis into the commands that deal with it, where a restore would not (pure).
+//! Suggests commands for the situations that a restore would not fix, without side effects.
 
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
-use super::backups::deleted_objects;
+use super::backups::describe_deleted_objects;
 use super::diagnosis::{Situation, failed_peers, newer_peer, stale_peers};
 use super::facts::Facts;
 use super::files::is_server_token;
 use super::members::{MemberState, Peer};
-use super::platform::{Platform, elsewhere};
+use super::platform::{Platform, general_instruction};
 use super::request::{Action, JoinOptions, Request};
 use crate::archive::MomentName;
 use crate::kubernetes::kubeadm::{Host, is_shared};
 
-/// Writes instructions for one run.
+/// A builder of the instructions that fix a diagnosed situation.
 pub(super) struct Adviser<'a> {
     pub(super) request: &'a Request,
     pub(super) facts: &'a Facts,
 }
 
-/// Creates an instruction for one host.
-pub(super) fn on_host(host: &str, why: impl Into<String>, command: String) -> RecoverInstruction {
+/// Creates an instruction to run a single command on the named host.
+pub(super) fn host_instruction(
+    host: &str,
+    why: impl Into<String>,
+    command: String,
+) -> RecoverInstruction {
     RecoverInstruction { host: Some(host.to_owned()), why: why.into(), commands: vec![command] }
 }
 
 impl Adviser<'_> {
-    /// Returns what to do instead of a restore. The first instruction always has a command.
+    /// Returns the instructions to follow instead of a restore. The first instruction always has a
+    /// command.
     pub(super) fn advise(&self, situation: Situation) -> Vec<RecoverInstruction> {
         let facts = self.facts;
         let serving_url = facts.serving_peer().map_or("", |(peer, _)| peer.url());
 
         match situation {
             Situation::QuorumLost | Situation::EmptyCluster => Vec::new(),
-            Situation::Healthy | Situation::ObjectsDeleted => vec![self.undelete()],
+            Situation::Healthy | Situation::ObjectsDeleted => vec![self.undelete_instruction()],
             Situation::PeerDown => {
                 let why = "If the host does not come back on its own, replace its member. The \
                            cluster continues to serve requests in the meantime:";
-                failed_peers(facts).map(|peer| self.rejoin_peer(peer, why, false)).collect()
+                failed_peers(facts)
+                    .map(|peer| self.rejoin_peer_instruction(peer, why, false))
+                    .collect()
             }
             Situation::StalePeers => {
                 let why = "This member still belongs to the cluster from before the recovery, and \
                            may be serving stale data. Join it to the restored cluster now. Any \
                            writes that exist only on this member will remain in its old data \
                            directory:";
-                stale_peers(facts).map(|peer| self.rejoin_peer(peer, why, true)).collect()
+                stale_peers(facts)
+                    .map(|peer| self.rejoin_peer_instruction(peer, why, true))
+                    .collect()
             }
-            Situation::NoSpace => self.here(
+            Situation::NoSpace => self.on_this_host(
                 "etcd has reached its quota and refuses writes. No data is lost. Compact the \
                  history, defragment the members and disarm the alarm:",
                 self.request.render_confirmed(&Action::ReclaimSpace),
             ),
-            Situation::CorruptAlarm => self.corrupt_alarm(),
+            Situation::CorruptAlarm => self.advise_on_corrupt_alarm(),
             Situation::MemberLost => {
                 let why = "The cluster is serving requests without this member. Leave the other \
                            hosts running, and rejoin the cluster with a copy of their data:";
-                vec![self.rejoin(&facts.name, serving_url, why, false)]
+                vec![self.rejoin_instruction(&facts.name, serving_url, why, false)]
             }
             Situation::Replaced => {
                 let why = "A recovery replaced this host's cluster, so this host's API server may \
                            be serving stale data. Join the restored cluster now. Any writes that \
                            exist only on this host remain in its old data directory:";
-                vec![self.rejoin(&facts.name, serving_url, why, true)]
+                vec![self.rejoin_instruction(&facts.name, serving_url, why, true)]
             }
-            Situation::Stopped => self.here(
+            Situation::Stopped => self.on_this_host(
                 "This host was stopped for a recovery, but the cluster is serving requests. Start \
                  this host again:",
                 self.request.render_confirmed(&Action::Undo),
             ),
-            Situation::NoSavedFiles => self.kubeadm_route(),
-            _ => self.uncertain(situation).unwrap_or_else(|| self.host_problem(situation)),
+            Situation::NoSavedFiles => self.kubeadm_rebuild_steps(),
+            _ => self
+                .advise_on_risky_restore(situation)
+                .unwrap_or_else(|| self.advise_on_host_problem(situation)),
         }
     }
 
-    fn here(&self, why: impl Into<String>, command: String) -> Vec<RecoverInstruction> {
-        vec![on_host(&self.facts.name, why, command)]
+    /// Returns a single instruction to run `command` on this host.
+    fn on_this_host(&self, why: impl Into<String>, command: String) -> Vec<RecoverInstruction> {
+        vec![host_instruction(&self.facts.name, why, command)]
     }
 
+    /// Returns the client URL of this host's member, or the placeholder `URL` if it is unknown.
     fn own_url(&self) -> String {
         let listed = self.facts.declarations.own.as_ref().and_then(|own| own.client_urls.first());
         let configured = self.facts.host.as_ref().map(Host::client_url);
         configured.or(listed.cloned()).unwrap_or_else(|| "URL".to_owned())
     }
 
-    fn rejoin_peer(&self, peer: &Peer, why: &str, rollback: bool) -> RecoverInstruction {
+    /// Returns the instruction that makes `peer` rejoin the cluster through this host's member.
+    fn rejoin_peer_instruction(
+        &self,
+        peer: &Peer,
+        why: &str,
+        rollback: bool,
+    ) -> RecoverInstruction {
         let why = format!("{} {}. {why}", peer.member.name, peer.state.describe());
-        self.rejoin(&peer.member.name, &self.own_url(), &why, rollback)
+        self.rejoin_instruction(&peer.member.name, &self.own_url(), &why, rollback)
     }
 
-    fn rejoin(&self, host: &str, url: &str, why: &str, rollback: bool) -> RecoverInstruction {
+    /// Returns the instruction that replaces the member on `host` with a new member of the cluster
+    /// at `url`.
+    fn rejoin_instruction(
+        &self,
+        host: &str,
+        url: &str,
+        why: &str,
+        rollback: bool,
+    ) -> RecoverInstruction {
         let facts = self.facts;
         if facts.host.is_some() {
             let options = JoinOptions { rollback, ..JoinOptions::default() };
             let command = self.request.render_confirmed(&Action::Join(url.to_owned(), options));
-            return on_host(host, why, command);
+            return host_instruction(host, why, command);
         }
 
         let steps = match Platform::detect(&facts.data_dir, facts.backups.files.as_ref()) {
@@ -107,17 +134,19 @@ impl Adviser<'_> {
             }
         };
         let why = format!("Replace only the member {host}: {steps}. To list the members:");
-        on_host(host, why, format!("etcdctl --endpoints {} member list", quote(url)))
+        host_instruction(host, why, format!("etcdctl --endpoints {} member list", quote(url)))
     }
 
-    fn undelete(&self) -> RecoverInstruction {
+    /// Returns the instruction that undeletes a recent mass deletion, or that searches for deleted
+    /// objects if there was none.
+    fn undelete_instruction(&self) -> RecoverInstruction {
         let (why, command) = match &self.facts.backups.deletion {
             Some(deletion) => {
                 let point = MomentName::Revision(deletion.before);
                 let undelete = Subcommand::Undelete.command().value(point);
                 let why = format!(
                     "{} were deleted at {}. Undelete them without rolling back the cluster:",
-                    deleted_objects(deletion),
+                    describe_deleted_objects(deletion),
                     deletion.at.format("%F %T UTC")
                 );
                 (why, deletion.undelete_arguments().iter().fold(undelete, SuggestedCommand::value))
@@ -128,12 +157,12 @@ impl Adviser<'_> {
                 Subcommand::StreamHistory.args(["/", "--prefix", "--within", "1h"]),
             ),
         };
-        on_host(&self.facts.name, why, self.request.render(command))
+        host_instruction(&self.facts.name, why, self.request.render(command))
     }
 
-    /// A CORRUPT alarm names the member whose hash differs. It is only replaced if a majority
-    /// remains to copy from.
-    fn corrupt_alarm(&self) -> Vec<RecoverInstruction> {
+    /// Returns the instructions for a CORRUPT alarm, which names the member whose hash differs.
+    /// That member is replaced only if an intact majority remains to copy the data from.
+    fn advise_on_corrupt_alarm(&self) -> Vec<RecoverInstruction> {
         let facts = self.facts;
         let Some(own) = facts.own.status() else { return Vec::new() };
         let is_corrupt =
@@ -146,9 +175,12 @@ impl Adviser<'_> {
             Some(url) => {
                 let why = "This member's data differs from that of the majority, so etcd refuses \
                            writes. Replacing the member also disarms its alarm. To replace it:";
-                corrupt.iter().map(|member| self.rejoin(&member.name, url, why, false)).collect()
+                corrupt
+                    .iter()
+                    .map(|member| self.rejoin_instruction(&member.name, url, why, false))
+                    .collect()
             }
-            None => self.here(
+            None => self.on_this_host(
                 "etcd has raised a CORRUPT alarm, and etcdr cannot confirm that a majority of the \
                  members is intact. List the sources that you can restore from:",
                 self.request.render(Subcommand::Recover.args(["--restore"])),
@@ -156,19 +188,21 @@ impl Adviser<'_> {
         }
     }
 
-    /// Covers the situations in which a restore on this host could do harm.
-    fn uncertain(&self, situation: Situation) -> Option<Vec<RecoverInstruction>> {
+    /// Returns the instructions for a situation in which a restore on this host could do harm, or
+    /// `None` for any other situation.
+    fn advise_on_risky_restore(&self, situation: Situation) -> Option<Vec<RecoverInstruction>> {
         let render = |command| self.request.render(command);
-        let look_again = render(Subcommand::Recover.command());
+        let diagnose_again = render(Subcommand::Recover.command());
+        let can_restore_files = !self.facts.health.restorable.is_empty();
 
         Some(match situation {
-            Situation::Behind => self.here(
+            Situation::Behind => self.on_this_host(
                 "A member is serving an older revision than this cluster had already reached, \
                  probably because of a manual restore. Restoring again would discard all writes \
                  made since that restore. Compare the two timelines:",
                 render(Subcommand::Timeline.command()),
             ),
-            Situation::OtherCluster => self.here(
+            Situation::OtherCluster => self.on_this_host(
                 "The backups are from a different Kubernetes cluster than the one running here. \
                  Check --repository and --cluster:",
                 render(Subcommand::Status.args(["--all-clusters"])),
@@ -180,45 +214,47 @@ impl Adviser<'_> {
                      the recovery on that host:",
                     peer.member.name, status.revision
                 );
-                vec![on_host(&peer.member.name, why, look_again)]
+                vec![host_instruction(&peer.member.name, why, diagnose_again)]
             }
-            Situation::PeersUnqueryable if !self.facts.health.restorable.is_empty() => self.here(
+            Situation::PeersUnqueryable if can_restore_files => self.on_this_host(
                 "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
                  this host's certificates first:",
                 self.request.render_confirmed(&Action::RestoreFiles),
             ),
-            Situation::PeersUnqueryable => self.here(
+            Situation::PeersUnqueryable => self.on_this_host(
                 "etcd is running but cannot be queried, so the cluster may be healthy. Restore \
                  this host's etcd client certificate first, or run this command on another host:",
-                look_again,
+                diagnose_again,
             ),
-            Situation::ArchiveAdvancing => vec![elsewhere(
+            Situation::ArchiveAdvancing => vec![general_instruction(
                 "The change archive is still advancing, so the cluster is running somewhere that \
                  this host cannot reach. Check the network, and run this command on another host:",
-                [look_again],
+                [diagnose_again],
             )],
             _ => return None,
         })
     }
 
-    fn host_problem(&self, situation: Situation) -> Vec<RecoverInstruction> {
+    /// Returns the instructions for a problem of the host itself, such as missing files or a full
+    /// disk.
+    fn advise_on_host_problem(&self, situation: Situation) -> Vec<RecoverInstruction> {
         let health = &self.facts.health;
         let kubernetes_dir = self.request.manifests.parent().unwrap_or(&self.request.manifests);
         let kubernetes_dir = quote(&kubernetes_dir.to_string_lossy());
 
         match situation {
-            Situation::FilesLost => self.here(
+            Situation::FilesLost => self.on_this_host(
                 "Restore the missing host files first:",
                 self.request.render_confirmed(&Action::RestoreFiles),
             ),
             Situation::FilesMissing if health.missing.iter().any(|file| is_shared(file)) => self
-                .here(
+                .on_this_host(
                     "etcd and the API server cannot start without the missing files, and newly \
                      generated files would not match the cluster. Copy the missing files from \
                      another control-plane host or from a backup. To see which files remain:",
                     format!("ls -lR {kubernetes_dir}/pki"),
                 ),
-            Situation::FilesMissing => self.here(
+            Situation::FilesMissing => self.on_this_host(
                 "Certificates are missing, but their CAs are present. Regenerate the \
                  certificates. Add --config if this cluster has a kubeadm configuration file:",
                 "kubeadm init phase certs all".to_owned(),
@@ -239,37 +275,37 @@ impl Adviser<'_> {
                         kubernetes_dir,
                     ),
                 };
-                let look_again = self.request.render(Subcommand::Recover.command());
-                self.here(why, format!("mv -T {path} {path}.new && {look_again}"))
+                let diagnose_again = self.request.render(Subcommand::Recover.command());
+                self.on_this_host(why, format!("mv -T {path} {path}.new && {diagnose_again}"))
             }
-            Situation::KubeletStopped => self.here(
+            Situation::KubeletStopped => self.on_this_host(
                 "Static pods cannot start without the kubelet. Restart it:",
                 "systemctl restart kubelet".to_owned(),
             ),
-            Situation::CertificatesExpired => self.here(
+            Situation::CertificatesExpired => self.on_this_host(
                 "Expired certificates stop the cluster, but do not affect its data. Renew the \
                  certificates, then restart the static pods by moving their manifests out of the \
                  manifests directory for 20 seconds:",
                 "kubeadm certs renew all".to_owned(),
             ),
-            _ => self.here(
+            _ => self.on_this_host(
                 "etcd cannot write to a full disk, but its data is not affected. Free up space:",
                 format!("df -h {}", quote(&self.facts.data_dir.to_string_lossy())),
             ),
         }
     }
 
-    /// Returns the steps for a kubeadm host whose own files are in no snapshot.
-    fn kubeadm_route(&self) -> Vec<RecoverInstruction> {
+    /// Returns the steps that rebuild a kubeadm host whose own files are not in any snapshot.
+    fn kubeadm_rebuild_steps(&self) -> Vec<RecoverInstruction> {
         let facts = self.facts;
         let restore_files = self.request.render_confirmed(&Action::RestoreFiles);
-        let mut steps = self.here(
+        let mut steps = self.on_this_host(
             "No snapshot contains the files that are specific to this host. Restore the CAs and \
              keys that all hosts share:",
             restore_files,
         );
 
-        // `kubeadm init` next to a serving member would create a second cluster.
+        // Running `kubeadm init` while another member is serving would create a second cluster.
         let may_be_serving = |peer: &Peer| match peer.state {
             MemberState::Refused => false,
             MemberState::Unreachable => !self.request.declares_stopped(&peer.member.name),
@@ -283,24 +319,29 @@ impl Adviser<'_> {
                 "kubeadm init --config YOUR-KUBEADM.yaml".to_owned(),
                 self.request.render(Subcommand::Recover.command()),
             ];
-            steps.push(RecoverInstruction { commands, ..on_host(&facts.name, why, String::new()) });
+            steps.push(RecoverInstruction {
+                commands,
+                ..host_instruction(&facts.name, why, String::new())
+            });
             return steps;
         }
 
         let serving = facts.serving_peer();
         if serving.is_none() {
-            steps.push(elsewhere(
+            steps.push(general_instruction(
                 "Recover the cluster on another control-plane host first. If all other \
                  control-plane hosts are permanently lost, run this command again with \
                  --others-stopped.",
                 [],
             ));
         }
-        steps.extend(self.kubeadm_join(serving.map(|(peer, _)| peer)));
+        steps.extend(self.kubeadm_join_steps(serving.map(|(peer, _)| peer)));
         steps
     }
 
-    fn kubeadm_join(&self, serving: Option<&Peer>) -> [RecoverInstruction; 2] {
+    /// Returns the steps that remove this host's old member and Node, and add the host again with
+    /// `kubeadm join`.
+    fn kubeadm_join_steps(&self, serving: Option<&Peer>) -> [RecoverInstruction; 2] {
         let name = &self.facts.name;
         let members = serving.and_then(|peer| peer.state.status()).map(|status| &status.members);
         let old_member = members.into_iter().flatten().find(|member| member.name == *name);
@@ -330,6 +371,9 @@ impl Adviser<'_> {
         };
         let why = "Run the `kubeadm join` command that the previous step prints, and add \
                    --control-plane to it:";
-        [prepare, on_host(name, why, "kubeadm join JOIN-ARGUMENTS --control-plane".to_owned())]
+        [
+            prepare,
+            host_instruction(name, why, "kubeadm join JOIN-ARGUMENTS --control-plane".to_owned()),
+        ]
     }
 }

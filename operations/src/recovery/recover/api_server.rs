@@ -1,4 +1,4 @@
-//! A client for this host's API server.
+//! A minimal HTTP client for this host's Kubernetes API server.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -14,17 +14,21 @@ use serde_json::Value;
 use crate::kubernetes::kubeadm::Host;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum size of a certificate, key or kubeconfig file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
-/// The API server of this host, with every client certificate that may be accepted.
+/// A client for this host's API server that tries each available client certificate in turn.
 pub(super) struct ApiServer {
     url: String,
+    /// One HTTP client per client certificate, in order of preference.
     clients: Vec<Client>,
 }
 
 impl ApiServer {
-    /// Prefers `admin.conf`. The certificate that the API server uses for kubelets is the last
+    /// Creates a client from the certificates on this host.
+    ///
+    /// `admin.conf` is preferred. The certificate that the API server uses for kubelets is the last
     /// resort, because newer Kubernetes versions give it few permissions.
     pub(super) fn new(host: &Host, kubernetes_dir: &Path) -> Result<Self, BoxError> {
         let (url, ca_file) = host.api_url().ok_or("its manifest has no --client-ca-file")?;
@@ -41,21 +45,23 @@ impl ApiServer {
             let builder = builder.identity(identity).tls_certs_only(ca_certificates.clone());
             clients.push(builder.build()?);
         }
+
         if clients.is_empty() {
             return Err(format!("{} has no client certificate", kubeconfigs[0].display()).into());
         }
         Ok(Self { url, clients })
     }
 
-    /// Returns the body of a successful response.
+    /// Sends a GET request and returns the response body. If the API server rejects a client
+    /// certificate, retries with the next one.
     pub(super) async fn get(&self, path: &str) -> Result<Vec<u8>, BoxError> {
-        let mut failure = BoxError::from("no client certificate");
+        let mut last_error = BoxError::from("no client certificate");
 
         for client in &self.clients {
-            let sent = client.get(format!("{}{path}", self.url)).send().await;
-            let mut response = sent.map_err(|error| root_cause(&error))?;
+            let result = client.get(format!("{}{path}", self.url)).send().await;
+            let mut response = result.map_err(|error| root_cause(&error))?;
             let status = response.status();
-            failure = format!("GET {path} returned {status}").into();
+            last_error = format!("GET {path} returned {status}").into();
             if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
                 continue;
             }
@@ -72,16 +78,18 @@ impl ApiServer {
             }
             return Ok(body);
         }
-        Err(failure)
+        Err(last_error)
     }
 }
 
+/// Returns the message of the innermost error in the source chain.
 fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.last().unwrap_or(error).to_string()
 }
 
-/// Reads a certificate, a key or a kubeconfig. An oversized file is truncated, and fails to parse.
+/// Reads a certificate, a key or a kubeconfig. An oversized file is truncated, and then fails to
+/// parse.
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
@@ -92,20 +100,22 @@ fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 fn kubeconfig_identity(path: &Path) -> Option<Vec<u8>> {
     let text = String::from_utf8(read_file(path).ok()?).ok()?;
     let config: Value = serde_saphyr::from_str(&text).ok()?;
-    let named = |list: &str, name: &Value| {
+
+    let find_entry = |list: &str, name: &Value| {
         let entries = config[list].as_array()?;
         entries.iter().find(|entry| entry["name"] == *name).or(entries.first())
     };
-    let context = named("contexts", &config["current-context"])?;
-    let user = &named("users", &context["context"]["user"])?["user"];
+    let context = find_entry("contexts", &config["current-context"])?;
+    let user = &find_entry("users", &context["context"]["user"])?["user"];
 
-    let read = |field: &str| match user[format!("{field}-data")].as_str() {
+    let read_credential = |field: &str| match user[format!("{field}-data")].as_str() {
         Some(encoded) => STANDARD.decode(encoded).ok(),
         None => read_file(&path.with_file_name(user[field].as_str()?)).ok(),
     };
-    Some([read("client-certificate")?, read("client-key")?].join(&b'\n'))
+    Some([read_credential("client-certificate")?, read_credential("client-key")?].join(&b'\n'))
 }
 
+/// Returns the client certificate and key that the API server uses for kubelets, as PEM.
 fn kubelet_client_identity(host: &Host) -> Option<Vec<u8>> {
     let read = |flag| read_file(&host.api_server.as_ref()?.path_flag(flag)?).ok();
     Some([read("kubelet-client-certificate")?, read("kubelet-client-key")?].join(&b'\n'))
@@ -118,12 +128,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endless_file_is_read_up_to_the_limit() {
+    fn read_file_stops_at_size_limit() {
         assert_eq!(read_file(Path::new("/dev/zero")).unwrap().len() as u64, MAX_FILE_BYTES);
     }
 
     #[test]
-    fn the_current_user_of_a_kubeconfig_is_used() {
+    fn kubeconfig_identity_uses_current_context() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("admin.conf");
         fs::write(root.path().join("b.key"), "file").unwrap();

@@ -1,4 +1,4 @@
-//! Reads what the repository offers for a recovery.
+//! Reads the recovery points and the saved host files from the repository.
 
 use std::cmp::Reverse;
 
@@ -23,33 +23,37 @@ use crate::setup::trust::memory::Memory;
 use crate::snapshots::get::KeySource;
 use crate::support::this_host;
 
-/// How far back a mass deletion counts as recent.
-const DELETION_WINDOW: TimeDelta = TimeDelta::hours(6);
-/// The number of etcd clusters that are compared if several save under one name.
+/// The maximum age of a mass deletion that is considered recent.
+const MAX_DELETION_AGE: TimeDelta = TimeDelta::hours(6);
+/// The maximum number of etcd clusters to compare if several save under one cluster name.
 const MAX_CLUSTERS: usize = 8;
-/// The number of snapshots that are searched for the files of a host that has lost some.
-const MAX_SEARCHED: usize = 200;
-/// The same for a host that seems complete.
-const MAX_SEARCHED_IF_COMPLETE: usize = 5;
+/// The maximum number of snapshots to search for host files if this host has lost some.
+const MAX_SNAPSHOTS_SEARCHED: usize = 200;
+/// The maximum number of snapshots to search for host files if none appear to be missing.
+const MAX_SNAPSHOTS_SEARCHED_IF_COMPLETE: usize = 5;
 
-/// What the repository offers.
+/// The backups that are available for a recovery.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Backups {
-    /// The newest recovery point, and the last one before any rollback; highest revision first.
+    /// The newest recovery point and the last one before any rollback, highest revision first.
     pub(super) points: Vec<RecoverMoment>,
+    /// The last mass deletion, if it is recent.
     pub(super) deletion: Option<MassDeletion>,
+    /// The last change in the change archive.
     pub(super) last_change: Option<LastChange>,
-    /// The newest snapshot before etcd lost any data.
+    /// The manifest of the newest snapshot taken before etcd lost any data.
     pub(super) snapshot: Option<Manifest>,
-    /// The UID of `kube-system` in that snapshot.
+    /// The UID of the `kube-system` namespace in `snapshot`.
     pub(super) cluster_uid: Option<String>,
+    /// The saved host files that apply to this host.
     pub(super) files: Option<SavedFiles>,
-    /// Sentences about drills, and about what could not be read.
+    /// Sentences for the report about drills and read errors.
     pub(super) notes: Vec<String>,
 }
 
 impl Backups {
-    /// Reads the repository. An error becomes a note, and what was read before it is kept.
+    /// Reads the backups from the repository. After an error, the result contains a note about the
+    /// error and everything that was read before it.
     pub(super) async fn read(context: &Context<'_>, host: Option<&Host>) -> Self {
         let mut backups = Self::default();
         if context.settings.config.repository.url.is_empty() {
@@ -66,16 +70,17 @@ impl Backups {
     }
 
     /// Returns all recovery points to offer, including the one before a mass deletion.
-    pub(super) fn offered(&self) -> Vec<RecoverMoment> {
+    pub(super) fn offered_points(&self) -> Vec<RecoverMoment> {
         let before_deletion = self.deletion.as_ref().map(|deletion| RecoverMoment {
             name: MomentName::Revision(deletion.before).to_string(),
             at: deletion.at,
             revision: Some(deletion.before),
-            what: format!("before {} were deleted", deleted_objects(deletion)),
+            what: format!("before {} were deleted", describe_deleted_objects(deletion)),
         });
         self.points.iter().cloned().chain(before_deletion).collect()
     }
 
+    /// Fills in the fields one by one, and stops at the first error.
     async fn try_read(&mut self, context: &Context<'_>, host: Option<&Host>) -> Result<(), Error> {
         let settings = context.settings;
         let cluster = &settings.config.cluster;
@@ -91,9 +96,10 @@ impl Backups {
         let identities = settings.identities().unwrap_or_default();
         let finder =
             Finder::new(&repository, cluster, &identities, now).with_memory(Memory::of(settings));
-        let mut id = newest.went_back_from.unwrap_or(newest.id);
+        let mut snapshot_id = newest.went_back_from.unwrap_or(newest.id);
         self.points = recovery_points(&finder, last_period, newest).await;
-        // `now` is ambiguous while several etcd clusters take turns saving under this name.
+
+        // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
         if snapshots.iter().all(|summary| summary.other_cluster) {
             let candidates = newest_of_each_cluster(&finder, &snapshots).await?;
             let is_own = |member: &Member| match host {
@@ -102,43 +108,50 @@ impl Backups {
                     member.peer_urls.iter().any(|url| this_host::has_url(&context.host_name, url))
                 }
             };
-            let lists: Vec<_> = candidates.iter().map(|m| (m.revision, &m.members[..])).collect();
-            if let Some(chosen) = successor(&lists, is_own).and_then(|index| candidates.get(index))
+            let clusters: Vec<_> = candidates
+                .iter()
+                .map(|manifest| (manifest.revision, &manifest.members[..]))
+                .collect();
+            if let Some(chosen) =
+                find_successor(&clusters, is_own).and_then(|index| candidates.get(index))
             {
-                id = chosen.id;
-                self.points = vec![newest_of_cluster(&finder, chosen).await];
+                snapshot_id = chosen.id;
+                self.points = vec![newest_point_of_cluster(&finder, chosen).await];
             }
         }
 
         self.last_change = finder.last_change().await.unwrap_or_default();
         self.deletion = recent_deletion(&finder).await;
         self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
-            Some(at) => format!("The last successful drill ran at {}", at.format("%F %T UTC")),
+            Some(drilled_at) => {
+                format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
+            }
             None => "No drill has tested these backups".to_owned(),
         });
 
-        self.snapshot = Some(repository.manifest(cluster, &id).await?.manifest);
+        self.snapshot = Some(repository.manifest(cluster, &snapshot_id).await?.manifest);
         settings.identities()?;
-        match KeySource::snapshot(&finder, &id).await {
+        match KeySource::snapshot(&finder, &snapshot_id).await {
             Ok(keys) => self.cluster_uid = cluster_uid(keys).await,
             Err(error) => self.notes.push(format!("Cannot open the newest snapshot: {error}")),
         }
 
         if !identities.is_empty() {
-            self.files = saved_files(context, &repository, &finder, &snapshots, host).await?;
+            self.files = find_saved_files(context, &repository, &finder, &snapshots, host).await?;
         }
         Ok(())
     }
 }
 
-/// Describes the objects of a deletion.
-pub(super) fn deleted_objects(deletion: &MassDeletion) -> String {
+/// Describes the number and the namespace of the deleted objects.
+pub(super) fn describe_deleted_objects(deletion: &MassDeletion) -> String {
     match &deletion.namespace {
         Some(namespace) => format!("{} objects in namespace {namespace}", deletion.keys.len()),
         None => format!("{} objects", deletion.keys.len()),
     }
 }
 
+/// Returns the newest recovery point and the last one before any rollback, highest revision first.
 async fn recovery_points(
     finder: &Finder<'_>,
     last_period: &TimelinePeriod,
@@ -152,10 +165,12 @@ async fn recovery_points(
     };
 
     let before_rollback = match finder.find(MomentName::Now, None).await {
-        Ok(Some(found)) => found
+        Ok(Some(point)) => point
             .set_back
-            .filter(|lost| lost.is_told(last_period.last, finder.now))
-            .map(|lost| (lost.name(found.history.cluster_id), lost.at, lost.revision)),
+            .filter(|rollback| rollback.is_told(last_period.last, finder.now))
+            .map(|rollback| {
+                (rollback.name(point.history.cluster_id), rollback.at, rollback.revision)
+            }),
         _ => newest_snapshot.went_back_from.map(|id| (id.to_string(), id.time(), id.revision())),
     };
     let before_rollback = before_rollback.map(|(name, at, revision)| RecoverMoment {
@@ -170,14 +185,15 @@ async fn recovery_points(
     points
 }
 
-/// Returns the newest snapshot of each of the etcd clusters that saved most recently.
+/// Returns the manifest of the newest snapshot of each etcd cluster, for the clusters that saved
+/// most recently.
 async fn newest_of_each_cluster(
     finder: &Finder<'_>,
     snapshots: &[SnapshotSummary],
 ) -> Result<Vec<Manifest>, Error> {
     let mut newest: Vec<Manifest> = Vec::new();
     for summary in snapshots.iter().filter(|summary| summary.cluster_id.is_some()) {
-        let is_new = newest.iter().all(|known| known.cluster_id != summary.cluster_id);
+        let is_new = newest.iter().all(|manifest| manifest.cluster_id != summary.cluster_id);
         if is_new && newest.len() < MAX_CLUSTERS {
             newest.push(finder.repository.manifest(finder.cluster, &summary.id).await?.manifest);
         }
@@ -185,17 +201,18 @@ async fn newest_of_each_cluster(
     Ok(newest)
 }
 
-/// Returns the index of the cluster that has succeeded this host's, or of this host's own. Each
-/// cluster is given by its revision and its members.
+/// Returns the index of the cluster that has replaced this host's cluster, or else of this host's
+/// own cluster. Each cluster is given as its revision and its members.
 ///
-/// A restored cluster runs on a peer URL of the one it replaces, at a higher revision. A clone at
-/// other addresses replaces nothing.
-fn successor(
+/// A restored cluster reuses a peer URL of the cluster that it replaces, and has a higher revision.
+/// A clone at other addresses does not replace any cluster.
+fn find_successor(
     clusters: &[(Revision, &[Member])],
     is_own: impl Fn(&Member) -> bool,
 ) -> Option<usize> {
-    let lists = clusters.iter().map(|(_, members)| *members);
-    let hosts: Vec<_> = lists.filter(|members| members.iter().any(&is_own)).flatten().collect();
+    let member_lists = clusters.iter().map(|(_, members)| *members);
+    let hosts: Vec<_> =
+        member_lists.filter(|members| members.iter().any(&is_own)).flatten().collect();
     let is_related = |members: &[Member]| {
         members.iter().any(|member| hosts.iter().any(|host| is_same_host(host, member)))
     };
@@ -205,34 +222,38 @@ fn successor(
     best.map(|(index, _)| index)
 }
 
-/// Returns the newest recovery point of the etcd cluster whose newest snapshot this is.
-async fn newest_of_cluster(finder: &Finder<'_>, snapshot: &Manifest) -> RecoverMoment {
-    let found = finder.find(MomentName::Now, snapshot.cluster_id).await.ok().flatten();
-    let at = found.as_ref().and_then(|found| found.at).unwrap_or(snapshot.id.time());
+/// Returns the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
+async fn newest_point_of_cluster(finder: &Finder<'_>, snapshot: &Manifest) -> RecoverMoment {
+    let point = finder.find(MomentName::Now, snapshot.cluster_id).await.ok().flatten();
+    let point_time = point.as_ref().and_then(|point| point.at).unwrap_or(snapshot.id.time());
     let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
 
     RecoverMoment {
         name: name.to_string(),
-        at,
-        revision: Some(found.map_or(snapshot.revision, |found| found.revision)),
-        what: describe_newest(at, finder.now),
+        at: point_time,
+        revision: Some(point.map_or(snapshot.revision, |point| point.revision)),
+        what: describe_newest(point_time, finder.now),
     }
 }
 
-fn describe_newest(at: DateTime<Utc>, now: DateTime<Utc>) -> String {
-    let backups = data_loss::Backups { snapshot_at: Some(at), ..Default::default() };
+/// Describes the newest backup and its age.
+fn describe_newest(point_time: DateTime<Utc>, now: DateTime<Utc>) -> String {
+    let backups = data_loss::Backups { snapshot_at: Some(point_time), ..Default::default() };
     match potential_data_loss([backups], now) {
         Some(loss) => format!("the newest backup, {} s old", loss.period.as_secs()),
         None => "the newest backup, of unknown age because a clock is wrong".to_owned(),
     }
 }
 
+/// Returns the last mass deletion within [`MAX_DELETION_AGE`], if any.
 async fn recent_deletion(finder: &Finder<'_>) -> Option<MassDeletion> {
-    // Without an identity this fails, which the note about the snapshot reports.
-    last_mass_deletion(&deletion_history(finder, finder.now - DELETION_WINDOW).await.ok()?)
+    // This fails without a decryption key. The error is ignored, because the note about the newest
+    // snapshot reports the same problem.
+    last_mass_deletion(&deletion_history(finder, finder.now - MAX_DELETION_AGE).await.ok()?)
 }
 
-async fn saved_files(
+/// Searches the newest snapshots for the host files that apply to this host.
+async fn find_saved_files(
     context: &Context<'_>,
     repository: &Repository,
     finder: &Finder<'_>,
@@ -240,7 +261,8 @@ async fn saved_files(
     host: Option<&Host>,
 ) -> Result<Option<SavedFiles>, Error> {
     let is_complete = host.is_some_and(|host| host.missing_files().is_empty());
-    let limit = if is_complete { MAX_SEARCHED_IF_COMPLETE } else { MAX_SEARCHED };
+    let limit =
+        if is_complete { MAX_SNAPSHOTS_SEARCHED_IF_COMPLETE } else { MAX_SNAPSHOTS_SEARCHED };
     let ids = snapshots.iter().map(|summary| summary.id).take(limit);
 
     let is_this_host = |saved: &Host| match host {
@@ -257,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restored_cluster_succeeds_a_stale_one_and_a_clone_succeeds_nothing() {
+    fn successor_is_the_restored_cluster_not_a_clone() {
         let members = |urls: &str| -> Vec<Member> {
             let member = |url: &str| Member {
                 id: MemberId(1),
@@ -268,12 +290,17 @@ mod tests {
             };
             urls.split(' ').map(member).collect()
         };
-        let (stale, restored, clone) = (members("a b c"), members("a"), members("x"));
+        let stale = members("a b c");
+        let restored = members("a");
+        let clone = members("x");
         let clusters =
             [(Revision(9), &*stale), (Revision(100), &*restored), (Revision(200), &*clone)];
 
         for (own, expected) in [("a", 1), ("b", 1), ("x", 2), ("unknown", 2)] {
-            assert_eq!(successor(&clusters, |member| member.peer_urls == [own]), Some(expected));
+            assert_eq!(
+                find_successor(&clusters, |member| member.peer_urls == [own]),
+                Some(expected)
+            );
         }
     }
 }

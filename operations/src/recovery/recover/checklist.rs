@@ -1,94 +1,108 @@
-//! Asks the API server of a restored cluster what needs attention. Its objects are from the
-//! recovery point, but the machines, volumes and services that they refer to have moved on.
+//! Queries the API server of a restored cluster for objects that need attention. The objects date
+//! from the recovery point, but the hosts, volumes and services that they refer to may have changed
+//! since.
 
 use etcdr_repository::BoxError;
 use serde_json::Value;
 
 use super::api_server::ApiServer;
-use super::findings::first_few;
+use super::findings::format_abbreviated_list;
 use crate::kubernetes::kubeadm::Host;
 
-/// The number of objects of a kind that are checked.
+/// The maximum number of objects of each kind to check.
 const MAX_OBJECTS: usize = 500;
 
+/// A post-restore check of one kind of Kubernetes object.
 struct Check {
+    /// The API path that lists the objects.
     path: &'static str,
-    /// Whether an object needs attention, given the name of this host.
-    applies: fn(&Value, &str) -> bool,
+    /// Returns `true` if an object needs attention. The second argument is the name of this host.
+    needs_attention: fn(&Value, &str) -> bool,
+    /// The advice that precedes the names of the affected objects.
     advice: &'static str,
 }
 
 const CHECKS: [Check; 6] = [
     Check {
         path: "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations",
-        applies: refuses_when_down,
+        needs_attention: fails_closed,
         advice: "Check that these validating webhooks are running, or writes will fail",
     },
     Check {
         path: "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations",
-        applies: refuses_when_down,
+        needs_attention: fails_closed,
         advice: "Check that these mutating webhooks are running, or writes will fail",
     },
     Check {
         path: "/api/v1/nodes",
-        applies: |node, host| node["metadata"]["name"] != host,
+        needs_attention: |node, host| node["metadata"]["name"] != host,
         advice: "Delete any of these nodes that are lost. Restart the kubelet on the remaining \
                  nodes, unless they rejoin with `etcdr recover --join URL`",
     },
     Check {
         path: "/apis/apiregistration.k8s.io/v1/apiservices",
-        applies: |api, _| items(&api["status"]["conditions"]).any(|one| one["status"] == "False"),
+        needs_attention: |api, _| {
+            items(&api["status"]["conditions"]).any(|condition| condition["status"] == "False")
+        },
         advice: "Check these aggregated APIs, which are unavailable",
     },
     Check {
         path: "/api/v1/persistentvolumes",
-        applies: |_, _| true,
+        needs_attention: |_, _| true,
         advice: "Compare these volumes with those that currently exist at your provider",
     },
     Check {
         path: "/api/v1/services",
-        applies: |service, _| service["spec"]["type"] == "LoadBalancer",
+        needs_attention: |service, _| service["spec"]["type"] == "LoadBalancer",
         advice: "Compare these load balancers with those that currently exist at your provider",
     },
 ];
 
+/// Returns the elements of a JSON array, or nothing if the value is not an array.
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn refuses_when_down(configuration: &Value, _: &str) -> bool {
+/// Returns `true` if a webhook configuration rejects requests while one of its webhooks is down.
+fn fails_closed(configuration: &Value, _: &str) -> bool {
     items(&configuration["webhooks"]).any(|webhook| webhook["failurePolicy"] != "Ignore")
 }
 
 impl Check {
+    /// Returns the advice with the names of the objects in `list` that need attention, or `None` if
+    /// there is nothing to report.
     fn finding(&self, list: &Value, host: &str) -> Option<String> {
-        let found = items(&list["items"]).filter(|object| (self.applies)(object, host));
-        let names: Vec<_> = found.filter_map(|one| one["metadata"]["name"].as_str()).collect();
-        let mut shown = first_few(&names);
-        if list["metadata"]["continue"].as_str().is_some_and(|more| !more.is_empty()) {
+        let affected = items(&list["items"]).filter(|object| (self.needs_attention)(object, host));
+        let names: Vec<_> =
+            affected.filter_map(|object| object["metadata"]["name"].as_str()).collect();
+
+        let mut shown = format_abbreviated_list(&names);
+        if list["metadata"]["continue"].as_str().is_some_and(|token| !token.is_empty()) {
             shown += &format!(" (only {MAX_OBJECTS} were checked)");
         }
         (!shown.is_empty()).then(|| format!("{}: {shown}", self.advice))
     }
 }
 
-/// Returns what the operator has to do, one sentence each.
+/// Runs all checks, and returns one sentence for each task that the operator must do.
 pub(super) async fn run(host: &Host, api_server: &ApiServer) -> Vec<String> {
-    findings(host, api_server).await.unwrap_or_else(|error| vec![manual_checklist(host, &error)])
+    run_checks(host, api_server).await.unwrap_or_else(|error| vec![manual_checklist(host, &error)])
 }
 
+/// Returns the advice to follow the checklist in the restore receipt, because the automatic checks
+/// failed.
 pub(super) fn manual_checklist(host: &Host, error: &BoxError) -> String {
     let receipt = format!("{}.etcdr-receipt.txt", host.data_dir.display());
     format!("Follow the checklist in {receipt}, because the automatic checks failed: {error}")
 }
 
-async fn findings(host: &Host, api_server: &ApiServer) -> Result<Vec<String>, BoxError> {
-    let mut found = Vec::new();
+async fn run_checks(host: &Host, api_server: &ApiServer) -> Result<Vec<String>, BoxError> {
+    let mut advice = Vec::new();
     for check in &CHECKS {
         let body = api_server.get(&format!("{}?limit={MAX_OBJECTS}", check.path)).await?;
-        found.extend(check.finding(&serde_json::from_slice(&body)?, &host.name));
+        advice.extend(check.finding(&serde_json::from_slice(&body)?, &host.name));
     }
-    Ok(found)
+    Ok(advice)
 }
 
 #[cfg(test)]
@@ -98,10 +112,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_needs_a_person_is_named() {
+    fn checks_report_only_objects_that_need_attention() {
         let webhook = |policy| json!({"webhooks": [{"failurePolicy": policy}]});
         let available = |status| json!({"status": {"conditions": [{"status": status}]}});
-        let rows = [
+        let cases = [
             ("validatingwebhookconfigurations", webhook("Fail"), true),
             ("mutatingwebhookconfigurations", webhook("Ignore"), false),
             ("nodes", json!({}), false),
@@ -111,11 +125,11 @@ mod tests {
             ("/services", json!({"spec": {"type": "ClusterIP"}}), false),
             ("/services", json!({"spec": {"type": "LoadBalancer"}}), true),
         ];
-        for (kind, mut object, named) in rows {
+        for (kind, mut object, is_reported) in cases {
             object["metadata"] = json!({"name": "cp1"});
             let check = CHECKS.iter().find(|check| check.path.ends_with(kind)).unwrap();
             let finding = check.finding(&json!({"items": [object]}), "cp1");
-            assert_eq!(finding.is_some_and(|text| text.ends_with(": cp1")), named, "{kind}");
+            assert_eq!(finding.is_some_and(|text| text.ends_with(": cp1")), is_reported, "{kind}");
         }
     }
 }

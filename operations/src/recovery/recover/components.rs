@@ -9,14 +9,16 @@ use super::host_control::Recovery;
 use super::wait::{OnEvent, Wait};
 use crate::Error;
 
-/// Long enough for a new kubelet to start a container after two back-offs.
+/// The maximum time to wait for the restarts. It allows a new kubelet to start a container after
+/// two back-offs.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The programs of a restart, by outcome.
+/// The names of the components, grouped by whether their restart was confirmed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Restarts {
+    /// The components that run only new processes.
     pub(super) restarted: Vec<String>,
-    /// Those that still run their old process, or none.
+    /// The components that still run an old process, or no process at all.
     pub(super) pending: Vec<String>,
 }
 
@@ -26,6 +28,7 @@ pub(super) async fn restart(recovery: &Recovery, on_event: OnEvent<'_>) -> Resul
     if programs.is_empty() {
         return Ok(Restarts::default());
     }
+
     programs.push(ProcessFilter::in_host_network("kubelet"));
     let old_pids: Vec<_> = programs.iter().map(ProcessFilter::pids).collect();
 
@@ -35,18 +38,22 @@ pub(super) async fn restart(recovery: &Recovery, on_event: OnEvent<'_>) -> Resul
     let mut wait = Wait::start(on_event);
     loop {
         let mut restarts = Restarts::default();
-        for (filter, old) in programs.iter().zip(&old_pids) {
-            restarts.add(&filter.program, old, &filter.pids());
+        for (filter, previous_pids) in programs.iter().zip(&old_pids) {
+            restarts.add(&filter.program, previous_pids, &filter.pids());
         }
 
         let waiting_for = format!("{} to restart", restarts.pending.join(", "));
-        if restarts.pending.is_empty() || !wait.retry(RESTART_TIMEOUT, &waiting_for).await {
+        if restarts.pending.is_empty()
+            || !wait.sleep_before_retry(RESTART_TIMEOUT, &waiting_for).await
+        {
             return Ok(restarts);
         }
     }
 }
 
 impl Restarts {
+    /// Records a component as restarted if it is running and none of its old processes remain, and
+    /// as pending otherwise.
     fn add(&mut self, program: &str, old_pids: &[i32], pids: &[i32]) {
         let has_restarted = !pids.is_empty() && pids.iter().all(|pid| !old_pids.contains(pid));
         let list = if has_restarted { &mut self.restarted } else { &mut self.pending };
@@ -59,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_has_restarted_once_only_new_processes_run() {
+    fn restart_is_confirmed_when_only_new_processes_run() {
         let cases: [(&[i32], &[i32], bool); 6] = [
             (&[1], &[2], true),
             (&[], &[2], true),

@@ -1,4 +1,4 @@
-//! Observes the outcome of a recovery. Success is only reported after these checks.
+//! Confirms the result of a recovery. Success is reported only after these checks pass.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::wait::{OnEvent, POD_TIMEOUT, Wait};
 use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 
-/// Waits until this host's member serves linearizable reads.
+/// Waits until this host's member serves linearizable reads, and returns a client for it.
 pub(super) async fn serving_etcd(host: &Host, on_event: OnEvent<'_>) -> Result<Client, Error> {
     let mut wait = Wait::start(on_event);
     let waiting_for = "etcd to serve requests";
@@ -22,69 +22,72 @@ pub(super) async fn serving_etcd(host: &Host, on_event: OnEvent<'_>) -> Result<C
             let client = Client::connect(&host.connect()).await?;
             client.current_revision().await.map(|_| client)
         };
-        let error = match wait.attempt(waiting_for, attempt).await {
+        let error = match wait.run_attempt(waiting_for, attempt).await {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
-        if !wait.retry(POD_TIMEOUT, waiting_for).await {
+        if !wait.sleep_before_retry(POD_TIMEOUT, waiting_for).await {
             return Err(Error::PodSilent { program: "etcd", reason: error.to_string() });
         }
     }
 }
 
 /// Checks that etcd is a member of `cluster_id`, at `revision` or later.
-pub(super) async fn identity(
+pub(super) async fn check_cluster_identity(
     client: &Client,
     cluster_id: ClusterId,
     revision: Revision,
 ) -> Result<(), Error> {
-    let status = client.status().await.map_err(unconfirmed)?;
+    let status = client.status().await.map_err(unconfirmed_error)?;
     if status.cluster_id == cluster_id && status.revision >= revision {
         return Ok(());
     }
-    let found = (status.cluster_id, status.revision);
-    Err(RecoverError::NotRestoredData { found, expected: (cluster_id, revision) }.into())
+
+    let actual = (status.cluster_id, status.revision);
+    Err(RecoverError::NotRestoredData { found: actual, expected: (cluster_id, revision) }.into())
 }
 
-/// Compares etcd's HashKV with the one that the restore computed. Returns `false` if that is no
-/// longer possible, because etcd has since been written to and no longer hashes that revision.
+/// Checks that etcd's HashKV matches the one that the restore computed. Returns `false` if the
+/// hashes cannot be compared, because etcd has accepted writes since then and no longer hashes that
+/// revision.
 pub(super) async fn hash(client: &Client, expected: OfflineHash) -> Result<bool, Error> {
-    let reply = match client.hash_kv(Some(expected.revision)).await {
+    let response = match client.hash_kv(Some(expected.revision)).await {
         // Older versions of etcd hash a compacted revision only if it is the current one.
         Err(NodeError::Revision { .. }) => client.hash_kv(None).await,
         other => other,
     };
-    let reply = reply.map_err(unconfirmed)?;
+    let response = response.map_err(unconfirmed_error)?;
 
-    if reply.revision > expected.revision {
+    if response.revision > expected.revision {
         return Ok(false);
     }
-    if (reply.revision, reply.hash) != (expected.revision, expected.hash) {
+    if (response.revision, response.hash) != (expected.revision, expected.hash) {
         let OfflineHash { revision, hash: wanted, .. } = expected;
-        return Err(Error::OtherData { revision, found: reply.hash, wanted });
+        return Err(Error::OtherData { revision, found: response.hash, wanted });
     }
     Ok(true)
 }
 
-/// Wraps an error that occurs after the data directory was replaced.
-pub(super) fn unconfirmed(error: impl std::fmt::Display) -> Error {
+/// Wraps an error that occurred after the data directory was replaced in
+/// [`RecoverError::Unconfirmed`].
+pub(super) fn unconfirmed_error(error: impl std::fmt::Display) -> Error {
     RecoverError::Unconfirmed(error.to_string()).into()
 }
 
-/// Waits until the API server is ready, and can read Secrets with its encryption keys.
+/// Waits until the API server is ready and can decrypt Secrets, and returns a client for it.
 pub(super) async fn api_server(
     host: &Host,
     kubernetes_dir: &Path,
     on_event: OnEvent<'_>,
 ) -> Result<ApiServer, Error> {
     let api_server = ApiServer::new(host, kubernetes_dir)
-        .map_err(|error| unconfirmed(format!("cannot query the API server: {error}")))?;
+        .map_err(|error| unconfirmed_error(format!("cannot query the API server: {error}")))?;
 
     let mut wait = Wait::start(on_event);
     let waiting_for = "the API server to become ready";
     for path in ["/readyz", "/api/v1/secrets?limit=20"] {
-        while let Err(error) = wait.attempt(waiting_for, api_server.get(path)).await {
-            if !wait.retry(POD_TIMEOUT, waiting_for).await {
+        while let Err(error) = wait.run_attempt(waiting_for, api_server.get(path)).await {
+            if !wait.sleep_before_retry(POD_TIMEOUT, waiting_for).await {
                 let reason = error.to_string();
                 return Err(Error::PodSilent { program: "the API server", reason });
             }

@@ -1,4 +1,4 @@
-//! What a recovery needs from its caller.
+//! The settings and callbacks that the caller provides to a recovery.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,68 +13,73 @@ use crate::snapshots::resolve::{Resolver, Scope};
 use crate::support::stop::StopFlag;
 use crate::{Clock, Error};
 
-/// Creates a private temporary file, on the disk of the given directory if there is one.
+/// A callback that creates a private temporary file. If a directory is given, the file is created
+/// on the same disk as that directory.
 pub type NewFile = dyn Fn(Option<&Path>) -> Result<OutFile, Error> + Send + Sync;
 
-/// Asks the agent on this host to save a snapshot, and returns that snapshot's notices.
+/// A callback that asks the agent on this host to save a snapshot, and returns the snapshot's
+/// notices.
 pub type SaveWithAgent<'a> =
     dyn Fn() -> LocalBoxFuture<'static, Result<Vec<Notice>, AgentFailure>> + 'a;
 
-/// The environment of a recovery.
+/// The settings, callbacks and environment that a recovery runs with.
 pub struct Context<'a> {
     /// The settings, with the repository to restore from already selected.
     pub settings: &'a Settings,
     /// The name of this host.
     pub host_name: String,
-    /// The version of etcdr, for the snapshots that are saved.
+    /// The etcdr version to record in the snapshots that the recovery saves.
     pub version: &'a str,
     /// Random bits for the new cluster's token and for snapshot IDs.
     pub random: u64,
-    /// Returns the current time.
+    /// The source of the current time.
     pub clock: Arc<Clock>,
-    /// Creates temporary files.
+    /// The callback that creates temporary files.
     pub new_file: &'a NewFile,
-    /// Saves a snapshot through the agent.
+    /// The callback that saves a snapshot through the agent.
     pub save_with_agent: &'a SaveWithAgent<'a>,
-    /// Receives progress while the recovery runs.
+    /// The callback that receives progress events during the recovery.
     pub on_event: &'a (dyn Fn(Event<'_>) + Sync),
-    /// Ends long reads and writes early.
+    /// The flag that cancels long reads and writes.
     pub stop: StopFlag,
 }
 
-/// The reason why the agent saved no snapshot.
+/// The reason why the agent did not save a snapshot.
 #[derive(Debug, Clone)]
 pub enum AgentFailure {
-    /// No agent is running.
+    /// The agent is not running. Contains the error message.
     Unreachable(String),
-    /// The agent tried and failed.
+    /// The agent tried to save a snapshot and failed. Contains the error message.
     Failed(String),
 }
 
-/// Progress of a recovery.
+/// A progress event of a recovery.
 #[derive(Debug, Clone, Copy)]
 pub enum Event<'a> {
-    /// A finding or an announcement.
+    /// An informational message, such as a finding.
     Info(&'a str),
-    /// A wait has lasted more than a few seconds. The text names what is awaited.
+    /// A wait has lasted more than a few seconds. The text names the thing being waited for.
     Waiting(&'a str),
-    /// A step has finished.
+    /// A step of the recovery has finished.
     Step(&'a RecoverStep),
-    /// A warning or a note.
+    /// A warning or a note for the operator.
     Notice(&'a Notice),
 }
 
 impl Context<'_> {
+    /// Reports a notice to the caller.
     pub(super) fn notify(&self, notice: &Notice) {
         (self.on_event)(Event::Notice(notice));
     }
 
-    /// Reports only the warnings among `notices`.
+    /// Reports the warnings among `notices` to the caller, and ignores the notes.
     pub(super) fn warn(&self, notices: &[Notice]) {
-        notices.iter().filter(|notice| notice.is_warning()).for_each(|notice| self.notify(notice));
+        for notice in notices.iter().filter(|notice| notice.is_warning()) {
+            self.notify(notice);
+        }
     }
 
-    /// Returns a resolver for the repository of `settings`.
+    /// Returns a resolver that searches only the repository selected in `settings`.
     pub(super) fn resolver<'s>(&self, settings: &'s Settings) -> Resolver<'s> {
         Resolver {
             settings,

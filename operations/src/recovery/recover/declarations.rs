@@ -1,5 +1,6 @@
 //! Records in the repository that a host has stopped its member, so that another host can restore
-//! without `--others-stopped`. The objects are those of [`crate::recovery::member::recover`].
+//! without `--others-stopped`. The records are the same loss declarations that
+//! [`crate::recovery::member::recover`] uses.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::manifest::Member;
@@ -9,14 +10,17 @@ use etcdr_schemas::{ClusterId, MemberId, RaftIndex};
 use crate::Error;
 use crate::setup::settings::Settings;
 
-/// Declarations expire, because the host may have been started manually since.
-const VALID_FOR: TimeDelta = TimeDelta::hours(12);
+/// The age at which a declaration expires, because the host may have been started manually since.
+const MAX_DECLARATION_AGE: TimeDelta = TimeDelta::hours(12);
 
-/// The cluster and the member that declarations refer to, as far as they are known.
+/// The cluster and the members whose stop declarations are read and written.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Declarations {
+    /// The ID of the etcd cluster, or `None` if it is unknown.
     pub(super) cluster_id: Option<ClusterId>,
+    /// This host's member, or `None` if it is unknown.
     pub(super) own: Option<Member>,
+    /// The members on other hosts.
     pub(super) others: Vec<Member>,
 }
 
@@ -29,7 +33,9 @@ impl Declarations {
         now: DateTime<Utc>,
     ) -> Result<bool, Error> {
         let (Some(cluster_id), Some(own)) = (self.cluster_id, &self.own) else { return Ok(false) };
-        // Without permission to delete, an earlier declaration stays. It is checked below.
+
+        // Without permission to delete, an earlier declaration remains. The final read checks
+        // whether a valid declaration exists.
         let _ = self.withdraw(settings).await;
 
         let loss = LossDeclaration {
@@ -42,24 +48,25 @@ impl Declarations {
             why: "its etcd was stopped for a recovery".to_owned(),
             declared_at: now,
         };
+
         let repository = settings.open().await?;
-        let key = settings.signing_key()?;
-        if key.is_none() && repository.checks_signatures() {
+        let signing_key = settings.signing_key()?;
+        if signing_key.is_none() && repository.checks_signatures() {
             return Ok(false);
         }
 
-        repository.declare_loss(&settings.config.cluster, &loss, key.as_ref()).await?;
+        repository.declare_loss(&settings.config.cluster, &loss, signing_key.as_ref()).await?;
         Ok(self.read(settings, now).await?.contains(&own.id))
     }
 
-    /// Deletes this host's declaration.
+    /// Deletes this host's declaration from the repository.
     pub(super) async fn withdraw(&self, settings: &Settings) -> Result<(), Error> {
         let (Some(cluster_id), Some(own)) = (self.cluster_id, &self.own) else { return Ok(()) };
         let repository = settings.open().await?;
         Ok(repository.withdraw_loss(&settings.config.cluster, cluster_id, own.id).await?)
     }
 
-    /// Returns the members that have a valid declaration.
+    /// Returns the IDs of the members whose declarations have not expired.
     pub(super) async fn read(
         &self,
         settings: &Settings,
@@ -67,7 +74,8 @@ impl Declarations {
     ) -> Result<Vec<MemberId>, Error> {
         let Some(cluster_id) = self.cluster_id else { return Ok(Vec::new()) };
         let losses = settings.open().await?.losses(&settings.config.cluster, cluster_id).await?;
-        let valid = losses.iter().filter(|loss| (now - loss.declared_at).abs() < VALID_FOR);
+        let valid =
+            losses.iter().filter(|loss| (now - loss.declared_at).abs() < MAX_DECLARATION_AGE);
         Ok(valid.map(|loss| loss.member_id).collect())
     }
 }

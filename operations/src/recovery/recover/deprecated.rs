@@ -1,4 +1,4 @@
-//! The earlier API of this module, as wrappers around the current implementation.
+//! The deprecated API of this module, implemented as wrappers around the current API.
 
 #![expect(deprecated, reason = "these items refer to each other")]
 
@@ -29,19 +29,19 @@ use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
 use crate::setup::settings::Settings;
 use crate::snapshots::resolve::DATABASE;
 
-/// What a member reports.
+/// The status that a member reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[deprecated(note = "use `RecoverReport::members`")]
 pub struct Answer {
-    /// Its cluster.
+    /// The ID of the member's cluster.
     pub cluster_id: ClusterId,
-    /// Its ID.
+    /// The ID of the member.
     pub member_id: MemberId,
-    /// The revision that its cluster agrees on; `None` without quorum.
+    /// The revision from a linearizable read, or `None` if the member has no quorum.
     pub revision: Option<Revision>,
-    /// The alarms of its cluster.
+    /// The active alarms of the cluster.
     pub alarms: Vec<Alarm>,
-    /// The members that it knows.
+    /// The member list that the member reports.
     pub members: Vec<Member>,
 }
 
@@ -53,13 +53,13 @@ impl Answer {
     }
 }
 
-/// The members that etcd and a snapshot list.
+/// The members that etcd and a snapshot list, with their statuses.
 #[derive(Debug, Clone)]
 #[deprecated(note = "use `recover::run`")]
 pub struct Members {
-    /// The answer of this host's member, or the reason why there is none.
+    /// The status of this host's member, or the reason why it is unavailable.
     pub own: Result<Answer, String>,
-    /// The other members, with the answer of each one that responds.
+    /// The other members, each with its status if it responds.
     pub others: Vec<(Member, Option<Answer>)>,
     peers: Vec<Peer>,
     declarations: Declarations,
@@ -76,14 +76,15 @@ impl Members {
         let own = Answer::of(&state).ok_or_else(|| format!("etcd {}", state.describe()));
         let status = state.status();
 
-        let saved = snapshot.map(|snapshot| snapshot.members.clone()).filter(|all| !all.is_empty());
+        let saved =
+            snapshot.map(|snapshot| snapshot.members.clone()).filter(|members| !members.is_empty());
         let saved = saved.or_else(|| host.map(Host::members)).unwrap_or_default();
         let live = status.map(|status| status.members.clone()).unwrap_or_default();
         let is_own = |member: &Member| {
             host.is_some_and(|host| host.name == member.name)
                 || status.is_some_and(|status| status.member_id == member.id)
         };
-        let (here, others): (Vec<_>, Vec<_>) =
+        let (own_members, others): (Vec<_>, Vec<_>) =
             members::merge(live.into_iter().chain(saved)).into_iter().partition(is_own);
 
         let peers = members::query_peers(connect, others.clone()).await;
@@ -91,9 +92,12 @@ impl Members {
         let cluster_id = cluster_id.or(status.map(|status| status.cluster_id));
         Self {
             own,
-            others: peers.iter().map(|p| (p.member.clone(), Answer::of(&p.state))).collect(),
+            others: peers
+                .iter()
+                .map(|peer| (peer.member.clone(), Answer::of(&peer.state)))
+                .collect(),
             peers,
-            declarations: Declarations { cluster_id, own: here.into_iter().next(), others },
+            declarations: Declarations { cluster_id, own: own_members.into_iter().next(), others },
         }
     }
 
@@ -109,26 +113,26 @@ impl Members {
         member.client_urls.first().map(String::as_str)
     }
 
-    /// Returns whether a member belongs to another cluster than this host's.
+    /// Returns `true` if any member belongs to a different cluster than this host's member.
     #[must_use]
     pub fn are_split(&self) -> bool {
         self.check_same_cluster(self.own.as_ref().ok().map(|own| own.cluster_id)).is_err()
     }
 
-    /// Checks that no member belongs to another cluster than `own`.
+    /// Checks that every responding member belongs to the cluster `own`.
     ///
     /// # Errors
-    /// [`Error::RestoredAt`].
+    /// Returns [`Error::RestoredAt`] with the URL of a member of a different cluster.
     pub fn check_same_cluster(&self, own: Option<ClusterId>) -> Result<(), Error> {
         let other = self.url_where(|answer| own.is_some_and(|own| own != answer.cluster_id));
         other.map_or(Ok(()), |url| Err(Error::RestoredAt(url.to_owned())))
     }
 
-    /// Records in the repository that this host's member has stopped, and returns whether other
-    /// hosts will accept the record.
+    /// Records in the repository that this host's member has stopped. Returns `true` if other hosts
+    /// will accept the record.
     ///
     /// # Errors
-    /// Fails if the repository cannot be written.
+    /// Returns an error if the repository cannot be written.
     pub async fn declare_stopped(
         &self,
         settings: &Settings,
@@ -137,10 +141,10 @@ impl Members {
         self.declarations.declare(settings, now).await
     }
 
-    /// Deletes this host's record.
+    /// Deletes the record that this host's member has stopped.
     ///
     /// # Errors
-    /// Fails if it cannot be deleted.
+    /// Returns an error if the record cannot be deleted.
     pub async fn withdraw(&self, settings: &Settings) -> Result<(), Error> {
         self.declarations.withdraw(settings).await
     }
@@ -148,7 +152,7 @@ impl Members {
     /// Returns the members that have recently recorded that they stopped.
     ///
     /// # Errors
-    /// Fails if the repository cannot be read.
+    /// Returns an error if the repository cannot be read.
     pub async fn declared(
         &self,
         settings: &Settings,
@@ -160,7 +164,8 @@ impl Members {
     /// Checks that no other member is running.
     ///
     /// # Errors
-    /// [`Error::OthersRun`], [`Error::OthersUnconfirmed`].
+    /// Returns [`Error::OthersRun`] if a member is running, and [`Error::OthersUnconfirmed`] if
+    /// `is_confirmed` does not confirm that a member is stopped.
     pub fn check_stopped(&self, is_confirmed: impl Fn(&Member) -> bool) -> Result<(), Error> {
         let confirmed = self.peers.iter().filter(|peer| is_confirmed(&peer.member));
         let give_up = confirmed.map(|peer| peer.member.name.clone()).collect();
@@ -173,13 +178,13 @@ impl Members {
     }
 }
 
-/// The state of etcd.
+/// The state of the etcd cluster, as seen from this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[deprecated(note = "use `RecoverReport::situation`")]
 pub enum Etcd {
     /// This host's member is serving.
     Serves {
-        /// Its revision.
+        /// The revision of the member.
         revision: Revision,
         /// The active alarms.
         alarms: Vec<Alarm>,
@@ -188,13 +193,13 @@ pub enum Etcd {
     NoQuorum,
     /// This member is not serving, but the one at this URL is.
     ServesElsewhere(String),
-    /// The same, and this member runs in another cluster.
+    /// The member at this URL is serving, and this host's member runs in a different cluster.
     Replaced(String),
     /// No member responds.
     Down(String),
 }
 
-/// The state of a host.
+/// The results of examining a host and its etcd member.
 #[derive(Debug, Clone)]
 #[deprecated(note = "use `recover::run`")]
 pub struct Survey {
@@ -204,19 +209,20 @@ pub struct Survey {
     pub known: Option<Revision>,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// The revision of its database, if that can be read.
+    /// The revision of the local database, or `None` if it cannot be read.
     pub data: Option<Revision>,
-    /// Expired certificates of etcd and the API server.
+    /// The expired certificates of etcd and the API server.
     pub expired: Vec<PathBuf>,
-    /// Files that the manifests name, and that neither the host nor a snapshot has.
+    /// The files that the static pod manifests refer to, but that are neither on the host nor in a
+    /// snapshot.
     pub missing: Vec<PathBuf>,
-    /// Missing files that a snapshot has.
+    /// The missing files that can be restored from a snapshot.
     pub restorable: Vec<PathBuf>,
-    /// CA files that differ from the saved ones.
+    /// The CA files that differ from the saved ones.
     pub other_authorities: Vec<PathBuf>,
-    /// The free bytes on the disk of the data directory.
+    /// The free space in bytes on the disk of the data directory.
     pub free: u64,
-    /// Whether the kubelet is running.
+    /// `true` if the kubelet is running.
     pub kubelet: bool,
 }
 
@@ -249,7 +255,7 @@ impl Survey {
         }
     }
 
-    /// Adds the state of a kubeadm host's certificates, files and kubelet.
+    /// Checks a kubeadm host for expired certificates, missing files and a stopped kubelet.
     pub fn add_host(&mut self, host: &Host, now: DateTime<Utc>) {
         let mut health = self.facts().health;
         health.add_host(host, now);
@@ -257,7 +263,8 @@ impl Survey {
         (self.expired, self.missing) = (health.expired, health.missing);
     }
 
-    /// Returns etcd's revision and the known one, if etcd is behind.
+    /// Returns etcd's revision and the highest revision in the repository, if etcd is behind the
+    /// repository.
     #[must_use]
     pub fn went_back(&self) -> Option<(Revision, Revision)> {
         let Etcd::Serves { revision, .. } = self.etcd else { return None };
@@ -277,7 +284,8 @@ impl Survey {
         findings::sentences(&Facts { peers: members.peers.clone(), ..facts })
     }
 
-    /// Converts the survey, with neutral values for what it does not record.
+    /// Converts the survey into [`Facts`], with neutral values for the fields that it does not
+    /// record.
     fn facts(&self) -> Facts {
         let status = |revision, alarms| MemberStatus {
             cluster_id: ClusterId(0),
@@ -332,8 +340,8 @@ impl Survey {
     }
 }
 
-/// Returns what to do if a restore is the wrong answer. `undelete` is the command that brings back
-/// the last deleted objects.
+/// Returns the action to take instead of a restore, or `None` if a restore is needed. `undelete` is
+/// the command that restores the most recently deleted objects.
 #[must_use]
 #[deprecated(note = "use `recover::run`")]
 pub fn advice(survey: &Survey, undelete: Option<&str>) -> Option<Instead> {
@@ -350,7 +358,7 @@ pub fn advice(survey: &Survey, undelete: Option<&str>) -> Option<Instead> {
     Some(instead)
 }
 
-/// Returns what the operator has to do after a restore, one sentence each.
+/// Returns one sentence for each task that the operator must do after a restore.
 #[deprecated(note = "use `recover::run`")]
 pub async fn checklist(host: &Host) -> Vec<String> {
     if host.api_url().is_none() {
@@ -369,10 +377,11 @@ pub fn end_kubelet() {
 }
 
 impl Recovery {
-    /// Moves the manifests back unchanged.
+    /// Starts etcd and the API server by moving their manifests back unchanged.
     ///
     /// # Errors
-    /// [`Error::RestoredAt`], [`Error::HostFile`].
+    /// Returns [`Error::RestoredAt`] if a member belongs to a different cluster, and
+    /// [`Error::HostFile`] if a manifest cannot be moved.
     #[deprecated(note = "use `recover::run`")]
     pub fn resume(&self, host: &Host, members: &Members) -> Result<(), Error> {
         let own = old_member(&host.data_dir, host.wal_dir.as_deref());
@@ -383,7 +392,8 @@ impl Recovery {
     /// Stops the API server and etcd.
     ///
     /// # Errors
-    /// [`Error::HostFile`], [`Error::StillRuns`].
+    /// Returns [`Error::HostFile`] if a manifest cannot be moved, and [`Error::StillRuns`] if a
+    /// process does not exit.
     #[deprecated(note = "use `recover::run`")]
     pub async fn stop(&self, host: &Host) -> Result<(), Error> {
         self.stop_pods(host, &|_| {}).await
@@ -392,7 +402,7 @@ impl Recovery {
     /// Starts etcd as the only member, and compares its HashKV with `restored`.
     ///
     /// # Errors
-    /// Fails if etcd does not start, or has other data.
+    /// Returns an error if etcd does not start, or if its HashKV differs.
     #[deprecated(note = "use `recover::run`")]
     pub async fn start_etcd(
         &self,
@@ -410,7 +420,7 @@ impl Recovery {
     /// Stops this host, moves its data aside, and adds it to the cluster at `url`.
     ///
     /// # Errors
-    /// Fails if the cluster does not accept the member.
+    /// Returns an error if the cluster does not accept the member.
     #[deprecated(note = "use `recover::run`")]
     pub async fn add_member(
         &self,
@@ -430,7 +440,7 @@ impl Recovery {
     /// Waits until the member that [`Recovery::add_member`] added serves as a voter.
     ///
     /// # Errors
-    /// Fails if the member does not catch up.
+    /// Returns an error if the member does not catch up.
     #[deprecated(note = "use `recover::run`")]
     pub async fn promote(&self, host: &Host, url: &str) -> Result<(), Error> {
         let started = self.journal()?.map_or(DateTime::UNIX_EPOCH, |journal| journal.began_at);
@@ -442,7 +452,7 @@ impl Recovery {
     /// Starts the API server, and waits until it is ready.
     ///
     /// # Errors
-    /// Fails if it does not become ready.
+    /// Returns an error if the API server does not become ready.
     #[deprecated(note = "use `recover::run`")]
     pub async fn start_api_server(&self, host: &Host) -> Result<(), Error> {
         self.place_api_server()?;

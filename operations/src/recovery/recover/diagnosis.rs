@@ -1,44 +1,45 @@
-//! Decides what is wrong. This is a pure function of the [`Facts`].
+//! Diagnoses the cluster and this host from the [`Facts`], without side effects.
 
 use super::facts::Facts;
 use super::members::{MemberState, MemberStatus, Peer};
 use crate::kubernetes::kubeadm::is_shared;
 
-/// The diagnosis. If several apply, it is the one to deal with first.
+/// The diagnosis of the cluster and this host. If several situations apply, the diagnosis is the
+/// one that must be fixed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Situation {
-    // The cluster is serving, and so is this member.
+    // The cluster is serving, and so is this host's member.
     /// No problem was found.
     Healthy,
     /// The backups show that objects were deleted.
     ObjectsDeleted,
-    /// Another member is down or serves other data.
+    /// Another member is down or serves different data.
     PeerDown,
-    /// Hosts that a recovery excluded are running with their old data.
+    /// Hosts that a recovery excluded from the cluster are still running with their old data.
     StalePeers,
     /// etcd has raised a NOSPACE alarm.
     NoSpace,
     /// etcd has raised a CORRUPT alarm.
     CorruptAlarm,
 
-    // The cluster is serving without this member.
+    // The cluster is serving without this host's member.
     /// This member is not serving, but another member is.
     MemberLost,
     /// This host belongs to a cluster that a recovery replaced.
     Replaced,
-    /// `recover` stopped this host, and has not replaced its data.
+    /// `etcdr recover` stopped this host, but has not replaced its data.
     Stopped,
 
-    // A restore is the answer.
+    // The cluster must be restored.
     /// No member is serving.
     QuorumLost,
     /// The only serving member lost its data and started a new cluster.
     EmptyCluster,
 
-    // No member is known to serve, but a restore on this host could do harm.
-    /// A member serves this cluster's data, at a lower revision than is known.
+    // No member is known to be serving the current data, but a restore on this host could do harm.
+    /// A member serves this cluster's data, but at a lower revision than the cluster had reached.
     Behind,
-    /// This member serves a cluster that the backups are not from.
+    /// This host's member serves a different Kubernetes cluster than the one in the backups.
     OtherCluster,
     /// Another member has newer data than this host.
     PeerIsNewer,
@@ -48,11 +49,11 @@ pub enum Situation {
     ArchiveAdvancing,
 
     // The host itself needs attention.
-    /// The snapshots only have the files of other kubeadm hosts.
+    /// The snapshots contain host files of other kubeadm hosts, but none of this host.
     NoSavedFiles,
-    /// Files are missing that a snapshot has.
+    /// Host files are missing, and can be restored from a snapshot.
     FilesLost,
-    /// Files are missing that no snapshot has.
+    /// Host files are missing, and no snapshot contains them.
     FilesMissing,
     /// This host's CAs or server token differ from the saved ones.
     OtherAuthorities,
@@ -65,7 +66,7 @@ pub enum Situation {
 }
 
 impl Situation {
-    /// Returns the stable code for reports.
+    /// Returns the stable code that identifies this situation in reports.
     #[must_use]
     pub const fn code(self) -> &'static str {
         match self {
@@ -95,49 +96,53 @@ impl Situation {
         }
     }
 
-    /// Returns whether a restore is the remedy. An objection to the restore then only asks the user
-    /// to make a choice.
+    /// Returns `true` if a restore fixes this situation. Any objection to such a restore only asks
+    /// the operator to choose a source.
     #[must_use]
     pub const fn needs_restore(self) -> bool {
         matches!(self, Self::QuorumLost | Self::EmptyCluster)
     }
 }
 
+/// Returns the situation that must be fixed first.
 pub(super) fn diagnose(facts: &Facts) -> Situation {
-    // This comes first, because the API server of a replaced host may be serving stale data.
+    // Check this first, because the API server of a replaced host may be serving stale data.
     if is_replaced(facts) {
         return Situation::Replaced;
     }
-    if let Some(problem) = host_problem(facts) {
+    if let Some(problem) = diagnose_host(facts) {
         return problem;
     }
 
     match (facts.own_serving(), facts.serving_peer()) {
-        (Some(own), _) => diagnose_serving(facts, own),
+        (Some(own_status), _) => diagnose_serving(facts, own_status),
         (None, Some(_)) if facts.is_only_stopped && has_usable_data(facts) => Situation::Stopped,
         (None, Some(_)) => Situation::MemberLost,
         (None, None) => diagnose_outage(facts),
     }
 }
 
+/// Returns `true` if a peer serves a different etcd cluster at a higher revision than this host's.
 fn is_replaced(facts: &Facts) -> bool {
-    facts.serving_peer().is_some_and(|(_, peer)| {
+    facts.serving_peer().is_some_and(|(_, peer_status)| {
         let own_revision = facts.own_serving().map(|own| own.revision).max(facts.local_revision());
-        facts.own_cluster_id().is_some_and(|own| own != peer.cluster_id)
-            && own_revision.is_some_and(|own| own < peer.revision)
+        facts.own_cluster_id().is_some_and(|own_id| own_id != peer_status.cluster_id)
+            && own_revision.is_some_and(|revision| revision < peer_status.revision)
     })
 }
 
-/// Returns whether this member could rejoin its cluster on the data that it has.
+/// Returns `true` if this host's member could rejoin its cluster with its existing data.
 fn has_usable_data(facts: &Facts) -> bool {
     facts.local_revision().is_some() && !facts.serves_wrong_data()
 }
 
-fn host_problem(facts: &Facts) -> Option<Situation> {
+/// Returns the most urgent problem of the host itself, or `None` if there is none.
+fn diagnose_host(facts: &Facts) -> Option<Situation> {
     let health = &facts.health;
     let has_only_shared_files =
         facts.backups.files.as_ref().is_some_and(|saved| saved.is_from_other_host);
-    // A restore or a join restores the files too, and then starts the kubelet.
+    // Without usable data, the host needs a restore or a join. Both also restore the host files and
+    // start the kubelet.
     let are_files_the_cause = has_usable_data(facts) || !health.missing.is_empty();
     let needs_kubelet = facts.own.serving().is_none() && !health.needs_restorable;
 
@@ -157,12 +162,13 @@ fn host_problem(facts: &Facts) -> Option<Situation> {
     problems.into_iter().find_map(|(applies, situation)| applies.then_some(situation))
 }
 
-fn diagnose_serving(facts: &Facts, own: &MemberStatus) -> Situation {
+/// Diagnoses a cluster in which this host's member serves the current data.
+fn diagnose_serving(facts: &Facts, own_status: &MemberStatus) -> Situation {
     if stale_peers(facts).next().is_some() {
         Situation::StalePeers
-    } else if own.alarms.iter().any(|alarm| alarm.kind == "CORRUPT") {
+    } else if own_status.alarms.iter().any(|alarm| alarm.kind == "CORRUPT") {
         Situation::CorruptAlarm
-    } else if own.alarms.iter().any(|alarm| alarm.kind == "NOSPACE") {
+    } else if own_status.alarms.iter().any(|alarm| alarm.kind == "NOSPACE") {
         Situation::NoSpace
     } else if failed_peers(facts).next().is_some() {
         Situation::PeerDown
@@ -173,12 +179,12 @@ fn diagnose_serving(facts: &Facts, own: &MemberStatus) -> Situation {
     }
 }
 
-/// Returns the hosts that run etcd although they are no longer members.
+/// Returns the peers that still run etcd although they are no longer members.
 pub(super) fn stale_peers(facts: &Facts) -> impl Iterator<Item = &Peer> {
     facts.peers.iter().filter(|peer| peer.is_former && peer.state.is_running())
 }
 
-/// Returns the members that are down, or that serve other data than this host.
+/// Returns the members that are down, or that serve different data than this host.
 pub(super) fn failed_peers(facts: &Facts) -> impl Iterator<Item = &Peer> {
     facts.current_peers().filter(|peer| match &peer.state {
         MemberState::Serving(status) => {
@@ -191,29 +197,32 @@ pub(super) fn failed_peers(facts: &Facts) -> impl Iterator<Item = &Peer> {
     })
 }
 
-/// Returns the member without quorum that has the newest data, if that is newer than this host's.
+/// Returns the responding peer with the highest revision, if that revision is higher than any that
+/// this host can restore. The peer does not need to have quorum.
 pub(super) fn newer_peer(facts: &Facts) -> Option<(&Peer, &MemberStatus)> {
     let responding = facts.peers.iter().filter_map(|peer| Some((peer, peer.state.status()?)));
     let newer = responding.filter(|(_, status)| {
         !facts.is_foreign(status.cluster_uid.as_deref())
-            && Some(status.revision) > facts.known_revision()
+            && Some(status.revision) > facts.max_restorable_revision()
     });
     newer.max_by_key(|(_, status)| status.revision)
 }
 
+/// Diagnoses a cluster in which no member is known to be serving the current data.
 fn diagnose_outage(facts: &Facts) -> Situation {
-    let serving = || facts.states().filter_map(MemberState::serving);
+    let serving = || facts.member_states().filter_map(MemberState::serving);
     let is_this_cluster = |status: &MemberStatus| {
         status.cluster_uid.is_some() && status.cluster_uid.as_deref() == facts.cluster_uid()
     };
 
-    // An accidental cluster is young. One with more history than the backups is another cluster.
+    // A cluster that was started by accident has a low revision. Foreign data that is not behind
+    // the backups therefore belongs to an unrelated cluster.
     let own_and_backups = facts.own.serving().zip(facts.backup_revision());
-    if own_and_backups.is_some_and(|(own, backups)| own.revision >= backups) {
+    if own_and_backups.is_some_and(|(own, backup_revision)| own.revision >= backup_revision) {
         Situation::OtherCluster
     } else if serving().any(is_this_cluster) {
         Situation::Behind
-    } else if facts.states().any(|state| matches!(state, MemberState::Unqueryable(_))) {
+    } else if facts.member_states().any(|state| matches!(state, MemberState::Unqueryable(_))) {
         Situation::PeersUnqueryable
     } else if facts.is_archive_advancing {
         Situation::ArchiveAdvancing

@@ -12,12 +12,12 @@ use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 use crate::snapshots::get::{EncryptionConfig, KeySource};
 
-/// The number of unreadable objects that are tracked.
-const MAX_TRACKED: usize = 200_000;
+/// The maximum number of undecryptable objects that are kept in memory.
+const MAX_UNREADABLE_OBJECTS: usize = 200_000;
 
-/// Reads the API server's configuration from this host, or from the files that will be restored.
-/// An API server without one has the default.
-pub(super) fn configuration(facts: &Facts) -> Result<EncryptionConfig, Error> {
+/// Reads the API server's `EncryptionConfiguration` from this host, or from the saved files if the
+/// file is missing. Returns the default if the API server does not use one.
+pub(super) fn load_config(facts: &Facts) -> Result<EncryptionConfig, Error> {
     let path = facts.host.as_ref().and_then(Host::encryption_config_on_host);
     let Some(path) = path else { return Ok(EncryptionConfig::default()) };
 
@@ -29,21 +29,32 @@ pub(super) fn configuration(facts: &Facts) -> Result<EncryptionConfig, Error> {
     config.map_err(file_error(&path))
 }
 
-/// Decrypts every current value, because a key with the right name may have the wrong secret.
+/// Checks that `config` can decrypt every current value in `keys`. Each value is actually
+/// decrypted, because an encryption key with the right name may have the wrong secret.
 ///
 /// # Errors
-/// [`Error::UnknownKeys`] names the keys of the values that the API server could not read.
-pub(super) async fn check(config: EncryptionConfig, keys: KeySource) -> Result<(), Error> {
+/// Returns [`Error::UnknownKeys`] with the encryption keys that the unreadable values need.
+pub(super) async fn check_decryptable(
+    config: EncryptionConfig,
+    keys: KeySource,
+) -> Result<(), Error> {
     let scan = move || {
-        let choose = |at: RowKey, row: &KeyValue<'_>| {
-            let needed = if at.tombstone { None } else { missing_key(&config, row.key, row.value) };
-            Some(((row.key.to_vec(), needed), row.key.len()))
+        let check_record = |row_key: RowKey, record: &KeyValue<'_>| {
+            let needed_key = if row_key.tombstone {
+                None
+            } else {
+                missing_key(&config, record.key, record.value)
+            };
+            Some(((record.key.to_vec(), needed_key), record.key.len()))
         };
 
-        // Rows come in revision order, so a later one replaces an unreadable older version.
+        // Records arrive in revision order, so a newer version of a key replaces an unreadable
+        // older one.
         let mut unreadable = BTreeMap::new();
-        keys.rows()?.select(&choose, &mut |(key, needed)| match needed {
-            Some(needed) if unreadable.len() < MAX_TRACKED => drop(unreadable.insert(key, needed)),
+        keys.rows()?.select(&check_record, &mut |(key, needed_key)| match needed_key {
+            Some(needed_key) if unreadable.len() < MAX_UNREADABLE_OBJECTS => {
+                unreadable.insert(key, needed_key);
+            }
             Some(_) => {}
             None => drop(unreadable.remove(&key)),
         })?;
@@ -51,17 +62,20 @@ pub(super) async fn check(config: EncryptionConfig, keys: KeySource) -> Result<(
     };
 
     let mut counts = BTreeMap::<String, usize>::new();
-    for needed in spawn_blocking(scan).await??.into_values() {
-        *counts.entry(needed).or_default() += 1;
+    for needed_key in spawn_blocking(scan).await??.into_values() {
+        *counts.entry(needed_key).or_default() += 1;
     }
+
     let missing: Vec<_> =
         counts.iter().take(10).map(|(key, count)| format!("{key} ({count} values)")).collect();
     if missing.is_empty() { Ok(()) } else { Err(Error::UnknownKeys(missing)) }
 }
 
-/// Returns the provider and key that a value needs, if `config` cannot read it.
+/// Returns the provider and the encryption key that a value needs, or `None` if `config` can read
+/// the value or the value is not checked.
 fn missing_key(config: &EncryptionConfig, key: &[u8], value: &[u8]) -> Option<String> {
-    // Of unencrypted values only Secrets are checked, since the API server itself lists them.
+    // Secrets are the only unencrypted values that are checked, because the API server itself lists
+    // them.
     let is_checked = value.starts_with(b"k8s:enc:") || key.starts_with(b"/registry/secrets/");
     if !is_checked || config.open(key, value).is_some() {
         return None;

@@ -1,4 +1,4 @@
-//! Errors of a recovery.
+//! The errors of a recovery, with advice for each.
 
 use std::path::PathBuf;
 
@@ -18,7 +18,7 @@ pub enum RecoverError {
     /// A static pod manifest cannot be interpreted.
     #[error("cannot recover this host: {0}")]
     UnsupportedManifest(String),
-    /// The kubelet would start a pod from a second manifest.
+    /// A second manifest, at this path, would make the kubelet keep running a stopped pod.
     #[error(
         "cannot stop the control plane: the kubelet would still run a pod from the duplicate \
          manifest {}",
@@ -28,31 +28,31 @@ pub enum RecoverError {
     /// There is neither a backup nor an intact local database.
     #[error("cannot restore: there is no backup, and this host has no intact database")]
     NoSource,
-    /// A directory has no readable database.
+    /// The requested directory contains no readable database.
     #[error("cannot restore {}: it contains no readable database", .0.display())]
     NoDatabase(PathBuf),
-    /// The source failed verification.
+    /// The source of the restore failed verification.
     #[error("cannot restore {name}: it is corrupt: {finding}")]
     CorruptSource {
-        /// The source.
+        /// The name of the backup or the path of the directory.
         name: String,
-        /// The first finding.
+        /// A description of the first corruption found.
         finding: String,
     },
     /// The cluster to join is not serving, or does not accept the member.
     #[error("cannot join the cluster at {url}: {reason}")]
     CannotJoin {
-        /// The client URL.
+        /// The client URL of the cluster.
         url: String,
-        /// The obstacle.
+        /// The reason why the join is not possible.
         reason: String,
     },
     /// The cluster to join is not the one that this host belongs to.
     #[error("refusing to join the cluster at {url}: {reason}")]
     WrongCluster {
-        /// The client URL.
+        /// The client URL of the cluster.
         url: String,
-        /// The evidence.
+        /// A description of how the cluster differs from the expected one.
         reason: String,
     },
     /// Joining would discard writes that only this host has.
@@ -63,7 +63,7 @@ pub enum RecoverError {
     NewerLocalData {
         /// The revision of this host's database.
         local: Revision,
-        /// The newest revision that the restoring host had.
+        /// The highest revision on the host that performed the restore.
         seed: Revision,
         /// This host's data directory.
         data_dir: PathBuf,
@@ -80,7 +80,7 @@ pub enum RecoverError {
         /// The cluster ID and revision in the receipt.
         expected: (ClusterId, Revision),
     },
-    /// The outcome could not be checked.
+    /// The result of the recovery could not be checked.
     #[error("cannot confirm that the recovery succeeded: {0}")]
     Unconfirmed(String),
     /// The database is still too large after compaction and defragmentation.
@@ -89,13 +89,13 @@ pub enum RecoverError {
          quota{largest}"
     )]
     QuotaTooSmall {
-        /// The size of the database, formatted.
+        /// The size of the database, formatted for display.
         size: String,
-        /// The quota, formatted.
+        /// The quota, formatted for display.
         quota: String,
-        /// A clause that names the largest prefixes, or nothing.
+        /// A clause that lists the largest key prefixes, or an empty string if they are unknown.
         largest: String,
-        /// A quota in bytes that leaves free space.
+        /// A quota in bytes that would leave free space.
         suggested_quota: u64,
     },
 }
@@ -126,8 +126,8 @@ impl Diagnose for RecoverError {
                     " shows what can be recovered from a corrupt data directory."
                 ],
             ),
-            Self::NoDatabase(_) => (NotCovered, UNCHANGED, list_sources()),
-            Self::CorruptSource { .. } => (Damaged, UNCHANGED, list_sources()),
+            Self::NoDatabase(_) => (NotCovered, UNCHANGED, list_sources_advice()),
+            Self::CorruptSource { .. } => (Damaged, UNCHANGED, list_sources_advice()),
             Self::CannotJoin { .. } => (
                 Failed,
                 NOTHING_DELETED,
@@ -172,6 +172,6 @@ impl Diagnose for RecoverError {
     }
 }
 
-fn list_sources() -> Message {
+fn list_sources_advice() -> Message {
     message!["Run ", Subcommand::Recover.args(["--restore"]), " to list the other sources."]
 }

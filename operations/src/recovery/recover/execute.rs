@@ -1,4 +1,5 @@
-//! Runs a plan. A restore and a join are journaled, and every step of them can be repeated.
+//! Executes a recovery plan. Restores and joins are recorded in the journal, and each of their
+//! steps is safe to repeat.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,21 +12,21 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 use etcdr_schemas::{NoticeKind, Revision, Subcommand};
 
-use super::advice::on_host;
+use super::advice::host_instruction;
 use super::checklist::run as run_checklist;
 use super::components::{self, Restarts};
 use super::confirm;
 use super::context::{Context, Event};
 use super::error::RecoverError;
 use super::facts::Facts;
-use super::findings::{describe_source, paths};
+use super::findings::{describe_source, format_paths};
 use super::host_control::Recovery;
-use super::join::{Join, identify};
+use super::join::{Join, identify_cluster};
 use super::journal::{Done, Journal, Origin, receipt};
 use super::local::{database_in, revision_of};
 use super::members::is_same_host;
-use super::plan::{Source, SourceData, Task, check_peers, join_options};
-use super::platform::elsewhere;
+use super::plan::{RestoreSource, SourceData, Task, check_peers, join_options};
+use super::platform::general_instruction;
 use super::preflight::preflight;
 use super::probe::connect_options;
 use super::replay;
@@ -33,7 +34,7 @@ use super::request::{Action, JoinOptions, Request};
 use super::restore::restore_in_place;
 use super::save::save;
 use super::space::reclaim_space;
-use super::steps::Steps;
+use super::steps::StepRecorder;
 use super::target::Expectation;
 use super::wait::{POD_TIMEOUT, Wait};
 use crate::Error;
@@ -41,24 +42,26 @@ use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore::Opened;
 use crate::snapshots::resolve::DATABASE;
 
-/// How long the agent's pod may take to start after the API server.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long the restored host waits for the other hosts, once the first has started to join.
-const JOINERS_TIMEOUT: Duration = Duration::from_secs(90);
+/// The maximum time to wait for the agent's pod to start after the API server is ready.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
+/// The maximum time that the restored host waits for the other hosts, once the first of them has
+/// started to join.
+const PEER_JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A run with `--yes`.
+/// The state of a recovery that is being executed (`--yes`).
 pub(super) struct Execution<'a> {
     pub(super) request: &'a Request,
     pub(super) context: &'a Context<'a>,
     pub(super) facts: &'a Facts,
     pub(super) recovery: &'a Recovery,
-    pub(super) steps: Steps<'a>,
+    pub(super) steps: StepRecorder<'a>,
     pub(super) report: RecoverReport,
 }
 
 impl Execution<'_> {
+    /// Executes the task, and returns the completed report.
     pub(super) async fn run(mut self, mut task: Task) -> Result<RecoverReport, Error> {
-        let (request, context, facts) = (self.request, self.context, self.facts);
+        let Self { request, context, facts, .. } = self;
         if task == Task::ReclaimSpace {
             let (connect, _credentials) = connect_options(context, facts)?;
             reclaim_space(context, facts, connect, &self.steps).await?;
@@ -71,7 +74,9 @@ impl Execution<'_> {
         }
         check_peers(request, facts, &task)?;
 
-        // `now` includes what the snapshot adds, but `latest~1` means what the operator has seen.
+        // Restoring `now` must include the new snapshot, so it is saved first. A name such as
+        // `latest~1` must keep referring to the snapshot that the operator saw, so it is resolved
+        // first.
         let saves_first = matches!(&request.action, Action::RestoreBackup(name) if name.is_now());
         if saves_first {
             self.save_current_data(&task).await;
@@ -97,12 +102,15 @@ impl Execution<'_> {
         Ok(RecoverReport { steps: self.steps.finish(), ..self.report })
     }
 
+    /// Executes the part of the task that needs a kubeadm host.
     async fn run_on_host(&mut self, host: &Host, task: Task) -> Result<(), Error> {
         let journal = match task {
             Task::Restore(sources) => {
-                self.restore_journal(host, sources.first().ok_or(RecoverError::NoSource)?)
+                self.new_restore_journal(host, sources.first().ok_or(RecoverError::NoSource)?)
             }
-            Task::Join(url, join) => Journal { join, ..self.journal(host, Origin::Cluster(url)) },
+            Task::Join(url, join) => {
+                Journal { join, ..self.new_journal(host, Origin::Cluster(url)) }
+            }
             Task::Continue(journal) => *journal,
             Task::AlreadyJoined => {
                 self.confirm_api_server(host, false).await?;
@@ -116,14 +124,17 @@ impl Execution<'_> {
         };
 
         self.recovery.note(&journal)?;
-        self.recover(host, journal).await
+        self.run_phases(host, journal).await
     }
 
-    /// Saves writes that are in no backup yet, unless they are the very data to restore.
+    /// Saves a snapshot of the writes that are not in any backup yet, unless the current data is
+    /// itself the source of the restore.
     async fn save_current_data(&self, task: &Task) {
         let facts = self.facts;
         let (Task::Restore(sources), Some(host)) = (task, &facts.host) else { return };
-        // A member that is behind the backups would become the newest backup.
+
+        // Skip a member that is behind the backups, because its outdated data would become the
+        // newest backup.
         let has_newest_data = facts.own.status().is_some()
             && facts.local_revision().is_some()
             && facts.local_revision() >= facts.backup_revision();
@@ -140,6 +151,7 @@ impl Execution<'_> {
         }
     }
 
+    /// Restores the missing host files, and restarts the kubelet if its kubeconfig was among them.
     async fn restore_files(&self) -> Result<(), Error> {
         let Some(saved) = &self.facts.backups.files else { return Ok(()) };
         let count = self.recovery.put_back(&saved.files)?;
@@ -155,18 +167,20 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Starts a host that had only lost its files.
+    /// Starts the restored static pods of a host that had lost its files but not its data.
     async fn start_restored_manifests(&mut self, host: &Host) -> Result<(), Error> {
-        let can_start = self.facts.local_revision().is_some() && self.facts.unfinished().is_none();
+        let can_start =
+            self.facts.local_revision().is_some() && self.facts.unfinished_journal().is_none();
         if can_start && self.recovery.has_restored_manifests() {
             self.unpark(host).await?;
         }
 
         let command = self.request.render(Subcommand::Recover.command());
-        self.instruct(on_host(&host.name, "Check the host again:", command));
+        self.add_instruction(host_instruction(&host.name, "Check the host again:", command));
         Ok(())
     }
 
+    /// Stops etcd and the API server, and records in the repository that this host has stopped.
     async fn stop(&mut self, host: &Host) -> Result<(), Error> {
         let context = self.context;
         self.stop_pods(host).await?;
@@ -178,17 +192,19 @@ impl Execution<'_> {
             context.notify(&NoticeKind::RecoverStopNotRecorded.with(text));
         }
 
-        let flag = (!declared.unwrap_or(false)).then_some("--others-stopped");
-        let restore = self.request.render(Subcommand::Recover.args(flag).args(["--yes"]));
+        let others_stopped_flag = (!declared.unwrap_or(false)).then_some("--others-stopped");
+        let restore =
+            self.request.render(Subcommand::Recover.args(others_stopped_flag).args(["--yes"]));
         let why = "Once all other hosts are stopped, run this on the host that you want to \
                    restore. It prints the command for joining this host to the restored cluster:";
-        self.instruct(elsewhere(why, [restore]));
+        self.add_instruction(general_instruction(why, [restore]));
 
         let undo = self.request.render_confirmed(&Action::Undo);
-        self.instruct(on_host(&host.name, "Or start this host again:", undo));
+        self.add_instruction(host_instruction(&host.name, "Or start this host again:", undo));
         Ok(())
     }
 
+    /// Withdraws the record that this host has stopped, and starts its pods again.
     async fn start(&self, host: &Host) -> Result<(), Error> {
         if let Err(error) = self.facts.declarations.withdraw(self.context.settings).await
             && self.facts.backups.snapshot.is_some()
@@ -199,13 +215,14 @@ impl Execution<'_> {
         self.unpark(host).await
     }
 
-    /// Starts the pods unchanged. Whether etcd can serve then depends on the other members.
+    /// Starts the pods with unchanged manifests, and waits for the etcd process. etcd may still
+    /// need the other members before it can serve.
     async fn unpark(&self, host: &Host) -> Result<(), Error> {
         self.recovery.unpark()?;
 
         let mut wait = Wait::start(self.context.on_event);
         while !host.etcd_process().is_running() {
-            if !wait.retry(POD_TIMEOUT, "the kubelet to start etcd").await {
+            if !wait.sleep_before_retry(POD_TIMEOUT, "the kubelet to start etcd").await {
                 let reason = "no etcd process is running".to_owned();
                 return Err(Error::PodSilent { program: "etcd", reason });
             }
@@ -220,7 +237,8 @@ impl Execution<'_> {
         Ok(())
     }
 
-    fn journal(&self, host: &Host, origin: Origin) -> Journal {
+    /// Creates the journal for a recovery from `origin`, with a new cluster token.
+    fn new_journal(&self, host: &Host, origin: Origin) -> Journal {
         let context = self.context;
         let token = format!("etcdr-{:016x}", context.random);
         let key = self.request.action.journal_key();
@@ -230,7 +248,8 @@ impl Execution<'_> {
         }
     }
 
-    fn restore_journal(&self, host: &Host, source: &Source) -> Journal {
+    /// Creates the journal for a restore of `source`.
+    fn new_restore_journal(&self, host: &Host, source: &RestoreSource) -> Journal {
         let facts = self.facts;
         let highest_revision = facts.highest_revision().max(source.revision);
         let (origin, replay) = match &source.data {
@@ -247,12 +266,12 @@ impl Execution<'_> {
             highest_revision,
             replay,
             join: JoinOptions { wait: false, ..join_options(self.request, facts, source) },
-            ..self.journal(host, origin)
+            ..self.new_journal(host, origin)
         }
     }
 
-    /// Runs the phases that the journal does not record as done.
-    async fn recover(&mut self, host: &Host, mut journal: Journal) -> Result<(), Error> {
+    /// Runs the phases of a restore or a join that the journal does not record as completed.
+    async fn run_phases(&mut self, host: &Host, mut journal: Journal) -> Result<(), Error> {
         let is_restore = !matches!(journal.origin, Origin::Cluster(_));
         match journal.origin.clone() {
             _ if journal.done == Done::Confirmed => {
@@ -265,9 +284,10 @@ impl Execution<'_> {
 
         self.confirm_api_server(host, is_restore).await?;
         if is_restore {
-            self.name_missing_members(host, &journal).await;
+            self.report_missing_members(host, &journal).await;
         }
-        match save(self.context, &host.connect(), AGENT_TIMEOUT).await {
+
+        match save(self.context, &host.connect(), AGENT_START_TIMEOUT).await {
             Ok(()) => self.steps.record("Saved a snapshot"),
             Err(reason) => self.report.next.push(format!(
                 "Save a snapshot manually, because the automatic snapshot failed: {reason}"
@@ -278,46 +298,58 @@ impl Execution<'_> {
         if !mounts.is_empty() {
             let advice = format!(
                 "Provide these hostPath volumes, which static pods need: {}",
-                paths(mounts)
+                format_paths(mounts)
             );
             self.report.next.push(advice);
         }
+
         self.report.running = true;
-        self.advance(&mut journal, Done::Started)
+        self.record_phase(&mut journal, Done::Started)
     }
 
-    fn advance(&self, journal: &mut Journal, phase: Done) -> Result<(), Error> {
+    /// Records in the journal that `phase` has been completed.
+    fn record_phase(&self, journal: &mut Journal, phase: Done) -> Result<(), Error> {
         journal.done = phase;
         self.recovery.note(journal)
     }
 
+    /// Restores the data directory, starts etcd on it, and confirms that etcd serves the restored
+    /// data.
     async fn restore(&mut self, host: &Host, journal: &mut Journal) -> Result<(), Error> {
-        let (context, recovery) = (self.context, self.recovery);
-        let mut restored = receipt(host, journal);
+        let Self { context, recovery, .. } = *self;
+        let mut restore_receipt = receipt(host, journal);
 
         if journal.done == Done::Decided {
             self.stop_pods(host).await?;
-            Box::pin(self.secure_source(host, journal)).await?;
-            if restored.is_none() {
+            Box::pin(self.stage_source(host, journal)).await?;
+            if restore_receipt.is_none() {
                 let work = Box::pin(restore_in_place(context, host, journal));
-                restored = Some(Wait::start(context.on_event).attempt("the restore", work).await?);
+                restore_receipt =
+                    Some(Wait::start(context.on_event).run_attempt("the restore", work).await?);
             }
 
             journal.before = journal.moved_aside(host);
-            self.advance(journal, Done::Restored)?;
+            self.record_phase(journal, Done::Restored)?;
             self.steps.record(format!("Restored {}", host.data_dir.display()));
         }
-        // The copy only exists if the host's own database was restored.
+
+        // Ignore errors, because the copy exists only if this host's own database was restored.
         let _ = fs::remove_file(recovery.copied_database());
 
-        let missing = || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
-        let restored = restored.ok_or_else(missing)?;
+        let missing_receipt =
+            || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
+        let restore_receipt = restore_receipt.ok_or_else(missing_receipt)?;
         recovery.place_etcd(&host.alone())?;
         let client = confirm::serving_etcd(host, context.on_event).await?;
-        confirm::identity(&client, restored.plan.cluster_id, restored.hash_kv.revision).await?;
+        confirm::check_cluster_identity(
+            &client,
+            restore_receipt.plan.cluster_id,
+            restore_receipt.hash_kv.revision,
+        )
+        .await?;
 
-        let is_compared = confirm::hash(&client, restored.hash_kv).await?;
-        self.advance(journal, Done::Confirmed)?;
+        let is_compared = confirm::hash(&client, restore_receipt.hash_kv).await?;
+        self.record_phase(journal, Done::Confirmed)?;
         if is_compared {
             self.steps.record("Started etcd, and confirmed its cluster ID, revision and HashKV");
         } else {
@@ -329,17 +361,18 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Replays the source's WAL, and copies its database out of the data directory. The restore
-    /// moves that directory aside, and must find its source again after a kill.
-    async fn secure_source(&mut self, host: &Host, journal: &mut Journal) -> Result<(), Error> {
+    /// Replays the source's WAL, and copies the source database out of the data directory. The
+    /// restore moves that directory aside, and must be able to find its source again if the process
+    /// is killed.
+    async fn stage_source(&mut self, host: &Host, journal: &mut Journal) -> Result<(), Error> {
         let Origin::Database { path, bump } = &journal.origin else { return Ok(()) };
-        let gap = bump.saturating_sub(DEFAULT_BUMP_MARGIN);
+        let revision_gap = bump.saturating_sub(DEFAULT_BUMP_MARGIN);
 
         let mut replayed = None;
         if let Some(replay) = &journal.replay {
-            let work = replay::open(self.context, replay, Some(&host.data_dir));
+            let work = replay::build_database(self.context, replay, Some(&host.data_dir));
             let mut wait = Wait::start(self.context.on_event);
-            let opened = wait.attempt("the replay of the WAL", work).await?;
+            let opened = wait.run_attempt("the replay of the WAL", work).await?;
             let warnings = replay::warnings(&opened).into_iter();
             self.report
                 .next
@@ -347,21 +380,25 @@ impl Execution<'_> {
             replayed = Some(opened);
         }
 
-        let in_data_dir = database_in(&host.data_dir).filter(|own| own == path);
-        let written = replayed.as_ref().and_then(Opened::written_file);
-        if let Some(database) = written.or(in_data_dir.as_deref()) {
+        let in_data_dir = database_in(&host.data_dir).filter(|own_path| own_path == path);
+        let replayed_file = replayed.as_ref().and_then(Opened::written_file);
+        if let Some(database) = replayed_file.or(in_data_dir.as_deref()) {
             let copy = self.recovery.copy_database(database)?;
-            // Journals of earlier versions only record the bump.
-            let highest =
-                journal.highest_revision.or(revision_of(&copy).and_then(|at| at.checked_add(gap)));
+            // Journals written by earlier versions record the bump, but not the highest revision.
+            let highest = journal
+                .highest_revision
+                .or(revision_of(&copy).and_then(|revision| revision.checked_add(revision_gap)));
             journal.origin = database_origin(copy, highest);
         }
+
         journal.replay = None;
         self.recovery.note(journal)
     }
 
+    /// Replaces this host's member with a new member of the cluster at `url`, and confirms that it
+    /// serves.
     async fn join(&self, host: &Host, url: &str, journal: &mut Journal) -> Result<(), Error> {
-        let (context, recovery) = (self.context, self.recovery);
+        let Self { context, recovery, .. } = *self;
         let on_event = context.on_event;
         let mut join = Join { recovery, host, url, cluster_id: journal.joined_cluster, on_event };
 
@@ -372,17 +409,18 @@ impl Execution<'_> {
                 on_event(Event::Info(&format!("To cancel, press Ctrl-C and run: {undo}")));
             }
 
-            // The member may have taken more writes before it stopped.
+            // Read the revision again, because the member may have accepted more writes before it
+            // stopped.
             let mut expectation = Expectation::new(self.facts, journal.join, self.request.force);
             let final_revision = revision_of(&host.data_dir.join(DATABASE));
             expectation.local_revision = expectation.local_revision.and(final_revision);
-            let target = identify(&host.connect().at(url), &expectation, on_event).await?;
+            let target = identify_cluster(&host.connect().at(url), &expectation, on_event).await?;
 
             join.cluster_id = Some(target.cluster_id);
             journal.joined_cluster = join.cluster_id;
             join.retire_old_member((context.clock)()).await?;
             journal.before = journal.moved_aside(host);
-            self.advance(journal, Done::Restored)?;
+            self.record_phase(journal, Done::Restored)?;
             self.steps.record(format!(
                 "Found cluster {}, and moved the old data aside",
                 target.cluster_id
@@ -392,14 +430,17 @@ impl Execution<'_> {
         join.become_voter((context.clock)()).await?;
         let client = confirm::serving_etcd(host, on_event).await?;
         if let Some(cluster_id) = join.cluster_id {
-            confirm::identity(&client, cluster_id, Revision(0)).await?;
+            confirm::check_cluster_identity(&client, cluster_id, Revision(0)).await?;
         }
-        join.disarm_stale_alarms().await.map_err(confirm::unconfirmed)?;
-        self.advance(journal, Done::Confirmed)?;
+        join.disarm_stale_alarms().await.map_err(confirm::unconfirmed_error)?;
+
+        self.record_phase(journal, Done::Confirmed)?;
         self.steps.record("Joined the cluster as a voting member");
         Ok(())
     }
 
+    /// Starts the API server and waits until it is ready, then restarts the other control-plane
+    /// components. After a restore, also runs the post-restore checklist.
     async fn confirm_api_server(&mut self, host: &Host, is_restore: bool) -> Result<(), Error> {
         let recovery = self.recovery;
         let mut api_server = None;
@@ -429,11 +470,13 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Waits for hosts that are joining, and gives the command for each one that is still missing.
-    async fn name_missing_members(&mut self, host: &Host, journal: &Journal) {
-        let from_receipt = || {
-            let others = receipt(host, journal).into_iter().flat_map(|r| r.plan.join_commands);
-            others.map(|other| other.member).collect()
+    /// Waits for the hosts that are joining, and adds the join command to the report for each host
+    /// that is still missing.
+    async fn report_missing_members(&mut self, host: &Host, journal: &Journal) {
+        let names_from_receipt = || {
+            let join_commands =
+                receipt(host, journal).into_iter().flat_map(|receipt| receipt.plan.join_commands);
+            join_commands.map(|join_command| join_command.member).collect()
         };
         let mut wait = Wait::start(self.context.on_event);
 
@@ -448,33 +491,40 @@ impl Execution<'_> {
             let is_expected = |name: &String| !self.request.give_up.contains(name);
             let are_joining = members.len() > 1 && missing.iter().any(is_expected);
             let waiting_for = format!("{} to join", missing.join(" and "));
-            if !are_joining || !wait.retry(JOINERS_TIMEOUT, &waiting_for).await {
-                // Journals of earlier versions do not list the peers.
-                break if journal.peers.is_empty() { from_receipt() } else { missing };
+            if !are_joining || !wait.sleep_before_retry(PEER_JOIN_TIMEOUT, &waiting_for).await {
+                // Journals written by earlier versions do not list the peers.
+                break if journal.peers.is_empty() { names_from_receipt() } else { missing };
             }
         };
 
         let join = Action::Join(host.client_url(), journal.join);
         for name in missing {
             let why = "Join the restored cluster, unless a join is already running on that host:";
-            self.instruct(on_host(&name, why, self.request.render_confirmed(&join)));
+            self.add_instruction(host_instruction(
+                &name,
+                why,
+                self.request.render_confirmed(&join),
+            ));
         }
     }
 
-    fn instruct(&mut self, instruction: RecoverInstruction) {
+    /// Adds an instruction to the report, both in structured form and as a line of text.
+    fn add_instruction(&mut self, instruction: RecoverInstruction) {
         let place = instruction.host.as_deref().unwrap_or("the host to restore");
         self.report.next.push(format!("on {place}: {}", instruction.commands.join(" && ")));
         self.report.instructions.push(instruction);
     }
 }
 
-/// Returns the origin for a database, with a bump that puts it one margin above `highest`.
+/// Returns the origin for a local database, with a revision bump that raises the database to one
+/// bump margin above `highest`.
 fn database_origin(path: PathBuf, highest: Option<Revision>) -> Origin {
     let revision = revision_of(&path).unwrap_or_default();
     let gap = highest.unwrap_or_default().0.saturating_sub(revision.0).max(0);
     Origin::Database { path, bump: gap.saturating_add(DEFAULT_BUMP_MARGIN) }
 }
 
+/// Returns the member list of this host's etcd, or an empty list if the request fails.
 async fn current_members(host: &Host) -> Vec<Member> {
     let list = async { Client::connect(&host.connect()).await?.member_list(false).await };
     list.await.unwrap_or_default()

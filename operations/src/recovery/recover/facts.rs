@@ -1,8 +1,8 @@
-//! Everything that is known before a recovery is planned, and what follows from it about lineage.
+//! The facts that a recovery is planned from, and the comparisons between them.
 //!
-//! Revisions are comparable only within one lineage. Data is *foreign* if its `kube-system`
-//! namespace has another UID, and *behind* if its revision is below one that is known from the
-//! backups or from this host's disk.
+//! Revisions are comparable only within one Kubernetes cluster. Data is *foreign* if its
+//! `kube-system` namespace has a different UID than the cluster to recover. Data is *behind* if its
+//! revision is lower than a revision in the backups or on this host's disk.
 
 use std::path::PathBuf;
 
@@ -19,40 +19,44 @@ use crate::kubernetes::kubeadm::Host;
 /// The state of this host, the cluster and the backups.
 #[derive(Debug, Clone)]
 pub(super) struct Facts {
-    /// The name of this host's member, or else of the host.
+    /// The name of this host's member, or the host name if there is no manifest for the member.
     pub(super) name: String,
-    /// From the manifests on disk or in a snapshot; `None` without kubeadm's manifests.
+    /// The kubeadm configuration, from the static pod manifests on disk or in a snapshot. `None` if
+    /// there are no such manifests.
     pub(super) host: Option<Host>,
     pub(super) health: HostHealth,
     pub(super) data_dir: PathBuf,
-    /// The database in the data directory.
+    /// The database in the data directory, or `None` if there is neither a database nor a WAL.
     pub(super) data: Option<LocalDatabase>,
-    /// Other databases on this host. They are only listed if a restore is in question.
+    /// The other databases on this host. They are listed only if the run may restore.
     pub(super) copies: Vec<LocalDatabase>,
     /// The database that `--from` or `--undo` refers to.
     pub(super) requested: Option<LocalDatabase>,
 
+    /// The state of this host's member.
     pub(super) own: MemberState,
+    /// The members on other hosts, sorted by name.
     pub(super) peers: Vec<Peer>,
     pub(super) declarations: Declarations,
     /// The members that have recorded in the repository that they are stopped.
     pub(super) declared: Vec<MemberId>,
 
     pub(super) backups: Backups,
-    /// Whether the newest backups are of a clone that runs on other peer URLs.
+    /// `true` if the newest backups come from a clone of the cluster that uses other peer URLs.
     pub(super) are_backups_of_clone: bool,
-    /// Whether the change archive received a change while no member was found serving.
+    /// `true` if the change archive received a change although no member was found to be serving.
     pub(super) is_archive_advancing: bool,
 
+    /// The journal of the last recovery on this host, finished or not.
     pub(super) journal: Option<Journal>,
-    /// Whether this host was stopped for a recovery, and still has its original data.
+    /// `true` if this host was stopped for a recovery and still has its original data.
     pub(super) is_only_stopped: bool,
-    /// Whether the manifest of etcd is parked.
+    /// `true` if etcd's static pod manifest has been moved out of the manifests directory.
     pub(super) is_parked: bool,
 }
 
 impl Facts {
-    /// Creates the facts of a host about which nothing else is known.
+    /// Creates facts with only a name and a data directory. All other fields are empty.
     pub(super) fn new(name: String, data_dir: PathBuf) -> Self {
         Self {
             name,
@@ -75,67 +79,74 @@ impl Facts {
         }
     }
 
-    /// Returns the UID of the Kubernetes cluster to recover: the one in the backups, or else the
-    /// one with the most history.
+    /// Returns the UID of the Kubernetes cluster to recover.
+    ///
+    /// The UID in the backups takes precedence. Otherwise, the UID comes from the member or the
+    /// local database with the highest revision.
     pub(super) fn cluster_uid(&self) -> Option<&str> {
-        let members = self.states().filter_map(MemberState::status);
-        let members = members.map(|status| (Some(status.revision), &status.cluster_uid));
-        let disks = self.data.iter().map(|data| (data.revision, &data.cluster_uid));
+        let statuses = self.member_states().filter_map(MemberState::status);
+        let from_members = statuses.map(|status| (Some(status.revision), &status.cluster_uid));
+        let from_disk = self.data.iter().map(|data| (data.revision, &data.cluster_uid));
 
-        let known = members.chain(disks).filter(|(_, uid)| uid.is_some());
-        self.backups.cluster_uid.as_deref().or_else(|| known.max()?.1.as_deref())
+        let candidates = from_members.chain(from_disk).filter(|(_, uid)| uid.is_some());
+        self.backups.cluster_uid.as_deref().or_else(|| candidates.max()?.1.as_deref())
     }
 
-    /// Returns whether data with this UID belongs to another Kubernetes cluster.
+    /// Returns `true` if data with this `kube-system` UID belongs to another Kubernetes cluster.
     pub(super) fn is_foreign(&self, uid: Option<&str>) -> bool {
-        uid.zip(self.cluster_uid()).is_some_and(|(found, expected)| found != expected)
+        uid.zip(self.cluster_uid()).is_some_and(|(actual, expected)| actual != expected)
     }
 
-    /// Returns the highest revision in the backups, unless they are of a clone.
+    /// Returns the highest revision in the backups, or `None` if the backups come from a clone.
     pub(super) fn backup_revision(&self) -> Option<Revision> {
         self.backups.revision().filter(|_| !self.are_backups_of_clone)
     }
 
-    /// Returns the revision of this host's database file, if that is intact and of this cluster.
+    /// Returns the revision of this host's database file, or `None` if the file is corrupt or
+    /// belongs to another Kubernetes cluster.
     fn disk_revision(&self) -> Option<Revision> {
         let data = self.data.as_ref()?;
         let uid = self.own.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
         data.intact_revision().filter(|_| !self.is_foreign(uid.as_deref()))
     }
 
-    /// Like [`Self::disk_revision`], but includes what a running member has not flushed yet.
+    /// Returns the revision of this host's data, including writes that the running member has not
+    /// flushed to the database file yet.
     pub(super) fn local_revision(&self) -> Option<Revision> {
-        let running = self.own.status().map(|status| status.revision);
-        self.disk_revision().and_then(|on_disk| running.max(Some(on_disk)))
+        let running_revision = self.own.status().map(|status| status.revision);
+        self.disk_revision().and_then(|on_disk| running_revision.max(Some(on_disk)))
     }
 
-    /// Like [`Self::local_revision`], but includes what can be replayed from the WAL.
+    /// Returns the revision that a restore of this host's data reaches, including the writes that
+    /// can be replayed from the WAL.
     pub(super) fn restorable_revision(&self) -> Option<Revision> {
         let data = self.data.as_ref().filter(|data| !self.is_foreign(data.cluster_uid.as_deref()));
         let replayed = data.and_then(LocalDatabase::replayed).map(|replayed| replayed.revision);
         replayed.or(self.local_revision())
     }
 
-    /// Returns the highest revision that this host can restore.
-    pub(super) fn known_revision(&self) -> Option<Revision> {
+    /// Returns the highest revision that this host can restore, from the backups or its own data.
+    pub(super) fn max_restorable_revision(&self) -> Option<Revision> {
         self.backup_revision().max(self.restorable_revision())
     }
 
-    /// Returns the highest revision that any client may have seen, in any lineage.
+    /// Returns the highest revision that any client may have seen, even in foreign data.
     pub(super) fn highest_revision(&self) -> Option<Revision> {
-        let members = self.states().filter_map(MemberState::status).map(|status| status.revision);
-        let disk =
+        let member_revisions =
+            self.member_states().filter_map(MemberState::status).map(|status| status.revision);
+        let disk_revision =
             self.data.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
-        members.max().max(disk).max(self.backups.revision())
+        member_revisions.max().max(disk_revision).max(self.backups.revision())
     }
 
     /// Returns the ID of the cluster that this host's data belongs to.
     pub(super) fn own_cluster_id(&self) -> Option<ClusterId> {
-        let running = self.own.status().map(|status| status.cluster_id);
-        running.or_else(|| self.data.as_ref()?.cluster_id)
+        let running_id = self.own.status().map(|status| status.cluster_id);
+        running_id.or_else(|| self.data.as_ref()?.cluster_id)
     }
 
-    /// Returns this host's status if it serves this cluster's data, and is not behind the backups.
+    /// Returns the status of this host's member if it serves this cluster's data and is not behind
+    /// the backups.
     pub(super) fn own_serving(&self) -> Option<&MemberStatus> {
         self.own.serving().filter(|status| {
             !self.is_foreign(status.cluster_uid.as_deref())
@@ -143,47 +154,50 @@ impl Facts {
         })
     }
 
-    /// Returns the most advanced peer that serves this cluster's data, and is not behind.
+    /// Returns the most up-to-date peer that serves this cluster's data and is not behind the
+    /// backups or this host's disk.
     pub(super) fn serving_peer(&self) -> Option<(&Peer, &MemberStatus)> {
         let serving = self.peers.iter().filter_map(|peer| Some((peer, peer.state.serving()?)));
-        let genuine = serving.filter(|(_, status)| {
+        let eligible = serving.filter(|(_, status)| {
             !self.is_foreign(status.cluster_uid.as_deref())
                 && Some(status.revision) >= self.backup_revision().max(self.disk_revision())
         });
-        // Among the members of one cluster, the first is as good as any.
-        genuine.reduce(|best, next| {
+
+        // Members of one etcd cluster serve the same data, so the first of them is kept.
+        eligible.reduce(|best, next| {
             let is_newer_cluster =
                 next.1.cluster_id != best.1.cluster_id && next.1.revision > best.1.revision;
             if is_newer_cluster { next } else { best }
         })
     }
 
-    /// Returns whether this host's member serves foreign data, or is behind the backups.
+    /// Returns `true` if this host's member serves foreign data or is behind the backups.
     pub(super) fn serves_wrong_data(&self) -> bool {
         self.own.serving().is_some() && self.own_serving().is_none()
     }
 
     /// Returns the states of the peers and of this host's member.
-    pub(super) fn states(&self) -> impl Iterator<Item = &MemberState> {
+    pub(super) fn member_states(&self) -> impl Iterator<Item = &MemberState> {
         self.peers.iter().map(|peer| &peer.state).chain([&self.own])
     }
 
-    /// Returns the peers that are still members.
+    /// Returns the peers that are still members of the cluster.
     pub(super) fn current_peers(&self) -> impl Iterator<Item = &Peer> {
         self.peers.iter().filter(|peer| !peer.is_former)
     }
 
-    /// Returns whether any source shows a CORRUPT alarm.
+    /// Returns `true` if a member, the newest snapshot or the local database has a CORRUPT alarm.
     pub(super) fn has_corrupt_alarm(&self) -> bool {
-        let live = self.states().filter_map(MemberState::status).flat_map(|status| &status.alarms);
+        let live =
+            self.member_states().filter_map(MemberState::status).flat_map(|status| &status.alarms);
         let saved = self.backups.snapshot.iter().flat_map(|snapshot| &snapshot.alarms);
 
         live.chain(saved).any(|alarm| alarm.kind == "CORRUPT")
             || self.data.as_ref().is_some_and(|data| data.has_corrupt_alarm)
     }
 
-    /// Returns the journal of an interrupted recovery.
-    pub(super) fn unfinished(&self) -> Option<&Journal> {
+    /// Returns the journal if the last recovery was interrupted.
+    pub(super) fn unfinished_journal(&self) -> Option<&Journal> {
         self.journal.as_ref().filter(|journal| journal.is_unfinished())
     }
 }

@@ -10,27 +10,28 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared};
 
-/// The files of a snapshot that apply to this host.
+/// The host files from a snapshot that apply to this host.
 #[derive(Debug, Clone)]
 pub struct SavedFiles {
-    /// The snapshot.
+    /// The snapshot that the files were saved with.
     pub snapshot: SnapshotId,
-    /// The configuration in the saved manifests, if this host saved them.
+    /// The kubeadm configuration from the saved static pod manifests, if this host saved them.
     pub host: Option<Host>,
-    /// All files if this host saved them, and otherwise those that all hosts share.
+    /// All saved files if this host saved them, and otherwise only the files that all hosts share.
     pub files: Vec<HostFile>,
-    /// Whether another kubeadm host saved them.
+    /// `true` if another kubeadm host saved the files.
     pub is_from_other_host: bool,
-    /// The CA certificate, client certificate and key with which the saving host reached etcd.
+    /// The CA certificate, client certificate and key with which the saving host connected to etcd.
     pub etcd_credentials: Option<[HostFile; 3]>,
 }
 
 impl SavedFiles {
     /// Finds this host's newest files in `snapshots`, or else the newest files of any host. The
-    /// recovery point does not matter, because certificates may have been renewed since.
+    /// search ignores the recovery point, because certificates may have been renewed since then.
     ///
     /// # Errors
-    /// Fails if there are files and none can be opened.
+    /// Returns an error if a snapshot manifest cannot be read, or if there are saved files but none
+    /// can be opened.
     pub async fn find(
         repository: &Repository,
         cluster: &ClusterName,
@@ -38,8 +39,8 @@ impl SavedFiles {
         identities: &Identities,
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Result<Option<Self>, RepositoryError> {
-        let mut shared = None;
-        let mut failure = None;
+        let mut shared_files = None;
+        let mut last_error = None;
         let mut other_hosts = BTreeSet::new();
 
         for id in snapshots {
@@ -53,55 +54,63 @@ impl SavedFiles {
             match repository.host_files(&manifest, identities).await {
                 Ok(files) if was_saved_during_recovery(&files) => {}
                 Ok(files) => {
-                    let found = Self::applicable(id, files, &is_this_host);
-                    if found.host.is_some() {
-                        return Ok(Some(found));
+                    let saved = Self::for_this_host(id, files, &is_this_host);
+                    if saved.host.is_some() {
+                        return Ok(Some(saved));
                     }
                     other_hosts.insert(saved_by);
-                    shared.get_or_insert(found);
+                    shared_files.get_or_insert(saved);
                 }
-                Err(error @ RepositoryError::Damaged { .. }) => failure = Some(error),
+                Err(error @ RepositoryError::Damaged { .. }) => last_error = Some(error),
                 Err(error) => {
-                    failure = Some(error);
+                    last_error = Some(error);
                     break;
                 }
             }
         }
-        failure.filter(|_| shared.is_none()).map_or(Ok(shared), Err)
+
+        match last_error {
+            Some(error) if shared_files.is_none() => Err(error),
+            _ => Ok(shared_files),
+        }
     }
 
-    fn applicable(
+    /// Selects the files that apply to this host. Of another host's files, only the ones that all
+    /// hosts share are kept.
+    fn for_this_host(
         snapshot: SnapshotId,
         mut files: Vec<HostFile>,
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Self {
-        let pod = |name| StaticPod::saved(files.iter().find(|file| file.path.ends_with(name))?);
-        let host = pod(ETCD).and_then(|etcd| Host::new(etcd, pod(API_SERVER)).ok());
-        let etcd_credentials = host.as_ref().and_then(|host| credentials(&host.connect(), &files));
+        let saved_pod =
+            |name| StaticPod::saved(files.iter().find(|file| file.path.ends_with(name))?);
+        let host = saved_pod(ETCD).and_then(|etcd| Host::new(etcd, saved_pod(API_SERVER)).ok());
+        let etcd_credentials =
+            host.as_ref().and_then(|host| find_credentials(&host.connect(), &files));
 
-        let other = host.as_ref().filter(|host| !is_this_host(host));
-        if let Some(other) = other {
-            let named = other.api_server.iter().flat_map(StaticPod::files);
-            let shared = named.filter(|path| is_shared(path));
+        let other_host = host.as_ref().filter(|host| !is_this_host(host));
+        if let Some(other_host) = other_host {
+            let referenced = other_host.api_server.iter().flat_map(StaticPod::files);
+            let shared = referenced.filter(|path| is_shared(path));
             let shared: Vec<_> = shared.map(|path| real_path(&files, &path)).collect();
             files.retain(|file| {
-                let is_pki_link = file.path.ends_with("pki") && bytes(file).is_none();
+                let is_pki_link = file.path.ends_with("pki") && file_bytes(file).is_none();
                 is_authority(&file.path) || shared.contains(&file.path) || is_pki_link
             });
         }
 
-        let is_from_other_host = other.is_some();
+        let is_from_other_host = other_host.is_some();
         let host = host.filter(|_| !is_from_other_host);
         Self { snapshot, host, files, is_from_other_host, etcd_credentials }
     }
 
-    /// Returns the saved content of a regular file.
+    /// Returns the saved content of the regular file at `path`, or `None` if it was not saved.
     pub(super) fn content(&self, path: &Path) -> Option<&[u8]> {
-        bytes(find(&self.files, path)?)
+        file_bytes(find_file(&self.files, path)?)
     }
 
-    /// Returns the CA files, service account keys and server tokens that differ from the saved
-    /// ones. They show that this host was set up as a new cluster.
+    /// Returns the CA files, service account keys and server tokens on this host that differ from
+    /// the saved ones. A difference shows that this host was set up as a new cluster.
     #[must_use]
     pub fn other_authorities(&self) -> Vec<PathBuf> {
         let differs = |file: &&HostFile| {
@@ -109,24 +118,26 @@ impl SavedFiles {
             if !(is_token || is_authority(&file.path)) || !file.path.is_file() {
                 return false;
             }
-            let (Some(saved), Ok(found)) = (bytes(file), fs::read(&file.path)) else {
+
+            let (Some(saved), Ok(on_disk)) = (file_bytes(file), fs::read(&file.path)) else {
                 return false;
             };
-            if is_token { token_secret(&found) != token_secret(saved) } else { found != saved }
+            if is_token { token_secret(&on_disk) != token_secret(saved) } else { on_disk != saved }
         };
         self.files.iter().filter(differs).map(|file| file.path.clone()).collect()
     }
 }
 
-pub(super) fn bytes(file: &HostFile) -> Option<&[u8]> {
+/// Returns the content of a saved file, or `None` if it is a symbolic link.
+pub(super) fn file_bytes(file: &HostFile) -> Option<&[u8]> {
     match &file.content {
         FileContent::Bytes(bytes) => Some(bytes),
         FileContent::Link(_) => None,
     }
 }
 
-/// Follows a saved link to a directory, such as kubespray's `pki` to `ssl`. Files are saved under
-/// their real paths only.
+/// Resolves `path` through a saved symbolic link to a directory, such as kubespray's link from
+/// `pki` to `ssl`. Files are saved under their real paths only.
 fn real_path(files: &[HostFile], path: &Path) -> PathBuf {
     let through_link = files.iter().find_map(|file| {
         let FileContent::Link(target) = &file.content else { return None };
@@ -135,29 +146,33 @@ fn real_path(files: &[HostFile], path: &Path) -> PathBuf {
     through_link.map_or_else(|| path.to_owned(), |real| real.components().collect())
 }
 
-fn find<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
+/// Returns the saved file at `path`, following saved symbolic links.
+fn find_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
     let path = real_path(files, path);
     files.iter().find(|file| file.path == path)
 }
 
-fn credentials(connect: &ConnectOptions, files: &[HostFile]) -> Option<[HostFile; 3]> {
-    let saved = |path: &Option<PathBuf>| find(files, path.as_ref()?).cloned();
+/// Returns the saved CA certificate, client certificate and key that `connect` refers to.
+fn find_credentials(connect: &ConnectOptions, files: &[HostFile]) -> Option<[HostFile; 3]> {
+    let saved = |path: &Option<PathBuf>| find_file(files, path.as_ref()?).cloned();
     Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
 }
 
-/// An agent can take a snapshot after etcd has started and before the API server's manifest is
-/// back. A host rebuilt from those files would have no API server.
+/// Returns `true` if the files were saved while a recovery had parked the API server's manifest.
+///
+/// An agent can take a snapshot after etcd has started, but before that manifest is moved back. A
+/// host rebuilt from those files would have no API server.
 fn was_saved_during_recovery(files: &[HostFile]) -> bool {
-    let has = |name: &str| files.iter().any(|file| file.path.ends_with(name));
-    has("manifests/kube-controller-manager.yaml") && has(ETCD) && !has(API_SERVER)
+    let has_file = |name: &str| files.iter().any(|file| file.path.ends_with(name));
+    has_file("manifests/kube-controller-manager.yaml") && has_file(ETCD) && !has_file(API_SERVER)
 }
 
-/// Returns whether a file is the token with which k3s or RKE2 encrypts its bootstrap data.
+/// Returns `true` if `path` is the token with which k3s or RKE2 encrypts its bootstrap data.
 pub(super) fn is_server_token(path: &Path) -> bool {
     path.ends_with("k3s/server/token") || path.ends_with("rke2/server/token")
 }
 
-/// Returns the secret part of a token. Its long form is `K10<CA hash>::<user>:<secret>`.
+/// Returns the secret part of a server token, whose long form is `K10<CA hash>::<user>:<secret>`.
 fn token_secret(token: &[u8]) -> String {
     let token = String::from_utf8_lossy(token);
     let token = token.trim();
@@ -173,10 +188,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_host_gives_only_what_all_hosts_share() {
+    fn only_shared_files_are_taken_from_another_host() {
         let etcd = "- --name=a\n- --data-dir=/d\n- --initial-advertise-peer-urls=http://a:1\n";
         let api = "- --encryption-provider-config=/e.yaml\n- --tls-cert-file=/apiserver.crt\n";
-        let rows = [
+        let cases = [
             ("/etcd.yaml", etcd, false),
             ("/kube-apiserver.yaml", api, false),
             ("/apiserver.crt", "", false),
@@ -186,20 +201,25 @@ mod tests {
             ("/front-proxy-ca.crt", "", true),
             ("/sa.pub", "", true),
         ];
-        let files = rows.map(|(path, text, _)| {
+        let files = cases.map(|(path, text, _)| {
             let content = FileContent::Bytes(text.into());
             HostFile { path: path.into(), mode: 0o600, uid: 0, gid: 0, content }
         });
         let id = SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1);
-        assert_eq!(SavedFiles::applicable(id, files.to_vec(), |_| true).files, files);
-        let kept = SavedFiles::applicable(id, files.to_vec(), |_| false).files;
-        for (path, _, shared) in rows {
-            assert_eq!(kept.iter().any(|file| file.path == Path::new(path)), shared, "{path}");
+
+        assert_eq!(SavedFiles::for_this_host(id, files.to_vec(), |_| true).files, files);
+        let shared_files = SavedFiles::for_this_host(id, files.to_vec(), |_| false).files;
+        for (path, _, is_shared_file) in cases {
+            assert_eq!(
+                shared_files.iter().any(|file| file.path == Path::new(path)),
+                is_shared_file,
+                "{path}"
+            );
         }
     }
 
     #[test]
-    fn a_file_is_found_through_a_saved_link() {
+    fn find_file_follows_saved_links() {
         let file =
             |path: &str, content| HostFile { path: path.into(), mode: 0, uid: 0, gid: 0, content };
         let files = [
@@ -208,22 +228,22 @@ mod tests {
         ];
         for (path, is_found) in [("/k/pki/ca.crt", true), ("/k/ssl/ca.crt", true), ("/k/a", false)]
         {
-            assert_eq!(find(&files, Path::new(path)), is_found.then_some(&files[1]), "{path}");
+            assert_eq!(find_file(&files, Path::new(path)), is_found.then_some(&files[1]), "{path}");
         }
     }
 
     #[test]
-    fn a_token_is_compared_by_its_secret() {
+    fn server_tokens_are_compared_by_secret() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("k3s/server/token");
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         let content = FileContent::Bytes("K10aa::server:first\n".into());
         let file = HostFile { path: path.clone(), mode: 0o600, uid: 0, gid: 0, content };
         let id = SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1);
-        let saved = SavedFiles::applicable(id, vec![file], |_| true);
+        let saved = SavedFiles::for_this_host(id, vec![file], |_| true);
 
-        let rows = [("first", false), ("K10bb::server:first", false), ("K10aa::server:new", true)];
-        for (token, differs) in rows {
+        let cases = [("first", false), ("K10bb::server:first", false), ("K10aa::server:new", true)];
+        for (token, differs) in cases {
             fs::write(&path, token).unwrap();
             assert_eq!(saved.other_authorities().len(), usize::from(differs), "{token}");
         }

@@ -1,4 +1,4 @@
-//! Describes the [`Facts`] for the report (pure).
+//! Describes the [`Facts`] in sentences for the report, without side effects.
 
 use std::borrow::Borrow;
 use std::path::PathBuf;
@@ -10,65 +10,75 @@ use super::diagnosis::Situation;
 use super::facts::Facts;
 use super::local::LocalDatabase;
 use super::members::MemberState;
-use super::plan::Source;
+use super::plan::RestoreSource;
 use super::target::is_restored_above;
 
-/// Returns a report with everything that does not depend on the plan.
-pub(super) fn report(facts: &Facts, situation: Situation) -> RecoverReport {
+/// Builds the parts of the report that do not depend on the plan.
+pub(super) fn build_report(facts: &Facts, situation: Situation) -> RecoverReport {
     RecoverReport {
         host: facts.name.clone(),
         situation: situation.code().to_owned(),
         found: sentences(facts),
-        members: members(facts),
+        members: member_reports(facts),
         ..RecoverReport::default()
     }
 }
 
+/// Describes the members, the local database and the host, with one sentence per finding.
 pub(super) fn sentences(facts: &Facts) -> Vec<String> {
-    let mut found = vec![format!("etcd on this host {}", describe_member(facts, &facts.own))];
+    let mut findings = vec![format!("etcd on this host {}", describe_member(facts, &facts.own))];
     for peer in &facts.peers {
-        let former = if peer.is_former { ", which is outside the current cluster," } else { "" };
-        found.push(format!("{}{former} {}", peer.member.name, describe_member(facts, &peer.state)));
+        let former_clause =
+            if peer.is_former { ", which is outside the current cluster," } else { "" };
+        findings.push(format!(
+            "{}{former_clause} {}",
+            peer.member.name,
+            describe_member(facts, &peer.state)
+        ));
     }
 
     let directory = facts.data_dir.display();
-    found.push(match &facts.data {
+    findings.push(match &facts.data {
         Some(data) => describe_database(facts, data),
         None => format!("{directory} has no database"),
     });
     if let Some(data) = &facts.data
         && let (Some(cluster_id), Some((term, index))) = (data.cluster_id, data.raft_position)
     {
-        let (term, index) = (term.0, index.0);
-        found.push(format!("Its WAL ends at term {term}, index {index} of cluster {cluster_id}"));
+        let term = term.0;
+        let index = index.0;
+        findings
+            .push(format!("Its WAL ends at term {term}, index {index} of cluster {cluster_id}"));
     }
 
-    found.extend(describe_host(facts));
-    if let Some(journal) = facts.unfinished() {
+    findings.extend(describe_host(facts));
+    if let Some(journal) = facts.unfinished_journal() {
         let started = journal.began_at.format("%F %T UTC");
-        found.push(format!("A recovery that started at {started} has not finished"));
+        findings.push(format!("A recovery that started at {started} has not finished"));
     } else if facts.is_only_stopped {
-        found.push("This host was stopped for a recovery; --undo starts it again".to_owned());
+        findings.push("This host was stopped for a recovery; --undo starts it again".to_owned());
     }
     if facts.are_backups_of_clone {
-        found.push("The newest backups are from a clone at other addresses".to_owned());
+        findings.push("The newest backups are from a clone at other addresses".to_owned());
     }
-    found.extend(facts.backups.notes.iter().cloned());
-    found
+    findings.extend(facts.backups.notes.iter().cloned());
+    findings
 }
 
+/// Describes a member's state, revision and alarms, in a phrase that follows the member's name.
 fn describe_member(facts: &Facts, state: &MemberState) -> String {
     let Some(status) = state.status() else { return state.describe() };
     let mut text = format!("{} at revision {}", state.describe(), status.revision);
 
-    if facts.own_cluster_id().is_some_and(|own| own != status.cluster_id) {
+    if facts.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id) {
         text += &format!(", in another etcd cluster ({})", status.cluster_id);
     }
-    let backups = facts.backup_revision().filter(|known| status.revision < *known);
+    let newer_backup =
+        facts.backup_revision().filter(|backup_revision| status.revision < *backup_revision);
     if facts.is_foreign(status.cluster_uid.as_deref()) {
         text += ", with the data of another Kubernetes cluster";
-    } else if let Some(known) = backups.filter(|_| state.serving().is_some()) {
-        text += &format!(", but the backups reach revision {known}");
+    } else if let Some(backup_revision) = newer_backup.filter(|_| state.serving().is_some()) {
+        text += &format!(", but the backups reach revision {backup_revision}");
     }
 
     let mut alarms: Vec<_> = status.alarms.iter().map(|alarm| alarm.kind.as_str()).collect();
@@ -80,6 +90,7 @@ fn describe_member(facts: &Facts, state: &MemberState) -> String {
     text
 }
 
+/// Describes the problems of this host, with one sentence per problem.
 fn describe_host(facts: &Facts) -> Vec<String> {
     let health = &facts.health;
     let lists = [
@@ -91,22 +102,24 @@ fn describe_host(facts: &Facts) -> Vec<String> {
         ("Copies of static pod manifests that the kubelet also runs", &health.duplicate_manifests),
     ];
     let lists = lists.into_iter().filter(|(_, files)| !files.is_empty());
-    let mut found: Vec<_> =
-        lists.map(|(what, files)| format!("{what}: {}", paths(files))).collect();
+    let mut findings: Vec<_> =
+        lists.map(|(label, files)| format!("{label}: {}", format_paths(files))).collect();
 
     if let Some(free) = health.free_bytes.filter(|_| health.is_disk_full()) {
         let directory = facts.data_dir.display();
-        found.push(format!("The disk that contains {directory} is full ({} KiB free)", free >> 10));
+        findings
+            .push(format!("The disk that contains {directory} is full ({} KiB free)", free >> 10));
     }
     if health.is_kubelet_stopped && facts.own.serving().is_none() {
-        found.push("The kubelet is not running".to_owned());
+        findings.push("The kubelet is not running".to_owned());
     }
     if facts.host.is_none() {
-        found.push("This host has no etcd.yaml from kubeadm".to_owned());
+        findings.push("This host has no etcd.yaml from kubeadm".to_owned());
     }
-    found
+    findings
 }
 
+/// Describes the condition of a local database, and compares its revision with the backups.
 fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
     let directory = database.directory().display();
     let snapshot = database.replayed().and_then(|replayed| replayed.snapshot);
@@ -120,7 +133,8 @@ fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
     };
 
     let revision = database.restorable_revision().unwrap_or_default();
-    let comparison = match facts.backup_revision().map(|known| revision.0.saturating_sub(known.0)) {
+    let lead = facts.backup_revision().map(|backup| revision.0.saturating_sub(backup.0));
+    let comparison = match lead {
         _ if facts.is_foreign(database.cluster_uid.as_deref()) => {
             ", of another Kubernetes cluster".to_owned()
         }
@@ -133,22 +147,23 @@ fn describe_database(facts: &Facts, database: &LocalDatabase) -> String {
 }
 
 /// Describes the databases on this host that `--from` accepts.
-pub(super) fn local_databases(facts: &Facts) -> Vec<String> {
+pub(super) fn describe_local_databases(facts: &Facts) -> Vec<String> {
     let databases = facts.data.iter().chain(&facts.copies);
     databases.map(|database| describe_database(facts, database)).collect()
 }
 
-/// Describes the source of a restore, and what it gives up.
-pub(super) fn describe_source(facts: &Facts, source: &Source) -> String {
-    let revision = source.revision.map(|at| format!(" (revision {at})")).unwrap_or_default();
-    let known = facts.known_revision().unwrap_or_default();
+/// Describes the source of a restore, and the revisions that restoring it discards.
+pub(super) fn describe_source(facts: &Facts, source: &RestoreSource) -> String {
+    let revision =
+        source.revision.map(|revision| format!(" (revision {revision})")).unwrap_or_default();
+    let highest = facts.max_restorable_revision().unwrap_or_default();
 
     let loss = match source.revisions_given_up(facts) {
         0 => "the most recent data known to this host".to_owned(),
-        _ if is_restored_above(known, source.revision.unwrap_or(Revision(0))) => {
+        _ if is_restored_above(highest, source.revision.unwrap_or(Revision(0))) => {
             format!(
                 "which predates a restore, so restoring it discards all later writes up to \
-                 revision {known}"
+                 revision {highest}"
             )
         }
         1 => "so restoring it discards 1 newer revision".to_owned(),
@@ -157,7 +172,8 @@ pub(super) fn describe_source(facts: &Facts, source: &Source) -> String {
     format!("The source is {}{revision}, {loss}", source.name())
 }
 
-fn members(facts: &Facts) -> Vec<RecoverMember> {
+/// Returns the report entries for this host's member and its peers.
+fn member_reports(facts: &Facts) -> Vec<RecoverMember> {
     let describe = |name: &str, state: &MemberState| RecoverMember {
         name: name.to_owned(),
         state: state.code().to_owned(),
@@ -178,12 +194,14 @@ fn members(facts: &Facts) -> Vec<RecoverMember> {
     std::iter::once(own).chain(peers).collect()
 }
 
-pub(super) fn paths(files: &[PathBuf]) -> String {
-    first_few(&files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>())
+/// Formats a list of paths for a message, abbreviating a long list.
+pub(super) fn format_paths(files: &[PathBuf]) -> String {
+    let paths: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
+    format_abbreviated_list(&paths)
 }
 
-/// Lists the first few names, and counts the rest.
-pub(super) fn first_few(names: &[impl Borrow<str>]) -> String {
+/// Joins the first three names with commas, and appends the number of remaining names.
+pub(super) fn format_abbreviated_list(names: &[impl Borrow<str>]) -> String {
     let (shown, rest) = names.split_at(names.len().min(3));
     match rest.len() {
         0 => shown.join(", "),

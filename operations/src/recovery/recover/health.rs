@@ -1,4 +1,4 @@
-//! Looks for problems of this host that a restore would not fix.
+//! Detects problems of this host that a restore would not fix.
 
 use std::path::{Path, PathBuf};
 
@@ -8,35 +8,38 @@ use etcdr_restore_engine::restore::free_space;
 
 use super::files::SavedFiles;
 use super::host_control::Recovery;
-use super::local::entries;
+use super::local::list_entries;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 
-/// The free space in bytes below which a disk counts as full.
+/// The free space in bytes below which a disk is considered full.
 pub const FULL: u64 = 64 << 20;
 
-/// The problems of this host. The default has none.
+/// The problems found on this host. The default value describes a healthy host.
 #[derive(Debug, Clone, Default)]
 pub(super) struct HostHealth {
-    /// Expired certificates of etcd and the API server.
+    /// The expired certificates of etcd and the API server.
     pub(super) expired: Vec<PathBuf>,
-    /// Files that the manifests name, and that neither the host nor a snapshot has.
+    /// The files that the static pod manifests refer to, but that are neither on the host nor in a
+    /// snapshot.
     pub(super) missing: Vec<PathBuf>,
-    /// Missing files that a snapshot has.
+    /// The missing files that can be restored from a snapshot.
     pub(super) restorable: Vec<PathBuf>,
-    /// Whether the control plane needs any of those. Others may have been removed on purpose.
+    /// `true` if the control plane needs any of the restorable files. Other files may have been
+    /// removed on purpose.
     pub(super) needs_restorable: bool,
-    /// CA files and tokens that differ from the saved ones.
+    /// The CA files and server tokens that differ from the saved ones.
     pub(super) other_authorities: Vec<PathBuf>,
-    /// Missing `hostPath` volumes of static pods, such as a load balancer's configuration.
+    /// The missing `hostPath` volumes of static pods, such as a load balancer's configuration.
     pub(super) missing_mounts: Vec<PathBuf>,
-    /// Further manifests for the pod of etcd or the API server, such as `etcd.yaml.bak`.
+    /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.
     pub(super) duplicate_manifests: Vec<PathBuf>,
-    /// The free bytes on the disk of the data directory, if known.
+    /// The free space in bytes on the disk of the data directory, or `None` if it cannot be read.
     pub(super) free_bytes: Option<u64>,
     pub(super) is_kubelet_stopped: bool,
 }
 
 impl HostHealth {
+    /// Examines this host, and compares its files with the `saved` files from a snapshot.
     pub(super) fn read(
         manifests: &Path,
         host: Option<&Host>,
@@ -55,6 +58,7 @@ impl HostHealth {
             free_bytes: free_bytes(data_dir),
             ..Self::default()
         };
+
         let Some(host) = host else { return health };
         health.add_host(host, now);
         health.missing.retain(|path| saved.is_none_or(|saved| saved.content(path).is_none()));
@@ -66,20 +70,21 @@ impl HostHealth {
         let is_named_by_flag = host.missing_files().len() > health.missing.len();
         health.needs_restorable = is_named_by_flag || health.restorable.iter().any(is_needed);
 
-        let pods = static_pods(manifests);
-        health.duplicate_manifests = duplicates(host, &pods);
+        let pods = read_static_pods(manifests);
+        health.duplicate_manifests = find_duplicate_manifests(host, &pods);
 
         let saved_pods = restorable.into_iter().filter(|file| file.path.starts_with(manifests));
-        let all_pods = pods.into_iter().map(|(_, pod)| pod);
+        let current_pods = pods.into_iter().map(|(_, pod)| pod);
         health.missing_mounts =
-            health.missing_mounts(all_pods.chain(saved_pods.filter_map(StaticPod::saved)));
+            health.find_missing_mounts(current_pods.chain(saved_pods.filter_map(StaticPod::saved)));
         health
     }
 
-    /// Adds the state of the certificates, the files and the kubelet of a kubeadm host.
+    /// Checks a kubeadm host for expired certificates, missing files and a stopped kubelet.
     pub(super) fn add_host(&mut self, host: &Host, now: DateTime<Utc>) {
-        let is_expired =
-            |path: &PathBuf| certificate_expires(path).is_ok_and(|end| end < now.timestamp());
+        let is_expired = |path: &PathBuf| {
+            certificate_expires(path).is_ok_and(|expires_at| expires_at < now.timestamp())
+        };
         self.expired = host.certificates().into_iter().filter(is_expired).collect();
 
         self.missing = host.missing_files();
@@ -91,34 +96,39 @@ impl HostHealth {
         self.free_bytes.is_some_and(|free| free < FULL)
     }
 
-    fn missing_mounts(&self, pods: impl Iterator<Item = StaticPod>) -> Vec<PathBuf> {
+    /// Returns the required `hostPath` volumes of `pods` that neither exist nor can be restored.
+    fn find_missing_mounts(&self, pods: impl Iterator<Item = StaticPod>) -> Vec<PathBuf> {
         let mut missing = Vec::new();
         for pod in pods {
             missing.extend(pod.required_host_paths().filter(|path| {
                 !path.exists() && !self.restorable.iter().any(|file| file.starts_with(path))
             }));
         }
+
         missing.sort();
         missing.dedup();
         missing
     }
 }
 
-/// Returns the free space on the disk that holds or will hold `directory`.
+/// Returns the free space in bytes on the disk that contains `directory`, or that will contain it
+/// once it is created.
 pub(super) fn free_bytes(directory: &Path) -> Option<u64> {
     free_space(directory.ancestors().find(|ancestor| ancestor.is_dir())?).ok()
 }
 
-/// Reads the manifests that the kubelet runs: every file whose name does not start with a dot.
-fn static_pods(manifests: &Path) -> Vec<(PathBuf, StaticPod)> {
+/// Reads the static pod manifests that the kubelet runs, which are all files whose name does not
+/// start with a dot.
+fn read_static_pods(manifests: &Path) -> Vec<(PathBuf, StaticPod)> {
     let is_hidden = |path: &Path| {
         path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
     };
-    let files = entries(manifests, "").filter(|path| path.is_file() && !is_hidden(path));
+    let files = list_entries(manifests, "").filter(|path| path.is_file() && !is_hidden(path));
     files.filter_map(|path| StaticPod::read(&path).ok().flatten().map(|pod| (path, pod))).collect()
 }
 
-fn duplicates(host: &Host, pods: &[(PathBuf, StaticPod)]) -> Vec<PathBuf> {
+/// Returns the paths of the extra manifests that use the pod name of etcd or the API server.
+fn find_duplicate_manifests(host: &Host, pods: &[(PathBuf, StaticPod)]) -> Vec<PathBuf> {
     let own_pods = std::iter::once(&host.etcd).chain(&host.api_server);
     let names: Vec<_> = own_pods.filter_map(StaticPod::name).collect();
 
@@ -136,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stray_manifests_and_missing_mounts_are_found() {
+    fn read_finds_duplicate_manifests_and_missing_mounts() {
         let root = tempfile::tempdir().unwrap();
         let etcd = "metadata: {name: etcd}\nspec: {containers: [{command: [etcd, --name=a, \
             --data-dir=/d, '--initial-advertise-peer-urls=http://a:1']}]}";

@@ -1,7 +1,7 @@
-//! Stops and starts the static pods of this host, and keeps the journal.
+//! Stops and starts the static pods of this host, and stores the journal.
 //!
-//! A pod is stopped by parking its manifest in a directory next to the manifests directory. Both
-//! are on one file system, so a manifest is always complete in one of them.
+//! A pod is stopped by *parking* its manifest, which moves the manifest to a directory next to the
+//! manifests directory. Both directories are on one file system, so the move is atomic.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -25,31 +25,36 @@ use crate::backup::host_files;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 use crate::setup::state;
 
-/// Marks manifests that are parked because they came from a snapshot.
-const RESTORED_MARKER: &str = "manifests-restored";
-/// The time between SIGTERM and SIGKILL. An API server would wait a minute for its clients.
-const API_SERVER_GRACE: Duration = Duration::from_secs(3);
-/// The same for etcd, which should flush its database.
-const ETCD_GRACE: Duration = Duration::from_secs(15);
+/// The name of the marker file that exists while manifests are parked because they were restored
+/// from a snapshot.
+const RESTORED_MARKER_FILE: &str = "manifests-restored";
+/// The time between SIGTERM and SIGKILL for the API server, which would otherwise wait a minute for
+/// its clients.
+const API_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// The time between SIGTERM and SIGKILL for etcd, which needs to flush its database.
+const ETCD_GRACE_PERIOD: Duration = Duration::from_secs(15);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A run that was just killed releases its lock within this time.
+/// The maximum time to wait for the recovery lock. A run that was just killed releases the lock
+/// within this time.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Returns a function that converts an I/O error into an [`Error::HostFile`] for `path`.
 pub(super) fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
     let path = path.to_owned();
     move |source| Error::HostFile { path, source }
 }
 
-/// The static pods and the recovery state of this host.
+/// A handle to this host's static pods and recovery journal.
 #[derive(Debug)]
 pub struct Recovery {
+    /// The static pod manifests directory.
     manifests: PathBuf,
-    /// Holds the parked manifests and the journal.
+    /// The directory that contains the parked manifests and the journal.
     directory: PathBuf,
 }
 
 impl Recovery {
-    /// Refers to the host with this manifests directory.
+    /// Creates a handle for the host whose static pod manifests are in `manifests`.
     #[must_use]
     pub fn at(manifests: &Path) -> Self {
         let directory = manifests.parent().unwrap_or(Path::new("/")).join("etcdr-recovery");
@@ -61,10 +66,11 @@ impl Recovery {
         self.directory.parent().unwrap_or(&self.directory)
     }
 
-    /// Reads the manifests of the host, whether they are parked or not.
+    /// Reads this host's configuration from its static pod manifests, whether they are parked or
+    /// not. Returns `None` if etcd has no manifest.
     ///
     /// # Errors
-    /// Fails if a manifest cannot be read or is not supported.
+    /// Returns an error if a manifest cannot be read or is not supported.
     pub fn host(&self) -> Result<Option<Host>, Error> {
         Host::read(&[&self.manifests, &self.directory]).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => {
@@ -74,28 +80,30 @@ impl Recovery {
         })
     }
 
-    /// Reads the journal of this host's last recovery.
+    /// Reads the journal of this host's last recovery. Returns `None` if there is no journal.
     ///
     /// # Errors
-    /// Fails if it cannot be read.
+    /// Returns an error if the journal cannot be read.
     pub fn journal(&self) -> Result<Option<Journal>, Error> {
         let path = self.directory.join("journal.json");
         state::read(&path).map_err(file_error(&path))
     }
 
-    /// Writes the journal.
+    /// Writes the journal, replacing the previous one.
     ///
     /// # Errors
-    /// Fails if it cannot be written.
+    /// Returns an error if the journal cannot be written.
     pub fn note(&self, journal: &Journal) -> Result<(), Error> {
         let path = self.directory.join("journal.json");
         state::write(&path, journal).map_err(file_error(&path))
     }
 
-    /// Excludes other recoveries on this host for as long as the returned file is open.
+    /// Acquires the lock that excludes other recoveries on this host. The lock is held until the
+    /// returned file is closed.
     ///
     /// # Errors
-    /// [`Error::RecoveryRuns`], [`Error::HostFile`].
+    /// Returns [`Error::RecoveryRuns`] if another recovery holds the lock, and [`Error::HostFile`]
+    /// if the lock file cannot be created.
     pub async fn lock(&self) -> Result<File, Error> {
         let path = self.directory.join("lock");
         let open = || {
@@ -107,72 +115,77 @@ impl Recovery {
 
         let mut wait = Wait::start(&|_| {});
         while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            if !wait.retry(LOCK_TIMEOUT, "the lock").await {
+            if !wait.sleep_before_retry(LOCK_TIMEOUT, "the lock").await {
                 return Err(Error::RecoveryRuns);
             }
         }
         Ok(lock)
     }
 
-    /// Returns where a saved file is written. The manifests of etcd and the API server are parked,
-    /// because etcd would start an empty cluster without its data.
-    fn destination(&self, path: &Path) -> PathBuf {
+    /// Returns the path to which a saved file is restored. The manifests of etcd and the API server
+    /// are restored as parked manifests, because etcd would start an empty cluster without its
+    /// data.
+    fn restore_destination(&self, path: &Path) -> PathBuf {
         let parked = [ETCD, API_SERVER].into_iter().find(|name| path == self.manifests.join(name));
         parked.map_or_else(|| path.to_owned(), |name| self.directory.join(name))
     }
 
-    /// Returns whether a saved file is missing on this host.
+    /// Returns `true` if a saved file is missing on this host.
     #[must_use]
     pub fn lacks(&self, file: &HostFile) -> bool {
         let is_absent = |path: &Path| {
             path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
         let is_recovery_state = file.path.starts_with(&self.directory);
-        !is_recovery_state && is_absent(&file.path) && is_absent(&self.destination(&file.path))
+        !is_recovery_state
+            && is_absent(&file.path)
+            && is_absent(&self.restore_destination(&file.path))
     }
 
-    /// Writes the files that this host lacks, and returns their number.
+    /// Restores the saved files that are missing on this host, and returns the number of files
+    /// written.
     ///
     /// # Errors
-    /// [`Error::HostFile`].
+    /// Returns [`Error::HostFile`] or [`Error::HostWrite`] if a file cannot be written.
     pub fn put_back(&self, files: &[HostFile]) -> Result<usize, Error> {
         let mut missing: Vec<_> = files.iter().filter(|file| self.lacks(file)).collect();
-        // Manifests come last, so that pods start with their keys in place.
+        // Write the manifests last, so that the pods start with their keys in place.
         missing.sort_by_key(|file| file.path.starts_with(&self.manifests));
 
         if missing.iter().any(|file| file.path == self.manifests.join(ETCD)) {
-            let marker = self.directory.join(RESTORED_MARKER);
+            let marker = self.directory.join(RESTORED_MARKER_FILE);
             outfile::replace(&marker, b"").map_err(Error::HostWrite)?;
         }
         for file in &missing {
-            let written = host_files::write(file, &self.destination(&file.path));
-            written.map_err(file_error(&file.path))?;
+            let result = host_files::write(file, &self.restore_destination(&file.path));
+            result.map_err(file_error(&file.path))?;
         }
         Ok(missing.len())
     }
 
-    /// Returns whether the manifest of etcd is parked.
+    /// Returns `true` if etcd's manifest is parked.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.directory.join(ETCD).exists() && !self.manifests.join(ETCD).exists()
     }
 
-    /// Returns whether the manifests are parked only because they came from a snapshot.
+    /// Returns `true` if the manifests are parked only because they were restored from a snapshot.
     #[must_use]
     pub fn has_restored_manifests(&self) -> bool {
-        self.is_stopped() && self.directory.join(RESTORED_MARKER).exists()
+        self.is_stopped() && self.directory.join(RESTORED_MARKER_FILE).exists()
     }
 
-    /// Copies a database of the stopped host next to the journal, and returns the copy.
+    /// Copies a database of the stopped host into the journal's directory, and returns the path of
+    /// the copy.
     ///
     /// # Errors
-    /// [`Error::HostFile`], [`Error::HostWrite`].
+    /// Returns [`Error::HostFile`] or [`Error::HostWrite`] if the copy fails.
     pub fn copy_database(&self, database: &Path) -> Result<PathBuf, Error> {
         let target = self.copied_database();
-        let mut out = outfile::OutFile::in_place_of(&target).map_err(Error::HostWrite)?;
-        let copied = File::open(database).and_then(|mut from| io::copy(&mut from, &mut out));
-        copied.map_err(file_error(database))?;
-        out.commit().map_err(Error::HostWrite)?;
+        let mut output = outfile::OutFile::in_place_of(&target).map_err(Error::HostWrite)?;
+        let result = File::open(database).and_then(|mut input| io::copy(&mut input, &mut output));
+        result.map_err(file_error(database))?;
+        output.commit().map_err(Error::HostWrite)?;
         Ok(target)
     }
 
@@ -184,23 +197,24 @@ impl Recovery {
 
     /// Stops the API server and etcd, and returns once both have exited.
     pub(super) async fn stop_pods(&self, host: &Host, on_event: OnEvent<'_>) -> Result<(), Error> {
-        // The marker usually does not exist.
-        let _ = fs::remove_file(self.directory.join(RESTORED_MARKER));
+        // Ignore errors, because the marker usually does not exist.
+        let _ = fs::remove_file(self.directory.join(RESTORED_MARKER_FILE));
         for name in [API_SERVER, ETCD] {
             move_if_present(&self.manifests.join(name), &self.directory.join(name))?;
         }
 
         // A kubelet that has not reached an API server since it started ignores removed manifests
-        // (kubernetes/kubernetes#112814), and would restart the containers. A new kubelet does not
-        // know these pods, and has no crash back-off for them when they return.
+        // (kubernetes/kubernetes#112814), and would restart the containers. A restarted kubelet has
+        // no record of these pods, and so applies no crash back-off when they return.
         let restart = self.restart_kubelet();
-        Wait::start(on_event).attempt("the kubelet to restart", restart).await;
+        Wait::start(on_event).run_attempt("the kubelet to restart", restart).await;
 
         if let Some(process) = host.api_server_process() {
-            end(&process, API_SERVER_GRACE, || false, "kube-apiserver", on_event).await?;
+            stop_process(&process, API_SERVER_GRACE_PERIOD, || false, "kube-apiserver", on_event)
+                .await?;
         }
         let is_locked = || is_in_use(&host.data_dir).unwrap_or(false);
-        end(&host.etcd_process(), ETCD_GRACE, is_locked, "etcd", on_event).await
+        stop_process(&host.etcd_process(), ETCD_GRACE_PERIOD, is_locked, "etcd", on_event).await
     }
 
     /// Restarts the kubelet, if this host has one.
@@ -215,12 +229,13 @@ impl Recovery {
         systemctl.args(["restart", "kubelet"]).stdin(Stdio::null()).kill_on_drop(true);
         let result = timeout(SYSTEMCTL_TIMEOUT, systemctl.output()).await;
         if !matches!(result, Ok(Ok(output)) if output.status.success()) {
-            // Without systemd, the kubelet's own supervisor starts it again.
+            // Without systemd, rely on the kubelet's own supervisor to start it again.
             kubelet.terminate();
         }
     }
 
-    /// Starts etcd as a member of `initial_cluster`. Does nothing if it already runs that way.
+    /// Installs a manifest that starts etcd as a member of `initial_cluster`. Leaves the active
+    /// manifest unchanged if it already has these settings.
     pub(super) fn place_etcd(&self, initial_cluster: &str) -> Result<(), Error> {
         let active = self.manifests.join(ETCD);
         let parked = self.directory.join(ETCD);
@@ -240,16 +255,17 @@ impl Recovery {
             install().map_err(file_error(source))?;
         }
 
-        // The original is kept for comparison.
+        // Keep the original manifest, so that the operator can compare it with the edited one.
         move_if_present(&parked, &self.directory.join("etcd.before.yaml"))
     }
 
-    /// Starts the API server.
+    /// Starts the API server by moving its parked manifest back.
     pub(super) fn place_api_server(&self) -> Result<(), Error> {
         move_if_present(&self.directory.join(API_SERVER), &self.manifests.join(API_SERVER))
     }
 
-    /// Starts both pods unchanged, and closes the journal of a recovery that replaced nothing.
+    /// Starts etcd and the API server by moving their manifests back unchanged. If the current
+    /// recovery has not replaced any data, marks its journal as finished.
     pub(super) fn unpark(&self) -> Result<(), Error> {
         self.place_api_server()?;
         move_if_present(&self.directory.join(ETCD), &self.manifests.join(ETCD))?;
@@ -262,18 +278,19 @@ impl Recovery {
         }
     }
 
-    /// Ends the controller manager and the scheduler, whose caches predate the restore. The kubelet
-    /// starts them again. Returns `false` if this host has neither.
+    /// Terminates the controller manager and the scheduler, whose caches predate the restore. The
+    /// kubelet starts them again. Returns `false` if this host has neither.
     ///
     /// # Errors
-    /// Fails if a manifest cannot be read.
+    /// Returns an error if a manifest cannot be read.
     pub fn restart_controllers(&self) -> Result<bool, Error> {
         let controllers = self.controllers()?;
         controllers.iter().for_each(ProcessFilter::terminate);
         Ok(!controllers.is_empty())
     }
 
-    /// Returns the processes of the controller manager and the scheduler, if they are static pods.
+    /// Returns process filters for the controller manager and the scheduler, if they run as static
+    /// pods.
     pub(super) fn controllers(&self) -> Result<Vec<ProcessFilter>, Error> {
         let mut controllers = Vec::new();
         for program in ["kube-controller-manager", "kube-scheduler"] {
@@ -288,14 +305,15 @@ impl Recovery {
     }
 }
 
-/// Returns etcd's manifest for a member of an existing cluster. If it loses its data again, such a
-/// member does not start an empty cluster.
+/// Returns etcd's manifest, edited to start a member of an existing cluster. Such a member does not
+/// start an empty cluster if it loses its data again.
 pub(super) fn edit_for_cluster(pod: &StaticPod, initial_cluster: &str) -> Result<StaticPod, Error> {
     let edited = pod
         .with_flag("initial-cluster", initial_cluster, "name")
         .and_then(|pod| pod.with_flag("initial-cluster-state", "existing", "initial-cluster"));
 
-    // Left over from a manual attempt, this flag would split the cluster at the next restart.
+    // This flag may be left over from a manual recovery, and would split the cluster at the next
+    // restart.
     let edited = match pod.flag("force-new-cluster") {
         Some(_) => edited.and_then(|pod| pod.with_flag("force-new-cluster", "false", "name")),
         None => edited,
@@ -303,10 +321,11 @@ pub(super) fn edit_for_cluster(pod: &StaticPod, initial_cluster: &str) -> Result
     edited.ok_or(Error::OtherManifest)
 }
 
-/// Sends SIGTERM, and SIGKILL after `grace`, until the process is gone and `is_busy` is false.
-async fn end(
+/// Sends SIGTERM, and waits until the process has exited and `is_busy` returns `false`. Sends
+/// SIGKILL after `grace_period`.
+async fn stop_process(
     process: &ProcessFilter,
-    grace: Duration,
+    grace_period: Duration,
     is_busy: impl Fn() -> bool,
     program: &'static str,
     on_event: OnEvent<'_>,
@@ -315,10 +334,10 @@ async fn end(
     process.terminate();
 
     while process.is_running() || is_busy() {
-        if wait.elapsed() > grace {
+        if wait.elapsed() > grace_period {
             process.kill();
         }
-        if !wait.retry(POD_TIMEOUT, &format!("{program} to exit")).await {
+        if !wait.sleep_before_retry(POD_TIMEOUT, &format!("{program} to exit")).await {
             return Err(Error::StillRuns { program });
         }
     }
@@ -334,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_parked_manifest_returns_with_the_new_cluster_however_often_that_is_repeated() {
+    fn installing_parked_etcd_manifest_is_idempotent() {
         let root = tempfile::tempdir().unwrap();
         let recovery = Recovery::at(&root.path().join("manifests"));
         assert!(recovery.host().unwrap().is_none());

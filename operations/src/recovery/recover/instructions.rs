@@ -1,34 +1,39 @@
-//! Turns a plan into the commands that run it on every host, and into its list of steps (pure).
+//! Converts a plan into the commands to run on each host and into a list of steps, without side
+//! effects.
 
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::RecoverInstruction;
 
-use super::advice::on_host;
+use super::advice::host_instruction;
 use super::facts::Facts;
 use super::journal::{Done, Origin};
 use super::local::{LocalDatabase, WalReplay};
 use super::members::{MemberState, Peer};
-use super::plan::{Doubt, Plan, Source, SourceData, Task, join_options, needs_declaration};
-use super::platform::{ManualRestore, Platform, elsewhere};
+use super::plan::{
+    ChoiceReason, Plan, RestoreSource, SourceData, Task, join_options, needs_declaration,
+};
+use super::platform::{ManualRestore, Platform, general_instruction};
 use super::request::{Action, Request};
 
-/// Returns the commands that run a plan whose preflight has passed.
-pub(super) fn to_run(request: &Request, facts: &Facts, plan: &Plan) -> Vec<RecoverInstruction> {
+/// Returns the commands that execute a plan whose preflight checks have passed.
+pub(super) fn for_plan(request: &Request, facts: &Facts, plan: &Plan) -> Vec<RecoverInstruction> {
     let why = match &plan.task {
         Task::Restore(sources) => {
-            return sources.first().map_or_else(Vec::new, |s| restore(request, facts, plan, s));
+            let Some(source) = sources.first() else { return Vec::new() };
+            return restore_instructions(request, facts, plan, source);
         }
         Task::AlreadyJoined => return Vec::new(),
         Task::Continue(_) => "To continue the recovery:",
         _ => "To proceed:",
     };
 
-    let command = with_declarations(request, &request.action, request.force, &[], false);
-    vec![on_host(&facts.name, why, command)]
+    let command = render_with_declarations(request, &request.action, request.force, &[], false);
+    vec![host_instruction(&facts.name, why, command)]
 }
 
-/// Renders the command for `action`, with the operator's declarations and the given further ones.
-fn with_declarations(
+/// Renders the command for `action`, with the `--give-up` and `--others-stopped` flags from both
+/// the request and the arguments.
+fn render_with_declarations(
     request: &Request,
     action: &Action,
     force: bool,
@@ -39,34 +44,37 @@ fn with_declarations(
     for name in request.give_up.iter().chain(give_up.iter().map(|peer| &peer.member.name)) {
         command = command.args(["--give-up"]).value(name);
     }
+
     let others_stopped = request.others_stopped || others_stopped;
     request.render(command.args(others_stopped.then_some("--others-stopped")).args(["--yes"]))
 }
 
-/// Returns one command per host. The source is pinned, because the other hosts' commands change
-/// what this host would choose.
-fn restore(
+/// Returns one command per host for a restore. The command for this host names the source
+/// explicitly, because running the other hosts' commands changes which source would be chosen.
+fn restore_instructions(
     request: &Request,
     facts: &Facts,
     plan: &Plan,
-    source: &Source,
+    source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
-    let Some(host) = &facts.host else { return restore_manually(request, facts, source) };
+    let Some(host) = &facts.host else {
+        return manual_restore_instructions(request, facts, source);
+    };
 
     let is_joining = |peer: &&Peer| {
         let is_given_up = request.give_up.contains(&peer.member.name);
         peer.state.is_running()
             || peer.state == MemberState::Refused && !peer.is_former && !is_given_up
     };
-    let (joining, silent): (Vec<_>, Vec<_>) = facts.peers.iter().partition(is_joining);
+    let (joining, not_joining): (Vec<_>, Vec<_>) = facts.peers.iter().partition(is_joining);
     let is_undeclared = |peer: &&Peer| needs_declaration(request, facts, peer);
-    let give_up: Vec<_> = silent.into_iter().filter(is_undeclared).collect();
+    let give_up: Vec<_> = not_joining.into_iter().filter(is_undeclared).collect();
 
     let join = Action::Join(host.client_url(), join_options(request, facts, source));
     let join_why = "Stop this host, wait for the restored cluster, and join that cluster:";
     let mut instructions: Vec<_> = joining
         .iter()
-        .map(|peer| on_host(&peer.member.name, join_why, request.render_confirmed(&join)))
+        .map(|peer| host_instruction(&peer.member.name, join_why, request.render_confirmed(&join)))
         .collect();
 
     let mut why = String::new();
@@ -86,15 +94,21 @@ fn restore(
 
     let action = if request.action == Action::Undo { Action::Undo } else { source.action() };
     let force = request.force || action != Action::Undo && !plan.situation.needs_restore();
-    let command = with_declarations(request, &action, force, &give_up, !joining.is_empty());
-    instructions.push(on_host(&facts.name, why, command));
+    let command = render_with_declarations(request, &action, force, &give_up, !joining.is_empty());
+    instructions.push(host_instruction(&facts.name, why, command));
     instructions
 }
 
-fn restore_manually(request: &Request, facts: &Facts, source: &Source) -> Vec<RecoverInstruction> {
-    let checked = |database: &LocalDatabase| database.corruption.is_none();
-    let is_intact = facts.requested.as_ref().or(facts.data.as_ref()).is_some_and(checked);
-    let (verify, restore) = (Subcommand::Verify.command(), Subcommand::Restore.command());
+/// Returns the manual restore steps for a host without kubeadm's static pods.
+fn manual_restore_instructions(
+    request: &Request,
+    facts: &Facts,
+    source: &RestoreSource,
+) -> Vec<RecoverInstruction> {
+    let is_uncorrupted = |database: &LocalDatabase| database.corruption.is_none();
+    let is_intact = facts.requested.as_ref().or(facts.data.as_ref()).is_some_and(is_uncorrupted);
+    let verify = Subcommand::Verify.command();
+    let restore = Subcommand::Restore.command();
 
     let (verify, restore) = match &source.data {
         SourceData::Backup(name) => (Some(verify.value(name)), restore.value(name)),
@@ -125,36 +139,42 @@ fn restore_manually(request: &Request, facts: &Facts, source: &Source) -> Vec<Re
     restore.instructions(Platform::detect(&facts.data_dir, facts.backups.files.as_ref()))
 }
 
-/// Returns the explanation of a doubt, and one command per source. Each command previews that
-/// restore and prints the commands that run it.
-pub(super) fn to_choose(request: &Request, facts: &Facts, doubt: Doubt) -> Vec<RecoverInstruction> {
-    let reason = match doubt {
-        Doubt::CorruptAlarm => "etcd raised a CORRUPT alarm, so the newest data may be corrupt.",
-        Doubt::MassDeletion => {
+/// Returns the instructions for choosing a source: the reason for the choice, and one command per
+/// source. Each command previews that restore and prints the commands that execute it.
+pub(super) fn for_source_choice(
+    request: &Request,
+    facts: &Facts,
+    choice_reason: ChoiceReason,
+) -> Vec<RecoverInstruction> {
+    let reason = match choice_reason {
+        ChoiceReason::CorruptAlarm => {
+            "etcd raised a CORRUPT alarm, so the newest data may be corrupt."
+        }
+        ChoiceReason::MassDeletion => {
             "Many objects were deleted recently, so they are missing from the newest data."
         }
-        Doubt::BackupsOfClone => "The newest backups are from a clone at other addresses.",
-        Doubt::EmptyBase => {
+        ChoiceReason::BackupsOfClone => "The newest backups are from a clone at other addresses.",
+        ChoiceReason::EmptyBase => {
             "The database is lost, but its WAL seems to contain the cluster's whole history. Use \
              the WAL only if no data was ever restored into this cluster."
         }
-        Doubt::LockedWal => {
+        ChoiceReason::LockedWal => {
             let why = "etcd is running on a corrupt database, and its WAL may contain writes that \
                        are not in any backup. Stop etcd so that the WAL can be examined:";
-            let look_again = request.render(Action::Recover.command());
+            let diagnose_again = request.render(Action::Recover.command());
             let stop = request.render_confirmed(&Action::Stop);
-            return vec![on_host(&facts.name, why, format!("{stop} && {look_again}"))];
+            return vec![host_instruction(&facts.name, why, format!("{stop} && {diagnose_again}"))];
         }
     };
 
     let local = facts.data.iter().filter(|_| facts.restorable_revision().is_some());
-    let backups = facts.backups.offered().into_iter();
+    let backups = facts.backups.offered_points().into_iter();
     let actions = local
         .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
         .chain(backups.filter_map(|point| point.name.parse().ok()).map(Action::RestoreBackup));
     let preview = |action: Action| {
         let command = action.command().args(request.force.then_some("--restore"));
-        elsewhere("Or:", [request.render(command)])
+        general_instruction("Or:", [request.render(command)])
     };
 
     let mut choices: Vec<_> = actions.map(preview).collect();
@@ -164,22 +184,22 @@ pub(super) fn to_choose(request: &Request, facts: &Facts, doubt: Doubt) -> Vec<R
     choices
 }
 
-/// Returns the steps of a task, for `--dry-run`.
-pub(super) fn steps(facts: &Facts, task: &Task) -> Vec<String> {
-    const STOP: &str =
+/// Returns the descriptions of a task's steps, which `--dry-run` prints.
+pub(super) fn dry_run_steps(facts: &Facts, task: &Task) -> Vec<String> {
+    const STOP_STEP: &str =
         "Move the manifests away, restart the kubelet, and stop etcd and the API server";
     let directory = facts.data_dir.display();
-    let restore = |source: &str| {
+    let restore_steps = |source: &str| {
         vec![
             "Check that no other member is running".to_owned(),
-            STOP.to_owned(),
+            STOP_STEP.to_owned(),
             format!("Restore {source} with a revision bump, and move {directory} aside"),
             "Start etcd, and check its cluster ID, revision and HashKV".to_owned(),
         ]
     };
-    let join = |url: &str| {
+    let join_steps = |url: &str| {
         vec![
-            STOP.to_owned(),
+            STOP_STEP.to_owned(),
             format!("Remove this member from the cluster at {url}, and move {directory} aside"),
             "Join as a learner, catch up, and become a voting member".to_owned(),
         ]
@@ -192,7 +212,7 @@ pub(super) fn steps(facts: &Facts, task: &Task) -> Vec<String> {
         Task::AlreadyJoined => return Vec::new(),
         Task::Stop => {
             return vec![
-                STOP.to_owned(),
+                STOP_STEP.to_owned(),
                 "Record in the repository that this host has stopped".to_owned(),
             ];
         }
@@ -207,24 +227,27 @@ pub(super) fn steps(facts: &Facts, task: &Task) -> Vec<String> {
             ];
             return steps.map(str::to_owned).to_vec();
         }
-        Task::Restore(sources) => restore(&sources.first().map(Source::name).unwrap_or_default()),
-        Task::Join(url, _) => join(url),
+        Task::Restore(sources) => {
+            restore_steps(&sources.first().map(RestoreSource::name).unwrap_or_default())
+        }
+        Task::Join(url, _) => join_steps(url),
         Task::Continue(journal) if journal.done == Done::Confirmed => Vec::new(),
         Task::Continue(journal) => {
-            let mut all = match &journal.origin {
-                Origin::Moment(name) => restore(name),
-                Origin::Database { path, .. } => restore(&path.to_string_lossy()),
-                Origin::Cluster(url) => join(url),
+            let mut all_steps = match &journal.origin {
+                Origin::Moment(name) => restore_steps(name),
+                Origin::Database { path, .. } => restore_steps(&path.to_string_lossy()),
+                Origin::Cluster(url) => join_steps(url),
             };
-            all.split_off(if journal.done == Done::Restored { all.len() - 1 } else { 0 })
+            let completed = if journal.done == Done::Restored { all_steps.len() - 1 } else { 0 };
+            all_steps.split_off(completed)
         }
     });
 
-    let last = [
+    let final_steps = [
         "Start the API server, check /readyz, and confirm that the API server can list Secrets",
         "Restart the controller manager, the scheduler and the kubelet",
         "Save a snapshot",
     ];
-    steps.extend(last.map(str::to_owned));
+    steps.extend(final_steps.map(str::to_owned));
     steps
 }

@@ -1,4 +1,4 @@
-//! The journal, from which an interrupted recovery resumes.
+//! The journal, which lets an interrupted recovery resume.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -16,43 +16,46 @@ use crate::kubernetes::kubeadm::Host;
 use crate::setup::state;
 use crate::snapshots::resolve::DATABASE;
 
-/// The persistent record of a recovery.
+/// The persistent record of a recovery's inputs and progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
-    /// When the recovery started.
+    /// The time at which the recovery started.
     pub began_at: DateTime<Utc>,
-    /// The flag that chose the data. A command with the same flag resumes this recovery.
+    /// The flag that selected the data, such as `--to NAME`, or `None` if the data was chosen
+    /// automatically. A command with the same flag resumes this recovery.
     pub request: Option<String>,
     /// The source of the data.
     pub origin: Origin,
-    /// The inode of the replaced database, which finds it wherever an interruption has left it.
+    /// The inode number of the database being replaced. It identifies that database even if an
+    /// interrupted run has moved the file.
     pub inode: Option<u64>,
-    /// The token of the new cluster.
+    /// The initial cluster token of the restored cluster.
     pub token: String,
-    /// The members that were known to be stopped at the start.
+    /// The names of the members that were known to be stopped when the recovery started.
     #[serde(default)]
     pub stopped: Vec<String>,
     /// The last completed phase.
     pub done: Done,
-    /// The replaced database, once it has been moved aside.
+    /// The path of the replaced database, or `None` until it has been moved aside.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<PathBuf>,
     /// The WAL that must still be replayed to obtain the database of `origin`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<WalReplay>,
-    /// The secondary repository that holds the source, if it is not the primary one.
+    /// The name of the replica that contains the source, or `None` for the primary repository.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository: Option<String>,
-    /// The other hosts. A restored cluster forgets them, but they may come back with stale data.
+    /// The members on other hosts. They are not part of a restored cluster, but may come back with
+    /// stale data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<Member>,
     /// The highest revision that clients may have seen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub highest_revision: Option<Revision>,
-    /// The conditions of this host's join or, in a restore, those for the other hosts.
+    /// The options for this host's join or, in a restore, for the joins of the other hosts.
     #[serde(default)]
     pub join: JoinOptions,
-    /// The cluster that this host joins, once it has been identified.
+    /// The ID of the cluster that this host joins, once that cluster has been identified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joined_cluster: Option<ClusterId>,
 }
@@ -61,20 +64,20 @@ pub struct Journal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// A snapshot or a point in time in the repository.
+    /// A snapshot or a point in time in the repository, by name.
     Moment(String),
     /// A database on this host.
     Database {
-        /// The database file.
+        /// The path of the database file.
         path: PathBuf,
-        /// The amount that is added to its revision.
+        /// The amount that the restore adds to the database's revision.
         bump: i64,
     },
-    /// The cluster at this client URL.
+    /// The running cluster at this client URL, which this host joins.
     Cluster(String),
 }
 
-/// The phases of a recovery. The work of each can be repeated.
+/// The last completed phase of a recovery. The work of each phase is safe to repeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Done {
@@ -84,7 +87,7 @@ pub enum Done {
     Restored,
     /// etcd has been confirmed to serve the new data.
     Confirmed,
-    /// The control plane runs on it.
+    /// The control plane is running, and the recovery is finished.
     Started,
 }
 
@@ -116,30 +119,35 @@ impl Journal {
         }
     }
 
-    /// Returns whether steps remain.
+    /// Returns `true` if the recovery has phases left to run.
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
         self.done != Done::Started
     }
 
-    /// Returns whether the data directory still has its original database.
+    /// Returns `true` if the data directory still contains its original database.
     #[must_use]
     pub fn is_untouched(&self, host: &Host) -> bool {
         self.done == Done::Decided && self.inode == inode(&host.data_dir.join(DATABASE))
     }
 
-    /// Returns the database that this recovery has moved aside.
+    /// Returns the path of the database that this recovery has moved aside, if any.
     #[must_use]
     pub fn moved_aside(&self, host: &Host) -> Option<PathBuf> {
         if self.done > Done::Decided || self.is_untouched(host) {
             return self.before.clone();
         }
-        let old = self.inode?;
-        databases(&host.data_dir).into_iter().find(|path| inode(path) == Some(old)).or_else(|| {
-            // A defragmentation may have replaced the file before etcd was stopped.
-            let moved = receipt(host, self)?.moved_aside;
-            moved.iter().find_map(|moved| database_in(Path::new(&moved.to)))
-        })
+
+        let old_inode = self.inode?;
+        let mut candidates = databases(&host.data_dir).into_iter();
+        if let Some(path) = candidates.find(|path| inode(path) == Some(old_inode)) {
+            return Some(path);
+        }
+
+        // A defragmentation may have replaced the file, and so changed its inode, before etcd was
+        // stopped.
+        let moves = receipt(host, self)?.moved_aside;
+        moves.iter().find_map(|moved| database_in(Path::new(&moved.to)))
     }
 }
 
@@ -147,7 +155,8 @@ fn inode(path: &Path) -> Option<u64> {
     Some(path.metadata().ok()?.ino())
 }
 
-/// Returns the receipt of this recovery's restore, if that has finished.
+/// Returns the receipt of the restore that `journal` describes, or `None` if that restore has not
+/// finished.
 #[must_use]
 pub fn receipt(host: &Host, journal: &Journal) -> Option<RestoreReceipt> {
     let [path, _] = receipt_paths(&host.data_dir);

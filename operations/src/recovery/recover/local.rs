@@ -16,89 +16,94 @@ use etcdr_schemas::{ClusterId, Hidden, MemberId, RaftIndex, Revision, SnapshotId
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use super::members::{KUBE_SYSTEM, uid_of};
+use super::members::{KUBE_SYSTEM_KEY, object_uid};
 use crate::snapshots::get::{self, KeySource, Values};
 use crate::snapshots::resolve::DATABASE;
 
-/// The number of entries of a directory that are searched for databases.
-const MAX_ENTRIES: usize = 1000;
-/// The number of copies that are listed, since each is read in full.
+/// The maximum number of entries per directory that are searched for databases.
+const MAX_DIR_ENTRIES: usize = 1000;
+/// The maximum number of database copies to list. Each listed copy is read in full.
 const MAX_COPIES: usize = 8;
 
-/// A database on this host.
+/// An etcd database on this host, with the results of examining it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LocalDatabase {
-    /// The database file.
+    /// The path of the database file.
     pub(super) path: PathBuf,
-    /// Its revision, unless it cannot be opened.
+    /// The revision of the database, or `None` if the file cannot be opened.
     pub(super) revision: Option<Revision>,
-    /// The first problem that was found in it.
+    /// A description of the first corruption found in the database, if any.
     pub(super) corruption: Option<String>,
     pub(super) has_corrupt_alarm: bool,
+    /// The members that the database lists. Their IDs are not filled in.
     pub(super) members: Vec<Member>,
     pub(super) cluster_id: Option<ClusterId>,
-    /// The UID of `kube-system`; set by [`LocalDatabase::check`].
+    /// The UID of the `kube-system` namespace. Set by [`LocalDatabase::check`].
     pub(super) cluster_uid: Option<String>,
-    /// Its WAL directory, if that exists.
+    /// The WAL directory, or `None` if it does not exist.
     pub(super) wal_dir: Option<PathBuf>,
-    /// The last term and index in the WAL; set by [`LocalDatabase::read_wal`].
+    /// The last Raft term and index in the WAL. Set by [`LocalDatabase::read_wal`].
     pub(super) raft_position: Option<(Term, RaftIndex)>,
     pub(super) wal: WalState,
 }
 
-/// What replaying the WAL of a directory yields.
+/// The result of trying to replay the WAL of a data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum WalState {
+    /// No replay has been attempted.
     #[default]
     NotExamined,
-    /// A running etcd holds it.
+    /// A running etcd has locked the WAL.
     Locked,
-    /// There is no database that it can be replayed on.
+    /// There is no database on which the WAL can be replayed.
     Unusable,
-    Replayed(Replayed),
+    /// The replay succeeded.
+    Replayed(ReplaySummary),
 }
 
-/// The result of a replay.
+/// The summary of a successful WAL replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Replayed {
+pub(super) struct ReplaySummary {
+    /// The kind of database on which the WAL was replayed.
     pub(super) base: SalvageBase,
-    /// The snapshot, if that is the base.
+    /// The snapshot on which the WAL was replayed, if the base is a snapshot.
     pub(super) snapshot: Option<SnapshotId>,
+    /// The revision that the replay reached.
     pub(super) revision: Revision,
 }
 
-/// How to replay the WAL of a data directory.
+/// The parameters for replaying the WAL of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalReplay {
     /// The data directory.
     pub directory: PathBuf,
     /// The WAL directory.
     pub wal_dir: PathBuf,
-    /// The snapshot to replay on, instead of a database in the directory.
+    /// The snapshot to replay the WAL on, or `None` to use the database in the data directory.
     pub snapshot: Option<SnapshotId>,
-    /// Whether the base may be an empty database.
+    /// `true` if the WAL may be replayed on an empty database.
     pub allow_empty_base: bool,
 }
 
 impl LocalDatabase {
     /// Reads the metadata of a database, without checking its pages.
     pub(super) fn open(path: PathBuf) -> Self {
-        let own_wal = path.ancestors().nth(2).map(|member| member.join("wal"));
-        let wal_dir = own_wal.filter(|wal| path.ends_with("snap/db") && wal.is_dir());
+        let default_wal_dir = path.ancestors().nth(2).map(|member| member.join("wal"));
+        let wal_dir = default_wal_dir.filter(|wal| path.ends_with("snap/db") && wal.is_dir());
         let mut database = Self { wal_dir, path, ..Self::default() };
 
         match inspect(&database.path) {
             Ok(source) => {
                 database.revision = Some(source.facts.revision);
-                database.describe(&source);
+                database.load_members_and_alarms(&source);
             }
             Err(error) => database.corruption = Some(error.to_string()),
         }
         database
     }
 
-    /// Takes the members and the alarms from the database, or from the result of a replay.
-    pub(super) fn describe(&mut self, source: &Source) {
+    /// Copies the members and the CORRUPT alarm from an inspected database or a replay result.
+    pub(super) fn load_members_and_alarms(&mut self, source: &Source) {
         let members = source.members.iter().cloned().map(|member| Member {
             id: MemberId(0),
             name: member.name,
@@ -110,8 +115,9 @@ impl LocalDatabase {
         self.has_corrupt_alarm |= source.alarms.iter().any(|alarm| alarm.contains("CORRUPT"));
     }
 
-    /// Opens the database of a member, unless it has neither a database nor a WAL.
-    pub(super) fn of_member(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Self> {
+    /// Opens the database in a member's data directory. Returns `None` if there is neither a
+    /// database nor a WAL.
+    pub(super) fn from_data_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Self> {
         let path = data_dir.join(DATABASE).canonicalize();
         let path = path.or_else(|_| data_dir.canonicalize().map(|dir| dir.join(DATABASE))).ok()?;
         let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
@@ -124,37 +130,41 @@ impl LocalDatabase {
         })
     }
 
-    /// Checks every page, and reads the cluster's UID. A database that opens may still be corrupt.
+    /// Checks every page of the database, and reads the Kubernetes cluster's UID. A database that
+    /// opens successfully may still be corrupt.
     pub(super) async fn check(&mut self) {
         if self.corruption.is_some() {
             return;
         }
 
-        // A running etcd can reuse pages while they are read, so only a repeated finding counts.
+        // A running etcd can reuse pages while they are being read, so report corruption only if a
+        // second check also finds it.
         let path = self.path.clone();
         let check = move || first_corruption(&path).and_then(|_| first_corruption(&path));
-        self.corruption = spawn_blocking(check).await.unwrap_or_else(|e| Some(e.to_string()));
+        self.corruption =
+            spawn_blocking(check).await.unwrap_or_else(|error| Some(error.to_string()));
 
         if let Ok(keys) = KeySource::file(&self.path) {
             self.cluster_uid = cluster_uid(keys).await;
         }
     }
 
-    /// Reads the owner and the end of the WAL.
+    /// Reads the cluster ID and the last Raft term and index from the WAL.
     pub(super) async fn read_wal(&mut self) {
         let Some(wal_dir) = self.wal_dir.clone() else { return };
-        if let Ok(Some(end)) = spawn_blocking(move || Survey::of(&wal_dir).position()).await {
-            self.cluster_id = Some(end.cluster_id);
-            self.raft_position = Some((end.last_term, end.last_index));
+        if let Ok(Some(position)) = spawn_blocking(move || Survey::of(&wal_dir).position()).await {
+            self.cluster_id = Some(position.cluster_id);
+            self.raft_position = Some((position.last_term, position.last_index));
         }
     }
 
-    /// Returns the revision if the database itself is intact.
+    /// Returns the revision of the database, or `None` if the database is corrupt.
     pub(super) fn intact_revision(&self) -> Option<Revision> {
         self.revision.filter(|_| self.corruption.is_none())
     }
 
-    pub(super) const fn replayed(&self) -> Option<&Replayed> {
+    /// Returns the summary of the WAL replay, or `None` if the WAL has not been replayed.
+    pub(super) const fn replayed(&self) -> Option<&ReplaySummary> {
         if let WalState::Replayed(replayed) = &self.wal { Some(replayed) } else { None }
     }
 
@@ -163,12 +173,12 @@ impl LocalDatabase {
         self.replayed().map(|replayed| replayed.revision).or(self.intact_revision())
     }
 
-    /// Returns whether the WAL can only be replayed on an empty database.
+    /// Returns `true` if the WAL can only be replayed on an empty database.
     pub(super) fn needs_empty_base(&self) -> bool {
         self.replayed().is_some_and(|replayed| replayed.base == SalvageBase::Empty)
     }
 
-    /// Returns how a restore replays the WAL, if there is one to replay.
+    /// Returns the parameters for replaying the WAL, or `None` if there is no usable WAL.
     pub(super) fn wal_replay(&self) -> Option<WalReplay> {
         Some(WalReplay {
             directory: self.directory().to_owned(),
@@ -178,7 +188,7 @@ impl LocalDatabase {
         })
     }
 
-    /// Returns the directory to pass to `--from`.
+    /// Returns the directory that selects this database when it is passed to `--from`.
     pub(super) fn directory(&self) -> &Path {
         let suffixes = [DATABASE, "snap/db", "db"].map(Path::new);
         let suffix = suffixes.into_iter().find(|suffix| self.path.ends_with(suffix));
@@ -191,11 +201,14 @@ fn inspect(database: &Path) -> etcdr_restore_engine::Result<Source> {
     Source::inspect(String::new(), LocalFile::open(database)?, None, true)
 }
 
+/// Checks the structure of a database, and describes the first corruption or read error.
 fn first_corruption(database: &Path) -> Option<String> {
     match LocalFile::open(database).and_then(|file| structure(file, &Hidden)) {
         Ok(checked) => {
             let mut findings = checked.findings.into_iter();
-            findings.find(|found| found.severity == Severity::Damage).map(|found| found.message)
+            findings
+                .find(|finding| finding.severity == Severity::Damage)
+                .map(|finding| finding.message)
         }
         Err(error) => Some(error.to_string()),
     }
@@ -203,23 +216,24 @@ fn first_corruption(database: &Path) -> Option<String> {
 
 /// Returns the UID of the `kube-system` namespace in a database or a backup.
 pub(super) async fn cluster_uid(keys: KeySource) -> Option<String> {
-    let selector = Selector { keys: vec![KUBE_SYSTEM.into()], ..Selector::default() };
-    let found = get::read(keys, selector, Values::All).await.ok()?;
-    uid_of(&found.keys.get(KUBE_SYSTEM.as_bytes())?.value)
+    let selector = Selector { keys: vec![KUBE_SYSTEM_KEY.into()], ..Selector::default() };
+    let selection = get::read(keys, selector, Values::All).await.ok()?;
+    object_uid(&selection.keys.get(KUBE_SYSTEM_KEY.as_bytes())?.value)
 }
 
-/// Returns the checked databases other than the member's own, highest revision first. They include
-/// the backups that `kubeadm upgrade` leaves in `kubernetes_dir`.
-pub(super) async fn copies(data_dir: &Path, kubernetes_dir: &Path) -> Vec<LocalDatabase> {
+/// Finds and checks the databases on this host other than the member's own, highest revision first.
+/// These include the backups that `kubeadm upgrade` leaves in `kubernetes_dir`.
+pub(super) async fn find_copies(data_dir: &Path, kubernetes_dir: &Path) -> Vec<LocalDatabase> {
     let mut paths = databases(data_dir);
-    for backup in entries(&kubernetes_dir.join("tmp"), "kubeadm-backup-etcd-") {
+    for backup in list_entries(&kubernetes_dir.join("tmp"), "kubeadm-backup-etcd-") {
         paths.extend(database_in(&backup));
-        paths.extend(entries(&backup, "").filter_map(|directory| database_in(&directory)));
+        paths.extend(list_entries(&backup, "").filter_map(|directory| database_in(&directory)));
     }
+
     paths.sort();
     paths.dedup();
-    let own = data_dir.join(DATABASE).canonicalize().ok();
-    paths.retain(|path| Some(path) != own.as_ref());
+    let own_path = data_dir.join(DATABASE).canonicalize().ok();
+    paths.retain(|path| Some(path) != own_path.as_ref());
 
     let mut copies: Vec<_> = paths.into_iter().map(LocalDatabase::open).collect();
     copies.sort_by_key(|copy| Reverse(copy.revision));
@@ -230,39 +244,44 @@ pub(super) async fn copies(data_dir: &Path, kubernetes_dir: &Path) -> Vec<LocalD
     copies
 }
 
-/// Returns the databases in and next to a data directory: its own, those that were moved aside, and
-/// copies whose name starts with the directory's name.
+/// Returns the paths of the databases in and next to a data directory: the current database, those
+/// that were moved aside, and copies whose name starts with the directory's name.
 #[must_use]
 pub fn databases(data_dir: &Path) -> Vec<PathBuf> {
     let name = data_dir.file_name().unwrap_or_default().to_string_lossy();
-    let candidates = entries(&data_dir.with_file_name(""), &name)
-        .chain(entries(data_dir, ""))
-        .chain(entries(&data_dir.join("member"), ""));
+    let candidates = list_entries(&data_dir.with_file_name(""), &name)
+        .chain(list_entries(data_dir, ""))
+        .chain(list_entries(&data_dir.join("member"), ""));
 
-    let mut found: Vec<_> = candidates.filter_map(|path| database_in(&path)).collect();
-    found.sort();
-    found.dedup();
-    found
+    let mut paths: Vec<_> = candidates.filter_map(|path| database_in(&path)).collect();
+    paths.sort();
+    paths.dedup();
+    paths
 }
 
-/// Lists the entries whose name starts with `prefix`, except for unfinished restores.
-pub(super) fn entries(directory: &Path, prefix: &str) -> impl Iterator<Item = PathBuf> + use<> {
+/// Lists the directory entries whose name starts with `prefix`, skipping the staging directories of
+/// unfinished restores.
+pub(super) fn list_entries(
+    directory: &Path,
+    prefix: &str,
+) -> impl Iterator<Item = PathBuf> + use<> {
     let prefix = prefix.to_owned();
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten().take(MAX_ENTRIES);
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten().take(MAX_DIR_ENTRIES);
     entries.filter_map(move |entry| {
         let name = entry.file_name().to_string_lossy().into_owned();
         (name.starts_with(&prefix) && !name.contains(".etcdr-partial")).then(|| entry.path())
     })
 }
 
-/// Returns the database in a data directory, or in its `member` or `snap` directory.
+/// Returns the path of the database under `path`, which may be a data directory or its `member` or
+/// `snap` subdirectory.
 #[must_use]
 pub fn database_in(path: &Path) -> Option<PathBuf> {
-    let places = [DATABASE, "snap/db", "db"].map(|place| path.join(place));
-    places.iter().find(|place| place.is_file())?.canonicalize().ok()
+    let candidates = [DATABASE, "snap/db", "db"].map(|suffix| path.join(suffix));
+    candidates.iter().find(|candidate| candidate.is_file())?.canonicalize().ok()
 }
 
-/// Returns the revision of a database, unless it cannot be read.
+/// Returns the revision of a database file, or `None` if the file cannot be read.
 #[must_use]
 pub fn revision_of(database: &Path) -> Option<Revision> {
     Some(inspect(database).ok()?.facts.revision)

@@ -1,4 +1,4 @@
-//! Finds the members of the cluster, and the state of each.
+//! Queries the members of the cluster, and determines the state of each.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -13,14 +13,16 @@ use reqwest::Url;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The UID of this namespace identifies a Kubernetes cluster. etcd's cluster ID does not: a host
-/// that loses its data bootstraps an empty cluster with the same ID.
-pub(super) const KUBE_SYSTEM: &str = "/registry/namespaces/kube-system";
+/// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
+/// cluster ID is not enough, because a host that loses its data bootstraps an empty cluster with
+/// the same ID.
+pub(super) const KUBE_SYSTEM_KEY: &str = "/registry/namespaces/kube-system";
 
+/// The maximum number of members in a merged member list.
 const MAX_MEMBERS: usize = 32;
-const TCP_TIMEOUT: Duration = Duration::from_secs(4);
+const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What a member reports about itself.
+/// The status that a member reports about itself and its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MemberStatus {
     pub(super) cluster_id: ClusterId,
@@ -28,30 +30,34 @@ pub(super) struct MemberStatus {
     pub(super) revision: Revision,
     pub(super) raft_term: Term,
     pub(super) raft_index: RaftIndex,
-    /// The UID of `kube-system`.
+    /// The UID of the `kube-system` namespace, or `None` if it cannot be read.
     pub(super) cluster_uid: Option<String>,
     pub(super) alarms: Vec<Alarm>,
     pub(super) members: Vec<Member>,
 }
 
-/// The state of a member. Only the last two suggest that it is down.
+/// The state of a member, as seen from this host. Only `Refused` and `Unreachable` suggest that the
+/// member is down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MemberState {
-    /// It serves linearizable reads.
+    /// The member serves linearizable reads.
     Serving(MemberStatus),
-    /// It responds, but has no quorum.
+    /// The member responds, but has no quorum.
     NoQuorum(MemberStatus),
-    /// Its port is open, but requests time out. etcd does this until it first reaches a quorum.
+    /// The member's port is open, but requests time out. etcd behaves this way until it first
+    /// reaches a quorum.
     NotReady,
-    /// Its port is open, but it cannot be queried, for example without a client certificate.
+    /// The member's port is open, but queries fail, for example because there is no client
+    /// certificate.
     Unqueryable(String),
-    /// Its host is up, and refuses the connection.
+    /// The member's host is up, but refuses the connection.
     Refused,
-    /// Its host is down, or on the other side of a partition.
+    /// The member's host is down or behind a network partition.
     Unreachable,
 }
 
 impl MemberState {
+    /// Returns the member's status if it responds, with or without quorum.
     pub(super) const fn status(&self) -> Option<&MemberStatus> {
         match self {
             Self::Serving(status) | Self::NoQuorum(status) => Some(status),
@@ -59,16 +65,17 @@ impl MemberState {
         }
     }
 
+    /// Returns the member's status if it serves linearizable reads.
     pub(super) const fn serving(&self) -> Option<&MemberStatus> {
         if let Self::Serving(status) = self { Some(status) } else { None }
     }
 
-    /// Returns whether a process is listening on the member's port.
+    /// Returns `true` if a process is listening on the member's port.
     pub(super) const fn is_running(&self) -> bool {
         !matches!(self, Self::Refused | Self::Unreachable)
     }
 
-    /// Returns the stable code for reports.
+    /// Returns the stable code that identifies this state in reports.
     pub(super) const fn code(&self) -> &'static str {
         match self {
             Self::Serving(_) => "serving",
@@ -80,7 +87,7 @@ impl MemberState {
         }
     }
 
-    /// Returns a predicate for a sentence about the member.
+    /// Returns a phrase such as "is serving", to follow the member's name in a sentence.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Serving(_) => "is serving".to_owned(),
@@ -93,40 +100,41 @@ impl MemberState {
     }
 }
 
-/// A member on another host.
+/// A member on another host, with its observed state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Peer {
     pub(super) member: Member,
     pub(super) state: MemberState,
-    /// Whether it has left the cluster, as a restore makes every other member do.
+    /// `true` if the member is no longer part of the cluster. A restore removes all other members.
     pub(super) is_former: bool,
 }
 
 impl Peer {
+    /// Returns the member's first client URL, or an empty string if it has none.
     pub(super) fn url(&self) -> &str {
         self.member.client_urls.first().map_or("", String::as_str)
     }
 }
 
-/// Returns whether two entries of member lists refer to the same host. Names do not show
-/// that, because a clone at other addresses may use the same ones.
+/// Returns `true` if two members share a peer URL, and so run on the same host. Names are not
+/// compared, because a clone at other addresses may use the same names.
 pub(super) fn is_same_host(first: &Member, second: &Member) -> bool {
     first.peer_urls.iter().any(|url| second.peer_urls.contains(url))
 }
 
-/// Merges member lists. For each host, the first entry applies.
+/// Merges member lists, keeping the first entry for each host.
 pub(super) fn merge(listed: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut merged: Vec<Member> = Vec::new();
-    // A member without a name has never started.
+    // Skip members without a name, because they have never started.
     for member in listed.into_iter().filter(|member| !member.name.is_empty()) {
-        if merged.len() < MAX_MEMBERS && !merged.iter().any(|known| is_same_host(known, &member)) {
+        if merged.len() < MAX_MEMBERS && !merged.iter().any(|other| is_same_host(other, &member)) {
             merged.push(member);
         }
     }
     merged
 }
 
-/// Queries all of `members` at once.
+/// Queries the state of all `members` concurrently.
 pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) -> Vec<Peer> {
     let query_peer = async |member: Member| {
         let state = match member.client_urls.first() {
@@ -138,10 +146,10 @@ pub(super) async fn query_peers(connect: &ConnectOptions, members: Vec<Member>) 
     join_all(members.into_iter().map(query_peer)).await
 }
 
-/// Determines the state of one member.
+/// Queries the state of the member at `connect.endpoint`.
 pub(super) async fn query(connect: &ConnectOptions) -> MemberState {
-    // Without certificates the client fails before it connects, so the port is tried separately.
-    if let Some(state) = closed_port(&connect.endpoint).await {
+    // Without certificates, the client fails before it connects, so check the port separately.
+    if let Some(state) = closed_port_state(&connect.endpoint).await {
         return state;
     }
 
@@ -151,23 +159,26 @@ pub(super) async fn query(connect: &ConnectOptions) -> MemberState {
         Err(NodeError::Connect { .. }) if connect.endpoint.starts_with("unix") => {
             MemberState::Refused
         }
-        // An etcd in a crash loop may have exited meanwhile.
-        Err(error) => closed_port(&connect.endpoint)
+        // Check the port again, because an etcd in a crash loop may have exited since the first
+        // check.
+        Err(error) => closed_port_state(&connect.endpoint)
             .await
             .unwrap_or_else(|| MemberState::Unqueryable(error.to_string())),
     }
 }
 
-/// Returns the state of a member whose TCP port does not accept connections.
-async fn closed_port(endpoint: &str) -> Option<MemberState> {
+/// Returns `Refused` or `Unreachable` if a TCP connection to the endpoint fails. Returns `None` if
+/// the port is open, or if the endpoint is not a TCP address.
+async fn closed_port_state(endpoint: &str) -> Option<MemberState> {
     if endpoint.starts_with("unix") {
         return None;
     }
+
     let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
     let url = Url::parse(&format!("tcp://{address}")).ok()?;
     let address = format!("{}:{}", url.host_str()?, url.port()?);
 
-    match timeout(TCP_TIMEOUT, TcpStream::connect(address)).await {
+    match timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => None,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
             Some(MemberState::Refused)
@@ -176,42 +187,46 @@ async fn closed_port(endpoint: &str) -> Option<MemberState> {
     }
 }
 
+/// Reads a member's status, and tests with a linearizable read whether the member has quorum.
 async fn read_status(connect: &ConnectOptions) -> Result<MemberState, NodeError> {
     let client = Client::connect(connect).await?;
-    let reply = client.status().await?;
-    // A member that has just lost quorum still names its last leader.
-    let agreed_revision =
-        if reply.leader.is_some() { client.current_revision().await.ok() } else { None };
+    let response = client.status().await?;
+
+    // A member that has just lost quorum still reports its last leader.
+    let linearizable_revision =
+        if response.leader.is_some() { client.current_revision().await.ok() } else { None };
 
     let status = MemberStatus {
-        cluster_id: reply.cluster_id,
-        member_id: reply.member_id,
-        revision: agreed_revision.unwrap_or(reply.revision),
-        raft_term: reply.raft_term,
-        raft_index: reply.raft_index,
+        cluster_id: response.cluster_id,
+        member_id: response.member_id,
+        revision: linearizable_revision.unwrap_or(response.revision),
+        raft_term: response.raft_term,
+        raft_index: response.raft_index,
         cluster_uid: cluster_uid(&client).await,
-        alarms: reply.errors.iter().filter_map(|error| parse_alarm(error)).collect(),
+        alarms: response.errors.iter().filter_map(|error| parse_alarm(error)).collect(),
         members: client.member_list(false).await.unwrap_or_default(),
     };
-    Ok(match agreed_revision {
+
+    Ok(match linearizable_revision {
         Some(_) => MemberState::Serving(status),
         None => MemberState::NoQuorum(status),
     })
 }
 
+/// Reads the UID of the `kube-system` namespace with a serializable read, which needs no quorum.
 async fn cluster_uid(client: &Client) -> Option<String> {
-    let key = KUBE_SYSTEM.as_bytes().into();
+    let key = KUBE_SYSTEM_KEY.as_bytes().into();
     let request = RangeRequest { key, serializable: true, ..RangeRequest::default() };
-    uid_of(&client.range(request).await.ok()?.kvs.first()?.value)
+    object_uid(&client.range(request).await.ok()?.kvs.first()?.value)
 }
 
-/// Returns the UID of a stored Kubernetes object, unless it is encrypted.
-pub(super) fn uid_of(value: &[u8]) -> Option<String> {
+/// Returns the UID of a stored Kubernetes object, or `None` if the object is encrypted.
+pub(super) fn object_uid(value: &[u8]) -> Option<String> {
     Some(Metadata::of(value).uid).filter(|uid| !uid.is_empty())
 }
 
-/// Parses `memberID:7 alarm:CORRUPT` from a member's status. Unlike the alarm list, the status is
-/// available without quorum.
+/// Parses an alarm such as `memberID:7 alarm:CORRUPT` from the errors in a member's status. Unlike
+/// the alarm list, the status is available without quorum.
 fn parse_alarm(error: &str) -> Option<Alarm> {
     let field = |name: &str| error.split_whitespace().find_map(|word| word.strip_prefix(name));
     let member_id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
@@ -225,7 +240,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_that_is_open_never_counts_as_stopped() {
+    async fn member_with_open_port_is_not_reported_as_stopped() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut connect =
             ConnectOptions::new(format!("https://{}", listener.local_addr().unwrap()));
@@ -242,13 +257,13 @@ mod tests {
     }
 
     #[test]
-    fn alarms_are_read_from_the_status() {
-        let rows = [
+    fn parse_alarm_reads_status_errors() {
+        let cases = [
             ("memberID:7 alarm:NOSPACE ", Some((7, "NOSPACE"))),
             ("alarm:CORRUPT", Some((0, "CORRUPT"))),
             ("etcdserver: no leader", None),
         ];
-        for (error, expected) in rows {
+        for (error, expected) in cases {
             let alarm = parse_alarm(error);
             assert_eq!(alarm.as_ref().map(|alarm| (alarm.member_id.0, &*alarm.kind)), expected);
         }

@@ -1,4 +1,4 @@
-//! Decides what to do. This is a pure function of the request and the [`Facts`].
+//! Plans a recovery from the request and the [`Facts`], without side effects.
 
 use std::cmp::Reverse;
 use std::path::PathBuf;
@@ -17,67 +17,81 @@ use super::request::{Action, JoinOptions, Mode, Request};
 use super::target::is_restored_above;
 use crate::Error;
 
-/// What a run does with `--yes`.
+/// The diagnosis, and the task that a run with `--yes` would execute.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     pub(super) situation: Situation,
     pub(super) task: Task,
-    /// The reason not to run the task.
+    /// The reason not to execute the task, or `None` if it may be executed.
     pub(super) objection: Option<Objection>,
 }
 
+/// The work that a recovery performs on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Task {
     /// Restore the first source that passes verification.
-    Restore(Vec<Source>),
+    Restore(Vec<RestoreSource>),
+    /// Join the cluster at the given client URL as a new member.
     Join(String, JoinOptions),
     /// Continue an interrupted recovery.
     Continue(Box<Journal>),
-    /// The requested join has already happened.
+    /// Only confirm that the host works, because the requested join has already happened.
     AlreadyJoined,
+    /// Restore the missing host files.
     RestoreFiles,
+    /// Stop etcd and the API server.
     Stop,
-    /// Start a stopped host again, on the data that it has.
+    /// Start a stopped host again with its existing data.
     Start,
+    /// Compact and defragment the cluster to clear a NOSPACE alarm.
     ReclaimSpace,
 }
 
+/// A reason not to execute the planned task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Objection {
-    /// The situation calls for something else.
+    /// The task would not fix the diagnosed situation.
     WrongRemedy,
-    /// The newest data may be the problem, so the operator must name a source.
-    ChoiceRequired(Doubt),
+    /// The newest data may be part of the problem, so the operator must choose a source.
+    ChoiceRequired(ChoiceReason),
 }
 
-/// A reason not to restore the newest data automatically.
+/// The reason why the operator must choose a source, instead of restoring the newest data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Doubt {
+pub(super) enum ChoiceReason {
+    /// etcd has raised a CORRUPT alarm, so the newest data may be corrupt.
     CorruptAlarm,
+    /// Many objects were deleted recently, so they are missing from the newest data.
     MassDeletion,
+    /// The newest backups come from a clone of the cluster at other addresses.
     BackupsOfClone,
-    /// The WAL has the most data, but only if it is replayed on an empty database.
+    /// The WAL reaches the highest revision, but only if it is replayed on an empty database.
     EmptyBase,
     /// The database is corrupt, and its WAL cannot be replayed while etcd is running.
     LockedWal,
 }
 
-/// Data to restore.
+/// A backup or a local database that can be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Source {
+pub(super) struct RestoreSource {
     pub(super) data: SourceData,
+    /// The revision of the data, or `None` if it is not known yet.
     pub(super) revision: Option<Revision>,
 }
 
+/// The location of the data to restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SourceData {
+    /// A snapshot or a point in time in the repository.
     Backup(SnapshotName),
+    /// A database on this host, with the WAL to replay on it, if any.
     Database { file: PathBuf, directory: PathBuf, replay: Option<WalReplay> },
 }
 
-impl Source {
-    fn of_database(database: &LocalDatabase, revision: Option<Revision>) -> Self {
-        let (file, directory) = (database.path.clone(), database.directory().to_owned());
+impl RestoreSource {
+    fn from_database(database: &LocalDatabase, revision: Option<Revision>) -> Self {
+        let file = database.path.clone();
+        let directory = database.directory().to_owned();
         let replay = database.wal_replay();
         Self { data: SourceData::Database { file, directory, replay }, revision }
     }
@@ -90,6 +104,7 @@ impl Source {
         }
     }
 
+    /// Returns the name of the backup or the path of the directory, for messages.
     pub(super) fn name(&self) -> String {
         match &self.data {
             SourceData::Backup(name) => name.to_string(),
@@ -97,40 +112,47 @@ impl Source {
         }
     }
 
+    /// Returns `true` if this source is the database in this host's data directory.
     pub(super) fn is_data_dir(&self, facts: &Facts) -> bool {
-        let own = facts.data.as_ref().map(|data| &data.path);
-        matches!(&self.data, SourceData::Database { file, .. } if Some(file) == own)
+        let own_path = facts.data.as_ref().map(|data| &data.path);
+        matches!(&self.data, SourceData::Database { file, .. } if Some(file) == own_path)
     }
 
-    /// Returns the number of known revisions that are newer than this source.
+    /// Returns the number of restorable revisions that are newer than this source, and that
+    /// restoring it would discard.
     pub(super) fn revisions_given_up(&self, facts: &Facts) -> u64 {
-        let revisions = facts.known_revision().zip(self.revision);
-        let difference = revisions.map_or(0, |(known, own)| known.0.saturating_sub(own.0));
+        let revisions = facts.max_restorable_revision().zip(self.revision);
+        let difference =
+            revisions.map_or(0, |(highest, source)| highest.0.saturating_sub(source.0));
         difference.try_into().unwrap_or(0)
     }
 
+    /// Returns the description of this source for the report.
     pub(super) fn report(&self, facts: &Facts) -> RecoverSource {
         let revisions_given_up = self.revisions_given_up(facts);
         RecoverSource { name: self.name(), revision: self.revision, revisions_given_up }
     }
 }
 
+/// Diagnoses the host, chooses the task for the request, and determines any objection to it.
 pub(super) fn plan(request: &Request, facts: &Facts) -> Result<Plan, Error> {
     let situation = diagnose(facts);
-    let mut task = task(request, facts)?;
+    let mut task = choose_task(request, facts)?;
 
     let is_wrong_remedy = match &task {
         Task::Restore(_) => request.action != Action::Undo && !situation.needs_restore(),
-        // A healthy member is not replaced by mistake.
+        // Guard against replacing a healthy member by mistake.
         Task::Join(_, options) => {
             let is_expected = matches!(situation, Situation::Replaced | Situation::CorruptAlarm);
             facts.own_serving().is_some() && !is_expected && !options.wait
         }
         _ => false,
     };
+
     let objection = match &mut task {
         Task::Restore(sources) if is_wrong_remedy && !request.force => {
-            // This is a rehearsal, and it should test the backups.
+            // A dry run against a cluster that needs no restore is a rehearsal, which should test
+            // the backups.
             if request.mode == Mode::DryRun && sources.len() > 1 {
                 sources.retain(|source| matches!(source.data, SourceData::Backup(_)));
             }
@@ -138,28 +160,33 @@ pub(super) fn plan(request: &Request, facts: &Facts) -> Result<Plan, Error> {
         }
         _ if is_wrong_remedy && !request.force => Some(Objection::WrongRemedy),
         Task::Restore(sources) if request.action == Action::Recover => {
-            doubt(facts, sources.first()).map(Objection::ChoiceRequired)
+            choice_reason(facts, sources.first()).map(Objection::ChoiceRequired)
         }
         _ => None,
     };
+
     Ok(Plan { situation, task, objection })
 }
 
-fn task(request: &Request, facts: &Facts) -> Result<Task, Error> {
+/// Returns the task that the request selects. Resuming a matching journal takes precedence.
+fn choose_task(request: &Request, facts: &Facts) -> Result<Task, Error> {
     if let Some(journal) = journal_to_continue(request, facts) {
         return Ok(Task::Continue(Box::new(journal)));
     }
 
     let requested = facts.requested.as_ref();
     let restore_requested = |database: &LocalDatabase| match database.restorable_revision() {
-        Some(revision) => Ok(Task::Restore(vec![Source::of_database(database, Some(revision))])),
+        Some(revision) => {
+            Ok(Task::Restore(vec![RestoreSource::from_database(database, Some(revision))]))
+        }
         None => Err(RecoverError::NoDatabase(database.directory().to_owned()).into()),
     };
+
     match &request.action {
         Action::Recover => Ok(Task::Restore(ranked_sources(facts))),
         Action::RestoreBackup(name) => {
             let data = SourceData::Backup(name.clone());
-            Ok(Task::Restore(vec![Source { data, revision: name.revision() }]))
+            Ok(Task::Restore(vec![RestoreSource { data, revision: name.revision() }]))
         }
         Action::RestoreDirectory(directory) => {
             restore_requested(requested.ok_or(RecoverError::NoDatabase(directory.clone()))?)
@@ -167,9 +194,10 @@ fn task(request: &Request, facts: &Facts) -> Result<Task, Error> {
         Action::Undo if facts.is_only_stopped => Ok(Task::Start),
         Action::Undo => restore_requested(requested.ok_or(Error::NothingToUndo)?),
         Action::Join(url, options) => {
-            let seed = options.seed_revision.filter(|_| !request.force);
-            let own = facts.own_serving().zip(seed);
-            if own.is_some_and(|(own, seed)| is_restored_above(own.revision, seed)) {
+            let seed_revision = options.seed_revision.filter(|_| !request.force);
+            if let (Some(status), Some(seed_revision)) = (facts.own_serving(), seed_revision)
+                && is_restored_above(status.revision, seed_revision)
+            {
                 return Ok(Task::AlreadyJoined);
             }
             Ok(Task::Join(url.clone(), *options))
@@ -180,12 +208,13 @@ fn task(request: &Request, facts: &Facts) -> Result<Task, Error> {
     }
 }
 
+/// Returns the journal of an interrupted recovery, if the request resumes it and it can be resumed.
 fn journal_to_continue(request: &Request, facts: &Facts) -> Option<Journal> {
-    let journal = facts.unfinished()?;
+    let journal = facts.unfinished_journal()?;
     let key = request.action.journal_key();
     let is_requested = request.action == Action::Recover || key.is_some() && key == journal.request;
 
-    // Data that was restored and then lost again cannot be started.
+    // If the restored data has been lost again, there is nothing to start etcd on.
     let awaits_data = journal.done == Done::Decided
         || journal.done == Done::Restored && matches!(journal.origin, Origin::Cluster(_));
     let has_data = facts.data.as_ref().is_some_and(|data| data.intact_revision().is_some());
@@ -195,66 +224,80 @@ fn journal_to_continue(request: &Request, facts: &Facts) -> Option<Journal> {
 }
 
 /// Returns the sources that may be chosen automatically, highest revision first. Copies of a data
-/// directory are not among them.
-fn ranked_sources(facts: &Facts) -> Vec<Source> {
-    let backups = facts.backups.points.first().and_then(|point| {
+/// directory are never chosen automatically.
+fn ranked_sources(facts: &Facts) -> Vec<RestoreSource> {
+    let backup = facts.backups.points.first().and_then(|point| {
         let data = SourceData::Backup(point.name.parse().ok()?);
-        Some(Source { data, revision: point.revision })
+        Some(RestoreSource { data, revision: point.revision })
     });
-    let local =
-        facts.data.as_ref().filter(|data| !facts.serves_wrong_data() && !data.needs_empty_base());
-    let local = local.zip(facts.restorable_revision());
-    let local = local.map(|(data, revision)| Source::of_database(data, Some(revision)));
+    let local = facts
+        .data
+        .as_ref()
+        .filter(|database| !facts.serves_wrong_data() && !database.needs_empty_base())
+        .zip(facts.restorable_revision())
+        .map(|(database, revision)| RestoreSource::from_database(database, Some(revision)));
 
-    // At equal revisions the backup stays first, because it has checksums.
-    let mut sources: Vec<_> = backups.into_iter().chain(local).collect();
+    // If the revisions are equal, the backup stays first, because it has checksums.
+    let mut sources: Vec<_> = backup.into_iter().chain(local).collect();
     sources.sort_by_key(|source| Reverse(source.revision));
     sources
 }
 
-fn doubt(facts: &Facts, best: Option<&Source>) -> Option<Doubt> {
-    let data = facts.data.as_ref();
-    let has_more_on_empty_base = data.is_some_and(LocalDatabase::needs_empty_base)
+/// Returns the reason why `best` must not be restored automatically, or `None` if it may be.
+fn choice_reason(facts: &Facts, best: Option<&RestoreSource>) -> Option<ChoiceReason> {
+    let database = facts.data.as_ref();
+    let has_more_on_empty_base = database.is_some_and(LocalDatabase::needs_empty_base)
         && facts.restorable_revision() > best.and_then(|source| source.revision);
     let has_source = best.is_some();
 
-    let doubts = [
+    let reasons = [
         (
-            data.is_some_and(|data| data.wal == WalState::Locked && data.corruption.is_some()),
-            Doubt::LockedWal,
+            database.is_some_and(|database| {
+                database.wal == WalState::Locked && database.corruption.is_some()
+            }),
+            ChoiceReason::LockedWal,
         ),
-        (has_source && facts.has_corrupt_alarm(), Doubt::CorruptAlarm),
-        (has_source && facts.backups.deletion.is_some(), Doubt::MassDeletion),
-        (has_source && facts.are_backups_of_clone, Doubt::BackupsOfClone),
-        (has_more_on_empty_base, Doubt::EmptyBase),
+        (has_source && facts.has_corrupt_alarm(), ChoiceReason::CorruptAlarm),
+        (has_source && facts.backups.deletion.is_some(), ChoiceReason::MassDeletion),
+        (has_source && facts.are_backups_of_clone, ChoiceReason::BackupsOfClone),
+        (has_more_on_empty_base, ChoiceReason::EmptyBase),
     ];
-    doubts.into_iter().find_map(|(applies, doubt)| applies.then_some(doubt))
+    reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
 
-/// Returns the conditions under which the other hosts join a cluster restored from `source`.
-pub(super) fn join_options(request: &Request, facts: &Facts, source: &Source) -> JoinOptions {
-    let is_chosen = request.action != Action::Recover;
-    // A cluster that is still serving takes more writes before it stops.
+/// Returns the options with which the other hosts join a cluster restored from `source`.
+pub(super) fn join_options(
+    request: &Request,
+    facts: &Facts,
+    source: &RestoreSource,
+) -> JoinOptions {
+    let is_source_explicit = request.action != Action::Recover;
+    // A cluster that is still serving accepts more writes before it stops.
     let rollback = facts.own_serving().is_some()
         || facts.serving_peer().is_some()
-        || is_chosen && source.revisions_given_up(facts) > 0;
+        || is_source_explicit && source.revisions_given_up(facts) > 0;
 
-    let seed_revision =
-        if rollback { facts.known_revision().max(source.revision) } else { source.revision };
+    let seed_revision = if rollback {
+        facts.max_restorable_revision().max(source.revision)
+    } else {
+        source.revision
+    };
     JoinOptions { wait: true, seed_revision, rollback }
 }
 
-/// Returns whether a peer must still be declared stopped before this host restores.
+/// Returns `true` if a peer must still be declared stopped before this host may restore.
 pub(super) fn needs_declaration(request: &Request, facts: &Facts, peer: &Peer) -> bool {
     !peer.is_former
         && !request.declares_stopped(&peer.member.name)
         && !facts.declared.contains(&peer.member.id)
 }
 
-/// Fails if starting etcd on this host could create a second live cluster. Silence is not enough,
-/// because a member may be behind a partition. No declaration counts for a member that responds.
+/// Returns an error if starting etcd on this host could create a second live cluster.
+///
+/// A peer that does not respond must still be declared stopped, because it may be running behind a
+/// network partition. A peer that responds is an error even if it has been declared stopped.
 pub(super) fn check_peers(request: &Request, facts: &Facts, task: &Task) -> Result<(), Error> {
-    let known_stopped = match task {
+    let already_declared = match task {
         Task::Restore(_) => &[][..],
         // Once the restored etcd has been started, responding members may have joined it.
         Task::Continue(journal)
@@ -266,30 +309,34 @@ pub(super) fn check_peers(request: &Request, facts: &Facts, task: &Task) -> Resu
         Task::Start | Task::RestoreFiles => return check_not_replaced(facts, task),
         _ => return Ok(()),
     };
-    let names = |applies: &dyn Fn(&Peer) -> bool| -> Vec<String> {
+
+    let peer_names_where = |applies: &dyn Fn(&Peer) -> bool| -> Vec<String> {
         let peers = facts.peers.iter().filter(|peer| applies(peer));
         peers.map(|peer| peer.member.name.clone()).collect()
     };
 
-    let running = names(&|peer| peer.state.is_running());
+    let running = peer_names_where(&|peer| peer.state.is_running());
     if !running.is_empty() {
         return Err(Error::OthersRun(running));
     }
-    let undeclared = names(&|peer| {
-        needs_declaration(request, facts, peer) && !known_stopped.contains(&peer.member.name)
+
+    let undeclared = peer_names_where(&|peer| {
+        needs_declaration(request, facts, peer) && !already_declared.contains(&peer.member.name)
     });
     if undeclared.is_empty() { Ok(()) } else { Err(Error::OthersUnconfirmed(undeclared)) }
 }
 
+/// Returns an error if the task would start etcd on old data while a peer runs a restored cluster.
 fn check_not_replaced(facts: &Facts, task: &Task) -> Result<(), Error> {
-    // Restoring files starts etcd only if the manifests are among them.
+    // Restoring host files starts etcd only if the static pod manifests are among the files.
     let starts_etcd = *task == Task::Start || facts.health.needs_restorable || facts.is_parked;
     let replacement = facts.peers.iter().find(|peer| {
         peer.state.status().is_some_and(|status| {
-            facts.own_cluster_id().is_some_and(|own| own != status.cluster_id)
+            facts.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)
                 && Some(status.revision) > facts.local_revision()
         })
     });
+
     match replacement.filter(|_| starts_etcd && facts.local_revision().is_some()) {
         Some(peer) => Err(Error::RestoredAt(peer.url().to_owned())),
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! The restore steps for hosts whose etcd is not a static pod of kubeadm (pure).
+//! Builds the manual restore steps for hosts whose etcd is not a kubeadm static pod.
 
 use std::path::{Path, PathBuf};
 
@@ -9,19 +9,22 @@ use etcdr_schemas::report::RecoverInstruction;
 
 use super::files::{SavedFiles, is_server_token};
 
-/// Where packages and distributions keep etcd's data.
-const DATA_DIRS: [&str; 4] = [
+/// The default etcd data directories of Linux packages and Kubernetes distributions.
+const DEFAULT_DATA_DIRS: [&str; 4] = [
     "/var/lib/etcd",
     "/var/lib/etcd/default",
     "/var/lib/rancher/k3s/server/db/etcd",
     "/var/lib/rancher/rke2/server/db/etcd",
 ];
 
-/// How etcd is run.
+/// The way that etcd is run on a host without kubeadm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Platform {
+    /// etcd runs as its own systemd service.
     Systemd,
+    /// etcd is embedded in k3s.
     K3s,
+    /// etcd is managed by RKE2.
     Rke2,
 }
 
@@ -29,10 +32,11 @@ impl Platform {
     /// Detects the platform from the path of the data directory or of the saved server token.
     pub(super) fn detect(data_dir: &Path, saved: Option<&SavedFiles>) -> Self {
         let paths = || std::iter::once(data_dir).chain(saved_token(saved));
-        let has = |name: &str| paths().any(|path| path.iter().any(|part| part == name));
-        if has("k3s") {
+        let has_component =
+            |name: &str| paths().any(|path| path.iter().any(|component| component == name));
+        if has_component("k3s") {
             Self::K3s
-        } else if has("rke2") {
+        } else if has_component("rke2") {
             Self::Rke2
         } else {
             Self::Systemd
@@ -40,64 +44,77 @@ impl Platform {
     }
 }
 
+/// Returns the path of the k3s or RKE2 server token among the saved files.
 fn saved_token(saved: Option<&SavedFiles>) -> Option<&Path> {
     saved?.files.iter().map(|file| file.path.as_path()).find(|path| is_server_token(path))
 }
 
-/// Returns the data directory of a host without static pods. This reads the file system.
+/// Detects the data directory of a host without static pods, from the saved server token or the
+/// directories that exist.
 pub(super) fn default_data_dir(saved: Option<&SavedFiles>) -> PathBuf {
     if let Some(token) = saved_token(saved) {
         return token.with_file_name("db/etcd");
     }
+
     let has_data = |dir: &&&str| Path::new(dir).join("member").is_dir();
     let is_installed = |dir: &&&str| Path::new(dir.trim_end_matches("/db/etcd")).is_dir();
-    let found = DATA_DIRS.iter().find(has_data).or_else(|| DATA_DIRS.iter().rfind(is_installed));
-    found.unwrap_or(&DATA_DIRS[0]).into()
+    let detected = DEFAULT_DATA_DIRS
+        .iter()
+        .find(has_data)
+        .or_else(|| DEFAULT_DATA_DIRS.iter().rfind(is_installed));
+    detected.unwrap_or(&DEFAULT_DATA_DIRS[0]).into()
 }
 
-/// A restore that the operator runs manually.
+/// The inputs for describing a restore that the operator runs manually.
 pub(super) struct ManualRestore<'a> {
+    /// The name of this host.
     pub(super) host: &'a str,
     pub(super) data_dir: &'a Path,
-    /// The command that checks the source, unless that is known to be damaged.
+    /// The command that verifies the source, or `None` if the source is known to be corrupt.
     pub(super) verify: Option<SuggestedCommand>,
-    /// `etcdr restore` with the arguments that select the source.
+    /// The `etcdr restore` command, with the arguments that select the source.
     pub(super) restore: SuggestedCommand,
-    /// The source, if it is a backup.
+    /// The name of the source if it is a backup, or `None` for a local database.
     pub(super) backup: Option<&'a SnapshotName>,
+    /// `true` if the source is this host's data directory, and its database is intact.
     pub(super) is_intact_data_dir: bool,
+    /// `true` if the data belongs to a Kubernetes cluster.
     pub(super) is_kubernetes: bool,
     /// The command that restores missing host files, if there are any.
     pub(super) restore_files: Option<String>,
+    /// The function that adds this run's global arguments to a command and renders it.
     pub(super) render: &'a dyn Fn(SuggestedCommand) -> String,
 }
 
 impl ManualRestore<'_> {
+    /// Returns the restore steps for `platform`, in order.
     pub(super) fn instructions(&self, platform: Platform) -> Vec<RecoverInstruction> {
         match platform {
-            Platform::Systemd => self.systemd(),
-            Platform::K3s => self.rancher("k3s", "k3s", "k3s-agent"),
-            Platform::Rke2 => self.rancher("rke2", "rke2-server", "rke2-agent"),
+            Platform::Systemd => self.systemd_steps(),
+            Platform::K3s => self.rancher_steps("k3s", "k3s", "k3s-agent"),
+            Platform::Rke2 => self.rancher_steps("rke2", "rke2-server", "rke2-agent"),
         }
     }
 
-    fn here(&self, why: &str, commands: Vec<String>) -> RecoverInstruction {
+    fn on_this_host(&self, why: &str, commands: Vec<String>) -> RecoverInstruction {
         RecoverInstruction { host: Some(self.host.to_owned()), why: why.to_owned(), commands }
     }
 
-    fn restore_in_place(&self) -> String {
+    /// Returns the command that restores the source into the data directory.
+    fn restore_command(&self) -> String {
         let restore = self.restore.clone().args(["--data-dir"]).value(self.data_dir.display());
         let restore = restore.args(self.is_kubernetes.then_some("--kubernetes"));
         (self.render)(restore.args(["--replace", "--warnings-ok"]))
     }
 
-    fn systemd(&self) -> Vec<RecoverInstruction> {
+    /// Returns the steps for an etcd that runs as its own systemd service.
+    fn systemd_steps(&self) -> Vec<RecoverInstruction> {
         let directory = quote(&self.data_dir.to_string_lossy());
         let verify =
             self.verify.clone().map(|verify| (self.render)(verify.args(["--warnings-ok"])));
         let commands = self.restore_files.iter().cloned().chain(verify).chain([
             "systemctl stop etcd".to_owned(),
-            self.restore_in_place(),
+            self.restore_command(),
             format!("test -d {directory}/member"),
             "systemctl start etcd".to_owned(),
         ]);
@@ -107,37 +124,47 @@ impl ManualRestore<'_> {
         let start_kubernetes = "Start the API servers. Restart every controller manager, \
             scheduler and kubelet, because their caches are newer than the restored data.";
         let steps = [
-            self.is_kubernetes.then(|| elsewhere(stop_kubernetes, [])),
-            Some(elsewhere("On every other etcd host:", ["systemctl stop etcd".to_owned()])),
-            Some(self.here("Restore this member:", commands.collect())),
-            Some(elsewhere(
+            self.is_kubernetes.then(|| general_instruction(stop_kubernetes, [])),
+            Some(general_instruction(
+                "On every other etcd host:",
+                ["systemctl stop etcd".to_owned()],
+            )),
+            Some(self.on_this_host("Restore this member:", commands.collect())),
+            Some(general_instruction(
                 "Add the other members one at a time, with the commands that the restore prints.",
                 [],
             )),
-            self.is_kubernetes.then(|| elsewhere(start_kubernetes, [])),
+            self.is_kubernetes.then(|| general_instruction(start_kubernetes, [])),
         ];
         steps.into_iter().flatten().collect()
     }
 
-    fn rancher(&self, program: &str, unit: &str, agent_unit: &str) -> Vec<RecoverInstruction> {
-        const EXPORT: &str = "$PWD/etcd-restore.db";
+    /// Returns the steps for k3s or RKE2, whose servers run as `unit` and whose agents run as
+    /// `agent_unit`.
+    fn rancher_steps(
+        &self,
+        program: &str,
+        unit: &str,
+        agent_unit: &str,
+    ) -> Vec<RecoverInstruction> {
+        const EXPORT_PATH: &str = "$PWD/etcd-restore.db";
         let config = format!("/etc/rancher/{program}/config.yaml");
         let db_dir = quote(&self.data_dir.parent().unwrap_or(self.data_dir).to_string_lossy());
 
         let mut stop = vec![format!("systemctl stop {unit}")];
-        // Stopping RKE2's unit leaves its static pods running, and etcd is one of them.
+        // Stopping RKE2's unit leaves its static pods running, including etcd.
         stop.extend((program == "rke2").then(|| "rke2-killall.sh".to_owned()));
 
         let mut prepare: Vec<_> = self.restore_files.iter().cloned().collect();
         let mut reset = format!("{program} server --cluster-reset");
         if let Some(name) = self.backup {
             let export = Subcommand::SnapshotExport.command().value(name);
-            prepare.push((self.render)(export.args([EXPORT, "--warnings-ok"])));
-            reset += &format!(" --cluster-reset-restore-path={EXPORT} --etcd-s3=false");
+            prepare.push((self.render)(export.args([EXPORT_PATH, "--warnings-ok"])));
+            reset += &format!(" --cluster-reset-restore-path={EXPORT_PATH} --etcd-s3=false");
         }
         // Without a snapshot, the reset keeps the data that is in the directory.
         let needs_restore = self.backup.is_none() && !self.is_intact_data_dir;
-        let restore = needs_restore.then(|| self.restore_in_place());
+        let restore = needs_restore.then(|| self.restore_command());
 
         let untested = format!(
             "These steps are based on the source code of {program} and are UNTESTED. On a new \
@@ -153,25 +180,32 @@ impl ManualRestore<'_> {
         let start = format!("systemctl start {unit}");
 
         let mut steps = vec![
-            self.here(&untested, prepare),
-            elsewhere("On every server, including this one:", stop),
-            self.here(&reset_why, restore.into_iter().chain([reset, start.clone()]).collect()),
-            elsewhere(rejoin_why, [format!("mv -T {db_dir} {db_dir}.$(date +%s)"), start]),
-            elsewhere(
+            self.on_this_host(&untested, prepare),
+            general_instruction("On every server, including this one:", stop),
+            self.on_this_host(
+                &reset_why,
+                restore.into_iter().chain([reset, start.clone()]).collect(),
+            ),
+            general_instruction(
+                rejoin_why,
+                [format!("mv -T {db_dir} {db_dir}.$(date +%s)"), start],
+            ),
+            general_instruction(
                 "The reset does not bump the revision. On every agent node:",
                 [format!("systemctl restart {agent_unit}")],
             ),
         ];
-        let remove = self.backup.map(|_| format!("rm {EXPORT}"));
+        let remove = self.backup.map(|_| format!("rm {EXPORT_PATH}"));
         let save = (self.render)(Subcommand::SnapshotSave.command());
         let why = "Delete any exported file, which contains every Secret, and take a snapshot:";
-        steps.push(self.here(why, remove.into_iter().chain([save]).collect()));
+        steps.push(self.on_this_host(why, remove.into_iter().chain([save]).collect()));
         steps
     }
 }
 
-/// Creates an instruction whose explanation says where to run it.
-pub(super) fn elsewhere(
+/// Creates an instruction that is not tied to one host. The explanation `why` tells the operator
+/// where to run the commands.
+pub(super) fn general_instruction(
     why: &str,
     commands: impl IntoIterator<Item = String>,
 ) -> RecoverInstruction {

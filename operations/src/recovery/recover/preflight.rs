@@ -1,4 +1,4 @@
-//! Checks that a plan can succeed, before anything is stopped. Nothing on the host is changed.
+//! Checks that a plan can succeed before anything is stopped. Nothing on the host is changed.
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{Finding, History, Level, Severity, VerifyReport};
@@ -11,7 +11,7 @@ use super::facts::Facts;
 use super::health::FULL;
 use super::host_control::edit_for_cluster;
 use super::join::check_join;
-use super::plan::{Source, SourceData, Task};
+use super::plan::{RestoreSource, SourceData, Task};
 use super::probe::connect_options;
 use super::replay;
 use super::request::{Action, Request};
@@ -23,10 +23,11 @@ use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore::{Fallback, Opened};
 use crate::snapshots::resolve::{self, BuildOptions, Reference};
 
-/// The number of corrupt backups that are skipped before giving up.
+/// The maximum number of corrupt sources to skip before giving up.
 const MAX_FALLBACKS: usize = 5;
 
-/// Checks a task. A restore is left with one verified source, under a name that stays valid.
+/// Checks that a task can succeed. For a restore, replaces the candidate sources with a single
+/// verified source, under a name that keeps referring to the same data.
 pub(super) async fn preflight(
     request: &Request,
     context: &Context<'_>,
@@ -47,9 +48,11 @@ pub(super) async fn preflight(
         Task::Restore(sources) => {
             check_host(facts, host)?;
             let may_fall_back = request.action == Action::Recover;
-            let chosen = first_intact(context, facts, std::mem::take(sources), may_fall_back);
+            let verification =
+                first_intact_source(context, facts, std::mem::take(sources), may_fall_back);
             let mut wait = Wait::start(context.on_event);
-            *sources = vec![wait.attempt("the verification of the source", chosen).await?];
+            *sources =
+                vec![wait.run_attempt("the verification of the source", verification).await?];
         }
         Task::Join(url, options) => {
             check_host(facts, host)?;
@@ -62,6 +65,8 @@ pub(super) async fn preflight(
     Ok(())
 }
 
+/// Checks that no host files are missing, that etcd's manifest can be edited, and that the disk is
+/// not full.
 fn check_host(facts: &Facts, host: &Host) -> Result<(), Error> {
     if let Some(file) = facts.health.missing.first() {
         return Err(Error::MissingFile(file.clone()));
@@ -70,6 +75,7 @@ fn check_host(facts: &Facts, host: &Host) -> Result<(), Error> {
     check_space(facts, 0)
 }
 
+/// Checks that the disk has space for a database of `database_bytes`, plus a minimum reserve.
 fn check_space(facts: &Facts, database_bytes: u64) -> Result<(), Error> {
     let needed = database_bytes.saturating_add(FULL);
     match facts.health.free_bytes {
@@ -78,56 +84,70 @@ fn check_space(facts: &Facts, database_bytes: u64) -> Result<(), Error> {
     }
 }
 
-/// Verifies the sources in order, and returns the first that is intact.
-async fn first_intact(
+/// Verifies the sources in order, and returns the first intact one. A corrupt source is skipped
+/// only if `may_fall_back` is `true`.
+async fn first_intact_source(
     context: &Context<'_>,
     facts: &Facts,
-    mut sources: Vec<Source>,
+    mut sources: Vec<RestoreSource>,
     may_fall_back: bool,
-) -> Result<Source, Error> {
-    let mut failure = Error::from(RecoverError::NoSource);
+) -> Result<RestoreSource, Error> {
+    let mut last_error = Error::from(RecoverError::NoSource);
 
     for _ in 0..=MAX_FALLBACKS {
         if sources.is_empty() {
             break;
         }
         let source = sources.remove(0);
-        failure = match Box::pin(verify(context, facts, &source)).await {
+        last_error = match Box::pin(verify_source(context, facts, &source)).await {
             Err(error) if may_fall_back && error.exit_code() == ExitCode::Damaged => error,
             result => return result,
         };
 
-        // An older backup ranks below the data directory, whose revision is known.
-        sources.extend(older_backup(context, &source, &failure).await);
+        // Try an older backup last, after the data directory, whose revision is known.
+        sources.extend(older_backup(context, &source, &last_error).await);
         if !sources.is_empty() {
-            let text = format!("skipping {}: {failure}", source.name());
+            let text = format!("skipping {}: {last_error}", source.name());
             context.notify(&NoticeKind::RecoverSourceSkipped.with(text));
         }
     }
-    Err(failure)
+    Err(last_error)
 }
 
-async fn older_backup(context: &Context<'_>, corrupt: &Source, error: &Error) -> Option<Source> {
+/// Returns the backup that precedes a corrupt one, or `None` if there is none or the corrupt source
+/// is not a backup.
+async fn older_backup(
+    context: &Context<'_>,
+    corrupt: &RestoreSource,
+    error: &Error,
+) -> Option<RestoreSource> {
     let SourceData::Backup(name) = &corrupt.data else { return None };
     let mut fallback = Fallback::new(name.clone(), false);
 
     let scratch = std::env::temp_dir();
-    let found = fallback.step_back(context.settings, error, &scratch, (context.clock)()).await;
+    let has_older = fallback.step_back(context.settings, error, &scratch, (context.clock)()).await;
     context.warn(&fallback.notices());
-    found.ok()?.then_some(Source { data: SourceData::Backup(fallback.name), revision: None })
+    has_older
+        .ok()?
+        .then_some(RestoreSource { data: SourceData::Backup(fallback.name), revision: None })
 }
 
-/// Checks every record of a source, the disk space, and the encryption keys.
-async fn verify(context: &Context<'_>, facts: &Facts, source: &Source) -> Result<Source, Error> {
+/// Verifies every record of a source, and checks the disk space and the encryption keys. Returns
+/// the source with its pinned name and its verified revision.
+async fn verify_source(
+    context: &Context<'_>,
+    facts: &Facts,
+    source: &RestoreSource,
+) -> Result<RestoreSource, Error> {
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
     let new_file = move || new_file(None);
-    let replayed = replayed(context, facts, source).await?;
+    let replayed = replay_wal(context, facts, source).await?;
     let reference = match &source.data {
         SourceData::Backup(name) => Reference::Name(name.clone()),
         SourceData::Database { file, .. } => {
-            let written = replayed.as_ref().and_then(Opened::written_file);
-            Reference::Path(written.unwrap_or(file).to_owned())
+            let replayed_file = replayed.as_ref().and_then(Opened::written_file);
+            Reference::Path(replayed_file.unwrap_or(file).to_owned())
         }
     };
 
@@ -140,36 +160,39 @@ async fn verify(context: &Context<'_>, facts: &Facts, source: &Source) -> Result
 
     let mut report = resolver.verify(built, Level::Semantic, &new_file, &context.stop).await?;
     if let Reference::Path(file) = &reference
-        && first_damage(&report).is_some()
+        && first_corruption(&report).is_some()
     {
-        // A running etcd can reuse pages while they are read, so only a repeated finding counts.
-        let again = resolve::Source::File(file.clone());
-        report = resolver.verify(again, Level::Semantic, &new_file, &context.stop).await?;
+        // A running etcd can reuse pages while they are being read, so report corruption only if a
+        // second check also finds it.
+        let same_file = resolve::Source::File(file.clone());
+        report = resolver.verify(same_file, Level::Semantic, &new_file, &context.stop).await?;
     }
-    if let Some(Finding { code, place, message, .. }) = first_damage(&report) {
+    if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
         let finding = format!("{code}: {place}: {message}");
         return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
     }
 
     check_space(facts, report.plain_size.unwrap_or_default())?;
     if facts.host.as_ref().is_some_and(|host| host.api_server.is_some()) {
-        let config = encryption::configuration(facts)?;
-        let found = resolver.find(&reference).await.result?;
-        encryption::check(config, resolver.unchecked_keys(found, &new_file).await?.source).await?;
+        let config = encryption::load_config(facts)?;
+        let resolved = resolver.find(&reference).await.result?;
+        let keys = resolver.unchecked_keys(resolved, &new_file).await?;
+        encryption::check_decryptable(config, keys.source).await?;
     }
 
     let revision = match source.data {
         SourceData::Backup(_) => report.revision,
         SourceData::Database { .. } => report.revision.max(source.revision),
     };
-    Ok(Source { data: pinned.unwrap_or_else(|| source.data.clone()), revision })
+    Ok(RestoreSource { data: pinned.unwrap_or_else(|| source.data.clone()), revision })
 }
 
-/// Replays the WAL of a local source, unless etcd is running on it.
-async fn replayed(
+/// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for
+/// example because etcd is running on it.
+async fn replay_wal(
     context: &Context<'_>,
     facts: &Facts,
-    source: &Source,
+    source: &RestoreSource,
 ) -> Result<Option<Opened>, Error> {
     let SourceData::Database { replay: Some(replay), .. } = &source.data else { return Ok(None) };
     let database = facts.requested.as_ref().or(facts.data.as_ref());
@@ -177,20 +200,22 @@ async fn replayed(
         return Ok(None);
     }
 
-    let opened = replay::open(context, replay, None).await?;
+    let opened = replay::build_database(context, replay, None).await?;
     context.warn(&replay::warnings(&opened));
     Ok(Some(opened))
 }
 
-fn first_damage(report: &VerifyReport) -> Option<&Finding> {
+fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
     report.findings.iter().find(|finding| finding.severity == Severity::Damage)
 }
 
-/// Returns a name that keeps referring to the same data, unlike `now` and `latest`.
+/// Returns a name that keeps referring to the same data, unlike `now` and `latest`. Returns `None`
+/// if the source should keep its original name.
 fn pinned_name(source: &resolve::Source<BuiltMoment>) -> Option<SnapshotName> {
     match source {
         resolve::Source::Snapshot(_, snapshot) => Some(snapshot.id.into()),
-        // In an older timeline, a revision number could refer to the newer one.
+        // Pin only the newest revision. The number of a revision in an older timeline could also
+        // refer to a revision in the newer timeline.
         resolve::Source::PointInTime(_, built)
             if built.found.name == MomentName::Now
                 && built.found.revision == built.found.newest =>

@@ -1,4 +1,4 @@
-//! Collects the [`Facts`]. Nothing on the host is changed.
+//! Collects the [`Facts`] without changing anything on the host.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -15,7 +15,7 @@ use super::backups::Backups;
 use super::context::Context;
 use super::declarations::Declarations;
 use super::facts::Facts;
-use super::files::bytes;
+use super::files::file_bytes;
 use super::health::HostHealth;
 use super::host_control::Recovery;
 use super::local::{self, LocalDatabase};
@@ -29,12 +29,12 @@ use crate::archive::{Finder, LastChange};
 use crate::kubernetes::kubeadm::Host;
 use crate::support::this_host;
 
-/// An archive whose last change is older than this is not watched for progress.
-const RECENT_CHANGE: TimeDelta = TimeDelta::seconds(75);
-/// How long the archive is watched: two of its default write intervals.
-const ARCHIVE_WATCH: Duration = Duration::from_secs(11);
+/// The change archive is watched for progress only if its last change is more recent than this.
+const MAX_LAST_CHANGE_AGE: TimeDelta = TimeDelta::seconds(75);
+/// The maximum time to watch the change archive. It covers two of the default write intervals.
+const ARCHIVE_WATCH_TIMEOUT: Duration = Duration::from_secs(11);
 
-/// Reads the host, the backups and the members.
+/// Examines this host, the backups and the members, and returns the results.
 pub(super) async fn probe(
     request: &Request,
     context: &Context<'_>,
@@ -43,35 +43,37 @@ pub(super) async fn probe(
     let mut wait = Wait::start(context.on_event);
     let host = recovery.host()?;
 
-    // Revisions only grow. Members are queried last, so that they never seem to be behind.
-    let backups = wait.attempt("the repository", Backups::read(context, host.as_ref())).await;
+    // Revisions only increase. Query the members after reading the backups, so that a healthy
+    // member never appears to be behind them.
+    let backups = wait.run_attempt("the repository", Backups::read(context, host.as_ref())).await;
     let mut facts = read_host(request, context, recovery, host, backups)?;
 
     // Without a backup or a readable database, only the WAL shows that there are other members.
     if let Some(data) = facts.data.as_mut().filter(|data| data.members.is_empty())
         && facts.backups.snapshot.is_none()
     {
-        wait.attempt("the replay of the WAL", replay::examine(context, data)).await;
+        wait.run_attempt("the replay of the WAL", replay::examine(context, data)).await;
     }
 
     let (connect, _credentials) = connect_options(context, &facts)?;
     let mut wait = Wait::start(context.on_event);
-    wait.attempt("the members to respond", read_members(context, &connect, &mut facts)).await;
+    wait.run_attempt("the members to respond", read_members(context, &connect, &mut facts)).await;
 
     let mut wait = Wait::start(context.on_event);
-    let check = Box::pin(check_disk(request, context, recovery, &mut facts));
-    wait.attempt("the check of the local databases", check).await;
+    let check = Box::pin(check_local_databases(request, context, recovery, &mut facts));
+    wait.run_attempt("the check of the local databases", check).await;
     drop_peers_of_clone(&mut facts);
 
     if facts.current_peers().any(|peer| !peer.state.is_running()) {
         facts.declared = read_declarations(context, &facts).await;
     }
-    if let Some(last) = archive_to_watch(request, context, &facts) {
-        facts.is_archive_advancing = watch_archive(context, last).await;
+    if let Some(last_change) = last_change_to_watch(request, context, &facts) {
+        facts.is_archive_advancing = watch_archive(context, last_change).await;
     }
     Ok(facts)
 }
 
+/// Builds the facts from this host's manifests, data directory and journal.
 fn read_host(
     request: &Request,
     context: &Context<'_>,
@@ -79,19 +81,19 @@ fn read_host(
     host: Option<Host>,
     backups: Backups,
 ) -> Result<Facts, Error> {
-    let saved = backups.files.as_ref();
-    let host = host.or_else(|| saved?.host.clone());
+    let saved_files = backups.files.as_ref();
+    let host = host.or_else(|| saved_files?.host.clone());
     let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
     let data_dir = match (&host, &request.data_dir) {
         (Some(host), _) => host.data_dir.clone(),
         (None, Some(directory)) => directory.clone(),
-        (None, None) => default_data_dir(saved),
+        (None, None) => default_data_dir(saved_files),
     };
 
     let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
-    let data = LocalDatabase::of_member(&data_dir, wal_dir);
+    let data = LocalDatabase::from_data_dir(&data_dir, wal_dir);
     let now = (context.clock)();
-    let health = HostHealth::read(&request.manifests, host.as_ref(), &data_dir, saved, now);
+    let health = HostHealth::read(&request.manifests, host.as_ref(), &data_dir, saved_files, now);
 
     let journal = recovery.journal()?;
     let unfinished = journal.as_ref().filter(|journal| journal.is_unfinished());
@@ -99,15 +101,18 @@ fn read_host(
         (Some(journal), Some(host)) => journal.is_untouched(host),
         _ => recovery.is_stopped(),
     };
+
     let requested = match &request.action {
         Action::RestoreDirectory(path) => {
             let file = local::database_in(path).or(path.is_file().then(|| path.clone()));
             let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
-            opened.or_else(|| LocalDatabase::of_member(path, None))
+            opened.or_else(|| LocalDatabase::from_data_dir(path, None))
         }
         Action::Undo => {
-            let last = journal.as_ref().zip(host.as_ref());
-            last.and_then(|(journal, host)| journal.moved_aside(host)).map(LocalDatabase::open)
+            let last_recovery = journal.as_ref().zip(host.as_ref());
+            last_recovery
+                .and_then(|(journal, host)| journal.moved_aside(host))
+                .map(LocalDatabase::open)
         }
         _ => None,
     };
@@ -125,8 +130,10 @@ fn read_host(
     })
 }
 
-/// Returns how to reach this host's member. A host that has lost its certificates uses saved ones,
-/// from private temporary files that exist as long as the returned handles.
+/// Returns the options for connecting to this host's member.
+///
+/// If the host has lost its certificates, the saved certificates are written to private temporary
+/// files. These files exist until the returned handles are dropped.
 pub(super) fn connect_options(
     context: &Context<'_>,
     facts: &Facts,
@@ -137,14 +144,14 @@ pub(super) fn connect_options(
     };
 
     let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
-    let is_complete = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists));
+    let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists));
     let saved = facts.backups.files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
+    let replacements = saved.filter(|_| !has_credentials).into_iter().flatten();
 
     let mut handles = Vec::new();
-    for (path, file) in paths.into_iter().zip(saved.filter(|_| !is_complete).into_iter().flatten())
-    {
+    for (path, file) in paths.into_iter().zip(replacements) {
         let mut handle = (context.new_file)(None)?;
-        handle.write_all(bytes(file).unwrap_or_default())?;
+        handle.write_all(file_bytes(file).unwrap_or_default())?;
         handle.flush()?;
         *path = Some(handle.now_at());
         handles.push(handle);
@@ -152,30 +159,32 @@ pub(super) fn connect_options(
     Ok((connect, handles))
 }
 
-/// Queries this host's member, and every member that any source lists. A member that has lost its
-/// data may have started a cluster of its own, so its own list is not enough.
+/// Queries this host's member, and every member listed in the backups, on disk, in the journal or
+/// by another member. This host's member list is not enough, because a member that has lost its
+/// data may have started a new cluster.
 async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &mut Facts) {
     let is_own = |member: &Member| match &facts.host {
         Some(host) => host.is_member(member) || member.name == host.name,
-        None => is_at_this_host(&context.host_name, connect, member),
+        None => is_on_this_host(&context.host_name, connect, member),
     };
 
     let snapshot = facts.backups.snapshot.as_ref();
-    let saved = snapshot.map(|snapshot| snapshot.members.clone()).unwrap_or_default();
+    let in_snapshot = snapshot.map(|snapshot| snapshot.members.clone()).unwrap_or_default();
     let on_disk = facts.data.as_ref().map(|data| data.members.clone()).unwrap_or_default();
-    let mut listed = members::merge(saved.into_iter().chain(on_disk));
+    let mut listed = members::merge(in_snapshot.into_iter().chain(on_disk));
     if listed.is_empty() {
         listed = facts.host.as_ref().map(Host::members).unwrap_or_default();
     }
-    let remembered = facts.journal.iter().flat_map(|journal| journal.peers.clone());
-    let mut others = members::merge(listed.iter().cloned().chain(remembered));
+
+    let in_journal = facts.journal.iter().flat_map(|journal| journal.peers.clone());
+    let mut others = members::merge(listed.iter().cloned().chain(in_journal));
     others.retain(|member| !is_own(member));
 
-    let (own, mut peers) =
+    let (own_state, mut peers) =
         tokio::join!(members::query(connect), members::query_peers(connect, others));
 
-    // Running members know of members that were added after the last snapshot.
-    let states = std::iter::once(&own).chain(peers.iter().map(|peer| &peer.state));
+    // Running members also list the members that were added after the last snapshot.
+    let states = std::iter::once(&own_state).chain(peers.iter().map(|peer| &peer.state));
     let live = states.filter_map(MemberState::status).flat_map(|status| status.members.clone());
     listed = members::merge(listed.into_iter().chain(live));
     let is_new = |member: &&Member| {
@@ -184,10 +193,13 @@ async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &m
     let added = listed.iter().filter(is_new).cloned().collect();
     peers.extend(members::query_peers(connect, added).await);
 
-    // Without manifests, this host's member may also be listed under an address of its own.
-    let own_ids = own.status().map(|status| (status.cluster_id, status.member_id));
+    // On a host without static pod manifests, the peers may include this host's member under
+    // another address.
+    let own_ids = own_state.status().map(|status| (status.cluster_id, status.member_id));
     peers.retain(|peer| {
-        peer.state.status().is_none_or(|found| Some((found.cluster_id, found.member_id)) != own_ids)
+        peer.state
+            .status()
+            .is_none_or(|status| Some((status.cluster_id, status.member_id)) != own_ids)
     });
     peers.sort_by(|first, second| first.member.name.cmp(&second.member.name));
 
@@ -196,25 +208,27 @@ async fn read_members(context: &Context<'_>, connect: &ConnectOptions, facts: &m
         own: listed.iter().find(|member| is_own(member)).cloned(),
         others: peers.iter().map(|peer| peer.member.clone()).collect(),
     };
-    (facts.own, facts.peers) = (own, peers);
+    (facts.own, facts.peers) = (own_state, peers);
 
-    // The list of a serving cluster is authoritative.
-    let serving = facts.serving_peer().map(|(_, status)| status);
-    let current = serving.or(facts.own_serving()).map_or(listed, |status| status.members.clone());
+    // The member list of a serving cluster is authoritative.
+    let peer_status = facts.serving_peer().map(|(_, status)| status);
+    let current_members =
+        peer_status.or(facts.own_serving()).map_or(listed, |status| status.members.clone());
     for peer in &mut facts.peers {
-        peer.is_former = !current.iter().any(|member| is_same_host(member, &peer.member));
+        peer.is_former = !current_members.iter().any(|member| is_same_host(member, &peer.member));
     }
 }
 
-/// Returns whether a member uses the configured client port on an address of this host.
-fn is_at_this_host(host_name: &str, connect: &ConnectOptions, member: &Member) -> bool {
+/// Returns `true` if a member uses the configured client port on an address of this host.
+fn is_on_this_host(host_name: &str, connect: &ConnectOptions, member: &Member) -> bool {
     let port = |url: &str| url.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let is_own = |url: &String| port(url) == port(&connect.endpoint);
-    member.client_urls.iter().any(|url| is_own(url) && this_host::has_url(host_name, url))
+    let has_own_port = |url: &String| port(url) == port(&connect.endpoint);
+    member.client_urls.iter().any(|url| has_own_port(url) && this_host::has_url(host_name, url))
 }
 
-/// Checks the local databases in full, unless the cluster is healthy and no restore is requested.
-async fn check_disk(
+/// Checks every page of the local databases, unless the cluster is healthy and no restore was
+/// requested.
+async fn check_local_databases(
     request: &Request,
     context: &Context<'_>,
     recovery: &Recovery,
@@ -233,18 +247,19 @@ async fn check_disk(
         data.read_wal().await;
     }
 
-    let is_requested = request.force || request.action != Action::Recover;
-    if !may_restore || !is_requested && facts.serving_peer().is_some() {
+    let is_restore_explicit = request.force || request.action != Action::Recover;
+    if !may_restore || !is_restore_explicit && facts.serving_peer().is_some() {
         return;
     }
-    facts.copies = local::copies(&facts.data_dir, recovery.kubernetes_dir()).await;
+    facts.copies = local::find_copies(&facts.data_dir, recovery.kubernetes_dir()).await;
 
-    // A member that is running on an intact database has applied its WAL.
+    // A member that is running on an intact database has already applied its WAL.
     let is_running = facts.own.is_running();
     if let Some(data) = facts.data.as_mut().filter(|data| !is_running || data.corruption.is_some())
     {
         replay::examine(context, data).await;
     }
+
     if let Some(requested) = &mut facts.requested {
         match facts.data.as_ref().filter(|data| data.path == requested.path) {
             Some(data) => requested.clone_from(data),
@@ -253,30 +268,36 @@ async fn check_disk(
     }
 }
 
-/// A clone that was restored at other addresses may back up under the same name. It replaces
-/// nothing, so neither its members nor its revisions count for a host that has its own data.
+/// Detects whether the backups come from a clone, and if so removes the clone's members from the
+/// peers.
+///
+/// A clone that was restored at other addresses may save backups under the same cluster name. It
+/// does not replace this cluster, so a host that has its own data ignores the clone's members and
+/// revisions.
 fn drop_peers_of_clone(facts: &mut Facts) {
     let (Some(snapshot), Some(data)) = (&facts.backups.snapshot, &facts.data) else { return };
     let uid = facts.own.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
-    let remembered = facts.journal.iter().flat_map(|journal| &journal.peers);
-    let ours: Vec<_> = data.members.iter().chain(remembered).collect();
-    let is_ours = |member: &Member| ours.iter().any(|own| is_same_host(own, member));
+    let in_journal = facts.journal.iter().flat_map(|journal| &journal.peers);
+    let own_members: Vec<_> = data.members.iter().chain(in_journal).collect();
+    let is_own_member = |member: &Member| own_members.iter().any(|own| is_same_host(own, member));
 
     facts.are_backups_of_clone = uid.is_some()
         && *uid == facts.backups.cluster_uid
-        && !ours.is_empty()
+        && !own_members.is_empty()
         && !snapshot.members.is_empty()
-        && !snapshot.members.iter().any(is_ours);
+        && !snapshot.members.iter().any(is_own_member);
     if !facts.are_backups_of_clone {
         return;
     }
 
-    facts.peers.retain(|peer| is_ours(&peer.member));
+    facts.peers.retain(|peer| is_own_member(&peer.member));
     for peer in &mut facts.peers {
         peer.is_former = !data.members.iter().any(|member| is_same_host(member, &peer.member));
     }
 }
 
+/// Returns the members that have recorded in the repository that they are stopped. A read error is
+/// reported as a notice.
 async fn read_declarations(context: &Context<'_>, facts: &Facts) -> Vec<MemberId> {
     if facts.backups.snapshot.is_none() {
         return Vec::new();
@@ -288,9 +309,14 @@ async fn read_declarations(context: &Context<'_>, facts: &Facts) -> Vec<MemberId
     })
 }
 
-/// Returns the last archived change if the unreachable members might still be serving.
-fn archive_to_watch(request: &Request, context: &Context<'_>, facts: &Facts) -> Option<LastChange> {
-    let is_in_doubt = facts.own.serving().is_none()
+/// Returns the last archived change if the change archive should be watched, because the
+/// unreachable members might still be serving.
+fn last_change_to_watch(
+    request: &Request,
+    context: &Context<'_>,
+    facts: &Facts,
+) -> Option<LastChange> {
+    let may_serve_elsewhere = facts.own.serving().is_none()
         && facts.serving_peer().is_none()
         && facts.peers.iter().any(|peer| peer.state == MemberState::Unreachable);
     let may_restore = !request.force
@@ -300,23 +326,28 @@ fn archive_to_watch(request: &Request, context: &Context<'_>, facts: &Facts) -> 
             Action::Recover | Action::RestoreBackup(_) | Action::RestoreDirectory(_)
         );
 
-    let is_recent = |last: &LastChange| (context.clock)() - last.at < RECENT_CHANGE;
-    facts.backups.last_change.filter(|last| is_in_doubt && may_restore && is_recent(last))
+    let is_recent =
+        |last_change: &LastChange| (context.clock)() - last_change.at < MAX_LAST_CHANGE_AGE;
+    facts
+        .backups
+        .last_change
+        .filter(|last_change| may_serve_elsewhere && may_restore && is_recent(last_change))
 }
 
-/// Returns whether the archive stores a change that was received from now on.
-async fn watch_archive(context: &Context<'_>, last: LastChange) -> bool {
+/// Watches the change archive, and returns `true` if it stores a change that was received after the
+/// watch started.
+async fn watch_archive(context: &Context<'_>, last_change: LastChange) -> bool {
     let Ok(repository) = context.settings.open().await else { return false };
     let identities = Identities::none();
     let started = (context.clock)();
 
     let mut wait = Wait::start(context.on_event);
     let waiting_for = "new changes in the archive, in case the unreachable members are serving";
-    while wait.retry(ARCHIVE_WATCH, waiting_for).await {
+    while wait.sleep_before_retry(ARCHIVE_WATCH_TIMEOUT, waiting_for).await {
         let finder =
             Finder::new(&repository, &context.settings.config.cluster, &identities, started);
         if let Ok(Some(newest)) = finder.last_change().await
-            && newest.revision > last.revision
+            && newest.revision > last_change.revision
             && newest.at > started
         {
             return true;

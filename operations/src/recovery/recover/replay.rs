@@ -1,4 +1,4 @@
-//! Replays the WAL of a directory on this host, on its own database or on a snapshot.
+//! Replays the WAL of a data directory on this host, on top of its own database or a snapshot.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use etcdr_schemas::report::{History, SalvageBase};
 use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
 
 use super::context::Context;
-use super::local::{LocalDatabase, Replayed, WalReplay, WalState, cluster_uid};
+use super::local::{LocalDatabase, ReplaySummary, WalReplay, WalState, cluster_uid};
 use super::wait::Wait;
 use crate::Error;
 use crate::recovery::restore::{Opened, open_with_replay};
@@ -17,18 +17,20 @@ use crate::recovery::salvage::ReplayOptions;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{BuildOptions, Reference, Source};
 
-/// An etcd in a crash loop holds its files for less than this.
+/// The maximum time to wait for etcd's file locks. An etcd in a crash loop holds them for less than
+/// this.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Builds the database. Any temporary file is created on the disk of `near`.
-pub(super) async fn open(
+/// Replays the WAL, and returns the resulting database. Any temporary file is created on the same
+/// disk as `near`.
+pub(super) async fn build_database(
     context: &Context<'_>,
     replay: &WalReplay,
     near: Option<&Path>,
 ) -> Result<Opened, Error> {
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
-    let file = move || new_file(near);
+    let create_file = move || new_file(near);
     let reference = match replay.snapshot {
         Some(id) => Reference::Name(id.into()),
         None => Reference::Path(replay.directory.clone()),
@@ -41,12 +43,18 @@ pub(super) async fn open(
 
     let mut wait = Wait::start(&|_| {});
     loop {
-        let build =
-            BuildOptions { history: History::All, file: &file, progress: &resolver.progress };
-        let source = resolver.build(&reference, build).await.result?;
-        match Box::pin(open_with_replay(&resolver, source, false, &options, &file)).await {
-            Err(error) if is_locked(&error) && wait.retry(LOCK_TIMEOUT, "the lock").await => {}
-            result => return Ok(result?.0),
+        let build_options = BuildOptions {
+            history: History::All,
+            file: &create_file,
+            progress: &resolver.progress,
+        };
+        let source = resolver.build(&reference, build_options).await.result?;
+        let result =
+            Box::pin(open_with_replay(&resolver, source, false, &options, &create_file)).await;
+
+        let is_busy = result.as_ref().is_err_and(is_locked);
+        if !is_busy || !wait.sleep_before_retry(LOCK_TIMEOUT, "the lock").await {
+            return Ok(result?.0);
         }
     }
 }
@@ -55,14 +63,16 @@ const fn is_locked(error: &Error) -> bool {
     matches!(error, Error::Engine(EngineError::Busy { .. }))
 }
 
-/// Returns the warnings about a replay. That the backups have more is reported with the source.
+/// Returns the warnings from a replay, except the warning that the backups are newer. The
+/// description of the source already covers that case.
 pub(super) fn warnings(opened: &Opened) -> Vec<Notice> {
     let is_relevant =
         |notice: &&Notice| notice.is_warning() && !notice.is(NoticeKind::SalvageBackupNewer);
     opened.notices().iter().filter(is_relevant).cloned().collect()
 }
 
-/// Finds the base from which the WAL of a stopped member recovers the most.
+/// Replays the WAL of a stopped member on the base that recovers the most data, and stores the
+/// result in `database`.
 pub(super) async fn examine(context: &Context<'_>, database: &mut LocalDatabase) {
     let Some(replay) = database.wal_replay().filter(|_| database.wal == WalState::NotExamined)
     else {
@@ -70,24 +80,25 @@ pub(super) async fn examine(context: &Context<'_>, database: &mut LocalDatabase)
     };
     database.read_wal().await;
 
-    let own =
-        match open(context, &WalReplay { allow_empty_base: true, ..replay.clone() }, None).await {
-            Err(error) if is_locked(&error) => {
-                database.wal = WalState::Locked;
-                return;
-            }
-            result => result.ok(),
-        };
-    let mut best = own.and_then(|opened| Some((summary(&opened, None)?, opened)));
+    let local_replay = WalReplay { allow_empty_base: true, ..replay.clone() };
+    let local_result = match build_database(context, &local_replay, None).await {
+        Err(error) if is_locked(&error) => {
+            database.wal = WalState::Locked;
+            return;
+        }
+        result => result.ok(),
+    };
+    let mut best = local_result.and_then(|opened| Some((summarize_replay(&opened, None)?, opened)));
 
-    let is_complete = best.as_ref().is_some_and(|(own, opened)| {
-        own.base == SalvageBase::Database && warnings(opened).is_empty()
+    let is_complete = best.as_ref().is_some_and(|(local, opened)| {
+        local.base == SalvageBase::Database && warnings(opened).is_empty()
     });
     if !is_complete
         && let Some(id) = newest_snapshot(context, database).await
-        && let Ok(opened) = open(context, &WalReplay { snapshot: Some(id), ..replay }, None).await
-        && let Some(on_snapshot) = summary(&opened, Some(id))
-        && prefers_snapshot(best.as_ref().map(|(own, _)| own), &on_snapshot)
+        && let Ok(opened) =
+            build_database(context, &WalReplay { snapshot: Some(id), ..replay }, None).await
+        && let Some(on_snapshot) = summarize_replay(&opened, Some(id))
+        && prefers_snapshot(best.as_ref().map(|(local, _)| local), &on_snapshot)
     {
         best = Some((on_snapshot, opened));
     }
@@ -96,18 +107,19 @@ pub(super) async fn examine(context: &Context<'_>, database: &mut LocalDatabase)
         database.wal = WalState::Unusable;
         return;
     };
-    database.describe(opened.source());
+    database.load_members_and_alarms(opened.source());
     if let Some(keys) = opened.written_file().and_then(|file| KeySource::file(file).ok()) {
         database.cluster_uid = cluster_uid(keys).await;
     }
     database.wal = WalState::Replayed(replayed);
 }
 
-fn summary(opened: &Opened, snapshot: Option<SnapshotId>) -> Option<Replayed> {
+fn summarize_replay(opened: &Opened, snapshot: Option<SnapshotId>) -> Option<ReplaySummary> {
     let salvage = opened.salvage()?;
-    Some(Replayed { base: salvage.base, snapshot, revision: salvage.revision })
+    Some(ReplaySummary { base: salvage.base, snapshot, revision: salvage.revision })
 }
 
+/// Returns the newest snapshot of the etcd cluster that `database` belongs to.
 async fn newest_snapshot(context: &Context<'_>, database: &LocalDatabase) -> Option<SnapshotId> {
     let name = Reference::Name(SnapshotName::latest_of(database.cluster_id?));
     match context.resolver(context.settings).find(&name).await.result {
@@ -116,12 +128,14 @@ async fn newest_snapshot(context: &Context<'_>, database: &LocalDatabase) -> Opt
     }
 }
 
-/// A snapshot has checksums, so it beats any base that is itself a remnant of the damage, unless
-/// that base gets further.
-fn prefers_snapshot(own: Option<&Replayed>, on_snapshot: &Replayed) -> bool {
-    own.is_none_or(|own| match own.base {
-        SalvageBase::Database => on_snapshot.revision > own.revision,
-        _ => on_snapshot.revision >= own.revision,
+/// Returns `true` if the replay on a snapshot is preferable to the replay on a local base.
+///
+/// The replay that reaches the higher revision wins. On a tie, an intact local database wins. A
+/// corrupt or empty local base loses the tie, because a snapshot has checksums.
+fn prefers_snapshot(local: Option<&ReplaySummary>, on_snapshot: &ReplaySummary) -> bool {
+    local.is_none_or(|local| match local.base {
+        SalvageBase::Database => on_snapshot.revision > local.revision,
+        _ => on_snapshot.revision >= local.revision,
     })
 }
 
@@ -132,19 +146,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_preferred_to_a_damaged_base_that_gets_no_further() {
+    fn snapshot_is_preferred_to_corrupt_base_at_same_revision() {
         use SalvageBase::{Database, Empty, OlderMetaPage, Snapshot};
-        let replayed = |base, at| Replayed { base, snapshot: None, revision: Revision(at) };
-        let rows = [
+        let replayed =
+            |base, revision| ReplaySummary { base, snapshot: None, revision: Revision(revision) };
+        let cases = [
             (Database, 9, false),
             (Database, 8, true),
             (OlderMetaPage, 9, true),
             (Empty, 9, true),
             (OlderMetaPage, 10, false),
         ];
-        for (base, revision, expected) in rows {
-            let own = replayed(base, revision);
-            assert_eq!(prefers_snapshot(Some(&own), &replayed(Snapshot, 9)), expected, "{own:?}");
+        for (base, revision, expected) in cases {
+            let local = replayed(base, revision);
+            assert_eq!(
+                prefers_snapshot(Some(&local), &replayed(Snapshot, 9)),
+                expected,
+                "{local:?}"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What the operator asks for, and the commands that are suggested in return.
+//! The operator's request for a recovery, and its conversion back into suggested commands.
 
 use std::path::{Path, PathBuf};
 
@@ -9,28 +9,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::kubernetes::kubeadm::MANIFESTS;
 
-/// A run of `etcdr recover`.
+/// The options for one run of `etcdr recover`.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
-    /// What to do.
+    /// The action that the operator selected.
     pub action: Action,
-    /// Whether to change anything.
+    /// The mode, which determines whether the action is executed or only previewed.
     pub mode: Mode,
-    /// Whether to proceed even if the diagnosis recommends something else.
+    /// `true` to proceed even if the diagnosis recommends a different action.
     pub force: bool,
-    /// The members that the operator declares lost.
+    /// The names of the members that the operator declares lost (`--give-up`).
     pub give_up: Vec<String>,
-    /// Whether the operator declares that all other members are stopped.
+    /// `true` if the operator declares that all other members are stopped (`--others-stopped`).
     pub others_stopped: bool,
-    /// The absolute path of the static pod directory.
+    /// The absolute path of the static pod manifests directory.
     pub manifests: PathBuf,
-    /// The data directory of a host without static pods.
+    /// The etcd data directory of a host without static pods, or `None` to detect it.
     pub data_dir: Option<PathBuf>,
-    /// The arguments that select the repository and the keys, repeated in suggested commands.
+    /// The command-line arguments that select the repository and the keys. They are appended to
+    /// every suggested command.
     pub global_arguments: Vec<String>,
 }
 
-/// What to do.
+/// An action that `etcdr recover` can perform.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Action {
     /// Resume an unfinished recovery, or else restore the most recent intact data.
@@ -46,39 +47,40 @@ pub enum Action {
     RestoreFiles,
     /// Stop etcd and the API server.
     Stop,
-    /// Replace this member with a new member of the cluster at a URL.
+    /// Replace this host's member with a new member of the cluster at the given client URL.
     Join(String, JoinOptions),
-    /// End a NOSPACE alarm.
+    /// Compact and defragment the cluster to clear a NOSPACE alarm.
     ReclaimSpace,
 }
 
-/// Whether a run changes anything.
+/// The choice between previewing a recovery and executing it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// Diagnose, and suggest commands.
+    /// Diagnose the host and suggest commands, without changing anything.
     #[default]
     Diagnose,
-    /// Also list the steps, and fail if the preflight does.
+    /// Like `Diagnose`, but also list the steps, and fail if the preflight checks fail.
     DryRun,
-    /// Run the plan.
+    /// Execute the plan.
     Execute,
 }
 
-/// The conditions for joining a cluster.
+/// The options for joining this host to a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinOptions {
-    /// Whether to stop this host first, and wait for a restored cluster to appear.
+    /// `true` to stop this host first, and then wait for a restored cluster to appear (`--wait`).
     pub wait: bool,
-    /// The newest revision that the restoring host has. Its restored cluster starts far above it.
+    /// The highest revision on the host that performs the restore (`--seed-revision`). The restored
+    /// cluster starts far above this revision, because of the revision bump.
     pub seed_revision: Option<Revision>,
-    /// Whether this host's data may contain writes that the cluster lacks.
+    /// `true` to join even if this host has writes that the cluster lacks (`--rollback`).
     pub rollback: bool,
 }
 
 impl Action {
-    /// Returns the form in which a journal records the action, if it chooses any data. A later run
-    /// with the same action resumes that journal.
+    /// Returns the key under which a journal records this action, or `None` if the action does not
+    /// select a data source. A later run with the same key resumes that journal.
     pub(super) fn journal_key(&self) -> Option<String> {
         match self {
             Self::RestoreBackup(name) => Some(format!("--to {name}")),
@@ -113,9 +115,10 @@ impl Action {
 }
 
 impl Request {
-    /// Renders a command so that it works on the same repository and host layout as this run.
+    /// Renders a command with the arguments that select the same repository and paths as this run.
     pub(super) fn render(&self, command: SuggestedCommand) -> String {
         let mut command = self.global_arguments.iter().fold(command, SuggestedCommand::value);
+
         if command.is(Subcommand::Recover) {
             if self.manifests != Path::new(MANIFESTS) {
                 command = command.args(["--manifests"]).value(self.manifests.display());
@@ -124,15 +127,16 @@ impl Request {
                 command = command.args(["--data-dir"]).value(directory.display());
             }
         }
+
         command.to_string()
     }
 
-    /// Renders the command that runs `action`.
+    /// Renders the command that executes `action`, including `--yes`.
     pub(super) fn render_confirmed(&self, action: &Action) -> String {
         self.render(action.command().args(["--yes"]))
     }
 
-    /// Returns whether the operator has declared that a member is stopped.
+    /// Returns `true` if the operator has declared that the named member is stopped.
     pub(super) fn declares_stopped(&self, member: &str) -> bool {
         self.others_stopped || self.give_up.iter().any(|name| name == member)
     }

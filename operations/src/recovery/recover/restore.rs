@@ -1,4 +1,4 @@
-//! Restores this host's data directory in place, as a cluster of one member.
+//! Restores this host's data directory in place, as a single-member cluster.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore;
 use crate::snapshots::resolve::{BuildOptions, Reference};
 
-/// Restores the origin of a journal. The old directory is moved aside.
+/// Restores the source recorded in `journal` into the data directory, and moves the old data aside.
 pub(super) async fn restore_in_place(
     context: &Context<'_>,
     host: &Host,
@@ -24,7 +24,8 @@ pub(super) async fn restore_in_place(
     let target = Target {
         name: host.name.clone(),
         data_dir: host.data_dir.clone(),
-        // A half-deleted directory does not show whether etcd keeps its WAL elsewhere.
+        // Always set the WAL directory, because a partly deleted data directory does not show
+        // whether etcd keeps its WAL elsewhere.
         wal_dir: Some(host.wal_dir.clone().unwrap_or_else(|| host.data_dir.join("member/wal"))),
         advertise: Some(parse_urls(&host.peer_urls)?),
     };
@@ -43,16 +44,21 @@ pub(super) async fn restore_in_place(
     let secondary = journal.repository.as_deref().and_then(|name| context.settings.at(name).ok());
     let resolver = context.resolver(secondary.as_ref().unwrap_or(context.settings));
     let new_file = context.new_file;
-    let file = move || new_file(Some(&host.data_dir));
-    // The restore marks all history as compacted, and replaying it could exceed etcd's quota.
-    let build =
-        BuildOptions { history: History::Current, file: &file, progress: &resolver.progress };
-    let source = resolver.build(&reference, build).await.result?;
+    let create_file = move || new_file(Some(&host.data_dir));
+    // Keep only the current version of each key. The restore marks all revision history as
+    // compacted, and replaying that history could exceed etcd's quota.
+    let build_options = BuildOptions {
+        history: History::Current,
+        file: &create_file,
+        progress: &resolver.progress,
+    };
+    let source = resolver.build(&reference, build_options).await.result?;
     let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
 
     let history = if point_in_time.is_some() { History::Current } else { History::All };
     let cluster = InitialCluster::parse(&host.alone())?;
-    let (command, token) = ("etcdr restore".to_owned(), journal.token.clone());
+    let command = "etcdr restore".to_owned();
+    let token = journal.token.clone();
     let options = RestoreOptions {
         bump,
         mark_compacted: matches!(bump, Bump::By(_)),
@@ -61,13 +67,15 @@ pub(super) async fn restore_in_place(
         ..RestoreOptions::new(command, cluster, token, targets, (context.clock)())
     };
 
-    let (clock, progress) = (Arc::clone(&context.clock), Arc::clone(&resolver.progress));
+    let clock = Arc::clone(&context.clock);
+    let progress = Arc::clone(&resolver.progress);
     let receipt = opened.plan(options)?.carry_out(clock, progress, &context.stop).await?;
 
-    // The manifest shows where etcd looks for its WAL, so a missing one is not elsewhere.
+    // Drop the notices that the old WAL may be elsewhere. The static pod manifest specifies the WAL
+    // directory, so there is no other place where it could be.
     let mut notices = receipt.plan.notices();
-    let about_wal = [NoticeKind::RestoreOldWalElsewhere, NoticeKind::RestoreOldWalNotFound];
-    notices.retain(|notice| !about_wal.iter().any(|kind| notice.is(*kind)));
+    let wal_notice_kinds = [NoticeKind::RestoreOldWalElsewhere, NoticeKind::RestoreOldWalNotFound];
+    notices.retain(|notice| !wal_notice_kinds.iter().any(|kind| notice.is(*kind)));
     context.warn(&notices);
     Ok(receipt)
 }

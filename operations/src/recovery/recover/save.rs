@@ -13,52 +13,60 @@ use crate::backup::capture::{self, Always, SaveRequest, Saved};
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
 
-/// Saves a snapshot, and returns the reason if that fails.
+/// Saves a snapshot and reports its warnings. Returns the error message if the save fails.
 pub(super) async fn save(
     context: &Context<'_>,
     connect: &ConnectOptions,
     agent_timeout: Duration,
 ) -> Result<(), String> {
-    let mut notices = try_each_way(context, connect, agent_timeout).await?;
-    // The findings already list the alarms.
+    let mut notices = save_with_fallback(context, connect, agent_timeout).await?;
+    // Drop the notices about alarms, because the findings already list them.
     notices.retain(|notice| !notice.is(NoticeKind::EtcdAlarm));
     context.warn(&notices);
     Ok(())
 }
 
-/// The agent is asked first, because it has the signing key and credentials that may write. If this
-/// host cannot save on its own either, the agent gets `agent_timeout` to start.
-async fn try_each_way(
+/// Saves a snapshot through the agent, or directly if the agent cannot save one.
+///
+/// The agent is tried first, because it has the signing key and credentials with write permission.
+/// If the direct save fails too, this function waits up to `agent_timeout` for the agent to start.
+async fn save_with_fallback(
     context: &Context<'_>,
     connect: &ConnectOptions,
     agent_timeout: Duration,
 ) -> Result<Vec<Notice>, String> {
     let config = &context.settings.config;
     let mut wait = Wait::start(context.on_event);
-    let directly = || Box::pin(save_directly(context, connect));
+    let direct_save = || Box::pin(save_directly(context, connect));
     if config.agent.state_dir.is_none() {
-        return wait.attempt("a snapshot", directly()).await.map_err(|error| error.to_string());
+        return wait
+            .run_attempt("a snapshot", direct_save())
+            .await
+            .map_err(|error| error.to_string());
     }
 
-    let mut result = wait.attempt("a snapshot", (context.save_with_agent)()).await;
+    let mut result = wait.run_attempt("a snapshot", (context.save_with_agent)()).await;
     // Readers that verify signatures would reject an unsigned snapshot.
     let can_sign =
         config.repository.public_key.is_none() || config.repository.signing_key.is_some();
     if result.is_err()
         && can_sign
-        && let Ok(notices) = wait.attempt("a snapshot", directly()).await
+        && let Ok(notices) = wait.run_attempt("a snapshot", direct_save()).await
     {
         return Ok(notices);
     }
 
     while matches!(result, Err(AgentFailure::Unreachable(_)))
-        && wait.retry(agent_timeout, "the agent to start, so that it can save a snapshot").await
+        && wait
+            .sleep_before_retry(agent_timeout, "the agent to start, so that it can save a snapshot")
+            .await
     {
         result = (context.save_with_agent)().await;
     }
     result.map_err(|(AgentFailure::Unreachable(reason) | AgentFailure::Failed(reason))| reason)
 }
 
+/// Saves a snapshot from this process, without the agent.
 async fn save_directly(
     context: &Context<'_>,
     connect: &ConnectOptions,

@@ -1,4 +1,5 @@
-//! Runs `--reclaim-space`: protects the backups, then ends the NOSPACE alarm.
+//! Implements `--reclaim-space`, which brings the backups up to date and then clears the NOSPACE
+//! alarm.
 
 use std::time::Duration;
 
@@ -11,25 +12,27 @@ use super::context::Context;
 use super::error::RecoverError;
 use super::facts::Facts;
 use super::save::save;
-use super::steps::Steps;
+use super::steps::StepRecorder;
 use super::wait::Wait;
 use crate::Error;
 use crate::archive::Finder;
 use crate::recovery::reclaim::{self, Outcome};
 use crate::support::byte_size::ByteSize;
 
-/// How long a running archive may take to store the current revision.
+/// The maximum time to wait for the change archive to store the current revision.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// An archive that is behind, and has stored nothing for this long, is not running.
-const MAX_SILENCE: TimeDelta = TimeDelta::minutes(10);
+/// A change archive that is behind and has stored nothing for this long is considered stopped.
+const MAX_ARCHIVE_IDLE_TIME: TimeDelta = TimeDelta::minutes(10);
 
+/// Saves a snapshot, waits for the change archive to catch up, and then compacts and defragments
+/// the cluster.
 pub(super) async fn reclaim_space(
     context: &Context<'_>,
     facts: &Facts,
     connect: ConnectOptions,
-    steps: &Steps<'_>,
+    steps: &StepRecorder<'_>,
 ) -> Result<(), Error> {
-    let current = Client::connect(&connect).await?.current_revision().await?;
+    let current_revision = Client::connect(&connect).await?.current_revision().await?;
 
     match save(context, &connect, Duration::ZERO).await {
         Ok(()) => steps.record("Saved a snapshot"),
@@ -39,19 +42,21 @@ pub(super) async fn reclaim_space(
         }
     }
 
-    let archived = archived_revision(context, facts, current).await.unwrap_or_else(|reason| {
-        let text =
-            format!("compacting anyway, which may leave a gap in the change archive: {reason}");
-        context.notify(&NoticeKind::RecoverArchiveIgnored.with(text));
-        None
-    });
-    let flag = facts.host.as_ref().and_then(|host| host.etcd.flag("quota-backend-bytes"));
-    let quota = flag.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes > 0);
+    let archived =
+        archived_revision(context, facts, current_revision).await.unwrap_or_else(|reason| {
+            let text =
+                format!("compacting anyway, which may leave a gap in the change archive: {reason}");
+            context.notify(&NoticeKind::RecoverArchiveIgnored.with(text));
+            None
+        });
+
+    let quota_flag = facts.host.as_ref().and_then(|host| host.etcd.flag("quota-backend-bytes"));
+    let quota = quota_flag.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes > 0);
 
     let request = reclaim::Request { connect, archived, quota };
     let record = |step| steps.record(step);
     let work = reclaim::reclaim(&request, &context.stop, &record);
-    match Wait::start(context.on_event).attempt("compaction and defragmentation", work).await? {
+    match Wait::start(context.on_event).run_attempt("compaction and defragmentation", work).await? {
         Outcome::Reclaimed => Ok(()),
         Outcome::LiveDataFillsQuota { quota, size, largest_prefixes } => {
             Err(quota_too_small(quota, size, &largest_prefixes).into())
@@ -59,12 +64,14 @@ pub(super) async fn reclaim_space(
     }
 }
 
-/// Returns the last revision that a running change archive has stored, after giving it time to
-/// catch up. Returns the reason if an archive exists but cannot be protected.
+/// Waits for the change archive to catch up, and returns the last revision that it has stored.
+///
+/// Returns `None` if this cluster has no change archive. Returns an error message if the archive
+/// cannot be read or has stopped, in which case compaction may leave a gap in it.
 async fn archived_revision(
     context: &Context<'_>,
     facts: &Facts,
-    current: Revision,
+    current_revision: Revision,
 ) -> Result<Option<Revision>, String> {
     let settings = context.settings;
     if facts.backups.last_change.is_none() && !settings.config.stream.enabled {
@@ -77,29 +84,33 @@ async fn archived_revision(
     loop {
         let now = (context.clock)();
         let finder = Finder::new(&repository, &settings.config.cluster, &identities, now);
-        let last = finder.last_change().await.map_err(|error| error.to_string())?;
-        let Some(last) = last.filter(|last| Some(last.cluster_id) == facts.own_cluster_id()) else {
+        let last_change = finder.last_change().await.map_err(|error| error.to_string())?;
+        let Some(last_change) = last_change
+            .filter(|last_change| Some(last_change.cluster_id) == facts.own_cluster_id())
+        else {
             return Ok(None);
         };
 
-        let waiting_for = format!("the change archive to store revision {current}");
-        if last.revision >= current {
-            return Ok(Some(last.revision));
+        let waiting_for = format!("the change archive to store revision {current_revision}");
+        if last_change.revision >= current_revision {
+            return Ok(Some(last_change.revision));
         }
-        if !wait.retry(CATCH_UP_TIMEOUT, &waiting_for).await {
-            let stopped = format!("the change archive stopped at revision {}", last.revision);
-            return if now - last.at < MAX_SILENCE {
-                Ok(Some(last.revision))
+        if !wait.sleep_before_retry(CATCH_UP_TIMEOUT, &waiting_for).await {
+            let reason = format!("the change archive stopped at revision {}", last_change.revision);
+            return if now - last_change.at < MAX_ARCHIVE_IDLE_TIME {
+                Ok(Some(last_change.revision))
             } else {
-                Err(stopped)
+                Err(reason)
             };
         }
     }
 }
 
+/// Builds the error for a database that still fills its quota, and suggests a larger quota.
 fn quota_too_small(quota: u64, size: u64, prefixes: &[(String, u64)]) -> RecoverError {
     let sizes: Vec<_> =
         prefixes.iter().map(|(prefix, bytes)| format!("{prefix} ({})", ByteSize(*bytes))).collect();
+
     let mut largest = String::new();
     if !sizes.is_empty() {
         largest += &format!("; the largest prefixes are {}", sizes.join(", "));

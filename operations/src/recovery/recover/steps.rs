@@ -1,4 +1,4 @@
-//! Records the completed steps of a run.
+//! Records the completed steps of a recovery and their durations.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -8,28 +8,32 @@ use tokio::time::Instant;
 use super::context::Event;
 use super::wait::OnEvent;
 
-/// The completed steps, each reported as it ends.
-pub(super) struct Steps<'a> {
+/// A list of completed steps that also reports each step to the caller as soon as it finishes.
+pub(super) struct StepRecorder<'a> {
     on_event: OnEvent<'a>,
+    /// The time at which the current step started, and the steps completed so far.
     state: Mutex<(Instant, Vec<RecoverStep>)>,
 }
 
-impl<'a> Steps<'a> {
+impl<'a> StepRecorder<'a> {
+    /// Creates an empty list, and starts timing the first step.
     pub(super) fn start(on_event: OnEvent<'a>) -> Self {
         Self { on_event, state: Mutex::new((Instant::now(), Vec::new())) }
     }
 
-    pub(super) fn record(&self, what: impl Into<String>) {
+    /// Records and reports the step that has just finished, and starts timing the next one.
+    pub(super) fn record(&self, description: impl Into<String>) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let (since, steps) = &mut *state;
-        let milliseconds = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let step = RecoverStep { what: what.into(), milliseconds };
+        let (step_started, steps) = &mut *state;
+        let milliseconds = u64::try_from(step_started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let step = RecoverStep { what: description.into(), milliseconds };
 
         (self.on_event)(Event::Step(&step));
         steps.push(step);
-        *since = Instant::now();
+        *step_started = Instant::now();
     }
 
+    /// Returns the completed steps in order.
     pub(super) fn finish(self) -> Vec<RecoverStep> {
         self.state.into_inner().unwrap_or_else(PoisonError::into_inner).1
     }

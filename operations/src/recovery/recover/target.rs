@@ -1,4 +1,4 @@
-//! Decides whether a cluster is the one that this host should join (pure).
+//! Decides whether a cluster is the one that this host should join, without side effects.
 
 use std::path::PathBuf;
 
@@ -10,32 +10,38 @@ use super::facts::Facts;
 use super::members::MemberStatus;
 use super::request::JoinOptions;
 
-/// Returns whether a cluster at `revision` was restored after `seed_revision` had been reached.
+/// Returns `true` if a cluster at `revision` was restored after `seed_revision` had been reached.
 ///
-/// A restore raises the revision by a margin that no cluster gains through writes during a
-/// recovery. So this is true for neither the old cluster, an earlier restore nor an empty cluster.
+/// A restore raises the revision by a margin that ordinary writes cannot add during a recovery. The
+/// result is therefore `false` for the old cluster, for an earlier restore and for an empty
+/// cluster.
 pub(super) fn is_restored_above(revision: Revision, seed_revision: Revision) -> bool {
     revision.0.saturating_sub(seed_revision.0) >= DEFAULT_BUMP_MARGIN / 2
 }
 
-/// What this host knows about the cluster that it should join.
+/// The criteria that a cluster must meet before this host joins it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Expectation {
     pub(super) options: JoinOptions,
-    /// Whether to accept a cluster that is behind.
+    /// `true` to accept a cluster whose data is outdated.
     pub(super) force: bool,
+    /// The peer URLs of this host's member.
     pub(super) peer_urls: Vec<String>,
     pub(super) data_dir: PathBuf,
+    /// The `kube-system` UID that the cluster must have, if known.
     pub(super) cluster_uid: Option<String>,
+    /// The highest revision in the backups.
     pub(super) backup_revision: Option<Revision>,
+    /// The revision of this host's data.
     pub(super) local_revision: Option<Revision>,
+    /// The ID of the etcd cluster that this host's data belongs to.
     pub(super) local_cluster_id: Option<ClusterId>,
 }
 
 /// The reason not to join a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Rejection {
-    /// Another cluster may yet appear at the URL.
+    /// The cluster is not the expected one, although the expected one may still appear at the URL.
     WrongCluster(String),
     /// This host has writes that the restored cluster lacks.
     NewerLocalData { local: Revision, seed: Revision },
@@ -56,6 +62,7 @@ impl Expectation {
         }
     }
 
+    /// Converts the rejection of the cluster at `url` into an error.
     pub(super) fn error(&self, rejection: Rejection, url: &str) -> RecoverError {
         match rejection {
             Rejection::WrongCluster(reason) => {
@@ -67,7 +74,8 @@ impl Expectation {
         }
     }
 
-    /// Fails if this host has writes after `seed`, unless the operator has given them up.
+    /// Returns an error if this host has writes after revision `seed`, unless the operator has
+    /// passed `--rollback`.
     pub(super) fn check_local_writes(&self, seed: Option<Revision>) -> Result<(), Rejection> {
         match self.local_revision.zip(seed) {
             Some((local, seed)) if local > seed && !self.options.rollback => {
@@ -77,49 +85,55 @@ impl Expectation {
         }
     }
 
-    /// Judges a serving cluster, which has compacted its history up to `compacted`.
-    pub(super) fn judge(
+    /// Checks that this host may join the serving cluster `target`, whose compact revision is
+    /// `compacted`.
+    pub(super) fn check_cluster(
         &self,
         target: &MemberStatus,
         compacted: Option<Revision>,
     ) -> Result<(), Rejection> {
-        if let Some(reason) = self.mismatch(target) {
+        if let Some(reason) = self.mismatch_reason(target) {
             return Err(Rejection::WrongCluster(reason));
         }
         if self.local_cluster_id == Some(target.cluster_id) {
             return Ok(());
         }
 
-        // A restore marks its first revision as compacted, one margin above all that it knew.
-        // Later compactions only make this estimate more lenient.
+        // A restore marks its first revision as compacted, and that revision is one bump margin
+        // above the highest revision known to the restore. Later compactions only make this
+        // estimate of the seed revision more lenient.
         let estimate = compacted.map(|compacted| compacted.0.saturating_sub(DEFAULT_BUMP_MARGIN));
         let estimate = estimate.filter(|seed| *seed > 0).map_or(target.revision, Revision);
         self.check_local_writes(self.options.seed_revision.or(Some(estimate)))
     }
 
-    fn mismatch(&self, target: &MemberStatus) -> Option<String> {
+    /// Returns the reason why `target` is not the expected cluster, or `None` if it is.
+    fn mismatch_reason(&self, target: &MemberStatus) -> Option<String> {
         let uids = self.cluster_uid.as_ref().zip(target.cluster_uid.as_ref());
-        if uids.is_some_and(|(expected, found)| expected != found) {
+        if uids.is_some_and(|(expected, actual)| expected != actual) {
             return Some(
                 "it is a different Kubernetes cluster (the UID of kube-system differs)".into(),
             );
         }
 
         let has_same_id = self.local_cluster_id == Some(target.cluster_id);
-        let known = self.backup_revision.max(self.local_revision.filter(|_| has_same_id));
-        if let Some(known) = known.filter(|known| target.revision < *known && !self.force) {
+        let min_revision = self.backup_revision.max(self.local_revision.filter(|_| has_same_id));
+        if let Some(min_revision) = min_revision
+            && target.revision < min_revision
+            && !self.force
+        {
             return Some(format!(
-                "its data is outdated: the cluster had already reached revision {known}"
+                "its data is outdated: the cluster had already reached revision {min_revision}"
             ));
         }
 
-        let has_this_voter = target.members.iter().any(|member| {
+        let lists_this_host_as_voter = target.members.iter().any(|member| {
             !member.learner && member.peer_urls.iter().any(|url| self.peer_urls.contains(url))
         });
         let is_restored = match self.options.seed_revision {
             Some(seed) => is_restored_above(target.revision, seed),
             // A restored cluster has a new ID, and has none of the old members.
-            None => !(self.options.wait && (has_same_id || has_this_voter)),
+            None => !(self.options.wait && (has_same_id || lists_this_host_as_voter)),
         };
         (!is_restored).then(|| "it has not been restored yet".into())
     }

@@ -1,5 +1,5 @@
-//! Tables for the pure parts of a recovery. Each row changes the facts of a healthy cluster of
-//! cp1, cp2 and cp3, as seen from cp1.
+//! Table-driven tests for the parts of a recovery that have no side effects. Each case modifies the
+//! facts of a healthy cluster of cp1, cp2 and cp3, as seen from cp1.
 
 use std::path::{Path, PathBuf};
 
@@ -14,22 +14,23 @@ use super::facts::Facts;
 use super::files::SavedFiles;
 use super::instructions;
 use super::journal::{Done, Journal, Origin};
-use super::local::{LocalDatabase, Replayed, WalState};
+use super::local::{LocalDatabase, ReplaySummary, WalState};
 use super::members::MemberState::{NoQuorum, NotReady, Refused, Serving, Unqueryable, Unreachable};
 use super::members::{MemberStatus, Peer};
-use super::plan::{Doubt, Objection, Source, Task, check_peers, plan};
+use super::plan::{ChoiceReason, Objection, RestoreSource, Task, check_peers, plan};
 use super::request::{Action, JoinOptions, Mode, Request};
 use super::target::{Expectation, Rejection};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
 
-const OLD: ClusterId = ClusterId(0xa);
-const NEW: ClusterId = ClusterId(0xb);
+const OLD_CLUSTER_ID: ClusterId = ClusterId(0xa);
+const NEW_CLUSTER_ID: ClusterId = ClusterId(0xb);
 /// The first revision of a cluster that was restored at revision 100.
-const RESTORED: i64 = 1_000_000_100;
+const RESTORED_REVISION: i64 = 1_000_000_100;
 
-type Change = fn(&mut Facts);
+/// A modification of the facts of the healthy cluster.
+type FactsChange = fn(&mut Facts);
 
 fn member(number: u64) -> Member {
     Member {
@@ -43,7 +44,7 @@ fn member(number: u64) -> Member {
 
 fn status(revision: i64) -> MemberStatus {
     MemberStatus {
-        cluster_id: OLD,
+        cluster_id: OLD_CLUSTER_ID,
         member_id: MemberId(1),
         revision: Revision(revision),
         raft_term: Term(2),
@@ -54,29 +55,36 @@ fn status(revision: i64) -> MemberStatus {
     }
 }
 
-/// A member that lost its data and started again. Its cluster ID is the old one.
-fn empty(number: u64) -> MemberStatus {
+/// Returns the status of a member that lost its data and started an empty cluster with the old
+/// cluster ID.
+fn empty_cluster_status(number: u64) -> MemberStatus {
     MemberStatus { cluster_uid: Some("new".into()), members: vec![member(number)], ..status(7) }
 }
 
-fn restored(number: u64) -> MemberStatus {
-    MemberStatus { cluster_id: NEW, members: vec![member(number)], ..status(RESTORED) }
+/// Returns the status of the only member of a restored cluster.
+fn restored_cluster_status(number: u64) -> MemberStatus {
+    MemberStatus {
+        cluster_id: NEW_CLUSTER_ID,
+        members: vec![member(number)],
+        ..status(RESTORED_REVISION)
+    }
 }
 
 fn database(directory: &str, revision: i64) -> LocalDatabase {
     LocalDatabase {
         path: Path::new(directory).join("member/snap/db"),
         revision: Some(Revision(revision)),
-        cluster_id: Some(OLD),
+        cluster_id: Some(OLD_CLUSTER_ID),
         cluster_uid: Some("ours".into()),
         ..LocalDatabase::default()
     }
 }
 
-fn healthy() -> Facts {
+fn healthy_facts() -> Facts {
     let etcd = "[--name=cp1, --data-dir=/d, '--initial-advertise-peer-urls=https://cp1:2380', \
         '--advertise-client-urls=https://cp1:2379']";
-    let peer = |n| Peer { member: member(n), state: Serving(status(100)), is_former: false };
+    let peer =
+        |number| Peer { member: member(number), state: Serving(status(100)), is_former: false };
 
     let mut facts = Facts::new("cp1".into(), "/d".into());
     facts.host = Some(Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap());
@@ -93,8 +101,9 @@ fn healthy() -> Facts {
     facts
 }
 
-fn facts(changes: &[Change]) -> Facts {
-    let mut facts = healthy();
+/// Returns the facts of the healthy cluster after applying `changes`.
+fn facts_with(changes: &[FactsChange]) -> Facts {
+    let mut facts = healthy_facts();
     changes.iter().for_each(|change| change(&mut facts));
     facts
 }
@@ -103,33 +112,33 @@ fn request(action: Action) -> Request {
     Request { action, manifests: MANIFESTS.into(), ..Request::default() }
 }
 
-fn pki(name: &str) -> Vec<PathBuf> {
+fn pki_paths(name: &str) -> Vec<PathBuf> {
     vec![Path::new("/etc/kubernetes/pki").join(name)]
 }
 
-fn alarm(facts: &mut Facts, member: u64, kind: &str) {
+fn set_alarm(facts: &mut Facts, member: u64, kind: &str) {
     let alarms = vec![Alarm { member_id: MemberId(member), kind: kind.into() }];
     facts.own = Serving(MemberStatus { alarms, ..status(100) });
 }
 
-fn replayed(facts: &mut Facts, base: SalvageBase, revision: i64) {
-    let replayed = Replayed { base, snapshot: None, revision: Revision(revision) };
+fn set_wal_replayed(facts: &mut Facts, base: SalvageBase, revision: i64) {
+    let replayed = ReplaySummary { base, snapshot: None, revision: Revision(revision) };
     facts.data.as_mut().unwrap().wal = WalState::Replayed(replayed);
 }
 
-const DOWN: Change = |f| f.own = Refused;
-const NO_DATA: Change = |f| (f.own, f.data) = (Refused, None);
-const CORRUPT: Change = |f| f.data.as_mut().unwrap().corruption = Some("page 7".into());
-const PEERS_DOWN: Change = |f| f.peers.iter_mut().for_each(|peer| peer.state = Refused);
-const PEERS_LOST: Change = |f| f.peers.iter_mut().for_each(|peer| peer.state = Unreachable);
-const NO_BACKUPS: Change = |f| f.backups = Default::default();
-const EMPTY: Change = |f| {
-    f.own = Serving(empty(1));
+const DOWN: FactsChange = |f| f.own = Refused;
+const NO_DATA: FactsChange = |f| (f.own, f.data) = (Refused, None);
+const CORRUPT: FactsChange = |f| f.data.as_mut().unwrap().corruption = Some("page 7".into());
+const PEERS_DOWN: FactsChange = |f| f.peers.iter_mut().for_each(|peer| peer.state = Refused);
+const PEERS_LOST: FactsChange = |f| f.peers.iter_mut().for_each(|peer| peer.state = Unreachable);
+const NO_BACKUPS: FactsChange = |f| f.backups = Default::default();
+const EMPTY: FactsChange = |f| {
+    f.own = Serving(empty_cluster_status(1));
     f.data = Some(LocalDatabase { cluster_uid: Some("new".into()), ..database("/d", 7) });
 };
-const LOST_FILES: Change =
-    |f| (f.health.restorable, f.health.needs_restorable) = (pki("ca.crt"), true);
-const DELETION: Change = |f| {
+const LOST_FILES: FactsChange =
+    |f| (f.health.restorable, f.health.needs_restorable) = (pki_paths("ca.crt"), true);
+const DELETION: FactsChange = |f| {
     f.backups.deletion = Some(MassDeletion {
         before: Revision(50),
         at: DateTime::UNIX_EPOCH,
@@ -137,7 +146,7 @@ const DELETION: Change = |f| {
         namespace: Some("shop".into()),
     });
 };
-const ONLY_SHARED_FILES: Change = |f| {
+const ONLY_SHARED_FILES: FactsChange = |f| {
     (f.host, f.data, f.own) = (None, None, Refused);
     f.backups.files = Some(SavedFiles {
         snapshot: SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1),
@@ -158,29 +167,31 @@ fn advice(facts: &Facts, request: &Request) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-fn check_diagnoses(rows: &[(&[Change], Situation, &str)]) {
-    for (index, (changes, situation, commands)) in rows.iter().enumerate() {
-        let facts = facts(changes);
+/// Asserts that each set of changes leads to the expected situation and suggested commands.
+fn check_diagnoses(cases: &[(&[FactsChange], Situation, &str)]) {
+    for (index, (changes, situation, commands)) in cases.iter().enumerate() {
+        let facts = facts_with(changes);
         assert_eq!(diagnose(&facts), *situation, "row {index}");
         assert_eq!(advice(&facts, &request(Action::Recover)), *commands, "row {index}");
     }
 }
 
 #[test]
-fn a_serving_cluster_is_never_restored() {
+fn serving_cluster_is_never_restored() {
     use Situation::*;
     let history = "cp1: etcdr stream history / --prefix --within 1h";
     let rejoin = "cp1: etcdr recover --join https://cp2:2379 --yes";
     let rejoin_cp3 = "cp3: etcdr recover --join https://cp1:2379 --yes";
     let replaced = "cp1: etcdr recover --join https://cp3:2379 --rollback --yes";
-    let excludes_cp3: Change = |f| {
-        (f.own, f.data) = (Serving(restored(1)), Some(database("/d", RESTORED)));
+    let excludes_cp3: FactsChange = |f| {
+        (f.own, f.data) =
+            (Serving(restored_cluster_status(1)), Some(database("/d", RESTORED_REVISION)));
         f.peers.iter_mut().for_each(|peer| peer.is_former = true);
         f.peers[0].state = Unreachable;
     };
     let stale = "cp3: etcdr recover --join https://cp1:2379 --rollback --yes";
-    let clone: Change = |f| {
-        f.backups.points[0].revision = Some(Revision(RESTORED));
+    let clone: FactsChange = |f| {
+        f.backups.points[0].revision = Some(Revision(RESTORED_REVISION));
         f.are_backups_of_clone = true;
     };
 
@@ -189,20 +200,24 @@ fn a_serving_cluster_is_never_restored() {
         (&[clone], Healthy, history),
         (&[DELETION], ObjectsDeleted, "cp1: etcdr undelete @r50 -n shop"),
         (&[|f| f.peers[1].state = Unreachable], PeerDown, rejoin_cp3),
-        (&[|f| f.peers[1].state = Serving(empty(3))], PeerDown, rejoin_cp3),
-        (&[|f| alarm(f, 2, "NOSPACE")], NoSpace, "cp1: etcdr recover --reclaim-space --yes"),
-        (&[|f| alarm(f, 1, "CORRUPT")], CorruptAlarm, rejoin),
-        (&[|f| alarm(f, 3, "CORRUPT")], CorruptAlarm, rejoin_cp3),
-        (&[|f| alarm(f, 0, "CORRUPT")], CorruptAlarm, "cp1: etcdr recover --restore"),
+        (&[|f| f.peers[1].state = Serving(empty_cluster_status(3))], PeerDown, rejoin_cp3),
+        (&[|f| set_alarm(f, 2, "NOSPACE")], NoSpace, "cp1: etcdr recover --reclaim-space --yes"),
+        (&[|f| set_alarm(f, 1, "CORRUPT")], CorruptAlarm, rejoin),
+        (&[|f| set_alarm(f, 3, "CORRUPT")], CorruptAlarm, rejoin_cp3),
+        (&[|f| set_alarm(f, 0, "CORRUPT")], CorruptAlarm, "cp1: etcdr recover --restore"),
         (&[NO_DATA], MemberLost, rejoin),
         (&[NO_DATA, LOST_FILES, |f| f.health.is_kubelet_stopped = true], MemberLost, rejoin),
         (&[DOWN, CORRUPT], MemberLost, rejoin),
         (&[EMPTY], MemberLost, rejoin),
         (&[EMPTY, NO_BACKUPS], MemberLost, rejoin),
         (&[DOWN, |f| f.is_only_stopped = true], Stopped, "cp1: etcdr recover --undo --yes"),
-        // The stale cluster has regained its quorum, or has not.
-        (&[|f| f.peers[1].state = Serving(restored(3))], Replaced, replaced),
-        (&[DOWN, PEERS_DOWN, |f| f.peers[1].state = Serving(restored(3))], Replaced, replaced),
+        // The stale cluster is replaced whether or not it has regained its quorum.
+        (&[|f| f.peers[1].state = Serving(restored_cluster_status(3))], Replaced, replaced),
+        (
+            &[DOWN, PEERS_DOWN, |f| f.peers[1].state = Serving(restored_cluster_status(3))],
+            Replaced,
+            replaced,
+        ),
         (&[excludes_cp3], StalePeers, stale),
         (&[excludes_cp3, |f| f.peers[1].state = NotReady], StalePeers, stale),
         (&[excludes_cp3, PEERS_LOST], Healthy, history),
@@ -210,14 +225,15 @@ fn a_serving_cluster_is_never_restored() {
 }
 
 #[test]
-fn an_outage_is_only_restored_if_nothing_else_explains_it() {
+fn outage_needs_restore_only_without_other_cause() {
     use Situation::*;
-    let look = "cp1: etcdr recover";
+    let diagnose_again = "cp1: etcdr recover";
     let files = "cp1: etcdr recover --files --yes";
-    let unqueryable: Change = |f| f.peers[0].state = Unqueryable("no certificate".into());
-    let other_cluster: Change =
-        |f| f.own = Serving(MemberStatus { revision: Revision(500), ..empty(1) });
-    let rolled_back: Change = |f| (f.own, f.data) = (Serving(status(40)), Some(database("/d", 40)));
+    let unqueryable: FactsChange = |f| f.peers[0].state = Unqueryable("no certificate".into());
+    let other_cluster: FactsChange =
+        |f| f.own = Serving(MemberStatus { revision: Revision(500), ..empty_cluster_status(1) });
+    let rolled_back: FactsChange =
+        |f| (f.own, f.data) = (Serving(status(40)), Some(database("/d", 40)));
 
     check_diagnoses(&[
         (&[DOWN, PEERS_DOWN], QuorumLost, ""),
@@ -225,8 +241,16 @@ fn an_outage_is_only_restored_if_nothing_else_explains_it() {
         (&[|f| f.own = NoQuorum(status(100)), PEERS_LOST], QuorumLost, ""),
         (&[NO_DATA, PEERS_DOWN, LOST_FILES], QuorumLost, ""),
         (&[EMPTY, PEERS_DOWN], EmptyCluster, ""),
-        (&[DOWN, PEERS_DOWN, |f| f.peers[0].state = Serving(empty(2))], EmptyCluster, ""),
-        (&[NO_DATA, PEERS_DOWN, |f| f.peers[0].state = Serving(empty(2))], EmptyCluster, ""),
+        (
+            &[DOWN, PEERS_DOWN, |f| f.peers[0].state = Serving(empty_cluster_status(2))],
+            EmptyCluster,
+            "",
+        ),
+        (
+            &[NO_DATA, PEERS_DOWN, |f| f.peers[0].state = Serving(empty_cluster_status(2))],
+            EmptyCluster,
+            "",
+        ),
         (
             &[EMPTY, NO_BACKUPS, PEERS_DOWN, |f| f.peers[1].state = NoQuorum(status(100))],
             PeerIsNewer,
@@ -234,7 +258,7 @@ fn an_outage_is_only_restored_if_nothing_else_explains_it() {
         ),
         (&[rolled_back, PEERS_DOWN], Behind, "cp1: etcdr timeline"),
         (&[other_cluster, PEERS_DOWN], OtherCluster, "cp1: etcdr status --all-clusters"),
-        (&[NO_DATA, PEERS_DOWN, unqueryable], PeersUnqueryable, look),
+        (&[NO_DATA, PEERS_DOWN, unqueryable], PeersUnqueryable, diagnose_again),
         (&[NO_DATA, PEERS_DOWN, unqueryable, LOST_FILES], PeersUnqueryable, files),
         (
             &[DOWN, PEERS_LOST, |f| f.is_archive_advancing = true],
@@ -250,26 +274,34 @@ fn an_outage_is_only_restored_if_nothing_else_explains_it() {
 }
 
 #[test]
-fn a_problem_of_the_host_is_fixed_without_a_restore() {
+fn host_problems_are_fixed_without_restore() {
     use Situation::*;
     let list = "cp1: ls -lR /etc/kubernetes/pki";
-    let rows: [(Change, _, _); 9] = [
+    let cases: [(FactsChange, _, _); 9] = [
         (LOST_FILES, FilesLost, "cp1: etcdr recover --files --yes"),
-        (|f| f.health.expired = pki("a.crt"), CertificatesExpired, "cp1: kubeadm certs renew all"),
+        (
+            |f| f.health.expired = pki_paths("a.crt"),
+            CertificatesExpired,
+            "cp1: kubeadm certs renew all",
+        ),
         (|f| f.health.free_bytes = Some(100), DiskFull, "cp1: df -h /d"),
         (|f| f.health.is_kubelet_stopped = true, KubeletStopped, "cp1: systemctl restart kubelet"),
-        (|f| f.health.missing = pki("a.key"), FilesMissing, "cp1: kubeadm init phase certs all"),
-        // New CAs or keys would invalidate every node, token and Secret.
-        (|f| f.health.missing = pki("front-proxy-ca.crt"), FilesMissing, list),
-        (|f| f.health.missing = pki("sa.pub"), FilesMissing, list),
-        (|f| f.health.missing = pki("encryption.yaml"), FilesMissing, list),
         (
-            |f| f.health.other_authorities = pki("ca.crt"),
+            |f| f.health.missing = pki_paths("a.key"),
+            FilesMissing,
+            "cp1: kubeadm init phase certs all",
+        ),
+        // New CAs or keys would invalidate every node, token and Secret.
+        (|f| f.health.missing = pki_paths("front-proxy-ca.crt"), FilesMissing, list),
+        (|f| f.health.missing = pki_paths("sa.pub"), FilesMissing, list),
+        (|f| f.health.missing = pki_paths("encryption.yaml"), FilesMissing, list),
+        (
+            |f| f.health.other_authorities = pki_paths("ca.crt"),
             OtherAuthorities,
             "cp1: mv -T /etc/kubernetes /etc/kubernetes.new && etcdr recover",
         ),
     ];
-    for (problem, situation, commands) in rows {
+    for (problem, situation, commands) in cases {
         check_diagnoses(&[
             (&[DOWN, PEERS_DOWN, problem], situation, commands),
             (&[DOWN, problem], situation, commands),
@@ -279,7 +311,7 @@ fn a_problem_of_the_host_is_fixed_without_a_restore() {
 
 #[test]
 fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
-    let rows: [(&[Change], bool, bool); 7] = [
+    let cases: [(&[FactsChange], bool, bool); 7] = [
         (&[], true, false),
         (&[PEERS_LOST], false, false),
         (&[PEERS_DOWN, |f| f.peers[0].state = NotReady], true, false),
@@ -288,8 +320,8 @@ fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
         (&[PEERS_LOST], true, true),
         (&[PEERS_DOWN], false, true),
     ];
-    for (index, (changes, others_stopped, prints_init)) in rows.into_iter().enumerate() {
-        let facts = facts(&[&[ONLY_SHARED_FILES], changes].concat());
+    for (index, (changes, others_stopped, prints_init)) in cases.into_iter().enumerate() {
+        let facts = facts_with(&[&[ONLY_SHARED_FILES], changes].concat());
         let commands = advice(&facts, &Request { others_stopped, ..request(Action::Recover) });
         assert_eq!(commands.contains("kubeadm init"), prints_init, "row {index}: {commands}");
         assert_eq!(commands.contains("kubeadm join"), !prints_init, "row {index}: {commands}");
@@ -297,40 +329,45 @@ fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
 }
 
 #[test]
-fn the_default_source_is_the_most_recent_intact_data_of_this_cluster() {
-    let copy: Change = |f| f.copies = vec![database("/etc/kubernetes/tmp/kubeadm-backup", 999)];
-    let locked: Change = |f| f.data.as_mut().unwrap().wal = WalState::Locked;
-    let foreign: Change = |f| f.data.as_mut().unwrap().cluster_uid = Some("other".into());
-    let alarm: Change = |f| f.data.as_mut().unwrap().has_corrupt_alarm = true;
-    let rows: [(&[Change], &[&str], Option<Doubt>); 17] = [
+fn default_source_is_newest_intact_data_of_this_cluster() {
+    let copy: FactsChange =
+        |f| f.copies = vec![database("/etc/kubernetes/tmp/kubeadm-backup", 999)];
+    let locked: FactsChange = |f| f.data.as_mut().unwrap().wal = WalState::Locked;
+    let foreign: FactsChange = |f| f.data.as_mut().unwrap().cluster_uid = Some("other".into());
+    let alarm: FactsChange = |f| f.data.as_mut().unwrap().has_corrupt_alarm = true;
+    let cases: [(&[FactsChange], &[&str], Option<ChoiceReason>); 17] = [
         (&[], &["/d", "now"], None),
         (&[copy], &["/d", "now"], None),
         (&[|f| f.data = Some(database("/d", 90))], &["now", "/d"], None),
         (&[CORRUPT], &["now"], None),
-        (&[CORRUPT, |f| replayed(f, SalvageBase::Snapshot, 95)], &["/d", "now"], None),
-        (&[CORRUPT, |f| replayed(f, SalvageBase::OlderMetaPage, 80)], &["now", "/d"], None),
-        (&[CORRUPT, |f| replayed(f, SalvageBase::Empty, 80)], &["now"], None),
-        (&[CORRUPT, |f| replayed(f, SalvageBase::Empty, 95)], &["now"], Some(Doubt::EmptyBase)),
+        (&[CORRUPT, |f| set_wal_replayed(f, SalvageBase::Snapshot, 95)], &["/d", "now"], None),
+        (&[CORRUPT, |f| set_wal_replayed(f, SalvageBase::OlderMetaPage, 80)], &["now", "/d"], None),
+        (&[CORRUPT, |f| set_wal_replayed(f, SalvageBase::Empty, 80)], &["now"], None),
         (
-            &[CORRUPT, NO_BACKUPS, |f| replayed(f, SalvageBase::Empty, 9)],
-            &[],
-            Some(Doubt::EmptyBase),
+            &[CORRUPT, |f| set_wal_replayed(f, SalvageBase::Empty, 95)],
+            &["now"],
+            Some(ChoiceReason::EmptyBase),
         ),
-        (&[CORRUPT, locked], &["now"], Some(Doubt::LockedWal)),
+        (
+            &[CORRUPT, NO_BACKUPS, |f| set_wal_replayed(f, SalvageBase::Empty, 9)],
+            &[],
+            Some(ChoiceReason::EmptyBase),
+        ),
+        (&[CORRUPT, locked], &["now"], Some(ChoiceReason::LockedWal)),
         (&[foreign], &["now"], None),
         (&[EMPTY], &["now"], None),
         (&[NO_BACKUPS], &["/d"], None),
         (&[NO_BACKUPS, NO_DATA, copy], &[], None),
-        (&[alarm], &["/d", "now"], Some(Doubt::CorruptAlarm)),
-        (&[DELETION], &["/d", "now"], Some(Doubt::MassDeletion)),
-        (&[|f| f.are_backups_of_clone = true], &["/d", "now"], Some(Doubt::BackupsOfClone)),
+        (&[alarm], &["/d", "now"], Some(ChoiceReason::CorruptAlarm)),
+        (&[DELETION], &["/d", "now"], Some(ChoiceReason::MassDeletion)),
+        (&[|f| f.are_backups_of_clone = true], &["/d", "now"], Some(ChoiceReason::BackupsOfClone)),
     ];
-    for (index, (changes, expected, doubt)) in rows.into_iter().enumerate() {
-        let facts = facts(&[&[DOWN, PEERS_DOWN], changes].concat());
+    for (index, (changes, expected, choice_reason)) in cases.into_iter().enumerate() {
+        let facts = facts_with(&[&[DOWN, PEERS_DOWN], changes].concat());
         let planned = plan(&request(Action::Recover), &facts).unwrap();
         let Task::Restore(sources) = planned.task else { panic!("row {index}") };
-        assert_eq!(sources.iter().map(Source::name).collect::<Vec<_>>(), expected);
-        assert_eq!(planned.objection, doubt.map(Objection::ChoiceRequired), "row {index}");
+        assert_eq!(sources.iter().map(RestoreSource::name).collect::<Vec<_>>(), expected);
+        assert_eq!(planned.objection, choice_reason.map(Objection::ChoiceRequired), "row {index}");
 
         let chosen = request(Action::RestoreBackup("@r50".parse().unwrap()));
         assert_eq!(plan(&chosen, &facts).unwrap().objection, None, "row {index}");
@@ -338,36 +375,37 @@ fn the_default_source_is_the_most_recent_intact_data_of_this_cluster() {
 }
 
 #[test]
-fn a_rehearsal_on_a_healthy_cluster_tests_the_backups() {
+fn dry_run_on_healthy_cluster_tests_backups() {
     let request = Request { mode: Mode::DryRun, ..request(Action::Recover) };
-    let planned = plan(&request, &healthy()).unwrap();
+    let planned = plan(&request, &healthy_facts()).unwrap();
     assert_eq!(planned.objection, Some(Objection::WrongRemedy));
     let Task::Restore(sources) = planned.task else { panic!() };
-    assert_eq!(sources.iter().map(Source::name).collect::<Vec<_>>(), ["now"]);
+    assert_eq!(sources.iter().map(RestoreSource::name).collect::<Vec<_>>(), ["now"]);
 }
 
 #[test]
-fn a_restore_prints_one_command_per_host_with_its_source_pinned() {
+fn restore_prints_one_command_per_host_with_pinned_source() {
     let join = "etcdr recover --join https://cp1:2379 --wait --seed-revision 100";
     let older = || Action::RestoreBackup("@r50".parse().unwrap());
-    let undo: Change = |f| f.requested = Some(database("/d.old", 60));
-    let rows: [(&[Change], _, _, _, _); 5] = [
+    let undo: FactsChange = |f| f.requested = Some(database("/d.old", 60));
+    let cases: [(&[FactsChange], _, _, _, _); 5] = [
         (&[DOWN, PEERS_LOST], Action::Recover, None, "--from /d --give-up cp2 --give-up cp3", 0),
         (&[DOWN, PEERS_DOWN], Action::Recover, Some(""), "--from /d --others-stopped", 0),
         (&[DOWN, PEERS_DOWN], older(), Some(" --rollback"), "--to @r50 --others-stopped", 50),
         (&[], older(), Some(" --rollback"), "--to @r50 --restore --others-stopped", 50),
         (&[undo], Action::Undo, Some(" --rollback"), "--undo --others-stopped", 40),
     ];
-    for (changes, action, join_flags, seed, given_up) in rows {
-        let facts = facts(changes);
+    for (changes, action, join_flags, seed, given_up) in cases {
+        let facts = facts_with(changes);
         let global_arguments = vec!["--repository".into(), "a b".into()];
         let request = Request { global_arguments, ..request(action) };
         let planned = plan(&request, &facts).unwrap();
 
-        let printed = instructions::to_run(&request, &facts, &planned).into_iter();
+        let printed = instructions::for_plan(&request, &facts, &planned).into_iter();
         let printed: Vec<_> = printed.map(|step| (step.host.unwrap(), step.commands)).collect();
-        let joins =
-            join_flags.iter().flat_map(|f| ["cp2", "cp3"].map(|h| (h, join.to_owned() + f)));
+        let joins = join_flags
+            .iter()
+            .flat_map(|flags| ["cp2", "cp3"].map(|host| (host, join.to_owned() + flags)));
         let expected =
             joins.chain([("cp1", format!("etcdr recover {seed}"))]).map(|(host, start)| {
                 (host.to_owned(), vec![format!("{start} --yes --repository 'a b'")])
@@ -380,14 +418,14 @@ fn a_restore_prints_one_command_per_host_with_its_source_pinned() {
 }
 
 #[test]
-fn silence_never_counts_as_stopped_and_no_declaration_counts_for_a_running_member() {
+fn restore_requires_peers_to_be_down_and_declared_stopped() {
     let declared = Request { others_stopped: true, ..request(Action::Recover) };
     let check =
         |request: &Request, facts: &Facts| check_peers(request, facts, &Task::Restore(vec![]));
 
     for state in [Serving(status(1)), NoQuorum(status(1)), NotReady, Unqueryable(String::new())] {
         for is_former in [false, true] {
-            let mut facts = facts(&[DOWN, PEERS_DOWN]);
+            let mut facts = facts_with(&[DOWN, PEERS_DOWN]);
             facts.peers[1] = Peer { member: member(3), state: state.clone(), is_former };
             let result = check(&declared, &facts);
             assert!(
@@ -397,8 +435,8 @@ fn silence_never_counts_as_stopped_and_no_declaration_counts_for_a_running_membe
         }
     }
 
-    for silence in [PEERS_DOWN, PEERS_LOST] {
-        let mut facts = facts(&[DOWN, silence]);
+    for peers_not_running in [PEERS_DOWN, PEERS_LOST] {
+        let mut facts = facts_with(&[DOWN, peers_not_running]);
         check(&declared, &facts).unwrap();
 
         let partly = Request { give_up: vec!["cp2".into()], ..request(Action::Recover) };
@@ -410,11 +448,11 @@ fn silence_never_counts_as_stopped_and_no_declaration_counts_for_a_running_membe
 }
 
 #[test]
-fn a_journal_is_continued_by_the_same_request() {
+fn same_request_resumes_journal() {
     let url = || "https://cp2:2379".to_owned();
     let join = |options| Action::Join(url(), options);
     let rollback = JoinOptions { rollback: true, ..JoinOptions::default() };
-    let rows: [(_, _, &[Change], _); 7] = [
+    let cases: [(_, _, &[FactsChange], _); 7] = [
         (Done::Decided, Action::Recover, &[], true),
         (Done::Decided, join(rollback), &[], true),
         (Done::Restored, join(rollback), &[NO_DATA], true),
@@ -423,8 +461,8 @@ fn a_journal_is_continued_by_the_same_request() {
         (Done::Decided, Action::Stop, &[], false),
         (Done::Started, Action::Recover, &[], false),
     ];
-    for (done, action, changes, is_continued) in rows {
-        let mut facts = facts(changes);
+    for (done, action, changes, is_continued) in cases {
+        let mut facts = facts_with(changes);
         let (key, origin) = (join(rollback).journal_key(), Origin::Cluster(url()));
         let host = facts.host.as_ref().unwrap();
         let journal = Journal::new(host, key, origin, String::new(), DateTime::UNIX_EPOCH);
@@ -439,36 +477,42 @@ fn a_journal_is_continued_by_the_same_request() {
 }
 
 #[test]
-fn a_host_joins_only_the_cluster_that_it_expects() {
+fn host_joins_only_expected_cluster() {
     let plain = JoinOptions::default();
     let waiting = JoinOptions { wait: true, ..plain };
     let seed = |revision| JoinOptions { seed_revision: Some(Revision(revision)), ..waiting };
-    let foreign = MemberStatus { cluster_uid: Some("other".into()), ..restored(2) };
-    let unnamed_empty = MemberStatus { cluster_uid: None, ..empty(2) };
-    let newer: Change = |f| f.data = Some(database("/d", 120));
+    let foreign = MemberStatus { cluster_uid: Some("other".into()), ..restored_cluster_status(2) };
+    let unnamed_empty = MemberStatus { cluster_uid: None, ..empty_cluster_status(2) };
+    let newer: FactsChange = |f| f.data = Some(database("/d", 120));
 
-    let rows: [(&[Change], _, _, &str); 15] = [
+    let cases: [(&[FactsChange], _, _, &str); 15] = [
         (&[DOWN], plain, status(100), "join"),
-        (&[DOWN], waiting, restored(2), "join"),
-        (&[DOWN], seed(100), restored(2), "join"),
-        (&[NO_DATA], waiting, restored(2), "join"),
-        // The old cluster, and the one from an earlier recovery.
+        (&[DOWN], waiting, restored_cluster_status(2), "join"),
+        (&[DOWN], seed(100), restored_cluster_status(2), "join"),
+        (&[NO_DATA], waiting, restored_cluster_status(2), "join"),
+        // The old cluster and a cluster from an earlier recovery are both rejected.
         (&[DOWN], waiting, status(150), "wrong"),
         (&[NO_DATA], waiting, status(150), "wrong"),
-        (&[DOWN], seed(100), MemberStatus { cluster_id: NEW, ..status(150) }, "wrong"),
-        (&[NO_DATA], seed(RESTORED), restored(2), "wrong"),
+        (&[DOWN], seed(100), MemberStatus { cluster_id: NEW_CLUSTER_ID, ..status(150) }, "wrong"),
+        (&[NO_DATA], seed(RESTORED_REVISION), restored_cluster_status(2), "wrong"),
         (&[NO_DATA], plain, foreign, "wrong"),
         (&[NO_DATA], plain, unnamed_empty.clone(), "wrong"),
         (&[DOWN, NO_BACKUPS], JoinOptions { rollback: true, ..plain }, unnamed_empty, "wrong"),
-        (&[DOWN, newer], seed(100), restored(2), "newer"),
-        (&[DOWN, newer], waiting, restored(2), "newer"),
-        (&[DOWN, newer], JoinOptions { rollback: true, ..seed(100) }, restored(2), "join"),
-        (&[DOWN, newer, CORRUPT], seed(100), restored(2), "join"),
+        (&[DOWN, newer], seed(100), restored_cluster_status(2), "newer"),
+        (&[DOWN, newer], waiting, restored_cluster_status(2), "newer"),
+        (
+            &[DOWN, newer],
+            JoinOptions { rollback: true, ..seed(100) },
+            restored_cluster_status(2),
+            "join",
+        ),
+        (&[DOWN, newer, CORRUPT], seed(100), restored_cluster_status(2), "join"),
     ];
-    for (index, (changes, options, target, expected)) in rows.into_iter().enumerate() {
-        let expectation = Expectation::new(&facts(changes), options, false);
-        let compacted = (target.revision.0 >= RESTORED).then_some(Revision(RESTORED));
-        let verdict = match expectation.judge(&target, compacted) {
+    for (index, (changes, options, target, expected)) in cases.into_iter().enumerate() {
+        let expectation = Expectation::new(&facts_with(changes), options, false);
+        let compacted =
+            (target.revision.0 >= RESTORED_REVISION).then_some(Revision(RESTORED_REVISION));
+        let verdict = match expectation.check_cluster(&target, compacted) {
             Ok(()) => "join",
             Err(Rejection::WrongCluster(_)) => "wrong",
             Err(Rejection::NewerLocalData { .. }) => "newer",
@@ -478,8 +522,8 @@ fn a_host_joins_only_the_cluster_that_it_expects() {
 }
 
 #[test]
-fn manual_steps_follow_the_platform() {
-    let rows: [(&str, &[&str]); 3] = [
+fn manual_steps_match_platform() {
+    let cases: [(&str, &[&str]); 3] = [
         (
             "/var/lib/etcd",
             &["kube-apiserver", "systemctl stop etcd", "verify", "--kubernetes", "start etcd"],
@@ -493,12 +537,13 @@ fn manual_steps_follow_the_platform() {
             &["UNTESTED", "stop rke2-server", "rke2-killall.sh", "rke2 server --cluster-reset"],
         ),
     ];
-    for (data_dir, in_order) in rows {
+    for (data_dir, in_order) in cases {
         let facts =
-            Facts { host: None, data_dir: data_dir.into(), ..facts(&[NO_DATA, PEERS_DOWN]) };
+            Facts { host: None, data_dir: data_dir.into(), ..facts_with(&[NO_DATA, PEERS_DOWN]) };
         let request = request(Action::Recover);
-        let steps = instructions::to_run(&request, &facts, &plan(&request, &facts).unwrap());
-        let text: String = steps.into_iter().map(|s| s.why + &s.commands.join("\n")).collect();
+        let steps = instructions::for_plan(&request, &facts, &plan(&request, &facts).unwrap());
+        let text: String =
+            steps.into_iter().map(|step| step.why + &step.commands.join("\n")).collect();
 
         in_order.iter().fold(text.as_str(), |rest, part| {
             rest.split_once(part).unwrap_or_else(|| panic!("no {part} in order: {text}")).1
@@ -508,7 +553,7 @@ fn manual_steps_follow_the_platform() {
 
 #[test]
 #[expect(deprecated, reason = "the earlier API must keep working")]
-fn the_deprecated_advice_follows_the_diagnosis() {
+fn deprecated_advice_matches_diagnosis() {
     use super::{Etcd, Survey};
     let survey = |etcd| Survey {
         etcd,
@@ -523,24 +568,31 @@ fn the_deprecated_advice_follows_the_diagnosis() {
         kubelet: true,
     };
     let down = || survey(Etcd::Down("refused".into()));
-    let serves = |at| survey(Etcd::Serves { revision: Revision(at), alarms: Vec::new() });
+    let serves =
+        |revision| survey(Etcd::Serves { revision: Revision(revision), alarms: Vec::new() });
     let url = || "https://b:2379".to_owned();
 
-    let rows = [
+    let cases = [
         (down(), None),
         (survey(Etcd::NoQuorum), None),
         (serves(9), Some("undelete")),
         (serves(1), None),
         (survey(Etcd::ServesElsewhere(url())), Some("--join https://b:2379")),
         (survey(Etcd::Replaced(url())), Some("--join https://b:2379")),
-        (Survey { expired: pki("a.crt"), ..down() }, Some("certs renew")),
-        (Survey { restorable: pki("ca.crt"), kubelet: false, ..down() }, None),
-        (Survey { restorable: pki("ca.crt"), data: Some(Revision(9)), ..down() }, Some("--files")),
-        (Survey { other_authorities: pki("ca.crt"), ..serves(1) }, Some("mv -T")),
+        (Survey { expired: pki_paths("a.crt"), ..down() }, Some("certs renew")),
+        (Survey { restorable: pki_paths("ca.crt"), kubelet: false, ..down() }, None),
+        (
+            Survey { restorable: pki_paths("ca.crt"), data: Some(Revision(9)), ..down() },
+            Some("--files"),
+        ),
+        (Survey { other_authorities: pki_paths("ca.crt"), ..serves(1) }, Some("mv -T")),
     ];
-    for (survey, part) in rows {
+    for (survey, part) in cases {
         let command = super::advice(&survey, Some("undelete")).map(|instead| instead.command);
         assert_eq!(command.is_some(), part.is_some(), "{survey:?}");
-        assert!(command.zip(part).is_none_or(|(all, part)| all.contains(part)), "{survey:?}");
+        assert!(
+            command.zip(part).is_none_or(|(command, part)| command.contains(part)),
+            "{survey:?}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Polling with a timeout, which reports what it is waiting for.
+//! Polls with a timeout, and reports long waits to the caller.
 
 use std::time::Duration;
 
@@ -6,46 +6,53 @@ use tokio::time::{Instant, sleep};
 
 use super::context::Event;
 
-/// How long a pod may take to stop or to become ready.
+/// The maximum time that a pod may take to stop or to become ready.
 pub(crate) const POD_TIMEOUT: Duration = Duration::from_secs(180);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Shorter waits are not reported, and neither are reasons that change faster.
-const QUIET_PERIOD: Duration = Duration::from_secs(4);
-/// How often an unchanged reason is repeated.
+/// The minimum time before a wait is reported, and between reports of different reasons.
+const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(4);
+/// The interval at which an unchanged reason is reported again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Receives the events of a wait.
+/// A callback that receives the progress events of a recovery.
 pub(super) type OnEvent<'a> = &'a (dyn Fn(Event<'_>) + Sync);
 
-/// One wait.
+/// The timer of a polling loop, which reports the reason for the wait if it takes long.
 pub(super) struct Wait<'a> {
     on_event: OnEvent<'a>,
-    started: Instant,
-    reported: Instant,
+    started_at: Instant,
+    reported_at: Instant,
+    /// The reason that was last reported, or an empty string before the first report.
     reason: String,
 }
 
 impl<'a> Wait<'a> {
     pub(super) fn start(on_event: OnEvent<'a>) -> Self {
         let now = Instant::now();
-        Self { on_event, started: now, reported: now, reason: String::new() }
+        Self { on_event, started_at: now, reported_at: now, reason: String::new() }
     }
 
     pub(super) fn elapsed(&self) -> Duration {
-        self.started.elapsed()
+        self.started_at.elapsed()
     }
 
-    /// Sleeps before the next attempt. Returns `false` instead once `timeout` has passed.
-    pub(super) async fn retry(&mut self, timeout: Duration, waiting_for: &str) -> bool {
+    /// Sleeps before the next attempt and returns `true`, or returns `false` immediately if
+    /// `timeout` has passed since the wait started.
+    pub(super) async fn sleep_before_retry(
+        &mut self,
+        timeout: Duration,
+        waiting_for: &str,
+    ) -> bool {
         if self.elapsed() > timeout {
             return false;
         }
 
-        let interval = if self.reason == waiting_for { REMINDER_INTERVAL } else { QUIET_PERIOD };
-        if self.reported.elapsed() >= interval {
+        let interval =
+            if self.reason == waiting_for { REMINDER_INTERVAL } else { MIN_REPORT_INTERVAL };
+        if self.reported_at.elapsed() >= interval {
             (self.on_event)(Event::Waiting(waiting_for));
-            self.reported = Instant::now();
+            self.reported_at = Instant::now();
             waiting_for.clone_into(&mut self.reason);
         }
 
@@ -53,8 +60,9 @@ impl<'a> Wait<'a> {
         true
     }
 
-    /// Runs one attempt, and reports the wait if the attempt itself is slow.
-    pub(super) async fn attempt<T>(
+    /// Awaits `work`, and reports `waiting_for` if the work is slow and the wait has not been
+    /// reported yet.
+    pub(super) async fn run_attempt<T>(
         &mut self,
         waiting_for: &str,
         work: impl Future<Output = T>,
@@ -63,10 +71,10 @@ impl<'a> Wait<'a> {
         if self.reason.is_empty() {
             tokio::select! {
                 result = &mut work => return result,
-                () = tokio::time::sleep_until(self.started + QUIET_PERIOD) => {}
+                () = tokio::time::sleep_until(self.started_at + MIN_REPORT_INTERVAL) => {}
             }
             (self.on_event)(Event::Waiting(waiting_for));
-            self.reported = Instant::now();
+            self.reported_at = Instant::now();
             waiting_for.clone_into(&mut self.reason);
         }
         work.await
@@ -80,12 +88,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_long_wait_is_reported_and_every_wait_ends() {
+    async fn wait_times_out_and_reports_only_long_waits() {
         for (seconds, expected) in [(2, 0), (10, 1), (100, 2)] {
             let reports = Mutex::new(0);
             let on_event = |_: Event<'_>| *reports.lock().unwrap() += 1;
             let mut wait = Wait::start(&on_event);
-            while wait.retry(Duration::from_secs(seconds), "etcd").await {}
+            while wait.sleep_before_retry(Duration::from_secs(seconds), "etcd").await {}
             assert_eq!(*reports.lock().unwrap(), expected, "{seconds} s");
         }
     }
