@@ -1,9 +1,11 @@
-//! Ends a NOSPACE alarm: compacts, defragments one member at a time, and disarms the alarm.
+//! Clears a NOSPACE alarm by compacting, defragmenting one member at a time, and disarming the
+//! alarm.
 //!
-//! No step writes a key, so all of them work while the alarm is active and can be repeated. That
-//! includes Kubernetes' `compact_rev_key`, whose version is the lock of the API servers' compactor.
-//! If that compactor next asks for a revision that is already compacted, it logs the error and
-//! continues from the current revision (`apiserver/pkg/storage/etcd3/compact.go`).
+//! No step writes a key, so every step works while the alarm is active and is safe to repeat. In
+//! particular, Kubernetes' `compact_rev_key` is not written. Its version serves as the lock of the
+//! API servers' compactor. If that compactor next requests a revision that is already compacted, it
+//! logs the error and continues from the current revision
+//! (`apiserver/pkg/storage/etcd3/compact.go`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,27 +29,32 @@ mod usage;
 
 pub use failure::Failure;
 
-/// etcd's quota without `--quota-backend-bytes`.
-const DEFAULT_QUOTA: u64 = 2 << 30;
-/// Free space that is enough at any quota: ten requests of etcd's default maximum size.
-const MAX_HEADROOM: u64 = 16 << 20;
-/// How often a member is asked to finish a compaction that outlasts the timeout of one call.
+/// etcd's default quota, which applies without `--quota-backend-bytes`.
+const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+/// The amount of free space that is enough at any quota: ten requests of etcd's default maximum
+/// size.
+const MAX_HEADROOM_BYTES: u64 = 16 << 20;
+/// The maximum number of compaction requests per member. A compaction may outlast the timeout of a
+/// single request.
 const MAX_COMPACT_CALLS: usize = 8;
-/// How often the alarms are disarmed: a refused write that is still in flight raises them again.
+/// The maximum number of attempts to disarm the alarms. A rejected write that is still in flight
+/// can raise them again.
 const MAX_DISARM_ROUNDS: usize = 3;
-/// How long defragmentation waits for a snapshot stream, an election or a lagging member.
+/// The maximum time that defragmentation waits for a snapshot stream, an election or a lagging
+/// member.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Selects every member for defragmentation, whatever its size.
+/// The planner input that selects every member for defragmentation, regardless of its size.
 const EVERY_MEMBER: Situation = Situation { is_mine: true, capturing: false, force: true };
 
-/// The cluster in which to reclaim space.
+/// The parameters for reclaiming space in a cluster.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Any one member. The others are found in its member list.
+    /// The connection to any one member. The other members are found through its member list.
     pub connect: ConnectOptions,
-    /// The last revision that a running change archive has stored. Later revisions are kept.
+    /// The last revision that a running change archive has stored. Later revisions are not
+    /// compacted. With `None`, the cluster is compacted to its current revision.
     pub archived: Option<Revision>,
     /// The configured quota in bytes. A lower quota in any member's metrics takes precedence.
     /// Without either, etcd's default applies.
@@ -65,17 +72,17 @@ pub enum Outcome {
         quota: u64,
         /// The size of the largest member's database in bytes.
         size: u64,
-        /// Key prefixes with the bytes of their keys and values, the largest first. Empty if the
-        /// keys could not be read.
+        /// The largest key prefixes, each with the total size of its keys and values in bytes, in
+        /// descending order. Empty if the keys could not be read.
         largest_prefixes: Vec<(String, u64)>,
     },
 }
 
-/// Reclaims space on every member and disarms the NOSPACE alarms. `progress` receives each finished
-/// step, and the reason for a wait.
+/// Reclaims space on every member and disarms the NOSPACE alarms. `progress` receives a message for
+/// each finished step and for each wait.
 ///
 /// # Errors
-/// [`Error::Reclaim`], which also wraps the failure of a call to etcd. Nothing is changed unless
+/// Returns [`Error::Reclaim`], which also wraps failed requests to etcd. Nothing is changed unless
 /// all members are healthy at the start.
 pub async fn reclaim(
     request: &Request,
@@ -85,10 +92,12 @@ pub async fn reclaim(
     if stop.is_raised() {
         return Err(Failure::Interrupted.into());
     }
-    // etcd finishes a compaction or defragmentation whose caller has gone.
+
+    // Canceling is safe, because etcd finishes a compaction or defragmentation even if the client
+    // disconnects.
     tokio::select! {
         outcome = run(request, progress) => outcome.map_err(|error| match error {
-            // Its own diagnosis would report that etcd was not modified.
+            // Wrap the error, because its own diagnosis would report that etcd was not modified.
             Error::Node(error) => Failure::Etcd(error).into(),
             other => other,
         }),
@@ -96,69 +105,75 @@ pub async fn reclaim(
     }
 }
 
+/// Compacts and defragments every member, and disarms the alarms if that frees enough space.
 async fn run(request: &Request, progress: &(dyn Fn(String) + Sync)) -> Result<Outcome, Error> {
     let client = Client::connect(&request.connect).await?;
     let members = Members::through(request.connect.clone());
-    let seen = healthy_members(&members).await?;
-    let quota = lowest_quota(request.quota, reported_quotas(&members, &seen).await);
+    let statuses = healthy_members(&members).await?;
+    let quota = lowest_quota(request.quota, reported_quotas(&members, &statuses).await);
 
     let current = client.current_revision().await?;
     let target = request.archived.map_or(current, |archived| archived.min(current));
-    compact(&members, &seen, target, progress).await?;
-    defragment(&members, &seen, progress).await?;
+    compact(&members, &statuses, target, progress).await?;
+    defragment(&members, &statuses, progress).await?;
 
-    let size = largest_database(&members, &seen).await?;
+    let size = largest_database_size(&members, &statuses).await?;
     if has_headroom(size, quota) {
-        disarm(&client, progress).await?;
+        disarm_alarms(&client, progress).await?;
         return Ok(Outcome::Reclaimed);
     }
 
     let usage = usage::measure(&client).await;
-    if target < current && usage.as_ref().is_none_or(|usage| !usage.fills(quota)) {
+    if target < current && usage.as_ref().is_none_or(|usage| !usage.fills_quota(quota)) {
         return Err(Failure::ArchiveBehind { archived: target, current }.into());
     }
     let largest_prefixes = usage.map(usage::Usage::largest_prefixes).unwrap_or_default();
     Ok(Outcome::LiveDataFillsQuota { quota, size, largest_prefixes })
 }
 
-/// Returns the members if all of them pass the safety checks of a defragmentation.
+/// Returns the status of every member, or an error if the safety checks for a defragmentation fail.
 async fn healthy_members(members: &Members) -> Result<Vec<MemberSeen>, Error> {
     let probe = members.probe(&[]).await?;
     plan::order(&probe.members, &probe.alarms, &DefragmentConfig::default(), EVERY_MEMBER)
-        .map_err(|refusal| Failure::refused(refusal, &probe.members))?;
+        .map_err(|refusal| Failure::from_refusal(refusal, &probe.members))?;
     Ok(probe.members)
 }
 
-async fn reported_quotas(members: &Members, seen: &[MemberSeen]) -> Vec<u64> {
-    let metrics = join_all(seen.iter().map(|member| members.metrics(member.id))).await;
+/// Returns the quotas that the members report in their metrics, skipping members that report none.
+async fn reported_quotas(members: &Members, statuses: &[MemberSeen]) -> Vec<u64> {
+    let metrics = join_all(statuses.iter().map(|member| members.metrics(member.id))).await;
     metrics.into_iter().filter_map(|metrics| metrics.ok()?.quota).collect()
 }
 
-/// Any member raises the alarm for the whole cluster, so the lowest quota applies.
+/// Returns the lowest configured or reported quota. The lowest quota applies, because any member
+/// can raise the alarm for the whole cluster.
 fn lowest_quota(configured: Option<u64>, reported: Vec<u64>) -> u64 {
-    let known = reported.into_iter().chain(configured);
-    known.filter(|quota| *quota > 0).min().unwrap_or(DEFAULT_QUOTA)
+    let quotas = reported.into_iter().chain(configured);
+    quotas.filter(|quota| *quota > 0).min().unwrap_or(DEFAULT_QUOTA_BYTES)
 }
 
-/// etcd raises the alarm when a request would reach the quota, so a database just below it is full.
+/// Returns `true` if a database of `size` bytes is far enough below the quota. etcd raises the
+/// alarm when a request would reach the quota, so a database just below the quota is already full.
 fn has_headroom(size: u64, quota: u64) -> bool {
-    size.saturating_add((quota / 10).min(MAX_HEADROOM)) < quota
+    size.saturating_add((quota / 10).min(MAX_HEADROOM_BYTES)) < quota
 }
 
-/// Compacts, and waits until every member has removed the old revisions from its database.
+/// Compacts to revision `target`, and waits until every voting member has removed the old revisions
+/// from its database.
 async fn compact(
     members: &Members,
-    seen: &[MemberSeen],
+    statuses: &[MemberSeen],
     target: Revision,
     progress: &(dyn Fn(String) + Sync),
 ) -> Result<(), Error> {
-    let mut is_new = false;
-    // A learner rejects the call. Its size is still checked before the alarm is disarmed.
-    for member in seen.iter().filter(|member| member.voter) {
-        is_new |= compact_member(&connect(members, member).await?, target).await?;
+    let mut did_compact = false;
+    // Skip learners, which reject the request. Their size is still checked before the alarm is
+    // disarmed.
+    for member in statuses.iter().filter(|member| member.voter) {
+        did_compact |= compact_member(&connect(members, member).await?, target).await?;
     }
 
-    progress(if is_new {
+    progress(if did_compact {
         format!("Compacted to revision {target}")
     } else {
         format!("Already compacted to revision {target}")
@@ -166,7 +181,8 @@ async fn compact(
     Ok(())
 }
 
-/// Returns whether this call started the compaction.
+/// Compacts one member. Returns `true` if this call started the compaction, and `false` if the
+/// revision was already compacted.
 ///
 /// A physical compaction waits only for the member that receives it. If the revision is already
 /// compacted, that member still finishes its pending compactions before it returns the error
@@ -183,20 +199,21 @@ async fn compact_member(client: &Client, target: Revision) -> Result<bool, NodeE
     }
 }
 
-/// Defragments each member once, the leader last.
+/// Defragments each member once, with the leader last.
 async fn defragment(
     members: &Members,
-    seen: &[MemberSeen],
+    statuses: &[MemberSeen],
     progress: &(dyn Fn(String) + Sync),
 ) -> Result<(), Failure> {
     let config = DefragmentConfig { pause: Span::seconds(0), ..DefragmentConfig::default() };
-    let mut done = BTreeSet::new();
+    let mut defragmented = BTreeSet::new();
     let mut deadline = None;
+
     loop {
         let mut failure = None;
-        let mut report = |event| {
+        let mut on_event = |event| {
             let RoundEvent::Defragmented { member, result, .. } = event else { return };
-            let member = name_of(member, seen);
+            let member = member_name(member, statuses);
             match result {
                 Ok((before, after)) => progress(format!(
                     "Defragmented {member}: {} to {}",
@@ -206,15 +223,21 @@ async fn defragment(
                 Err(cause) => failure = Some(Failure::Defragment { member, cause }),
             }
         };
-        let round =
-            maintenance::continue_round(members, &config, &|| EVERY_MEMBER, &mut done, &mut report)
-                .await;
+
+        let round = maintenance::continue_round(
+            members,
+            &config,
+            &|| EVERY_MEMBER,
+            &mut defragmented,
+            &mut on_event,
+        )
+        .await;
         let Some(refusal) = round.refusal else { return failure.map_or(Ok(()), Err) };
 
         let is_temporary =
             refusal.passes() || matches!(refusal, Refusal::Leaders(_) | Refusal::Behind(..));
         if !is_temporary || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            return Err(Failure::refused(refusal, seen));
+            return Err(Failure::from_refusal(refusal, statuses));
         }
         if deadline.is_none() {
             progress(format!("Waiting to defragment: {}", refusal.cause()));
@@ -224,16 +247,17 @@ async fn defragment(
     }
 }
 
-async fn largest_database(members: &Members, seen: &[MemberSeen]) -> Result<u64, Error> {
+/// Returns the size in bytes of the largest database among the members.
+async fn largest_database_size(members: &Members, statuses: &[MemberSeen]) -> Result<u64, Error> {
     let mut largest = 0;
-    for member in seen {
+    for member in statuses {
         largest = largest.max(connect(members, member).await?.status().await?.db_size);
     }
     Ok(largest)
 }
 
 /// Disarms the NOSPACE alarms, and returns once the cluster lists none.
-async fn disarm(client: &Client, progress: &(dyn Fn(String) + Sync)) -> Result<(), Error> {
+async fn disarm_alarms(client: &Client, progress: &(dyn Fn(String) + Sync)) -> Result<(), Error> {
     let mut raised_by = members_out_of_space(client).await?;
     if raised_by.is_empty() {
         return Ok(());
@@ -252,6 +276,7 @@ async fn disarm(client: &Client, progress: &(dyn Fn(String) + Sync)) -> Result<(
     Err(Failure::AlarmReturned.into())
 }
 
+/// Returns the IDs of the members that have an active NOSPACE alarm.
 async fn members_out_of_space(client: &Client) -> Result<Vec<MemberId>, NodeError> {
     let alarms = client.alarms().await?;
     Ok(alarms.iter().filter(|alarm| alarm.is_no_space()).map(|alarm| alarm.member_id).collect())
@@ -259,13 +284,14 @@ async fn members_out_of_space(client: &Client) -> Result<Vec<MemberId>, NodeErro
 
 async fn connect(members: &Members, member: &MemberSeen) -> Result<Client, Failure> {
     members.reach(member.id).await.map_err(|error| Failure::Unreachable {
-        member: name_of(member.id, std::slice::from_ref(member)),
+        member: member_name(member.id, std::slice::from_ref(member)),
         cause: error.to_string(),
     })
 }
 
-fn name_of(id: MemberId, seen: &[MemberSeen]) -> String {
-    let member = seen.iter().find(|member| member.id == id && !member.name.is_empty());
+/// Returns the name of a member, or its ID if the name is unknown.
+fn member_name(id: MemberId, statuses: &[MemberSeen]) -> String {
+    let member = statuses.iter().find(|member| member.id == id && !member.name.is_empty());
     member.map_or_else(|| id.to_string(), |member| member.name.clone())
 }
 
@@ -276,10 +302,10 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn the_lowest_known_quota_applies() {
+    fn lowest_known_quota_applies() {
         let cases = [
-            (None, vec![], DEFAULT_QUOTA),
-            (Some(0), vec![], DEFAULT_QUOTA),
+            (None, vec![], DEFAULT_QUOTA_BYTES),
+            (Some(0), vec![], DEFAULT_QUOTA_BYTES),
             (Some(8192 * MIB), vec![], 8192 * MIB),
             (None, vec![8192 * MIB], 8192 * MIB),
             // The quota was raised on this host only.
@@ -291,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_just_below_the_quota_is_full() {
+    fn database_just_below_quota_has_no_headroom() {
         let cases = [
             (40 * MIB, 2048 * MIB, true),
             (2000 * MIB, 2048 * MIB, true),

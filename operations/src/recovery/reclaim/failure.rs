@@ -1,33 +1,33 @@
-//! The reasons why space cannot be reclaimed, each with its advice.
+//! The errors of reclaiming space, with advice for each.
 
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Revision, Subcommand, message};
 
-use super::name_of;
+use super::member_name;
 use crate::recovery::maintenance::{MemberSeen, Refusal};
 
-const SAFE: &str = "No keys were changed or deleted, and every step is safe to repeat.";
+const SAFETY_NOTE: &str = "No keys were changed or deleted, and every step is safe to repeat.";
 
-/// Why space was not reclaimed.
+/// The reason why space could not be reclaimed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Failure {
     /// A member does not respond.
     #[error("cannot reclaim space: member {member} is unreachable: {cause}")]
     Unreachable {
-        /// Its name.
+        /// The name of the member.
         member: String,
-        /// The error of the connection.
+        /// The message of the connection error.
         cause: String,
     },
-    /// Another safety check failed.
+    /// A safety check failed for a reason other than an unreachable member.
     #[error("cannot reclaim space: {}", .0.cause())]
     Unhealthy(Refusal),
-    /// A member was not defragmented, or did not catch up afterwards.
+    /// A member could not be defragmented, or did not catch up afterward.
     #[error("cannot defragment member {member}: {cause}")]
     Defragment {
-        /// Its name.
+        /// The name of the member.
         member: String,
-        /// The error.
+        /// The error message.
         cause: String,
     },
     /// The revisions that the change archive has not stored yet fill the quota.
@@ -36,27 +36,28 @@ pub enum Failure {
          up to revision {archived}, and compacting further would leave a gap in the change archive"
     )]
     ArchiveBehind {
-        /// The last stored revision.
+        /// The last revision that the change archive has stored.
         archived: Revision,
-        /// The revision of the cluster.
+        /// The current revision of the cluster.
         current: Revision,
     },
-    /// A call to etcd failed, possibly after its history was compacted.
+    /// A request to etcd failed, possibly after the revision history was compacted.
     #[error(transparent)]
     Etcd(etcdr_node::Error),
-    /// A member raised the alarm again each time.
+    /// A member raised the alarm again after every attempt to disarm it.
     #[error("cannot disarm the NOSPACE alarm: etcd keeps raising it")]
     AlarmReturned,
-    /// A signal stopped the work.
+    /// A signal interrupted the operation.
     #[error("etcdr was interrupted while reclaiming space")]
     Interrupted,
 }
 
 impl Failure {
-    pub(super) fn refused(refusal: Refusal, seen: &[MemberSeen]) -> Self {
+    /// Converts a failed safety check into a failure, looking up member names in `statuses`.
+    pub(super) fn from_refusal(refusal: Refusal, statuses: &[MemberSeen]) -> Self {
         match refusal {
             Refusal::Unreachable(id, cause) => {
-                Self::Unreachable { member: name_of(id, seen), cause }
+                Self::Unreachable { member: member_name(id, statuses), cause }
             }
             other => Self::Unhealthy(other),
         }
@@ -93,12 +94,12 @@ impl Diagnose for Failure {
                 "Check --quota-backend-bytes on every member, and stop the client that is filling \
                  the database. Then run this command again."
             ],
-            Self::Etcd(error) => return error.diagnosis().with_safe(SAFE),
+            Self::Etcd(error) => return error.diagnosis().with_safe(SAFETY_NOTE),
             Self::Interrupted => {
                 let advice = "Run the same command again.";
-                return Diagnosis::permanent(ExitCode::Interrupted, SAFE, advice);
+                return Diagnosis::permanent(ExitCode::Interrupted, SAFETY_NOTE, advice);
             }
         };
-        Diagnosis::transient(ExitCode::Failed, SAFE, advice)
+        Diagnosis::transient(ExitCode::Failed, SAFETY_NOTE, advice)
     }
 }

@@ -1,4 +1,4 @@
-//! Measures the current keys and values of a live cluster, by prefix.
+//! Measures the size of a live cluster's current keys and values, grouped by key prefix.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,26 +12,28 @@ use etcdr_schemas::pb::etcd as pb;
 use crate::support::key_prefix::kind_prefix;
 
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
-/// Keys per request. etcd builds the whole response in memory.
+/// The maximum number of keys per request. etcd builds the whole response in memory.
 const MAX_PAGE_KEYS: i64 = 256;
 /// The page size stops growing at this many bytes, well below the client's limit for a response.
 const MAX_GROWING_PAGE_BYTES: u64 = 1 << 20;
-/// Prefixes in memory. At the limit, the smaller half is dropped.
+/// The maximum number of prefixes in memory. At this limit, the smaller half is dropped.
 const MAX_PREFIXES: usize = 4096;
 const MAX_PREFIX_BYTES: usize = 256;
-const MAX_REPORTED: usize = 5;
-/// Approximate bytes that the database needs for a key besides its name and value.
-const KEY_OVERHEAD: u64 = 64;
+const MAX_REPORTED_PREFIXES: usize = 5;
+/// The approximate number of bytes that the database needs per key, in addition to the key and its
+/// value.
+const KEY_OVERHEAD_BYTES: u64 = 64;
 
-/// The sizes of the current keys.
+/// The space used by the current keys and their values.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    by_prefix: BTreeMap<Vec<u8>, u64>,
+    bytes_by_prefix: BTreeMap<Vec<u8>, u64>,
+    /// The estimated size of all keys in the database, including the overhead per key.
     stored_bytes: u64,
 }
 
-/// Reads all keys. Returns `None` if that fails or times out, because the sizes only explain an
-/// outcome that is already known.
+/// Measures all keys. Returns `None` if the scan fails or times out. That is not an error, because
+/// the sizes only explain an outcome that is already known.
 pub(super) async fn measure(client: &Client) -> Option<Usage> {
     let cause = match tokio::time::timeout(SCAN_TIMEOUT, scan(client)).await {
         Ok(Ok(usage)) => return Some(usage),
@@ -42,6 +44,7 @@ pub(super) async fn measure(client: &Client) -> Option<Usage> {
     None
 }
 
+/// Reads all keys in pages of increasing size, and adds up their sizes.
 async fn scan(client: &Client) -> Result<Usage, NodeError> {
     // As the start and the end of a range, a zero byte selects all keys.
     let unbounded = Bytes::from_static(&[0]);
@@ -57,7 +60,7 @@ async fn scan(client: &Client) -> Result<Usage, NodeError> {
     loop {
         let page = match client.range(request.clone()).await {
             Ok(page) => page,
-            // The response may have been too large.
+            // The response may have been too large, so retry with a single key.
             Err(_) if request.limit > 1 => {
                 request.limit = 1;
                 continue;
@@ -79,36 +82,42 @@ async fn scan(client: &Client) -> Result<Usage, NodeError> {
 }
 
 impl Usage {
-    /// Returns whether the keys alone account for a full database. Partly filled pages take up to a
-    /// quarter of it.
-    pub(super) const fn fills(&self, quota: u64) -> bool {
+    /// Returns `true` if the current keys alone fill a database of `quota` bytes. This allows a
+    /// quarter of the database for partly filled pages.
+    pub(super) const fn fills_quota(&self, quota: u64) -> bool {
         self.stored_bytes >= quota - quota / 4
     }
 
+    /// Returns the largest prefixes with their sizes in bytes, in descending order.
     pub(super) fn largest_prefixes(self) -> Vec<(String, u64)> {
         let name = |prefix: &[u8]| match prefix {
             [] => "(no prefix)".to_owned(),
             _ => key_text(prefix),
         };
-        let largest = largest(self.by_prefix, MAX_REPORTED);
+        let largest = largest_entries(self.bytes_by_prefix, MAX_REPORTED_PREFIXES);
         largest.map(|(prefix, bytes)| (name(&prefix), bytes)).collect()
     }
 
     fn add(&mut self, key: &[u8], value_bytes: usize) {
-        if self.by_prefix.len() >= MAX_PREFIXES {
-            self.by_prefix =
-                largest(std::mem::take(&mut self.by_prefix), MAX_PREFIXES / 2).collect();
+        if self.bytes_by_prefix.len() >= MAX_PREFIXES {
+            self.bytes_by_prefix =
+                largest_entries(std::mem::take(&mut self.bytes_by_prefix), MAX_PREFIXES / 2)
+                    .collect();
         }
 
         let bytes = (key.len() + value_bytes) as u64;
         let prefix = kind_prefix(key).iter().copied().take(MAX_PREFIX_BYTES).collect();
-        let sum = self.by_prefix.entry(prefix).or_default();
+        let sum = self.bytes_by_prefix.entry(prefix).or_default();
         *sum = sum.saturating_add(bytes);
-        self.stored_bytes = self.stored_bytes.saturating_add(bytes + KEY_OVERHEAD);
+        self.stored_bytes = self.stored_bytes.saturating_add(bytes + KEY_OVERHEAD_BYTES);
     }
 }
 
-fn largest(sizes: BTreeMap<Vec<u8>, u64>, count: usize) -> impl Iterator<Item = (Vec<u8>, u64)> {
+/// Returns the `count` largest entries of `sizes`, in descending order.
+fn largest_entries(
+    sizes: BTreeMap<Vec<u8>, u64>,
+    count: usize,
+) -> impl Iterator<Item = (Vec<u8>, u64)> {
     let mut sizes: Vec<_> = sizes.into_iter().collect();
     sizes.sort_by_key(|(_, bytes)| Reverse(*bytes));
     sizes.into_iter().take(count)
@@ -119,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_prefixes_survive_many_small_ones() {
+    fn largest_prefixes_survive_eviction() {
         let mut usage = Usage::default();
         usage.add(b"/registry/secrets/a/x", 1000);
         usage.add(b"/registry/secrets/b/x", 1000);
@@ -128,10 +137,10 @@ mod tests {
         }
         usage.add(b"blob", 500);
 
-        assert!(usage.by_prefix.len() <= MAX_PREFIXES);
+        assert!(usage.bytes_by_prefix.len() <= MAX_PREFIXES);
         let largest = usage.largest_prefixes();
         let expected = [("/registry/secrets/".to_owned(), 2042), ("(no prefix)".to_owned(), 504)];
         assert_eq!(largest[..2], expected);
-        assert_eq!(largest.len(), MAX_REPORTED);
+        assert_eq!(largest.len(), MAX_REPORTED_PREFIXES);
     }
 }
