@@ -1,17 +1,17 @@
-//! Audits: checks of everything that a repository holds of a cluster, made beside daily work.
+//! Audits all backups of a cluster in a repository, while saves and prunes continue.
 //!
 //! ```text
-//! listing ─▶ every manifest ─▶ compared with the stored objects, and with one another
-//!        ─▶ the chosen snapshots, one after the other, at the level asked for ─▶ report
+//! listing ─▶ every manifest ─▶ compare with the stored objects and with each other
+//!         ─▶ verify the selected snapshots in turn, at the requested level ─▶ report
 //! ```
-//! The first line is done for all snapshots in every run: it reads no image. Decisions are
-//! functions over plain data (`choose`, `facts`, `compare`, `timeline`); this module and `walk`
-//! carry them out.
 //!
-//! Nothing ends an audit but a signal, the budget, or a store that no longer answers; then its
-//! report says what is still to do. Reports are written on the way and each stands alone, so that
-//! an audit that was killed goes on from the last one: progress lives where the snapshots are, and
-//! needs no disk of the auditor's.
+//! The steps on the first line read no snapshot data, so every run performs them for all snapshots.
+//! Decisions are made by pure functions, in submodules such as `choose` and `compare`.
+//!
+//! An audit ends early only on a stop signal, when its budget is exhausted, or when the storage
+//! backend stops responding. The report then lists the remaining snapshots. Self-contained reports
+//! are also written as checkpoints, so a killed audit can resume from the last one. Progress is
+//! therefore stored in the repository, and needs no local disk.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -32,9 +32,9 @@ use crate::management::reports;
 use crate::setup::trust::TrustedRecipients;
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::replicas::SecondarySnapshots;
-use baseline::Prepared;
+use baseline::PreparedAudit;
 use checkpoints::Checkpoints;
-use walk::Walk;
+use walk::Verifier;
 
 pub use checkpoints::Destination;
 pub use choose::{Budget, Selection};
@@ -56,74 +56,77 @@ mod secondaries;
 mod timeline;
 mod walk;
 
-/// What to audit, and how.
+/// The parameters of an audit.
 #[derive(Debug)]
 pub struct AuditRequest {
-    /// Name of the cluster in the repository.
+    /// The name of the cluster in the repository.
     pub cluster: ClusterName,
-    /// Level, order, sample.
+    /// The verification level, order and sample.
     pub selection: Selection,
-    /// Go on with the newest audit of that kind, if it was not finished.
+    /// Whether to resume the newest audit that matches `selection`, if that audit is unfinished.
     pub resume: bool,
-    /// How old things may be.
+    /// The age limits for snapshots and orphaned objects.
     pub limits: Limits,
-    /// Whom images should be encrypted to.
+    /// The recipients that snapshots are expected to be encrypted to.
     pub recipients: TrustedRecipients,
-    /// What this machine has seen.
+    /// This host's local state, which reveals snapshots that have disappeared.
     pub memory: Memory,
-    /// The snapshots in the secondary repositories. They count for `limits`, and are not checked.
+    /// The snapshots in the secondary repositories. They can satisfy `limits`, but are not
+    /// verified.
     pub secondaries: Vec<SecondarySnapshots>,
-    /// Opens images, from level `content` on.
+    /// The decryption keys, which are needed at level `content` and deeper.
     pub identities: Identities,
-    /// See [`crate::snapshots::verify::VerifyOptions::scratch_dir`].
+    /// The directory for temporary data. See [`crate::verify::VerifyOptions::scratch_dir`].
     pub scratch_dir: Option<PathBuf>,
-    /// Where reports go.
+    /// The location to which reports are written.
     pub destination: Destination,
-    /// Least time between two reports on the way.
+    /// The minimum interval between two checkpoint reports.
     pub checkpoint: Duration,
-    /// Random part of a new audit's id.
+    /// The random part of a new audit's ID.
     pub nonce: u32,
-    /// Random seed of a new audit's sample, where none was asked for.
+    /// The random seed for a new audit's sample, used if `selection` has no seed.
     pub seed: u64,
-    /// Version recorded in reports.
+    /// The etcdr version to record in reports.
     pub tool_version: String,
 }
 
-/// Asks a running audit to stop.
+/// A signal that stops a running audit.
 #[derive(Debug, Clone)]
 pub struct Stop(watch::Receiver<bool>);
 
 impl Stop {
-    /// Stops when `true` is sent.
+    /// Creates a signal that is raised when `true` is sent on the channel.
     #[must_use]
     pub const fn new(receiver: watch::Receiver<bool>) -> Self {
         Self(receiver)
     }
 
-    /// Waits until it is raised: for ever when nobody can any more.
-    async fn raised(&mut self) {
-        if self.0.wait_for(|raised| *raised).await.is_err() {
+    /// Waits until the signal is raised. Never returns if the sender is dropped first.
+    async fn wait(&mut self) {
+        if self.0.wait_for(|is_raised| *is_raised).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// What an audit gave.
+/// The result of an audit.
 #[derive(Debug)]
 pub struct Audited {
-    /// The report, as it was written but for a finding that it could not be.
+    /// The final report. If it could not be stored, it has an additional finding about that
+    /// failure.
     pub report: AuditReport,
-    /// Whether an earlier audit was continued.
+    /// Whether an earlier audit was resumed.
     pub resumed: bool,
-    /// Key under which it was written.
+    /// The object key of the report, or `None` if it was not stored in the repository.
     pub key: Option<String>,
 }
 
 /// Audits one cluster.
 ///
 /// # Errors
-/// When the cluster cannot be listed, and [`Error::AuditInterrupted`] when stopped before the first
-/// snapshot was checked. What is found is in the report.
+/// Fails if the cluster cannot be listed. Returns [`Error::AuditInterrupted`] if the audit is
+/// stopped while it reads the manifests. Problems with the backups are findings in the report, not
+/// errors.
 pub async fn run(
     repository: &Repository,
     request: &AuditRequest,
@@ -132,14 +135,15 @@ pub async fn run(
     stop: &mut Stop,
     progress: &Arc<dyn Progress>,
 ) -> Result<Audited, Error> {
-    let began = clock();
+    let started_at = clock();
     let prepared = tokio::select! {
         biased;
-        () = stop.raised() => return Err(Error::AuditInterrupted),
-        prepared = baseline::prepare(repository, request, began) => prepared?,
+        () = stop.wait() => return Err(Error::AuditInterrupted),
+        prepared = baseline::prepare(repository, request, started_at) => prepared?,
     };
-    let Prepared { baseline, mut steps } = prepared;
-    let walk = Walk {
+    let PreparedAudit { baseline, mut queue } = prepared;
+
+    let verifier = Verifier {
         repository,
         cluster: &request.cluster,
         level: baseline.settings.level,
@@ -149,26 +153,33 @@ pub async fn run(
         clock,
         progress,
     };
-    let (destination, interval) = (&request.destination, request.checkpoint);
-    let mut checkpoints =
-        Checkpoints::new(repository, destination, interval, began, baseline.sequence);
-    let total = steps.pending.iter().map(|id| walk.cost(id)).fold(0, u64::saturating_add);
-    progress.begin("auditing", Some(total));
-    let state = walk
-        .run(&mut steps, budget, stop, async |steps, now| {
+    let mut checkpoints = Checkpoints::new(
+        repository,
+        &request.destination,
+        request.checkpoint,
+        started_at,
+        baseline.sequence,
+    );
+
+    let total_bytes = queue.pending.iter().map(|id| verifier.cost(id)).fold(0, u64::saturating_add);
+    progress.begin("auditing", Some(total_bytes));
+    let state = verifier
+        .run(&mut queue, budget, stop, async |queue, now| {
             if checkpoints.is_due(now) {
-                checkpoints.add(baseline.report(steps, AuditState::Running, now), now).await;
+                let report = baseline.report(queue, AuditState::Running, now);
+                checkpoints.save_progress(report, now).await;
             }
         })
         .await;
     progress.end();
-    let report = baseline.report(&steps, state, clock());
-    let (report, key) = conclude(report, request, budget, checkpoints).await;
+
+    let report = baseline.report(&queue, state, clock());
+    let (report, key) = write_final_report(report, request, budget, checkpoints).await;
     Ok(Audited { report, resumed: baseline.sequence > 0, key })
 }
 
-/// Writes the last report of a run. Gives its key, too, where it was written.
-async fn conclude(
+/// Writes the last report of a run. Returns the report and, if it was stored, its object key.
+async fn write_final_report(
     mut report: AuditReport,
     request: &AuditRequest,
     budget: &Budget,
@@ -176,29 +187,30 @@ async fn conclude(
 ) -> (AuditReport, Option<String>) {
     if report.state == AuditState::OutOfBudget && !budget.was_used() {
         let message = "the audit's size or time limit is too small to check even one snapshot";
-        amend(&mut report, kinds::BUDGET.at(request.cluster.to_string(), message));
+        add_finding(&mut report, kinds::BUDGET.at(request.cluster.to_string(), message));
     }
+
     let mut key = None;
     match checkpoints.write(report.clone()).await {
         Ok(sequence) => {
             report.sequence = sequence;
             let name = AuditReportName { audit: report.audit, sequence };
-            let written = matches!(request.destination, Destination::Repository(_));
-            key = written.then(|| layout::report(&request.cluster, name).to_string());
+            let is_stored = matches!(request.destination, Destination::Repository(_));
+            key = is_stored.then(|| layout::report(&request.cluster, name).to_string());
         }
         Err(error) => {
             let place = layout::reports::<AuditReportName>(&request.cluster).to_string();
-            amend(&mut report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
+            add_finding(&mut report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
         }
     }
     (report, key)
 }
 
-/// The newest report of a cluster's audits that is to be believed, and its key.
+/// Returns a cluster's newest audit report and its object key.
 ///
 /// # Errors
-/// [`Error::NoReport`] when there is none, [`Error::BadReport`] when the newest one is not what it
-/// should be.
+/// Returns [`Error::NoReport`] if there is no report, and [`Error::BadReport`] if the newest report
+/// is corrupt or lacks a valid signature.
 pub async fn last(
     repository: &Repository,
     cluster: &ClusterName,
@@ -208,8 +220,8 @@ pub async fn last(
         match reports::read(repository, cluster, name, &[]).await {
             Ok(Some(report)) => return Ok((report, key)),
             Ok(None) => {}
-            Err(distrust) => {
-                let (kind, message) = history::finding(distrust)?;
+            Err(error) => {
+                let (kind, message) = history::classify_error(error)?;
                 return Err(Error::BadReport { key, kind, message });
             }
         }
@@ -217,28 +229,30 @@ pub async fn last(
     Err(Error::NoReport { cluster: cluster.clone() })
 }
 
-/// What earlier audits say of these snapshots: good at level `object` or deeper, or damaged, by the
-/// last audit that checked them. Snapshots that no longer exist are left out.
+/// Returns the result of the last audit of each snapshot: either verified at level `object` or
+/// deeper, or corrupt.
+///
+/// The result may include snapshots that no longer exist.
 ///
 /// # Errors
-/// When reports cannot be read now. Where they may not be read, nothing is known.
+/// Fails if the reports cannot be read. If access to them is denied, the result is empty instead.
 pub async fn proofs(
     repository: &Repository,
     cluster: &ClusterName,
     objects: &ClusterObjects,
     now: DateTime<Utc>,
 ) -> Result<BTreeMap<SnapshotId, Proof>, RepositoryError> {
-    let search = history::Search { ids: &objects.ids, wanted: None, now };
+    let query = history::HistoryQuery { ids: &objects.ids, resume: None, now };
     let names = objects.reports.iter().rev().copied();
-    match history::read(repository, cluster, names, search).await {
+    match history::read(repository, cluster, names, query).await {
         Ok(history) => Ok(history.proofs()),
         Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(BTreeMap::new()),
         Err(error) => Err(error),
     }
 }
 
-/// Adds a finding to a report that is built already.
-fn amend(report: &mut AuditReport, finding: Finding) {
+/// Adds a warning to a finished report, and updates the counts and the verdict.
+fn add_finding(report: &mut AuditReport, finding: Finding) {
     let count = report.counts.entry(finding.code.clone()).or_default();
     *count = count.saturating_add(1);
     if report.verdict == AuditVerdict::Good {
@@ -246,5 +260,3 @@ fn amend(report: &mut AuditReport, finding: Finding) {
     }
     report.findings.push(finding);
 }
-
-// Why no audit was made. What an audit finds is not here.

@@ -1,8 +1,8 @@
-//! How the backups of all clusters are, from the stores alone.
+//! Reports the backup health of all clusters, using only the repositories.
 //!
-//! [`survey`] reads: one listing and a few small objects for each cluster. [`report`] decides, for
-//! any time after that. This machine remembers the last survey of each repository, so that a
-//! cluster cannot vanish unnoticed, and a large repository need not be listed for every question.
+//! [`survey`] reads one listing and a few small objects per cluster. [`report`] evaluates the
+//! result at any later time. Each host caches its last survey of each repository, so that it
+//! notices when a cluster disappears and does not have to list a large repository for every query.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,64 +28,80 @@ mod secondaries;
 pub use proofs::mark_files;
 pub use secondaries::add_secondaries;
 
-/// Repositories that are asked at once.
-const AT_ONCE: usize = 4;
-/// From so many clusters on, a survey is used again for [`CACHE_TIME`].
-const CACHED_FROM: usize = 50;
-const CACHE_TIME: TimeDelta = TimeDelta::minutes(5);
-/// For so long a cluster is shown after it has vanished.
-const REMEMBERED: TimeDelta = TimeDelta::days(3);
-/// Upper bound of a remembered survey, in bytes.
-const MAX_FILE: u64 = 64 << 20;
+/// The maximum number of repositories that are read concurrently.
+const MAX_CONCURRENT_SURVEYS: usize = 4;
+/// The minimum number of clusters for which a cached survey is reused.
+const MIN_CLUSTERS_TO_CACHE: usize = 50;
+/// The time for which a cached survey may be reused.
+const CACHE_TTL: TimeDelta = TimeDelta::minutes(5);
+/// The time for which a cluster is still shown after its backups have disappeared.
+const GONE_CLUSTER_RETENTION: TimeDelta = TimeDelta::days(3);
+/// The maximum size of a cached survey.
+const MAX_CACHE_BYTES: u64 = 64 << 20;
 
-/// What was read of one repository. Nothing in it depends on the time of day.
+/// The data read from one repository. It contains nothing that depends on the current time.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Survey {
-    /// The repository.
+    /// The status of the repository.
     pub repository: RepositoryStatus,
-    /// Its clusters.
+    /// The status of each cluster in the repository.
     pub clusters: Vec<ClusterStatus>,
-    /// The keys that were trusted: with others, other reports and manifests count.
+    /// The public keys in effect for this survey. They determine which reports and manifests are
+    /// trusted, so the survey cannot be reused with other keys.
     keys: Vec<String>,
     /// The clusters that are still listed, but have lost all their snapshots.
     #[serde(default)]
     emptied: BTreeSet<ClusterName>,
 }
 
-/// The settings of each repository that has clusters of its own. Those that agents of this
-/// configuration copy into would show the same ones again.
+/// Returns the settings of each repository to survey. Replicas that this configuration's agents
+/// copy to are excluded, because they contain the same clusters as the primary repository.
 #[must_use]
 pub fn repositories(settings: &Settings) -> Vec<Settings> {
     let config = &settings.config;
     let has_primary = !config.repository.url.is_empty();
-    let saves = has_primary && config.has_etcd();
-    let others = config.repositories.iter().filter(|one| one.has_files() || !(saves && one.copy));
-    let others = others.filter_map(|one| settings.at(&one.name).ok());
+    let takes_backups = has_primary && config.has_etcd();
+
+    let others = config
+        .repositories
+        .iter()
+        .filter(|other| other.has_files() || !(takes_backups && other.copy));
+    let others = others.filter_map(|other| settings.at(&other.name).ok());
     has_primary.then(|| settings.clone()).into_iter().chain(others).collect()
 }
 
-/// Reads all clusters of these repositories. One that does not answer does not hide the others.
-/// With `cached`, a recent survey of a large repository is used again.
+/// Reads the clusters of all `repositories`. A failure in one repository does not affect the
+/// others.
+///
+/// If `cached` is set, a recent survey of a large repository is reused.
 pub async fn survey(repositories: &[Settings], cached: bool, now: DateTime<Utc>) -> Vec<Survey> {
-    let all: Vec<_> = repositories.iter().map(|one| survey_one(one, cached, now)).collect();
-    stream::iter(all).buffered(AT_ONCE).collect().await
+    let surveys: Vec<_> =
+        repositories.iter().map(|settings| survey_repository(settings, cached, now)).collect();
+    stream::iter(surveys).buffered(MAX_CONCURRENT_SURVEYS).collect().await
 }
 
-async fn survey_one(settings: &Settings, cached: bool, now: DateTime<Utc>) -> Survey {
-    let Config { repository: own, drills, .. } = &settings.config;
-    let file = memory(settings);
-    let before = file.as_ref().and_then(|file| state::read_up_to(file, MAX_FILE).ok().flatten());
-    let mut survey: Survey = before.unwrap_or_default();
-    own.called().clone_into(&mut survey.repository.name);
-    survey.repository.files = own.has_files();
-    let keys: Vec<_> = own.public_key.iter().chain(&drills.public_keys).cloned().collect();
-    let recent = survey.repository.listed_at.is_some_and(|at| at <= now && now - at < CACHE_TIME);
-    if cached && recent && survey.clusters.len() >= CACHED_FROM && survey.keys == keys {
+async fn survey_repository(settings: &Settings, cached: bool, now: DateTime<Utc>) -> Survey {
+    let Config { repository, drills, .. } = &settings.config;
+    let file = cache_path(settings);
+    let cached_survey =
+        file.as_ref().and_then(|file| state::read_up_to(file, MAX_CACHE_BYTES).ok().flatten());
+    let mut survey: Survey = cached_survey.unwrap_or_default();
+    repository.called().clone_into(&mut survey.repository.name);
+    survey.repository.files = repository.has_files();
+
+    let keys: Vec<_> = repository.public_key.iter().chain(&drills.public_keys).cloned().collect();
+    let is_recent = survey
+        .repository
+        .listed_at
+        .is_some_and(|listed_at| listed_at <= now && now - listed_at < CACHE_TTL);
+    if cached && is_recent && survey.clusters.len() >= MIN_CLUSTERS_TO_CACHE && survey.keys == keys
+    {
         return survey;
     }
-    match read::all(settings, now).await {
-        Ok((found, notes)) => {
-            survey.replace_clusters(found, now);
+
+    match read::read_clusters(settings, now).await {
+        Ok((listed, notes)) => {
+            survey.replace_clusters(listed, now);
             survey.keys = keys;
             survey.repository.listed_at = Some(now);
             survey.repository.set_notices(notes);
@@ -98,88 +114,104 @@ async fn survey_one(settings: &Settings, cached: bool, now: DateTime<Utc>) -> Su
     survey
 }
 
-fn memory(settings: &Settings) -> Option<PathBuf> {
+/// Returns the path of the cached survey, or `None` if this host has no usable state directory.
+fn cache_path(settings: &Settings) -> Option<PathBuf> {
     Some(settings.state().ok()??.file("clusters.json"))
 }
 
 impl Survey {
     /// Stores the clusters of a new listing, and keeps those whose backups have disappeared.
-    fn replace_clusters(&mut self, mut found: Vec<ClusterStatus>, now: DateTime<Utc>) {
+    fn replace_clusters(&mut self, mut listed: Vec<ClusterStatus>, now: DateTime<Utc>) {
         let sizes: BTreeMap<_, _> =
-            found.iter().map(|new| (new.cluster.clone(), new.bytes)).collect();
+            listed.iter().map(|new| (new.cluster.clone(), new.bytes)).collect();
         let emptied = std::mem::take(&mut self.emptied);
 
         for old in std::mem::take(&mut self.clusters) {
             // A disappearance is reported at least once, however long ago the last survey was.
             let had_backups = if old.has(ProblemKind::Gone) {
-                now - old.seen_at <= REMEMBERED
+                now - old.seen_at <= GONE_CLUSTER_RETENTION
             } else {
                 old.bytes > 0 || emptied.contains(&old.cluster)
             };
             match sizes.get(&old.cluster) {
-                None if had_backups => found.push(vanished(old)),
+                None if had_backups => listed.push(gone_status(old)),
                 Some(0) if had_backups => self.emptied.extend([old.cluster]),
                 _ => {}
             }
         }
-        self.clusters = found;
+        self.clusters = listed;
     }
 }
 
-fn vanished(ClusterStatus { cluster, seen_at, .. }: ClusterStatus) -> ClusterStatus {
+/// Returns the status of a cluster whose backups have disappeared.
+fn gone_status(ClusterStatus { cluster, seen_at, .. }: ClusterStatus) -> ClusterStatus {
     let mut gone = ClusterStatus { cluster, seen_at, ..ClusterStatus::default() };
-    let at = seen_at.format("%Y-%m-%d %H:%M UTC");
+    let last_seen = seen_at.format("%Y-%m-%d %H:%M UTC");
     gone.add(
         ProblemKind::Gone,
-        format!("the cluster's backups have disappeared; they were last seen at {at}"),
+        format!("the cluster's backups have disappeared; they were last seen at {last_seen}"),
     );
     gone
 }
 
-/// How all clusters are at `now`, the worst first.
+/// Evaluates the backup health of all clusters at `now`, and sorts the worst first.
 #[must_use]
 pub fn report(surveys: &[Survey], config: &Config, now: DateTime<Utc>) -> ClustersReport {
     let mut report = ClustersReport { at: now, ..ClustersReport::default() };
     for Survey { repository, clusters, .. } in surveys {
         let watch = &config.watch;
-        let target = if repository.files { watch.files_target_age } else { watch.target_age };
-        for one in clusters {
-            let mut one = ClusterStatus { repository: repository.name.clone(), ..one.clone() };
-            judge(&mut one, target, config.drills.target_age, now);
-            report.clusters.push(one);
+        let target_age = if repository.files { watch.files_target_age } else { watch.target_age };
+        for status in clusters {
+            let mut status =
+                ClusterStatus { repository: repository.name.clone(), ..status.clone() };
+            evaluate_ages(&mut status, target_age, config.drills.target_age, now);
+            report.clusters.push(status);
         }
         report.repositories.push(repository.clone());
     }
-    report.clusters.sort_by_key(|one| {
-        let worst = one.problems.first().map(|problem| problem.kind);
-        (worst.is_none(), worst, Reverse(one.loss_seconds.unwrap_or(u64::MAX)))
+
+    report.clusters.sort_by_key(|status| {
+        let worst = status.problems.first().map(|problem| problem.kind);
+        (worst.is_none(), worst, Reverse(status.loss_seconds.unwrap_or(u64::MAX)))
     });
     report
 }
 
-/// Adds what depends on the time.
-fn judge(one: &mut ClusterStatus, target: Span, proof_target: Span, now: DateTime<Utc>) {
-    let age = |at| Some(Taken::imported(at, now).age(now)?.num_seconds().unsigned_abs());
-    one.target_age_seconds = target.0.as_secs();
-    one.age_seconds = age(one.taken_at);
-    let backups =
-        Backups { secondary: None, snapshot_at: one.taken_at, archived_until: one.archived_until };
-    one.loss_seconds = potential_data_loss([backups], now).map(|loss| loss.period.as_secs());
-    match one.age_seconds {
-        Some(age) if age <= one.target_age_seconds => {}
-        Some(_) => one.add(ProblemKind::Stale, format!("no snapshot in the last {target}")),
-        None => one.add(ProblemKind::Stale, "no usable snapshot with a known time"),
+/// Computes a cluster's snapshot age and potential data loss, and adds the problems that depend on
+/// the current time.
+fn evaluate_ages(
+    status: &mut ClusterStatus,
+    target_age: Span,
+    drill_target_age: Span,
+    now: DateTime<Utc>,
+) {
+    let age = |time| Some(Taken::imported(time, now).age(now)?.num_seconds().unsigned_abs());
+    status.target_age_seconds = target_age.0.as_secs();
+    status.age_seconds = age(status.taken_at);
+    let backups = Backups {
+        secondary: None,
+        snapshot_at: status.taken_at,
+        archived_until: status.archived_until,
+    };
+    status.loss_seconds = potential_data_loss([backups], now).map(|loss| loss.period.as_secs());
+
+    match status.age_seconds {
+        Some(age) if age <= status.target_age_seconds => {}
+        Some(_) => status.add(ProblemKind::Stale, format!("no snapshot in the last {target_age}")),
+        None => status.add(ProblemKind::Stale, "no usable snapshot with a known time"),
     }
-    if age(one.proven_at).is_none_or(|age| age > proof_target.0.as_secs()) {
-        if !one.has(ProblemKind::Unproven) {
-            one.add(
+
+    if age(status.proven_at).is_none_or(|age| age > drill_target_age.0.as_secs()) {
+        if !status.has(ProblemKind::Unproven) {
+            status.add(
                 ProblemKind::Unproven,
-                format!("no successful drill in the last {proof_target}"),
+                format!("no successful drill in the last {drill_target_age}"),
             );
         }
     } else {
-        // Why the last drill was not carried out matters once the proof before it is too old.
-        one.problems.retain(|problem| problem.kind != ProblemKind::Unproven);
+        // A drill that could not be completed is only a problem once the last successful drill is
+        // too old.
+        status.problems.retain(|problem| problem.kind != ProblemKind::Unproven);
     }
 }
 
@@ -191,14 +223,15 @@ mod tests {
         DateTime::UNIX_EPOCH + TimeDelta::hours(number)
     }
 
-    fn cluster(name: &str, taken: Option<i64>, proven: i64) -> ClusterStatus {
-        let (taken_at, proven_at) = (taken.map(hour), Some(hour(proven)));
+    fn cluster(name: &str, taken_hour: Option<i64>, drilled_hour: i64) -> ClusterStatus {
+        let taken_at = taken_hour.map(hour);
+        let proven_at = Some(hour(drilled_hour));
         let cluster = name.parse().unwrap();
         ClusterStatus { cluster, taken_at, proven_at, bytes: 1, ..ClusterStatus::default() }
     }
 
     #[test]
-    fn the_worst_comes_first_and_archived_changes_lessen_the_loss() {
+    fn report_sorts_worst_first_and_counts_archived_changes() {
         let clusters = vec![
             cluster("good", Some(99), 53),
             cluster("unproven", Some(99), 51),
@@ -207,11 +240,13 @@ mod tests {
             ClusterStatus { archived_until: Some(hour(99)), ..cluster("empty", None, 99) },
         ];
         let survey = Survey { clusters, ..Survey::default() };
+
         let report = report(&[survey], &Config::default(), hour(100));
-        let rows = report.clusters.iter().map(|one| {
-            let worst = one.problems.first().map_or("", |problem| problem.kind.name());
-            (one.cluster.as_str(), worst, one.loss_seconds.map(|loss| loss / 3600))
+        let rows = report.clusters.iter().map(|status| {
+            let worst = status.problems.first().map_or("", |problem| problem.kind.name());
+            (status.cluster.as_str(), worst, status.loss_seconds.map(|loss| loss / 3600))
         });
+
         let expected = [
             ("empty", "stale", None),
             ("old", "stale", Some(10)),

@@ -1,10 +1,12 @@
-//! Copies snapshots into another repository, byte by byte: nothing is decrypted.
+//! Copies snapshots to another repository byte for byte, without decrypting them.
 //!
 //! ```text
-//! survey (both repositories) ─▶ rows (pure) ─▶ record, ledger ─▶ snapshots, newest first ─▶ holds
+//! survey both repositories ─▶ select (pure) ─▶ copy record, deletion log
+//!     ─▶ snapshots, newest first ─▶ holds
 //! ```
-//! What protects is copied, what deletes is not: each repository prunes by its own rules. A run
-//! that is killed leaves whole snapshots, and the next one goes on with what is missing.
+//!
+//! Holds are copied, but deletions are not: each repository is pruned by its own rules. An
+//! interrupted run leaves only complete snapshots, and the next run copies the rest.
 
 mod changes;
 mod files;
@@ -30,68 +32,68 @@ use crate::Clock;
 pub use crate::Error;
 use crate::archive::{copy_hold, is_of_archive};
 
-/// What is copied, and from where to where.
+/// The parameters of a copy between two repositories.
 pub struct CopyRequest<'a> {
-    /// Where the snapshots are.
+    /// The source repository.
     pub from: &'a Repository,
-    /// Where they are copied to. Its key signs that these are copies, for readers with a public
-    /// key.
+    /// The destination repository. Its signing key signs the record that authorizes the copies, for
+    /// hosts that verify signatures.
     pub to: &'a Repository,
-    /// The cluster.
+    /// The name of the cluster.
     pub cluster: &'a ClusterName,
-    /// Which of its snapshots.
+    /// The snapshots to copy.
     pub wanted: Wanted,
 }
 
-/// What a run works with.
+/// The clock, progress reporter and flow control for a copy.
 pub struct Attendants<'a> {
-    /// Asks for the time.
+    /// The source of the current time.
     pub clock: &'a Clock,
-    /// Hears how far it is.
+    /// The receiver of progress updates.
     pub progress: &'a dyn Progress,
-    /// Is waited for before each part of an image.
+    /// A callback that is awaited before each part of the snapshot data is transferred.
     pub turn: &'a Turn,
-    /// Whether to go on with the next snapshot.
+    /// A callback that is called before each snapshot. The copy stops if it returns `false`.
     pub goes_on: &'a (dyn Fn() -> bool + Send + Sync),
 }
 
-/// What was copied, and why not all.
+/// The result of a copy, which may be incomplete.
 #[derive(Debug)]
 pub struct Copied {
-    /// What became of each snapshot.
+    /// The outcome for each snapshot.
     pub report: CopyReport,
-    /// What ended the run early.
+    /// The error that ended the copy early, if any.
     pub failure: Option<Error>,
 }
 
 impl CopyRequest<'_> {
-    /// What would be copied. Nothing is written.
+    /// Reports what would be copied, without writing anything.
     ///
     /// # Errors
-    /// As [`Survey::take`].
+    /// Returns the errors of [`Survey::take`].
     pub async fn plan(&self, now: DateTime<Utc>) -> Result<CopyReport, Error> {
         let survey = Survey::take(self.from, self.to, self.cluster, None).await?;
-        Ok(self.report(&survey, survey.rows(&self.wanted, now), Vec::new(), true))
+        Ok(self.build_report(&survey, survey.rows(&self.wanted, now), Vec::new(), true))
     }
 
-    /// Copies what `survey` shows as missing, the newest first. What is damaged where it is, is not
-    /// copied, and the others are.
-    pub async fn run(&self, survey: &Survey, attendants: &Attendants<'_>) -> Copied {
-        let mut rows = survey.rows(&self.wanted, (attendants.clock)());
-        let mut run = Copying { request: self, warnings: Vec::new() };
-        let mut failure = run.all(survey, &mut rows, attendants).await.err();
+    /// Copies the snapshots that `survey` shows as missing, newest first. Snapshots that are
+    /// corrupt in the source are skipped.
+    pub async fn run(&self, survey: &Survey, context: &Attendants<'_>) -> Copied {
+        let mut rows = survey.rows(&self.wanted, (context.clock)());
+        let mut run = CopyRun { request: self, warnings: Vec::new() };
+        let mut failure = run.copy_snapshots(survey, &mut rows, context).await.err();
         if failure.is_none() {
-            failure = run.holds(survey, &rows, (attendants.clock)()).await.err();
+            failure = run.copy_holds(survey, &rows, (context.clock)()).await.err();
         }
-        let warnings = run.warnings;
-        Copied { report: self.report(survey, rows, warnings, false), failure }
+
+        Copied { report: self.build_report(survey, rows, run.warnings, false), failure }
     }
 
-    fn target(&self, error: RepositoryError) -> Error {
-        Error::target(self.to, error)
+    fn target_error(&self, error: RepositoryError) -> Error {
+        Error::copy_target(self.to, error)
     }
 
-    fn report(
+    fn build_report(
         &self,
         survey: &Survey,
         snapshots: Vec<CopiedSnapshot>,
@@ -99,9 +101,11 @@ impl CopyRequest<'_> {
         dry_run: bool,
     ) -> CopyReport {
         let unusable = survey.unusable().iter();
-        warnings.extend(unusable.map(|one| {
-            NoticeKind::ManifestUnusable.with(format!("skipped {}: {}", one.key, one.reason))
+        warnings.extend(unusable.map(|manifest| {
+            NoticeKind::ManifestUnusable
+                .with(format!("skipped {}: {}", manifest.key, manifest.reason))
         }));
+
         let mut totals = CopyTotals { there: survey.there(), ..CopyTotals::default() };
         for row in &snapshots {
             let count = match row.outcome {
@@ -117,6 +121,7 @@ impl CopyRequest<'_> {
                 totals.copied_bytes = totals.copied_bytes.saturating_add(row.stored_size);
             }
         }
+
         CopyReport {
             from: self.from.location().to_string(),
             to: self.to.location().to_string(),
@@ -132,120 +137,134 @@ impl CopyRequest<'_> {
     }
 }
 
-/// One run.
-struct Copying<'a> {
+/// A copy in progress, with the warnings collected so far.
+struct CopyRun<'a> {
     request: &'a CopyRequest<'a>,
     warnings: Vec<Notice>,
 }
 
-impl Copying<'_> {
-    async fn all(
+impl CopyRun<'_> {
+    /// Copies the snapshots in `rows`, and records each outcome in its row.
+    async fn copy_snapshots(
         &mut self,
         survey: &Survey,
         rows: &mut [CopiedSnapshot],
-        attendants: &Attendants<'_>,
+        context: &Attendants<'_>,
     ) -> Result<(), Error> {
-        self.record(survey, (attendants.clock)()).await?;
+        self.record_origins(survey, (context.clock)()).await?;
+
         let missing = rows.iter().filter(|row| row.outcome == CopyOutcome::Missing);
-        let coming: Vec<SnapshotId> = missing.map(|row| row.id).collect();
-        if !coming.is_empty() {
-            self.explain(survey, &coming, (attendants.clock)()).await?;
+        let missing_ids: Vec<SnapshotId> = missing.map(|row| row.id).collect();
+        if !missing_ids.is_empty() {
+            self.log_chain_gaps(survey, &missing_ids, (context.clock)()).await?;
         }
-        // One that is named and there is looked at, too: its image may be damaged.
-        let due = |outcome| matches!(outcome, CopyOutcome::Missing | CopyOutcome::There);
-        if !rows.iter().any(|row| due(row.outcome)) {
+
+        // A snapshot selected by name is checked even if the destination has it, because its data
+        // may be corrupt.
+        let needs_transfer = |outcome| matches!(outcome, CopyOutcome::Missing | CopyOutcome::There);
+        if !rows.iter().any(|row| needs_transfer(row.outcome)) {
             return Ok(());
         }
-        let bytes = rows.iter().filter(|row| due(row.outcome)).map(|row| row.stored_size);
-        attendants.progress.begin("copying", Some(bytes.sum()));
-        let mut done = Ok(());
-        for row in rows.iter_mut().filter(|row| due(row.outcome)) {
-            if !(attendants.goes_on)() {
+
+        let bytes =
+            rows.iter().filter(|row| needs_transfer(row.outcome)).map(|row| row.stored_size);
+        context.progress.begin("copying", Some(bytes.sum()));
+        let mut result = Ok(());
+        for row in rows.iter_mut().filter(|row| needs_transfer(row.outcome)) {
+            if !(context.goes_on)() {
                 break;
             }
-            match self.one(row, attendants).await {
+            match self.copy_snapshot(row, context).await {
                 Ok((outcome, reason)) => (row.outcome, row.reason) = (outcome, reason),
                 Err(error) => {
-                    done = Err(error);
+                    result = Err(error);
                     break;
                 }
             }
         }
-        attendants.progress.end();
-        done
+        context.progress.end();
+        result
     }
 
-    /// Notes in the ledger why there are gaps between the copies.
-    async fn explain(
+    /// Adds entries to the destination's deletion log for snapshots that will not be copied, so
+    /// that audits accept the gaps in the manifest chain.
+    async fn log_chain_gaps(
         &mut self,
         survey: &Survey,
-        coming: &[SnapshotId],
+        missing_ids: &[SnapshotId],
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
         let CopyRequest { from, to, cluster, .. } = self.request;
         let ledger = from.ledger(cluster).await.map_err(Error::CopySource)?;
         let origin = Origin { inventory: survey.inventory(), ledger: &ledger };
-        let here = survey.ids_there();
-        let explained = to.explain_gaps(cluster, origin, (&here, coming), now).await;
-        if !explained.map_err(|error| self.target(error))? {
-            let why = if to.deletes_unsigned() {
+        let in_target = survey.ids_there();
+        let is_logged = to.explain_gaps(cluster, origin, (&in_target, missing_ids), now).await;
+        if !is_logged.map_err(|error| self.target_error(error))? {
+            let problem = if to.deletes_unsigned() {
                 "is not signed (pass --signing-key)"
             } else {
                 "cannot be written"
             };
             self.warnings.push(NoticeKind::CopyDeletionLogIncomplete.with(format!(
-                "the destination's deletion log {why}, so audits of the destination will report \
-                 the snapshots that were not copied as missing"
+                "the destination's deletion log {problem}, so audits of the destination will \
+                 report the snapshots that were not copied as missing"
             )));
         }
         Ok(())
     }
 
-    async fn one(
+    /// Copies one snapshot. Returns the outcome and, if the snapshot was rejected, the reason.
+    async fn copy_snapshot(
         &mut self,
         row: &CopiedSnapshot,
-        attendants: &Attendants<'_>,
+        context: &Attendants<'_>,
     ) -> Result<(CopyOutcome, Option<String>), Error> {
         let id = &row.id;
         let CopyRequest { from, to, cluster, .. } = self.request;
         let original = match from.original(cluster, id).await {
             Err(RepositoryError::UnknownSnapshot { .. }) => return Ok((CopyOutcome::Gone, None)),
-            Err(error) => return refused(error),
+            Err(error) => return classify_source_error(error),
             Ok(original) => original,
         };
-        match to.receive(from, &original, attendants.turn, attendants.progress).await {
+
+        match to.receive(from, &original, context.turn, context.progress).await {
             Ok(0) if row.outcome == CopyOutcome::There => Ok((CopyOutcome::There, None)),
             Ok(_) => Ok((CopyOutcome::Copied, None)),
-            Err(TransferError::Target(error)) => Err(self.target(error)),
-            // Pruned meanwhile: the manifest goes first.
+            Err(TransferError::Target(error)) => Err(self.target_error(error)),
+            // The snapshot was pruned during the copy if its manifest is gone too, because a prune
+            // deletes the manifest first.
             Err(TransferError::Source(RepositoryError::ImageMissing { .. }))
                 if !from.has_manifest(cluster, id).await.map_err(Error::CopySource)? =>
             {
                 Ok((CopyOutcome::Gone, None))
             }
-            Err(TransferError::Source(error)) => refused(error),
+            Err(TransferError::Source(error)) => classify_source_error(error),
         }
     }
 
-    /// Records that manifests were written into other repositories and copied here on purpose: also
-    /// of those that are here, whose record may have no signature yet.
-    async fn record(&mut self, survey: &Survey, now: DateTime<Utc>) -> Result<(), Error> {
+    /// Writes a copy record for each repository that the snapshots originate from, to show that
+    /// they were copied deliberately.
+    ///
+    /// This includes snapshots that the destination already has, because their record may not be
+    /// signed yet.
+    async fn record_origins(&mut self, survey: &Survey, now: DateTime<Utc>) -> Result<(), Error> {
         let CopyRequest { to, cluster, .. } = self.request;
-        let mut unsigned = false;
-        for home in survey.homes().into_iter().filter(|home| *home != to.id()) {
+        let mut has_unsigned_record = false;
+        for origin_id in survey.homes().into_iter().filter(|origin_id| *origin_id != to.id()) {
             let record = CopyRecord {
-                copy_of: home.to_owned(),
+                copy_of: origin_id.to_owned(),
                 repository_id: to.id().to_owned(),
                 cluster: (*cluster).clone(),
                 written_at: now,
             };
-            let signed = to.record_copy(&record, to.signer()).await;
-            unsigned |= !signed.map_err(|error| self.target(error))?;
+            let is_signed = to.record_copy(&record, to.signer()).await;
+            has_unsigned_record |= !is_signed.map_err(|error| self.target_error(error))?;
         }
-        if unsigned && to.checks_signatures() {
+
+        if has_unsigned_record && to.checks_signatures() {
             return Err(Error::UnsignedCopy { location: to.location().to_string() });
         }
-        if unsigned && !survey.inventory().objects.signatures.is_empty() {
+        if has_unsigned_record && !survey.inventory().objects.signatures.is_empty() {
             self.warnings.push(NoticeKind::CopyUnsigned.with(format!(
                 "the snapshots are signed, but the record of their copy to {} is not. Hosts that \
                  verify signatures will therefore reject the copies. Run this command once with \
@@ -256,59 +275,65 @@ impl Copying<'_> {
         Ok(())
     }
 
-    /// Holds what is held where it comes from. Nothing is released.
-    async fn holds(
+    /// Copies the source's holds on the snapshots that the destination has. A hold that was
+    /// released in the source stays in the destination.
+    async fn copy_holds(
         &self,
         survey: &Survey,
         rows: &[CopiedSnapshot],
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
         let CopyRequest { from, to, cluster, .. } = self.request;
-        let mut there = survey.ids_there();
-        there
-            .extend(rows.iter().filter(|row| row.outcome == CopyOutcome::Copied).map(|row| row.id));
-        let held = from.holds(cluster, now).await.map_err(Error::CopySource)?;
-        for (_, state) in held.into_iter().filter(|(id, _)| there.contains(id)) {
-            let HoldState::Holds(held) = state else { continue };
-            let copied = copy_hold(to, cluster, held, now).await;
-            copied.map_err(|error| self.target(error))?;
+        let mut in_target = survey.ids_there();
+        let copied_rows = rows.iter().filter(|row| row.outcome == CopyOutcome::Copied);
+        in_target.extend(copied_rows.map(|row| row.id));
+
+        let holds = from.holds(cluster, now).await.map_err(Error::CopySource)?;
+        for (_, state) in holds.into_iter().filter(|(id, _)| in_target.contains(id)) {
+            let HoldState::Holds(hold) = state else { continue };
+            let copied = copy_hold(to, cluster, hold, now).await;
+            copied.map_err(|error| self.target_error(error))?;
         }
-        for (old, new) in survey.replaced().filter(|(_, new)| there.contains(new)) {
-            self.hold_instead(old, new, now).await.map_err(|error| self.target(error))?;
+
+        for (old, new) in survey.replaced().filter(|(_, new)| in_target.contains(new)) {
+            self.move_hold(old, new, now).await.map_err(|error| self.target_error(error))?;
         }
         Ok(())
     }
 
-    /// What the archive holds is the one that has taken the place of another. What people hold
-    /// stays, too: nobody but they may end that.
-    async fn hold_instead(
+    /// Copies the destination's hold on `old` to the replacement snapshot `new`.
+    ///
+    /// If the change archive owns the hold, the hold on `old` is released. A user's hold stays,
+    /// because only the user may release it.
+    async fn move_hold(
         &self,
         old: SnapshotId,
         new: SnapshotId,
         now: DateTime<Utc>,
     ) -> Result<(), RepositoryError> {
         let CopyRequest { to, cluster, .. } = self.request;
-        if let Some(HoldState::Holds(held)) = to.hold_of(cluster, &old, now).await? {
-            let of_archive = is_of_archive(&held);
-            copy_hold(to, cluster, Hold { snapshot: new, ..held }, now).await?;
-            if of_archive {
+        if let Some(HoldState::Holds(hold)) = to.hold_of(cluster, &old, now).await? {
+            let is_archive_hold = is_of_archive(&hold);
+            copy_hold(to, cluster, Hold { snapshot: new, ..hold }, now).await?;
+            if is_archive_hold {
                 to.release(cluster, &old).await?;
             }
         }
         Ok(())
     }
 
-    fn target(&self, error: RepositoryError) -> Error {
-        self.request.target(error)
+    fn target_error(&self, error: RepositoryError) -> Error {
+        self.request.target_error(error)
     }
 }
 
-/// What an error of the source says of one snapshot. A store that fails is no fault of it.
-fn refused(error: RepositoryError) -> Result<(CopyOutcome, Option<String>), Error> {
+/// Converts a source error that affects only one snapshot into an outcome and a reason. A storage
+/// backend failure is returned as an error.
+fn classify_source_error(error: RepositoryError) -> Result<(CopyOutcome, Option<String>), Error> {
     match error.store_fault() {
         Some(StoreFault::Archived) | None => {
-            let damaged = error.diagnosis().code == ExitCode::Damaged;
-            let outcome = if damaged { CopyOutcome::Damaged } else { CopyOutcome::Refused };
+            let is_damaged = error.diagnosis().code == ExitCode::Damaged;
+            let outcome = if is_damaged { CopyOutcome::Damaged } else { CopyOutcome::Refused };
             Ok((outcome, Some(error.to_string())))
         }
         Some(_) => Err(Error::CopySource(error)),

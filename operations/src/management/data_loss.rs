@@ -10,9 +10,9 @@ use etcdr_repository::Taken;
 pub struct Backups<'a> {
     /// The name of the repository, if it is a secondary one.
     pub secondary: Option<&'a str>,
-    /// The time of its newest restorable snapshot.
+    /// The time of the repository's newest restorable snapshot.
     pub snapshot_at: Option<DateTime<Utc>>,
-    /// The time up to which its change archive is complete.
+    /// The time up to which the repository's change archive is complete.
     pub archived_until: Option<DateTime<Utc>>,
 }
 
@@ -21,24 +21,27 @@ pub struct Backups<'a> {
 pub struct DataLoss<'a> {
     /// The time of the newest recovery point.
     pub since: DateTime<Utc>,
-    /// The time from then until now.
+    /// The time elapsed since the newest recovery point.
     pub period: Duration,
     /// The secondary repository that has this recovery point, if the primary one does not.
     pub secondary: Option<&'a str>,
 }
 
-/// Returns the loss after a restore from the best repository; the first of them wins a tie.
+/// Returns the data loss after a restore from the repository with the newest recovery point. In a
+/// tie, the first repository is used.
 ///
-/// `None` means that nothing of a known age can be restored. Archived changes count only with a
-/// snapshot to apply them to, and a time in the future does not count, because a clock was wrong.
+/// Returns `None` if no backup of known age can be restored. Archived changes are considered only
+/// if there is a snapshot to apply them to. A time in the future indicates a wrong clock and is
+/// ignored.
 pub fn potential_data_loss<'a>(
     repositories: impl IntoIterator<Item = Backups<'a>>,
     now: DateTime<Utc>,
 ) -> Option<DataLoss<'a>> {
-    let plausible = |time| Taken::imported(time, now).time();
+    let plausible_time = |time| Taken::imported(time, now).time();
     let losses = repositories.into_iter().filter_map(|backups| {
         backups.snapshot_at?;
-        let since = plausible(backups.snapshot_at).max(plausible(backups.archived_until))?;
+        let since =
+            plausible_time(backups.snapshot_at).max(plausible_time(backups.archived_until))?;
         let period = (now - since).to_std().unwrap_or_default();
         Some(DataLoss { since, period, secondary: backups.secondary })
     });
@@ -55,7 +58,8 @@ mod tests {
     fn the_loss_is_the_age_of_the_newest_usable_recovery_point() {
         let now = DateTime::from_timestamp(1_000_000, 0).unwrap();
         let ago = |seconds: Option<i64>| seconds.map(|seconds| now - TimeDelta::seconds(seconds));
-        // The ages of the snapshot and of the archive in the primary and the secondary repository.
+        // Each case has the snapshot age and archive age in the primary repository, the same two
+        // ages in the secondary repository, and the expected loss.
         let cases = [
             ((None, None), (None, None), None),
             ((Some(60), None), (None, None), Some((60, None))),
@@ -75,9 +79,9 @@ mod tests {
                 snapshot_at: ago(snapshot),
                 archived_until: ago(archive),
             };
-            let all = [backups(None, primary), backups(Some("second"), second)];
+            let repositories = [backups(None, primary), backups(Some("second"), second)];
 
-            let loss = potential_data_loss(all, now);
+            let loss = potential_data_loss(repositories, now);
             let actual = loss.map(|loss| (loss.period.as_secs(), loss.secondary));
             assert_eq!(actual, expected, "{primary:?} {second:?}");
         }

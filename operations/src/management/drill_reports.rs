@@ -1,5 +1,4 @@
-//! Reports of drills: kept in the repository by whoever ran a drill, and read by everybody who
-//! shows what was proven.
+//! Stores drill reports in the repository, and reads them back for commands and status pages.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, PublicKey, Repository, newest};
@@ -9,55 +8,62 @@ use futures_util::{StreamExt as _, stream};
 
 use crate::Error;
 use crate::management::notify;
-use crate::management::reports::{self, Distrust, KeptReport, Origin};
+use crate::management::reports::{self, PersistedReport, ReportOrigin, ReportReadError};
 use crate::setup::settings::Settings;
 
-/// Drills that a page or a list shows.
+/// The maximum number of drill reports shown on a page or in a list.
 pub const MOST: usize = 60;
-/// Reports that are read to find the newest one that is believed.
-const FEW: usize = 5;
-/// Reports that are read at once.
-const AT_ONCE: usize = 4;
-/// Reports that are named when their date alone speaks against them.
-const MAX_AHEAD: usize = 10;
-/// Bytes of the texts that stand in lists.
-const MAX_TEXT: usize = 4 << 10;
-/// Longest time that a step can have taken, in seconds: a year.
-const MAX_SECONDS: f64 = 366.0 * 86_400.0;
+/// The maximum number of reports that are read to find the last verdict sent to the webhook.
+const MAX_NOTIFICATION_LOOKBACK: usize = 5;
+/// The maximum number of reports that are read concurrently.
+const MAX_CONCURRENT_READS: usize = 4;
+/// The maximum number of reports that are listed as doubtful because their ID is in the future.
+const MAX_FUTURE_REPORTS: usize = 10;
+/// The maximum combined size of a report's summary, tool version and author, which appear in lists.
+const MAX_SUMMARY_BYTES: usize = 4 << 10;
+/// The maximum plausible duration of a drill step: one year.
+const MAX_STEP_SECONDS: f64 = 366.0 * 86_400.0;
+/// The reason for rejecting a report that is dated in the future.
+const DATED_IN_FUTURE: &str =
+    "the report is dated in the future: either a clock was wrong, or the report is forged";
 
-/// A drill that has a report, and when that was written by the store's clock.
+/// The ID of a drill and the time at which its report was written, by the storage backend's clock.
 pub type ListedDrill = (DrillId, DateTime<Utc>);
 
-/// What drills proved, as far as their reports are believed.
+/// The stored drill reports of a cluster.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct KeptDrills {
-    /// The report of the newest drill.
+    /// The newest valid report, if there is one.
     pub newest: Option<DrillReport>,
-    /// All that were read, in a few words each: reports may be long.
+    /// A summary of each report that was read. Full reports can be large, so they are not retained.
     pub history: DrillHistory,
 }
 
-impl KeptReport for DrillReport {
+impl PersistedReport for DrillReport {
     type Name = DrillId;
 
-    fn origin(&self) -> Origin<'_, DrillId> {
-        Origin { name: self.drill, cluster: &self.cluster, repository_id: &self.repository_id }
+    fn origin(&self) -> ReportOrigin<'_, DrillId> {
+        ReportOrigin {
+            name: self.drill,
+            cluster: &self.cluster,
+            repository_id: &self.repository_id,
+        }
     }
 }
 
-/// The end of a drill.
+/// The result of [`conclude`].
 #[derive(Debug)]
 pub struct Concluded {
-    /// The report, as it was to be kept.
+    /// The final report, even if it could not be stored.
     pub report: DrillReport,
-    /// What went wrong after the drill: its verdict stands all the same.
+    /// Failures to notify the webhook or to read or store reports. They do not affect the verdict.
     pub warnings: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
 }
 
-/// Ends a drill: tells the webhook what is to be told, signs the report, and keeps it where
-/// everybody finds it.
+/// Finishes a drill: notifies the webhook if necessary, then signs the report and stores it in the
+/// repository.
 pub async fn conclude(
     settings: &Settings,
     repository: &Repository,
@@ -65,148 +71,173 @@ pub async fn conclude(
     random: &(dyn Fn() -> u32 + Send + Sync),
 ) -> Concluded {
     let mut warnings = Vec::new();
-    let told = told(settings, repository, &report).await.unwrap_or_else(|error| {
+    let last_notified = read_last_notified(settings, repository, &report).await;
+    let last_notified = last_notified.unwrap_or_else(|error| {
         warnings.push(
             NoticeKind::DrillHistoryUnreadable
                 .with(format!("cannot read earlier drill reports: {error}")),
         );
         None
     });
-    report.notified = notify::tell(settings, &report, told, random).await.unwrap_or_else(|error| {
+
+    let notified = notify::send_verdict(settings, &report, last_notified, random).await;
+    report.notified = notified.unwrap_or_else(|error| {
         warnings.push(
             NoticeKind::DrillWebhookFailed.with(format!("cannot notify the webhook: {error}")),
         );
-        told
+        last_notified
     });
-    let kept = async {
+
+    let store_report = async {
         let key = settings.drill_signing_key()?;
         Ok::<_, Error>(reports::write(repository, report.clone(), key.as_ref()).await?)
     };
-    if let Err(error) = kept.await {
+    if let Err(error) = store_report.await {
         warnings.push(
             NoticeKind::DrillReportNotStored
                 .with(format!("cannot save the drill report to the repository: {error}")),
         );
     }
+
     Concluded { report, warnings: Vec::new(), notices: Vec::new() }.with_notices(warnings)
 }
 
-/// What the webhook was told last, as the newest report says that is to be believed.
-async fn told(
+/// Returns the last verdict that was sent to the webhook, according to the newest valid report.
+async fn read_last_notified(
     settings: &Settings,
     repository: &Repository,
     report: &DrillReport,
 ) -> Result<Option<DrillVerdict>, Error> {
-    let before = of_cluster(settings, repository, &report.cluster, FEW, report.ended_at).await?;
-    Ok(before.newest.and_then(|before| before.notified))
+    let cluster = &report.cluster;
+    let now = report.ended_at;
+    let earlier = of_cluster(settings, repository, cluster, MAX_NOTIFICATION_LOOKBACK, now).await?;
+    Ok(earlier.newest.and_then(|previous| previous.notified))
 }
 
-/// Reads the newest `most` reports of a cluster's drills, as the configuration trusts them.
+/// Reads a cluster's newest `max_reports` drill reports, and verifies them with the configured
+/// public keys.
 ///
 /// # Errors
-/// What the store says, and that of a public key that cannot be read.
+/// Fails if the storage backend fails or a public key cannot be read.
 pub async fn of_cluster(
     settings: &Settings,
     repository: &Repository,
     cluster: &ClusterName,
-    most: usize,
+    max_reports: usize,
     now: DateTime<Utc>,
 ) -> Result<KeptDrills, Error> {
     let keys = settings.drill_public_keys()?;
     let listed = repository.reports(cluster).await?;
-    Ok(read(repository, cluster, &listed, &keys, most, now).await?)
+    Ok(read(repository, cluster, &listed, &keys, max_reports, now).await?)
 }
 
-/// Reads the newest `most` of the drills that are listed, the newest first. `others` may vouch for
-/// a report besides the repository's own public key. What is not to be believed is named, and gives
-/// way to the one before it.
+/// Reads the reports of the newest `max_reports` drills in `listed`, which must be sorted newest
+/// first.
+///
+/// Signatures are checked against the repository's public key and `extra_keys`. An invalid report
+/// is skipped and listed as doubtful.
 ///
 /// # Errors
-/// What the store says.
+/// Fails if the storage backend fails.
 pub async fn read(
     repository: &Repository,
     cluster: &ClusterName,
     listed: &[ListedDrill],
-    others: &[PublicKey],
-    most: usize,
+    extra_keys: &[PublicKey],
+    max_reports: usize,
     now: DateTime<Utc>,
 ) -> Result<KeptDrills, RepositoryError> {
-    // Unread: however many there are, they must not take the place of the newest true one.
-    let ahead = |(drill, _): &&ListedDrill| drill.time() > later(now, newest::SKEW);
-    let (dated_ahead, mut rest): (Vec<&ListedDrill>, Vec<_>) = listed.iter().partition(ahead);
-    let distrust =
+    // Reports with an ID in the future are not read, so they cannot displace the newest genuine
+    // report, however many there are.
+    let is_in_future = |(drill, _): &&ListedDrill| drill.time() > add_skew(now, newest::SKEW);
+    let (future_drills, mut past_drills): (Vec<&ListedDrill>, Vec<_>) =
+        listed.iter().partition(is_in_future);
+
+    let doubtful =
         |drill: DrillId, reason: &str| DoubtfulReport { drill, reason: reason.to_owned() };
     let history = DrillHistory {
         cluster: cluster.clone(),
         drills: Vec::new(),
-        doubtful: dated_ahead.iter().take(MAX_AHEAD).map(|one| distrust(one.0, AHEAD)).collect(),
-        earlier: rest.len().saturating_sub(most) as u64,
+        doubtful: future_drills
+            .iter()
+            .take(MAX_FUTURE_REPORTS)
+            .map(|(drill, _)| doubtful(*drill, DATED_IN_FUTURE))
+            .collect(),
+        earlier: past_drills.len().saturating_sub(max_reports) as u64,
     };
-    let mut found = KeptDrills { newest: None, history };
-    rest.truncate(most);
-    let one = |(drill, stored_at): &ListedDrill| {
-        read_one(repository, cluster, (*drill, *stored_at), others, now)
+
+    let mut stored = KeptDrills { newest: None, history };
+    past_drills.truncate(max_reports);
+    let read_listed = |(drill, stored_at): &ListedDrill| {
+        read_report(repository, cluster, (*drill, *stored_at), extra_keys, now)
     };
-    let reads: Vec<_> = rest.into_iter().map(one).collect();
-    let mut reads = stream::iter(reads).buffered(AT_ONCE);
-    while let Some((drill, read)) = reads.next().await {
-        match read {
+    let reads: Vec<_> = past_drills.into_iter().map(read_listed).collect();
+    let mut reads = stream::iter(reads).buffered(MAX_CONCURRENT_READS);
+
+    while let Some((drill, result)) = reads.next().await {
+        match result {
             Ok(None) => {}
             Ok(Some(report)) => {
-                found.history.drills.push(report.summarised());
-                found.newest.get_or_insert(report);
+                stored.history.drills.push(report.summarised());
+                stored.newest.get_or_insert(report);
             }
-            Err(Distrust::Store(error)) => return Err(error),
-            Err(other) => found.history.doubtful.push(distrust(drill, &other.to_string())),
+            Err(ReportReadError::Store(error)) => return Err(error),
+            Err(error) => stored.history.doubtful.push(doubtful(drill, &error.to_string())),
         }
     }
-    Ok(found)
+    Ok(stored)
 }
 
-async fn read_one(
+/// Reads the report of one drill, and rejects it if its contents are implausible.
+async fn read_report(
     repository: &Repository,
     cluster: &ClusterName,
     (drill, stored_at): ListedDrill,
-    others: &[PublicKey],
+    extra_keys: &[PublicKey],
     now: DateTime<Utc>,
-) -> (DrillId, Result<Option<DrillReport>, Distrust>) {
-    let read = reports::read::<DrillReport>(repository, cluster, drill, others).await;
-    let read = read.and_then(|report| {
-        let wrong = report.as_ref().and_then(|report| implausible(report, stored_at, now));
-        wrong.map_or(Ok(report), |reason| Err(Distrust::Damaged(reason.to_owned())))
+) -> (DrillId, Result<Option<DrillReport>, ReportReadError>) {
+    let result = reports::read::<DrillReport>(repository, cluster, drill, extra_keys).await;
+    let result = result.and_then(|report| {
+        match report.as_ref().and_then(|report| reason_if_implausible(report, stored_at, now)) {
+            Some(reason) => Err(ReportReadError::Damaged(reason.to_owned())),
+            None => Ok(report),
+        }
     });
-    (drill, read)
+    (drill, result)
 }
 
-const AHEAD: &str =
-    "the report is dated in the future: either a clock was wrong, or the report is forged";
-
-/// Why what a report says cannot be: such a one would count as the newest proof for as long as its
-/// date is ahead, or spoil each chart that it is in.
-fn implausible(
+/// Returns the reason why a report is implausible, if it is.
+///
+/// A report dated in the future would appear as the newest drill until that date, and an extreme
+/// duration would distort every chart that includes it.
+fn reason_if_implausible(
     report: &DrillReport,
     stored_at: DateTime<Utc>,
     now: DateTime<Utc>,
 ) -> Option<&'static str> {
-    let latest = later(now, newest::SKEW).min(later(stored_at, newest::STORE_SKEW));
-    if report.started_at.max(report.ended_at).max(report.drill.time()) > latest {
-        return Some(AHEAD);
+    let latest_plausible = add_skew(now, newest::SKEW).min(add_skew(stored_at, newest::STORE_SKEW));
+    if report.started_at.max(report.ended_at).max(report.drill.time()) > latest_plausible {
+        return Some(DATED_IN_FUTURE);
     }
     if report.ended_at < report.started_at {
         return Some("the report's end time is before its start time");
     }
+
     let texts = [&report.summary, &report.tool_version].into_iter().chain(&report.by);
-    if texts.map(String::len).sum::<usize>() > MAX_TEXT {
+    if texts.map(String::len).sum::<usize>() > MAX_SUMMARY_BYTES {
         return Some("the report's summary is too long");
     }
-    let steps = report.scenarios.iter().flat_map(|run| &run.steps).map(|step| step.seconds);
-    let rto = report.scenarios.iter().filter_map(|run| run.rto_seconds);
-    let possible = |seconds: f64| (0.0..=MAX_SECONDS).contains(&seconds);
-    (!steps.chain(rto).all(possible)).then_some("the report contains an implausible duration")
+
+    let step_seconds = report.scenarios.iter().flat_map(|run| &run.steps).map(|step| step.seconds);
+    let recovery_seconds = report.scenarios.iter().filter_map(|run| run.rto_seconds);
+    let is_plausible = |seconds: f64| (0.0..=MAX_STEP_SECONDS).contains(&seconds);
+    (!step_seconds.chain(recovery_seconds).all(is_plausible))
+        .then_some("the report contains an implausible duration")
 }
 
-fn later(time: DateTime<Utc>, by: chrono::Duration) -> DateTime<Utc> {
-    time.checked_add_signed(by).unwrap_or(time)
+/// Returns `time` plus `skew`, or `time` itself on overflow.
+fn add_skew(time: DateTime<Utc>, skew: chrono::Duration) -> DateTime<Utc> {
+    time.checked_add_signed(skew).unwrap_or(time)
 }
 
 etcdr_schemas::has_notices!(Concluded { warnings: Warning });

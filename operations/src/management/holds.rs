@@ -12,13 +12,13 @@ use crate::setup::trust::memory::Memory;
 /// The recovery point to hold or release.
 #[derive(Debug, Clone, Copy)]
 pub struct Target<'a> {
-    /// The repository that contains it.
+    /// The repository that contains the recovery point.
     pub repository: &'a Repository,
-    /// Its cluster.
+    /// The name of the cluster.
     pub cluster: &'a ClusterName,
     /// The snapshot, or the base snapshot of the point in time.
     pub snapshot: SnapshotId,
-    /// The point in time, unless the target is only a snapshot.
+    /// The point in time, or `None` if the target is a snapshot.
     pub point_in_time: Option<&'a FoundMoment>,
 }
 
@@ -30,7 +30,7 @@ pub enum Release {
         /// The holds of other owners on the same snapshot.
         remaining: Option<Box<Hold>>,
     },
-    /// Nothing was changed, because not exactly one hold matches.
+    /// Nothing was changed, because either no hold or several holds match.
     Unchanged {
         /// All holds that protect the target.
         holds: Vec<Held>,
@@ -49,14 +49,14 @@ impl Target<'_> {
         expires_at: Option<DateTime<Utc>>,
         now: DateTime<Utc>,
     ) -> Hold {
-        let moments = self.point_in_time.and_then(FoundMoment::to_hold);
+        let held_range = self.point_in_time.and_then(FoundMoment::to_hold);
         Hold {
             snapshot: self.snapshot,
             reason,
             by: owner,
             created_at: now,
             expires_at,
-            stream: moments.map(|held| StreamHold { moments: Some(held), needed_until: None }),
+            stream: held_range.map(|held| StreamHold { moments: Some(held), needed_until: None }),
             holders: Vec::new(),
             of_archive: Some(false),
             extra: serde_json::Map::new(),
@@ -90,7 +90,7 @@ impl Target<'_> {
             return Ok(Release::Released { remaining: remaining.map(Box::new) });
         }
 
-        // An unreadable hold has no owner, so the name of its snapshot releases it.
+        // An unreadable hold has no known owner, so it is released by snapshot ID alone.
         if holds.is_empty() && point_in_time.is_none() && owner.is_none() {
             Memory::of(settings).forget_hold(&snapshot);
             if repository.release(cluster, &snapshot).await? {
@@ -100,7 +100,7 @@ impl Target<'_> {
         Ok(Release::Unchanged { holds, matching })
     }
 
-    /// Reads the stored hold that the first of `holds` is part of.
+    /// Reads the stored hold object that contains the first entry of `holds`.
     ///
     /// # Errors
     /// Fails if the storage backend fails.
@@ -116,6 +116,7 @@ impl Target<'_> {
         })
     }
 
+    /// Returns `true` if `hold` is on exactly this target and, if `owner` is given, has that owner.
     fn matches(&self, hold: &Held, owner: Option<&str>) -> bool {
         let is_on_target = match hold.last {
             Some(last) => self.point_in_time.is_some_and(|point| point.revision == last),

@@ -1,6 +1,8 @@
-//! Whom snapshots are encrypted to, and whether the identities at hand open them: a backup is worth
-//! as much as the key that somebody still has. [`KeyChange`] changes whom new ones are encrypted
-//! to, and [`RotateRequest`] encrypts what is there to others.
+//! Manages the recipients that snapshots are encrypted to.
+//!
+//! A backup is useless without its decryption key, so [`list`] reports the recipients in use and
+//! [`test()`] checks the available keys. [`KeyChange`] changes the recipients of new snapshots, and
+//! [`RotateRequest`] re-encrypts existing backups.
 
 mod change;
 mod changes;
@@ -22,10 +24,11 @@ pub use change::KeyChange;
 pub use rotate::{RotateRequest, Rotated};
 pub use warnings::change_warning;
 
-/// Reads the manifests of all clusters. `current` are those to whom new snapshots are encrypted.
+/// Counts the snapshots that are encrypted to each recipient, across all clusters. `current`
+/// contains the recipients of new snapshots.
 ///
 /// # Errors
-/// When the store does not answer. A manifest that cannot be used counts for nobody.
+/// Fails if the storage backend fails. Unusable manifests are skipped.
 pub async fn list(
     repository: &Repository,
     current: &[String],
@@ -35,8 +38,8 @@ pub async fn list(
     let mut plain = 0;
     for cluster in repository.clusters().await? {
         Inventory::read(repository, &cluster, |id, examined| {
-            let Some(manifest) = survey::usable(examined) else { return };
-            let recipients = recipients(&manifest.image);
+            let Some(manifest) = survey::trusted_manifest(examined) else { return };
+            let recipients = image_recipients(&manifest.image);
             plain += u64::from(recipients.is_empty());
             for recipient in recipients {
                 let (count, newest) = uses.entry(recipient.clone()).or_default();
@@ -46,6 +49,7 @@ pub async fn list(
         })
         .await?;
     }
+
     let recipients = uses.into_iter().map(|(recipient, (snapshots, newest))| RecipientUse {
         current: current.contains(&recipient),
         recipient,
@@ -56,33 +60,36 @@ pub async fn list(
     Ok(KeyListReport { repository, recipients: recipients.collect(), plain })
 }
 
-fn recipients(image: &Image) -> &[String] {
+/// Returns the recipients of a snapshot's data, or an empty slice if the data is not encrypted.
+fn image_recipients(image: &Image) -> &[String] {
     match &image.codec.encryption {
         Some(Encryption::Age { recipients }) => recipients,
         None => &[],
     }
 }
 
-/// Tries each identity file with the newest snapshot of each cluster. Of an image, only its
-/// beginning is fetched.
+/// Tests each decryption key file against the newest snapshot of each cluster. Only the start of
+/// the snapshot data is downloaded.
 ///
 /// # Errors
-/// When an identity cannot be read, or the store does not answer.
+/// Fails if a decryption key cannot be read or the storage backend fails.
 pub async fn test(
     repository: &Repository,
     files: &[String],
     now: DateTime<Utc>,
 ) -> Result<KeyTestReport, RepositoryError> {
-    let (mut tried, mut ok) = (Vec::new(), true);
+    let mut tried = Vec::new();
+    let mut ok = true;
     for cluster in repository.clusters().await? {
         let newest = repository.resolve(&cluster, &SnapshotName::latest(), now).await;
         let snapshot = match newest {
-            // Nothing was saved under this name yet.
+            // This cluster has no snapshots yet.
             Err(RepositoryError::UnknownSnapshot { .. }) => continue,
             newest => newest?,
         };
+
         let image = repository.manifest(&cluster, &snapshot).await?.manifest.image;
-        let mut any = image.codec.encryption.is_none();
+        let mut is_readable = image.codec.encryption.is_none();
         for file in files {
             let identity = Identities::read(&[file])?;
             let opens = match repository.open_image(&image, &identity).await {
@@ -90,11 +97,16 @@ pub async fn test(
                 Err(error) if error.exit_code() == ExitCode::Key => false,
                 Err(error) => return Err(error),
             };
-            any |= opens;
-            let (cluster, identity) = (cluster.clone(), file.clone());
-            tried.push(TriedKey { cluster, snapshot, identity, opens });
+            is_readable |= opens;
+            tried.push(TriedKey {
+                cluster: cluster.clone(),
+                snapshot,
+                identity: file.clone(),
+                opens,
+            });
         }
-        ok &= any;
+        ok &= is_readable;
     }
+
     Ok(KeyTestReport { repository: repository.location().to_string(), ok, tried })
 }

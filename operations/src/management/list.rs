@@ -1,5 +1,5 @@
-//! Lists the snapshots of a cluster with what is known of each: what an audit found, whose it is,
-//! and whether its time can be believed.
+//! Lists a cluster's snapshots with their audit and drill results, holds, etcd cluster IDs and
+//! clock anomalies.
 
 use std::collections::BTreeMap;
 
@@ -16,34 +16,37 @@ use etcdr_schemas::{
 use crate::management::{audit, drill_reports};
 use crate::setup::trust::memory::{Memory, Missing};
 
-/// What an audit says of a damaged snapshot.
-const FOUND_DAMAGED: &str = "the snapshot failed an audit";
-/// Most images that are asked for beside the listing, the newest first: more are not committed
-/// while it is made.
-const MAX_ASKED: usize = 32;
-/// Newest drills whose reports are read for a list: with one each night, those of three weeks.
-const DRILLS: usize = 20;
-const NO_IMAGE: &str = "the snapshot data is missing or has the wrong size";
+/// The reason shown for a snapshot that an audit found corrupt.
+const FAILED_AUDIT: &str = "the snapshot failed an audit";
+/// The maximum number of extra lookups for snapshot data that the listing lacks, newest first. It
+/// exceeds the number of snapshots that can be committed while one listing runs.
+const MAX_IMAGE_LOOKUPS: usize = 32;
+/// The maximum number of drill reports to read. With nightly drills, this covers about three weeks.
+const MAX_DRILL_REPORTS: usize = 20;
+/// The reason shown for a snapshot whose data does not match its manifest.
+const IMAGE_MISSING: &str = "the snapshot data is missing or has the wrong size";
 
-/// A list, and what could not be read for it.
+/// A snapshot list, with the problems that were found while reading it.
 #[derive(Debug)]
 pub struct Listed {
-    /// The list.
+    /// The snapshots of the cluster.
     pub list: SnapshotList,
-    /// Why something is not in it: holds, or what audits found.
+    /// Notes about metadata that could not be read: holds, audit reports or drill reports.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
-    /// Snapshots that this machine has seen, and that are gone.
+    /// The snapshots that are recorded in this host's local state but have disappeared.
     pub missing: Vec<Missing>,
 }
 
-/// Lists the snapshots of a cluster, the newest first. Every manifest is read. `memory` is what
-/// this machine has seen; `drill_keys` may vouch for reports of drills.
+/// Lists the snapshots of a cluster, newest first. This reads every manifest.
+///
+/// `memory` is this host's local state, and `drill_keys` are additional public keys for drill
+/// reports.
 ///
 /// # Errors
-/// [`Error::UnknownCluster`] where the repository has other clusters and not this one; what the
-/// store says. A manifest that cannot be used is in the list.
+/// Returns [`Error::UnknownCluster`] if the repository contains only other clusters, or an error
+/// from the storage backend. An unusable manifest is not an error; it appears in the list.
 pub async fn snapshots(
     repository: &Repository,
     cluster: &ClusterName,
@@ -51,103 +54,119 @@ pub async fn snapshots(
     drill_keys: &[PublicKey],
     now: DateTime<Utc>,
 ) -> Result<Listed, Error> {
-    let mut manifests: BTreeMap<SnapshotId, Row> = BTreeMap::new();
+    let mut manifests: BTreeMap<SnapshotId, ManifestSummary> = BTreeMap::new();
     let inventory = Inventory::read(repository, cluster, |id, examined| {
         if let Ok(examined) = examined
             && let Ok(manifest) = &examined.manifest
         {
-            manifests.insert(*id, Row::of(manifest));
+            manifests.insert(*id, ManifestSummary::from_manifest(manifest));
         }
     });
     let inventory = inventory.await?;
     if inventory.objects.count == 0 {
         repository.require_cluster(cluster).await?;
     }
+
     let mut notes = Vec::new();
     let proofs = audit::proofs(repository, cluster, &inventory.objects, now).await;
-    let proofs = or_note(proofs, "audit reports", &mut notes);
-    let drills = proven(repository, cluster, &inventory, drill_keys, now).await;
-    let drills = or_note(drills, "drill reports", &mut notes);
-    // A list without holds is better than no list.
-    let holds = or_note(repository.holds(cluster, now).await, "holds", &mut notes);
-    let all = inventory.candidates(&proofs, now);
-    let clusters = Clusters::of(newest::window(&all));
-    let (mut snapshots, mut asked) = (Vec::new(), 0);
-    for (place, one) in all.iter().enumerate() {
-        let Some(row) = manifests.remove(&one.id) else { continue };
-        let audited = proofs.get(&one.id);
-        let listed = inventory.objects.images.get(row.image.as_str());
-        let mut there = listed.is_some_and(|image| image.size == row.stored_size);
-        // The image of a snapshot that was committed while this was listed is not in the listing.
-        if !there && asked < MAX_ASKED {
-            asked += 1;
-            there = row.has_image(repository, cluster).await?;
+    let proofs = default_on_error(proofs, "audit reports", &mut notes);
+    let drills = read_drill_times(repository, cluster, &inventory, drill_keys, now).await;
+    let drills = default_on_error(drills, "drill reports", &mut notes);
+    // The list is still useful if the holds cannot be read.
+    let holds = default_on_error(repository.holds(cluster, now).await, "holds", &mut notes);
+
+    let candidates = inventory.candidates(&proofs, now);
+    let clusters = Clusters::of(newest::window(&candidates));
+    let mut snapshots = Vec::new();
+    let mut image_lookups = 0;
+    for (index, candidate) in candidates.iter().enumerate() {
+        let Some(manifest) = manifests.remove(&candidate.id) else { continue };
+        let proof = proofs.get(&candidate.id);
+        let listed = inventory.objects.images.get(manifest.image.as_str());
+        let mut has_image = listed.is_some_and(|image| image.size == manifest.stored_size);
+        // The listing lacks the data of a snapshot that was committed while the listing ran.
+        if !has_image && image_lookups < MAX_IMAGE_LOOKUPS {
+            image_lookups += 1;
+            has_image = manifest.has_image(repository, cluster).await?;
         }
-        let damaged = if !there {
-            Some(NO_IMAGE)
+
+        let damaged = if !has_image {
+            Some(IMAGE_MISSING)
         } else {
-            (audited == Some(&Proof::Damaged)).then_some(FOUND_DAMAGED)
+            (proof == Some(&Proof::Damaged)).then_some(FAILED_AUDIT)
         };
-        let held = holds.get(&one.id).and_then(HoldState::holding);
-        let earlier = all.get(place + 1..).unwrap_or_default();
-        let went_back_from = newest::went_back(earlier, one).map(|earlier| earlier.id);
-        let proven_at = drills.get(&one.id).copied();
-        let verified = audited == Some(&Proof::Audited) || proven_at.is_some();
-        let summary = row.summary(one, damaged, &clusters, held);
-        snapshots.push(SnapshotSummary { went_back_from, verified, proven_at, ..summary });
+        let held = holds.get(&candidate.id).and_then(HoldState::holding);
+        let earlier = candidates.get(index + 1..).unwrap_or_default();
+        let went_back_from = newest::went_back(earlier, candidate).map(|earlier| earlier.id);
+        let proven_at = drills.get(&candidate.id).copied();
+        let verified = proof == Some(&Proof::Audited) || proven_at.is_some();
+        let entry = manifest.into_list_entry(candidate, damaged, &clusters, held);
+        snapshots.push(SnapshotSummary { went_back_from, verified, proven_at, ..entry });
     }
+
+    let misnamed = misnamed_manifests(&inventory, cluster);
     let list = SnapshotList {
         cluster: cluster.clone(),
         repository: Some(repository.location().to_string()),
         cluster_id: clusters.current,
         live_clusters: clusters.interleaved.iter().copied().collect(),
         snapshots,
-        unusable: inventory.unusable.iter().cloned().chain(strange(&inventory, cluster)).collect(),
+        unusable: inventory.unusable.iter().cloned().chain(misnamed).collect(),
     };
+
     let listing = inventory.objects.listing();
     let missing = memory.missing(repository, cluster, &listing, now).await?;
     Ok(Listed { list, notes: Vec::new(), notices: Vec::new(), missing }.with_notices(notes))
 }
 
-/// What was read; nothing, and a note, where it cannot be.
-fn or_note<T: Default>(read: Result<T, Error>, what: &str, notes: &mut Vec<Notice>) -> T {
-    read.unwrap_or_else(|error| {
-        notes.push(NoticeKind::MetadataUnreadable.with(format!("cannot read {what}: {error}")));
+/// Returns the value in `result`. On error, adds a note about `subject` and returns the default.
+fn default_on_error<T: Default>(
+    result: Result<T, Error>,
+    subject: &str,
+    notes: &mut Vec<Notice>,
+) -> T {
+    result.unwrap_or_else(|error| {
+        notes.push(NoticeKind::MetadataUnreadable.with(format!("cannot read {subject}: {error}")));
         T::default()
     })
 }
 
-/// The snapshots that the newest drills restored, and when.
-async fn proven(
+/// Returns the time of the last successful drill of each snapshot, according to recent drill
+/// reports.
+async fn read_drill_times(
     repository: &Repository,
     cluster: &ClusterName,
     inventory: &Inventory,
     keys: &[PublicKey],
     now: DateTime<Utc>,
 ) -> Result<BTreeMap<SnapshotId, DateTime<Utc>>, Error> {
-    let listed = inventory.objects.drills.iter().rev().map(|(drill, at)| (*drill, *at));
+    let listed =
+        inventory.objects.drills.iter().rev().map(|(drill, stored_at)| (*drill, *stored_at));
     let listed: Vec<_> = listed.collect();
-    let read = drill_reports::read(repository, cluster, &listed, keys, DRILLS, now).await?;
-    // The newest drill of a snapshot is the last to be put in.
-    let drills = read.history.drills.into_iter().rev();
+    let reports =
+        drill_reports::read(repository, cluster, &listed, keys, MAX_DRILL_REPORTS, now).await?;
+
+    // Iterate oldest first, so that a snapshot's newest drill overwrites the earlier ones.
+    let drills = reports.history.drills.into_iter().rev();
     Ok(drills.filter_map(|drill| Some((drill.proven?.snapshot.id, drill.ended_at))).collect())
 }
 
-/// What lies among the manifests and is none.
-fn strange(inventory: &Inventory, cluster: &ClusterName) -> Vec<Unusable> {
-    let among = |key: &str| {
+/// Returns the JSON objects under `manifests/` whose names are not valid snapshot IDs.
+fn misnamed_manifests(inventory: &Inventory, cluster: &ClusterName) -> Vec<Unusable> {
+    let is_under_manifests = |key: &str| {
         let rest = key.strip_prefix(cluster.as_str());
         rest.is_some_and(|rest| rest.starts_with("/manifests/") && rest.ends_with(".json"))
     };
+
     let keys = inventory.objects.unknown_keys.iter().map(|(key, _)| key);
     let reason = "not a valid manifest file name";
-    keys.filter(|key| among(key))
+    keys.filter(|key| is_under_manifests(key))
         .map(|key| Unusable { key: key.clone(), reason: reason.to_owned() })
         .collect()
 }
 
-/// What a line of the list takes from a manifest.
-struct Row {
+/// The fields of a manifest that appear in the snapshot list.
+struct ManifestSummary {
     compact_revision: Option<Revision>,
     raft_index: Option<RaftIndex>,
     plain_size: u64,
@@ -159,8 +178,8 @@ struct Row {
     imported: bool,
 }
 
-impl Row {
-    fn of(manifest: &Manifest) -> Self {
+impl ManifestSummary {
+    fn from_manifest(manifest: &Manifest) -> Self {
         Self {
             compact_revision: manifest.compact_revision,
             raft_index: manifest.raft_index,
@@ -174,6 +193,7 @@ impl Row {
         }
     }
 
+    /// Returns `true` if the snapshot data exists and has the expected size.
     async fn has_image(
         &self,
         repository: &Repository,
@@ -183,18 +203,19 @@ impl Row {
         Ok(stored.is_some_and(|image| image.size == self.stored_size))
     }
 
-    fn summary(
+    fn into_list_entry(
         self,
-        one: &Candidate,
+        candidate: &Candidate,
         damaged: Option<&str>,
         clusters: &Clusters,
         held: Option<String>,
     ) -> SnapshotSummary {
-        let other = one.cluster_id != clusters.current || clusters.ambiguous().is_some();
+        let is_other_cluster =
+            candidate.cluster_id != clusters.current || clusters.ambiguous().is_some();
         SnapshotSummary {
-            id: one.id,
-            time: one.id.time(),
-            revision: one.id.revision(),
+            id: candidate.id,
+            time: candidate.id.time(),
+            revision: candidate.id.revision(),
             compact_revision: self.compact_revision,
             raft_index: self.raft_index,
             plain_size: self.plain_size,
@@ -203,15 +224,15 @@ impl Row {
             encrypted: self.encrypted,
             suspect: self.suspect,
             held,
-            taken_at: one.taken.time(),
-            dated_ahead: matches!(one.taken, Taken::Ahead { .. }),
+            taken_at: candidate.taken.time(),
+            dated_ahead: matches!(candidate.taken, Taken::Ahead { .. }),
             imported: self.imported,
             damaged: damaged.map(str::to_owned),
             went_back_from: None,
             verified: false,
             proven_at: None,
-            cluster_id: one.cluster_id,
-            other_cluster: other,
+            cluster_id: candidate.cluster_id,
+            other_cluster: is_other_cluster,
         }
     }
 }

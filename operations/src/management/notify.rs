@@ -1,5 +1,5 @@
-//! Tells a webhook when a drill fails, and when one succeeds again: once for each change, whoever
-//! runs the drills.
+//! Notifies a webhook when a drill fails and when drills pass again. Each change is sent once,
+//! regardless of which host runs the drills.
 
 use bytes::Bytes;
 use etcdr_schemas::report::{DrillEvent, DrillNotice, DrillReport, DrillVerdict, Named as _};
@@ -7,10 +7,14 @@ use etcdr_schemas::report::{DrillEvent, DrillNotice, DrillReport, DrillVerdict, 
 use crate::setup::settings::{self, Settings};
 use crate::support::webhook;
 
-/// What there is to tell, when `told` is what was told last. What is not yet known to have been
-/// told is told again: a message that did not arrive helps nobody.
-const fn event(told: Option<DrillVerdict>, verdict: DrillVerdict) -> Option<DrillEvent> {
-    match (told, verdict) {
+/// Returns the event to send for `verdict`, given the last verdict that was sent.
+///
+/// `last_notified` only advances after a confirmed delivery, so a lost notification is sent again.
+const fn event_to_send(
+    last_notified: Option<DrillVerdict>,
+    verdict: DrillVerdict,
+) -> Option<DrillEvent> {
+    match (last_notified, verdict) {
         (Some(DrillVerdict::BackupBad), DrillVerdict::BackupBad)
         | (Some(DrillVerdict::NotCarriedOut), DrillVerdict::NotCarriedOut) => None,
         (_, DrillVerdict::BackupBad) => Some(DrillEvent::BackupBad),
@@ -22,22 +26,22 @@ const fn event(told: Option<DrillVerdict>, verdict: DrillVerdict) -> Option<Dril
     }
 }
 
-fn notice(event: DrillEvent, report: &DrillReport) -> DrillNotice {
-    let what = match event {
+fn build_notice(event: DrillEvent, report: &DrillReport) -> DrillNotice {
+    let description = match event {
         DrillEvent::BackupBad => "the backup failed its restore drill",
         DrillEvent::NotCarriedOut => "the restore drill could not be completed",
         DrillEvent::Recovered => "restore drills are passing again",
     };
     DrillNotice {
         event,
-        text: format!("etcd cluster {}: {what}. Result: {}", report.cluster, report.summary),
+        text: format!("etcd cluster {}: {description}. Result: {}", report.cluster, report.summary),
         cluster: report.cluster.clone(),
         repository_id: report.repository_id.clone(),
         drill: report.summarised(),
     }
 }
 
-/// Why the webhook was not told.
+/// An error from notifying the webhook.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
@@ -48,23 +52,27 @@ pub(crate) enum Error {
     Webhook(#[from] webhook::Error),
 }
 
-/// Tells the webhook of the configuration what is to be told of this drill. Gives what was told
-/// last from now on.
+/// Sends a drill's verdict to the configured webhook if the verdict calls for a notification.
+/// Returns the new value of `last_notified`.
 ///
 /// # Errors
-/// Why it could not be told.
-pub(crate) async fn tell(
+/// Fails if the webhook URL cannot be read or the notification cannot be delivered.
+pub(crate) async fn send_verdict(
     settings: &Settings,
     report: &DrillReport,
-    told: Option<DrillVerdict>,
+    last_notified: Option<DrillVerdict>,
     random: &(dyn Fn() -> u32 + Send + Sync),
 ) -> Result<Option<DrillVerdict>, Error> {
-    let Some(event) = event(told, report.verdict) else { return Ok(told) };
-    let Some(url) = settings.webhook()? else { return Ok(told) };
-    let notice = notice(event, report).report();
+    let Some(event) = event_to_send(last_notified, report.verdict) else {
+        return Ok(last_notified);
+    };
+    let Some(url) = settings.webhook()? else { return Ok(last_notified) };
+
+    let notice = build_notice(event, report).report();
     let json = serde_json::to_vec(&notice)?;
-    let (key, retry_for) = (report.drill.to_string(), settings.config.notify.retry_for.0);
-    webhook::post(&url, Bytes::from(json), &key, retry_for, random).await?;
+    let idempotency_key = report.drill.to_string();
+    let retry_for = settings.config.notify.retry_for.0;
+    webhook::post(&url, Bytes::from(json), &idempotency_key, retry_for, random).await?;
     Ok(Some(report.verdict))
 }
 
@@ -73,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_change_is_told_once() {
+    fn each_verdict_change_is_sent_once() {
         use DrillVerdict::{BackupBad, NotCarriedOut, Proven, ProvenWithWarnings};
         let drills = [
             (Proven, None),
@@ -86,11 +94,12 @@ mod tests {
             (BackupBad, Some(DrillEvent::BackupBad)),
             (NotCarriedOut, Some(DrillEvent::NotCarriedOut)),
         ];
-        let mut told = None;
-        for (at, (verdict, expected)) in drills.into_iter().enumerate() {
-            let found = event(told, verdict);
-            assert_eq!(found, expected, "drill {at}");
-            told = found.map_or(told, |_| Some(verdict));
+
+        let mut last_notified = None;
+        for (index, (verdict, expected)) in drills.into_iter().enumerate() {
+            let actual = event_to_send(last_notified, verdict);
+            assert_eq!(actual, expected, "drill {index}");
+            last_notified = actual.map_or(last_notified, |_| Some(verdict));
         }
     }
 }

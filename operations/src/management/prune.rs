@@ -1,12 +1,13 @@
-//! Carries the retention out: reads what the repository holds, decides once, then deletes manifests
-//! and afterwards the objects that no manifest names.
+//! Applies the retention policy: selects the snapshots to delete, deletes their manifests, and then
+//! deletes the objects that no manifest refers to.
 //!
 //! ```text
 //! inventory (list, manifests) ─▶ holds, audits ─▶ decide (pure)
-//!     ─▶ ledger ─▶ delete manifests, oldest first ─▶ sweep images
+//!     ─▶ deletion log ─▶ delete manifests, oldest first ─▶ collect garbage
 //! ```
-//! Nothing here needs a key, and nothing but deleting needs a right to delete: an agent that may
-//! only write can still save, and another identity prunes.
+//!
+//! Pruning needs no decryption key, and only the deletions need delete permission. An agent with
+//! write-only credentials can therefore save snapshots while another principal prunes them.
 
 mod changes;
 mod manual;
@@ -40,45 +41,54 @@ use crate::setup::trust::memory::Memory;
 pub use changes::old_changes;
 pub use manual::{archive_retention, delete_and_forget};
 
-/// Manifests that are deleted at the same time.
-const CONCURRENCY: usize = 4;
+/// The maximum number of manifests that are deleted concurrently.
+const MAX_CONCURRENT_DELETIONS: usize = 4;
+
+/// The maximum number of garbage-collected objects that a report lists. The totals include all of
+/// them.
+pub const MAX_SWEPT: usize = MAX_LISTED;
 
 /// The reason that the deletion log stores for a deletion by name.
-const ASKED: &str = "it was asked for by name";
+const DELETED_BY_NAME: &str = "it was asked for by name";
 
-/// What follows from deletions that nobody signs.
-const UNSIGNED: &str = "these deletions are not signed, so hosts that verify signatures will \
-    report the snapshots as missing. Set repository.signing_key on the host that deletes snapshots";
+/// The warning for deletions that were logged without a signature.
+const UNSIGNED_DELETIONS_WARNING: &str = "these deletions are not signed, so hosts that verify \
+    signatures will report the snapshots as missing. Set repository.signing_key on the host that \
+    deletes snapshots";
 
-/// Whether a decision is carried out.
+/// The choice between a dry run and a real prune.
 #[derive(Debug, Clone, Copy)]
 pub enum Mode<'a> {
-    /// It is shown, and nothing is deleted.
+    /// Reports what would be deleted, without deleting anything.
     DryRun,
-    /// It is carried out.
+    /// Deletes the snapshots that the policy does not keep.
     Execute {
-        /// Name of the agent; none for a command.
+        /// The name of the agent that prunes, or `None` for a command.
         by: Option<&'a str>,
     },
 }
 
-/// What stays.
+/// The retention rules for a prune.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules<'a> {
-    /// Which snapshots.
+    /// The retention policy for snapshots.
     pub retention: &'a Retention,
     /// The age that an object without a manifest must have before it is deleted.
     pub grace: Span,
-    /// How far back every moment can be restored, where changes are archived.
+    /// The retention period of the change archive.
     pub changes: Span,
 }
 
-/// Decides what stays, and deletes the rest when `mode` is [`Mode::Execute`]. `memory` is what this
-/// machine has seen: a hold that is gone, and was not ended here, holds once more.
+/// Evaluates the retention rules and, in [`Mode::Execute`], deletes everything that they do not
+/// keep.
+///
+/// `memory` is this host's local state. If a hold has disappeared without being released on this
+/// host, the hold still protects its snapshot for this run.
 ///
 /// # Errors
-/// [`Error::NoRule`] when the policy keeps everything; [`Error::Repository`] when the store fails:
-/// what was deleted until then was decided, and the next run goes on.
+/// Returns [`Error::NoRule`] if the policy has no rules, and [`Error::Repository`] if the storage
+/// backend fails. After a failure, only data selected for deletion has been removed, and the next
+/// run continues the work.
 pub async fn run(
     repository: &Repository,
     cluster: &ClusterName,
@@ -87,11 +97,12 @@ pub async fn run(
     now: DateTime<Utc>,
     mode: Mode<'_>,
 ) -> Result<PruneReport, Error> {
-    let Rules { retention: policy, grace, changes: keep } = rules;
-    let parsed = Policy::new(policy)?;
-    if !parsed.has_rules() {
+    let Rules { retention, grace, changes: archive_retention } = rules;
+    let policy = Policy::new(retention)?;
+    if !policy.has_rules() {
         return Err(Error::NoRule);
     }
+
     let dry_run = matches!(mode, Mode::DryRun);
     let PruneInput { inventory, mut holds, candidates, mut warnings } =
         read_input(repository, cluster, now).await?;
@@ -99,47 +110,55 @@ pub async fn run(
     if !dry_run {
         memory.note_holds(cluster, &holds);
     }
-    warnings.extend(vanished.iter().map(vanished_hold));
+    warnings.extend(vanished.iter().map(missing_hold_warning));
     holds.extend(vanished.into_iter().map(|id| (id, HoldState::Vanished)));
+
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
-    // Before the snapshots: one that is not needed afterwards may be what makes changes old.
-    let pruned = prune_changes(repository, cluster, known, keep, now, dry_run).await?;
-    let (stream, old) = pruned.unzip();
-    hold_needed(needed(repository, cluster, known, old.as_ref(), now).await?, &mut holds);
-    let verdicts = verdicts(&parsed, &inventory, candidates, &holds);
-    let mut snapshots: Vec<_> = verdicts.iter().map(row).collect();
+    // The archive is pruned before the snapshots, because a snapshot that is about to be deleted
+    // may be the one that allows older changes to expire.
+    let pruned = prune_changes(repository, cluster, known, archive_retention, now, dry_run).await?;
+    let (stream, expired) = pruned.unzip();
+    let base_snapshots = needed(repository, cluster, known, expired.as_ref(), now).await?;
+    hold_base_snapshots(base_snapshots, &mut holds);
+
+    let verdicts = decide_verdicts(&policy, &inventory, candidates, &holds);
+    let mut snapshots: Vec<_> = verdicts.iter().map(report_row).collect();
+
     let age = Duration::from_std(grace.0).unwrap_or(Duration::MAX);
     let options = SweepOptions { now, age, dry_run };
     let mut swept_before = Swept::default();
     if let Mode::Execute { by } = mode {
-        let run = Pruning { repository, cluster, inventory: &inventory, by, now };
-        match run.delete(&mut snapshots).await {
-            // Deletions are written down first, for which there is no room. What nobody names any
-            // more can go without that.
+        let deleter = SnapshotDeleter { repository, cluster, inventory: &inventory, by, now };
+        match deleter.delete(&mut snapshots).await {
+            // There is no space to write the deletion log. Garbage collection needs no log entry,
+            // so it can free space first.
             Err(error) if error.store_fault() == Some(StoreFault::Full) => {
                 swept_before = repository.sweep(cluster, &inventory, options).await?;
-                run.delete(&mut snapshots).await?;
+                deleter.delete(&mut snapshots).await?;
             }
             other => other?,
         }
     }
-    // Images go last, and only when they are old: a manifest without its image would be a damaged
-    // snapshot, and a young image may belong to a save that has not committed yet.
+
+    // Snapshot data is deleted last, because a manifest without its data is a corrupt snapshot.
+    // Recent data is kept, because it may belong to a save that has not committed yet.
     let swept = swept_before.and(repository.sweep(cluster, &inventory, options).await?);
-    warnings.extend(unsure(&swept).into_iter().map(|text| NoticeKind::PruneObjectsKept.with(text)));
-    let totals = totals(&snapshots, &swept);
+    warnings.extend(kept_images_warning(&swept));
+
+    let totals = compute_totals(&snapshots, &swept);
     if !dry_run && totals.withheld > 0 && totals.deleted == 0 && totals.swept == 0 {
-        warnings.push(withheld(totals.withheld));
+        warnings.push(deletion_denied_warning(totals.withheld));
     }
     if !dry_run && totals.deleted > 0 && repository.deletes_unsigned() {
-        warnings.push(NoticeKind::PruneUnsigned.with(UNSIGNED));
+        warnings.push(NoticeKind::PruneUnsigned.with(UNSIGNED_DELETIONS_WARNING));
     }
+
     let unusable = inventory.unusable.into_iter().chain(swept.unusable).collect();
     Ok(PruneReport {
         cluster: cluster.clone(),
         dry_run,
         decided_at: now,
-        policy: policy.clone(),
+        policy: retention.clone(),
         grace,
         snapshots,
         unusable,
@@ -152,7 +171,7 @@ pub async fn run(
     .with_notices(warnings))
 }
 
-fn withheld(count: u64) -> Notice {
+fn deletion_denied_warning(count: u64) -> Notice {
     NoticeKind::PruneDeletionDenied.with(format!(
         "the storage backend denied the deletion of {}. Check for object locks, and make sure \
          that these credentials can delete objects and write under pruned/ and deleted/",
@@ -160,8 +179,9 @@ fn withheld(count: u64) -> Notice {
     ))
 }
 
-/// What becomes of each snapshot. The rules do not judge one whose place another one has taken.
-fn verdicts(
+/// Decides whether to keep or delete each snapshot, newest first. A snapshot that a re-encrypted
+/// copy has replaced is not subject to the retention rules.
+fn decide_verdicts(
     policy: &Policy,
     inventory: &Inventory,
     mut candidates: Vec<Candidate>,
@@ -174,13 +194,15 @@ fn verdicts(
     verdicts
 }
 
-/// Deletes these snapshots by name. Their images stay until a prune finds them old enough. Without
-/// `force`, nothing is deleted when one of them is held, is what a restore would be made of, or has
-/// a manifest that cannot be used.
+/// Deletes the given snapshots. Their data remains until a prune collects it after the grace
+/// period.
+///
+/// Without `force`, nothing is deleted if any of the snapshots is held, would be used by a restore,
+/// or has an unusable manifest.
 ///
 /// # Errors
-/// [`Error::Held`], [`Error::NewestSnapshot`], [`Error::UnusableManifest`]; [`Error::Repository`]
-/// when the store fails.
+/// Returns [`Error::Held`], [`Error::NewestSnapshot`] or [`Error::UnusableManifest`] in those
+/// cases, and [`Error::Repository`] if the storage backend fails.
 pub async fn delete(
     repository: &Repository,
     cluster: &ClusterName,
@@ -190,18 +212,20 @@ pub async fn delete(
 ) -> Result<DeleteReport, Error> {
     let PruneInput { inventory, holds, candidates, mut warnings } =
         read_input(repository, cluster, now).await?;
+
     if !force {
-        let mut corners = newest::protected(&candidates);
+        let mut protected = newest::protected(&candidates);
         let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
         let needed = needed(repository, cluster, known, None, now).await?;
-        corners.extend(
+        protected.extend(
             needed.into_iter().map(|id| (id, "it is the base snapshot for archived changes")),
         );
+
         for id in ids {
             if let Some(why) = holds.get(id).and_then(HoldState::holding) {
                 return Err(Error::Held { id: *id, why });
             }
-            if let Some((_, why)) = corners.iter().find(|(corner, _)| corner == id) {
+            if let Some((_, why)) = protected.iter().find(|(protected_id, _)| protected_id == id) {
                 return Err(Error::NewestSnapshot { id: *id, why });
             }
             if candidates.iter().all(|candidate| candidate.id != *id) {
@@ -209,13 +233,15 @@ pub async fn delete(
             }
         }
     }
-    let deletions = ids.iter().map(|id| (*id, ASKED.to_owned())).collect();
+
+    let deletions = ids.iter().map(|id| (*id, DELETED_BY_NAME.to_owned())).collect();
     let recorded = repository.record_pruned(cluster, &inventory, deletions, None, now).await?;
+
     let mut snapshots = Vec::new();
     for id in ids {
         let outcome = repository.delete_snapshot(cluster, id, &recorded, now, force).await?;
         if matches!(outcome, PruneOutcome::Withheld | PruneOutcome::Held) {
-            let why = match outcome {
+            let reason = match outcome {
                 PruneOutcome::Held => "a hold was placed on it in the meantime",
                 _ => {
                     "the storage backend denied the deletion. Check for an object lock, and make \
@@ -223,21 +249,24 @@ pub async fn delete(
                      deleted/"
                 }
             };
-            warnings.push(NoticeKind::DeleteKept.with(format!("{id} was not deleted: {why}")));
+            warnings.push(NoticeKind::DeleteKept.with(format!("{id} was not deleted: {reason}")));
         }
+
         let detail = "deletion requested by name".to_owned();
         snapshots.push(PrunedSnapshot {
             id: *id,
-            stored_size: inventory.entries.get(id).map_or(0, |known| known.stored_size),
+            stored_size: inventory.entries.get(id).map_or(0, |entry| entry.stored_size),
             action: PruneAction::Delete,
             reasons: vec![PruneReason::new(PruneRule::Asked, detail)],
             outcome: Some(outcome),
         });
     }
-    let deleted = |row: &PrunedSnapshot| row.outcome == Some(PruneOutcome::Deleted);
-    if snapshots.iter().any(deleted) && repository.deletes_unsigned() {
-        warnings.push(NoticeKind::PruneUnsigned.with(UNSIGNED));
+
+    let is_deleted = |row: &PrunedSnapshot| row.outcome == Some(PruneOutcome::Deleted);
+    if snapshots.iter().any(is_deleted) && repository.deletes_unsigned() {
+        warnings.push(NoticeKind::PruneUnsigned.with(UNSIGNED_DELETIONS_WARNING));
     }
+
     let left = repository.list(cluster).await?.ids.len() as u64;
     Ok(DeleteReport {
         cluster: cluster.clone(),
@@ -249,14 +278,14 @@ pub async fn delete(
     .with_notices(warnings))
 }
 
-fn vanished_hold(id: &SnapshotId) -> Notice {
+fn missing_hold_warning(id: &SnapshotId) -> Notice {
     NoticeKind::HoldMissing.with(format!(
         "the hold on {id} has disappeared, although it was not released from this host. This \
          prune therefore keeps the snapshot. If the hold was removed by mistake, place it again"
     ))
 }
 
-/// What is known before the decision.
+/// The repository contents that deletion decisions are based on.
 struct PruneInput {
     inventory: Inventory,
     holds: BTreeMap<SnapshotId, HoldState>,
@@ -264,6 +293,7 @@ struct PruneInput {
     warnings: Vec<Notice>,
 }
 
+/// Reads a cluster's manifests, holds and audit results.
 async fn read_input(
     repository: &Repository,
     cluster: &ClusterName,
@@ -273,23 +303,25 @@ async fn read_input(
     if inventory.objects.count == 0 {
         repository.require_cluster(cluster).await?;
     }
+
     let holds = repository.holds(cluster, now).await?;
     let mut warnings = Vec::new();
     for (id, hold) in &holds {
-        if let HoldState::Unreadable(why) = hold {
+        if let HoldState::Unreadable(reason) = hold {
             warnings.push(NoticeKind::HoldUnreadable.with(format!(
-                "cannot read the hold on {id}, so the snapshot is treated as held: {why}"
+                "cannot read the hold on {id}, so the snapshot is treated as held: {reason}"
             )));
         }
     }
+
     let proofs = audit::proofs(repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
     Ok(PruneInput { inventory, holds, candidates, warnings })
 }
 
-/// Adds the snapshots that archived changes need. That is no hold of anybody's, and is not
-/// remembered as one.
-fn hold_needed(needed: BTreeSet<SnapshotId>, holds: &mut BTreeMap<SnapshotId, HoldState>) {
+/// Protects the snapshots that the change archive needs. These implicit holds have no owner and are
+/// not recorded in the local state.
+fn hold_base_snapshots(needed: BTreeSet<SnapshotId>, holds: &mut BTreeMap<SnapshotId, HoldState>) {
     for id in needed {
         if holds.get(&id).and_then(HoldState::holding).is_none() {
             holds.insert(id, HoldState::Needed);
@@ -297,7 +329,7 @@ fn hold_needed(needed: BTreeSet<SnapshotId>, holds: &mut BTreeMap<SnapshotId, Ho
     }
 }
 
-fn row(verdict: &Verdict) -> PrunedSnapshot {
+fn report_row(verdict: &Verdict) -> PrunedSnapshot {
     PrunedSnapshot {
         id: verdict.candidate.id,
         stored_size: verdict.candidate.stored_size,
@@ -307,14 +339,14 @@ fn row(verdict: &Verdict) -> PrunedSnapshot {
     }
 }
 
-/// The reasons of a decision in one line.
-fn why(reasons: &[PruneReason]) -> String {
+/// Joins the reasons for a decision into one line.
+fn join_reasons(reasons: &[PruneReason]) -> String {
     let details: Vec<&str> = reasons.iter().map(|reason| reason.detail.as_str()).collect();
     details.join("; ")
 }
 
-/// The part of a prune that deletes snapshots.
-struct Pruning<'a> {
+/// The step of a prune that logs and deletes snapshots.
+struct SnapshotDeleter<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
     inventory: &'a Inventory,
@@ -322,38 +354,43 @@ struct Pruning<'a> {
     now: DateTime<Utc>,
 }
 
-impl Pruning<'_> {
-    /// Deletes what was decided and is not deleted yet.
+impl SnapshotDeleter<'_> {
+    /// Logs and deletes the snapshots whose deletion is still pending.
     async fn delete(&self, snapshots: &mut [PrunedSnapshot]) -> Result<(), RepositoryError> {
-        let deletions = snapshots.iter().filter(|row| goes(row));
-        let deletions = deletions.map(|row| (row.id, why(&row.reasons))).collect();
-        // The ledger is written first: to an audit, a gap in the chain of manifests that no ledger
-        // explains is a broken chain. An entry whose manifest still exists, after a kill, harms
-        // nothing.
+        let deletions = snapshots.iter().filter(|row| is_pending_deletion(row));
+        let deletions = deletions.map(|row| (row.id, join_reasons(&row.reasons))).collect();
+
+        // The deletion log is written first, because an audit reports an unexplained gap in the
+        // manifest chain. If the process is killed, a log entry for a manifest that still exists is
+        // harmless.
         let Self { repository, cluster, inventory, by, now } = *self;
         let recorded = repository.record_pruned(cluster, inventory, deletions, by, now).await?;
-        self.carry_out(snapshots, &recorded).await
+        self.delete_manifests(snapshots, &recorded).await
     }
 
-    /// Oldest first: a run that is killed leaves the newest.
-    async fn carry_out(
+    /// Deletes the pending snapshots oldest first, so that an interrupted run leaves the newest
+    /// ones.
+    async fn delete_manifests(
         &self,
         snapshots: &mut [PrunedSnapshot],
         recorded: &RecordedDeletions,
     ) -> Result<(), RepositoryError> {
         let Self { repository, cluster, now, .. } = *self;
-        let deletions = snapshots.iter().enumerate().rev().filter(|(_, row)| goes(row));
-        // Owned, so that the future can be sent between threads.
-        let deletions: Vec<_> = deletions.map(|(at, row)| (at, row.id)).collect();
+        let deletions =
+            snapshots.iter().enumerate().rev().filter(|(_, row)| is_pending_deletion(row));
+        // Collect owned values, so that the future is `Send`.
+        let deletions: Vec<_> = deletions.map(|(index, row)| (index, row.id)).collect();
+
         let mut deleted = stream::iter(deletions)
-            .map(|(at, id)| async move {
+            .map(|(index, id)| async move {
                 let deleted = repository.delete_snapshot(cluster, &id, recorded, now, false);
-                Ok::<_, RepositoryError>((at, deleted.await?))
+                Ok::<_, RepositoryError>((index, deleted.await?))
             })
-            .buffered(CONCURRENCY);
-        while let Some(done) = deleted.next().await {
-            let (at, outcome) = done?;
-            if let Some(row) = snapshots.get_mut(at) {
+            .buffered(MAX_CONCURRENT_DELETIONS);
+
+        while let Some(result) = deleted.next().await {
+            let (index, outcome) = result?;
+            if let Some(row) = snapshots.get_mut(index) {
                 row.outcome = Some(outcome);
             }
         }
@@ -361,21 +398,23 @@ impl Pruning<'_> {
     }
 }
 
-fn goes(row: &PrunedSnapshot) -> bool {
+fn is_pending_deletion(row: &PrunedSnapshot) -> bool {
     row.action == PruneAction::Delete && row.outcome.is_none()
 }
 
-fn unsure(swept: &Swept) -> Option<String> {
+/// Returns a warning about snapshot data that was kept because it may belong to an unreadable
+/// manifest.
+fn kept_images_warning(swept: &Swept) -> Option<Notice> {
     let (count, bytes) = swept.unsure;
     (count > 0).then(|| {
-        format!(
+        NoticeKind::PruneObjectsKept.with(format!(
             "keeping {} ({bytes} bytes), which may belong to an unreadable manifest",
             counted(count, "unreferenced snapshot data object")
-        )
+        ))
     })
 }
 
-fn totals(snapshots: &[PrunedSnapshot], swept: &Swept) -> PruneTotals {
+fn compute_totals(snapshots: &[PrunedSnapshot], swept: &Swept) -> PruneTotals {
     let mut totals = PruneTotals {
         swept: swept.gone.0,
         swept_bytes: swept.gone.1,
@@ -385,9 +424,9 @@ fn totals(snapshots: &[PrunedSnapshot], swept: &Swept) -> PruneTotals {
         ..PruneTotals::default()
     };
     for row in snapshots {
-        let goes = row.action == PruneAction::Delete
+        let is_deleted = row.action == PruneAction::Delete
             && !matches!(row.outcome, Some(PruneOutcome::Withheld | PruneOutcome::Held));
-        let (count, bytes) = if goes {
+        let (count, bytes) = if is_deleted {
             (&mut totals.deleted, &mut totals.deleted_bytes)
         } else {
             (&mut totals.kept, &mut totals.kept_bytes)
@@ -400,8 +439,3 @@ fn totals(snapshots: &[PrunedSnapshot], swept: &Swept) -> PruneTotals {
     }
     totals
 }
-
-/// Objects that a report lists one by one; all are counted.
-pub const MAX_SWEPT: usize = MAX_LISTED;
-
-// Why nothing was pruned, or not all of it.

@@ -1,5 +1,5 @@
-//! Reports that are kept in a repository: written as they are printed, and read as far as they are
-//! to be believed.
+//! Stores audit and drill reports in a repository, in the JSON format in which they are printed,
+//! and validates them on reading.
 
 use bytes::Bytes;
 use etcdr_repository::{Error as RepositoryError, PublicKey, ReportName, Repository, SigningKey};
@@ -9,118 +9,129 @@ use etcdr_schemas::secrets::hide_in_json;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// A report that is kept.
-pub(crate) trait KeptReport: Named + Serialize + DeserializeOwned {
-    /// What names it in its key.
+/// A report that can be stored in a repository.
+pub(crate) trait PersistedReport: Named + Serialize + DeserializeOwned {
+    /// The type that identifies the report in its object key.
     type Name: ReportName;
 
-    /// What it says of its place.
-    fn origin(&self) -> Origin<'_, Self::Name>;
+    /// Returns the name, cluster and repository ID recorded in the report.
+    fn origin(&self) -> ReportOrigin<'_, Self::Name>;
 }
 
-/// Where a report belongs: one that was copied elsewhere is not believed.
+/// The location for which a report was written. A report that is found in any other location is
+/// rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Origin<'a, N> {
+pub(crate) struct ReportOrigin<'a, N> {
     pub(crate) name: N,
     pub(crate) cluster: &'a ClusterName,
     pub(crate) repository_id: &'a str,
 }
 
-/// Why a report is not believed.
+/// The reason why a stored report cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Distrust {
-    /// It could not be read at all.
+pub(crate) enum ReportReadError {
+    /// The report could not be read from the storage backend.
     #[error(transparent)]
     Store(RepositoryError),
-    /// It is not what was signed, or nobody who is trusted has signed it.
+    /// The signature does not match the report, or was not made with a trusted key.
     #[error("{0}")]
-    Signature(String),
-    /// Nobody has signed it.
+    BadSignature(String),
+    /// The report has no signature, although one is required.
     #[error(
         "the report is not signed, but a signature is required because a public key is configured"
     )]
     Unsigned,
-    /// It is no such report, or not the one that its key names.
+    /// The object is not a valid report, or is not the report that its key refers to.
     #[error("{0}")]
     Damaged(String),
 }
 
-/// Writes a report where there is none, after its signature.
+/// Writes a report's signature and then the report. An existing report is never overwritten.
 ///
 /// # Errors
-/// What the repository says.
-pub(crate) async fn write<R: KeptReport>(
+/// Fails if the report cannot be serialized or stored.
+pub(crate) async fn write<R: PersistedReport>(
     repository: &Repository,
     report: R,
-    key: Option<&SigningKey>,
+    signing_key: Option<&SigningKey>,
 ) -> Result<(), RepositoryError> {
-    let (name, cluster) = (report.origin().name, report.origin().cluster.clone());
-    let broken = |error: serde_json::Error| RepositoryError::Worker(error.to_string());
-    let json = serde_json::to_string(&report.report()).map_err(broken)?;
+    let name = report.origin().name;
+    let cluster = report.origin().cluster.clone();
+
+    let serialize_error = |error: serde_json::Error| RepositoryError::Worker(error.to_string());
+    let json = serde_json::to_string(&report.report()).map_err(serialize_error)?;
     let json = format!("{}\n", hide_in_json(&json));
-    repository.write_report(&cluster, name, Bytes::from(json), key).await
+    repository.write_report(&cluster, name, Bytes::from(json), signing_key).await
 }
 
-/// A stored report, if it is to be believed: signed where a public key is configured, and the one
-/// that its name says. `None` when it is gone. `others` may vouch for it besides the repository's
-/// own key.
-pub(crate) async fn read<R: KeptReport>(
+/// Reads and validates a stored report. Returns `None` if the report does not exist.
+///
+/// The report must belong at this location, and must be signed if any public key is configured.
+/// Signatures are checked against the repository's public key and `extra_keys`.
+pub(crate) async fn read<R: PersistedReport>(
     repository: &Repository,
     cluster: &ClusterName,
     name: R::Name,
-    others: &[PublicKey],
-) -> Result<Option<R>, Distrust> {
-    let stored = match repository.report(cluster, name, others).await {
+    extra_keys: &[PublicKey],
+) -> Result<Option<R>, ReportReadError> {
+    let stored = match repository.report(cluster, name, extra_keys).await {
         Ok(Some(stored)) => stored,
         Ok(None) => return Ok(None),
         Err(RepositoryError::BadReportSignature { reason, .. }) => {
-            return Err(Distrust::Signature(reason));
+            return Err(ReportReadError::BadSignature(reason));
         }
         Err(error @ RepositoryError::Damaged { .. }) => {
-            return Err(Distrust::Damaged(error.to_string()));
+            return Err(ReportReadError::Damaged(error.to_string()));
         }
-        Err(error) => return Err(Distrust::Store(error)),
+        Err(error) => return Err(ReportReadError::Store(error)),
     };
-    let signed = repository.checks_signatures() || !others.is_empty();
-    if signed && stored.signature != SignatureState::Verified {
-        return Err(Distrust::Unsigned);
+
+    let requires_signature = repository.checks_signatures() || !extra_keys.is_empty();
+    if requires_signature && stored.signature != SignatureState::Verified {
+        return Err(ReportReadError::Unsigned);
     }
-    let report: R = parse(&stored.bytes).map_err(|error| Distrust::Damaged(error.to_string()))?;
-    let (found, place) =
-        (report.origin(), Origin { name, cluster, repository_id: repository.id() });
-    if found.name == place.name
-        && found.cluster == place.cluster
-        && found.repository_id == place.repository_id
+
+    let report: R =
+        parse(&stored.bytes).map_err(|error| ReportReadError::Damaged(error.to_string()))?;
+    let actual = report.origin();
+    let expected = ReportOrigin { name, cluster, repository_id: repository.id() };
+    if actual.name == expected.name
+        && actual.cluster == expected.cluster
+        && actual.repository_id == expected.repository_id
     {
         return Ok(Some(report));
     }
-    let Origin { name, cluster, repository_id } = found;
+
+    let ReportOrigin { name, cluster, repository_id } = actual;
     let text = format!(
         "the report does not belong here: it was written as {name} for cluster {cluster} in \
          repository {repository_id:.40}"
     );
-    Err(Distrust::Damaged(text))
+    Err(ReportReadError::Damaged(text))
 }
 
-/// Why bytes are no report.
+/// An error from parsing a stored report.
 #[derive(Debug, thiserror::Error)]
-enum ReportError {
+enum ParseError {
     #[error("not a valid report: {0}")]
     Malformed(#[from] serde_json::Error),
     #[error("unsupported report schema {schema:.60}, expected {expected}")]
     Schema { schema: String, expected: String },
 }
 
-/// Schema first: a later version's report is called that, and not malformed.
-fn parse<R: KeptReport>(bytes: &[u8]) -> Result<R, ReportError> {
+/// Parses a report. The schema is checked first, so that a report from a later version is reported
+/// as unsupported rather than malformed.
+fn parse<R: PersistedReport>(bytes: &[u8]) -> Result<R, ParseError> {
     #[derive(Deserialize)]
-    struct Probe {
+    struct SchemaField {
         schema: String,
     }
-    let Probe { schema } = serde_json::from_slice(bytes)?;
+
+    let SchemaField { schema } = serde_json::from_slice(bytes)?;
     let expected = format!("etcdr/{}/v1", R::THING);
     if schema != expected {
-        return Err(ReportError::Schema { schema, expected });
+        return Err(ParseError::Schema { schema, expected });
     }
+
     Ok(serde_json::from_slice(bytes)?)
 }

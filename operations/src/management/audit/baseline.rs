@@ -1,8 +1,9 @@
-//! Reads all that an audit knows before the first image, and makes its reports.
+//! Runs the checks that need no snapshot data, and builds an audit's reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::inventory::OrphanImage;
 use etcdr_repository::{
     Candidate, ClusterObjects, Clusters, Error as RepositoryError, Grace, Inventory, Proof,
     Repository, WriteCondition, layout, newest,
@@ -16,94 +17,107 @@ use etcdr_schemas::{AuditId, ClusterName, Diagnose as _, ExitCode, SnapshotId};
 use futures_util::{StreamExt, stream};
 
 use super::findings::Findings;
-use super::history::{self, History};
+use super::history::{self, AuditHistory};
 use super::manifest_facts::{self, ClusterFacts};
-use super::walk::{self, Steps};
+use super::walk::{self, AuditQueue};
 use super::{AuditRequest, Error, Limits, choose, compare, kinds, readers, secondaries, timeline};
 use crate::archive::{check, survey};
 use crate::setup::trust::memory::Fault;
 use crate::snapshots::verify;
 
-/// Second checks of objects that run at the same time.
-const CONCURRENCY: usize = 16;
+/// The maximum number of objects that are rechecked concurrently.
+const MAX_CONCURRENT_RECHECKS: usize = 16;
 
-/// Everything that is known before the first image is read.
+/// The state of an audit before any snapshot data is read.
 pub(super) struct Baseline {
-    base: AuditReport,
+    /// The report fields that stay the same throughout the run.
+    template: AuditReport,
     pub(super) settings: AuditSettings,
     pub(super) facts: ClusterFacts,
+    /// The findings from the checks that need no snapshot data.
     findings: Findings,
-    /// When each snapshot was last found good, by earlier audits.
+    /// The time at which each snapshot last passed an earlier audit.
     verified: BTreeMap<SnapshotId, DateTime<Utc>>,
-    /// What earlier audits found damaged.
+    /// The snapshots that earlier audits found corrupt.
     damaged: BTreeSet<SnapshotId>,
     limits: Limits,
-    /// Number of the last report of the audit that is continued; 0 for a new one.
+    /// The sequence number of the last report of the resumed audit, or 0 for a new audit.
     pub(super) sequence: u32,
 }
 
-pub(super) struct Prepared {
+/// An audit that is ready to verify snapshot data.
+pub(super) struct PreparedAudit {
     pub(super) baseline: Baseline,
-    pub(super) steps: Steps,
+    pub(super) queue: AuditQueue,
 }
 
-/// Lists, reads manifests and earlier reports, and chooses: the beginning of a run.
+/// Checks the listing and manifests, reads earlier reports, and selects the snapshots to verify.
 pub(super) async fn prepare(
     repository: &Repository,
     request: &AuditRequest,
     now: DateTime<Utc>,
-) -> Result<Prepared, Error> {
+) -> Result<PreparedAudit, Error> {
     let cluster = &request.cluster;
-    let (objects, facts, mut findings) = surface(repository, request, now).await?;
+    let (objects, facts, mut findings) = check_metadata(repository, request, now).await?;
+
     let ids = facts.ids();
-    let wanted = request.resume.then_some(&request.selection);
-    let search = history::Search { ids: &ids, wanted, now };
+    let resume = request.resume.then_some(&request.selection);
+    let query = history::HistoryQuery { ids: &ids, resume, now };
     let names = objects.reports.iter().rev().copied();
-    let history = history::read(repository, cluster, names, search).await?;
+    let history = history::read(repository, cluster, names, query).await?;
     let damaged = history.proofs().into_iter().filter(|(_, proof)| *proof == Proof::Damaged);
     let damaged = damaged.map(|(id, _)| id).collect();
-    let History { verified, unfinished, findings: doubts, .. } = history;
-    findings.extend(doubts);
+    let AuditHistory { verified, unfinished, findings: report_findings, .. } = history;
+    findings.extend(report_findings);
+
     if repository.write_condition() == WriteCondition::NotKept {
         let message = "`etcdr init` found that the storage backend does not support conditional \
             writes, so concurrent writers can overwrite each other";
         findings
             .extend([kinds::STORE_UNCONDITIONAL.at(repository.location().to_string(), message)]);
     }
+
     let sequence = unfinished.as_ref().map_or(0, |report| report.sequence);
-    let (base, steps) = match unfinished {
+    let (template, queue) = match unfinished {
         Some(mut report) => {
-            let steps = Steps::take_from(&mut report);
-            (report, steps)
+            let queue = AuditQueue::take_from(&mut report);
+            (report, queue)
         }
         None => {
             let settings = request.selection.settings(request.seed);
-            let pending = choose::choose(&ids, &settings, &verified).into();
-            let base = begin(repository, request, settings, now);
-            (base, Steps { pending, ..Steps::default() })
+            let pending = choose::select_snapshots(&ids, &settings, &verified).into();
+            let template = new_report(repository, request, settings, now);
+            (template, AuditQueue { pending, ..AuditQueue::default() })
         }
     };
-    let base = AuditReport {
+
+    let template = AuditReport {
         inventory: AuditInventory {
             snapshots: ids.len() as u64,
             objects: objects.count,
             bytes: objects.bytes,
             pruned: facts.pruned,
-            readers: readers::uses(&facts.list, &request.recipients, &repository.info().recipients),
+            readers: readers::count_by_recipient(
+                &facts.manifests,
+                &request.recipients,
+                &repository.info().recipients,
+            ),
             unlisted_images: objects.image_bytes().unlisted_count,
             ..AuditInventory::default()
         },
         tool_version: request.tool_version.clone(),
-        ..base
+        ..template
     };
-    let (settings, limits) = (base.settings.clone(), request.limits);
+
+    let settings = template.settings.clone();
+    let limits = request.limits;
     let baseline =
-        Baseline { base, settings, facts, findings, verified, damaged, limits, sequence };
-    Ok(Prepared { baseline, steps })
+        Baseline { template, settings, facts, findings, verified, damaged, limits, sequence };
+    Ok(PreparedAudit { baseline, queue })
 }
 
-/// A report of a new audit, with nothing in it yet.
-pub(super) fn begin(
+/// Returns the empty report of a new audit.
+pub(super) fn new_report(
     repository: &Repository,
     request: &AuditRequest,
     settings: AuditSettings,
@@ -129,32 +143,37 @@ pub(super) fn begin(
     }
 }
 
-/// What is known without reading an image: from the listing and the manifests.
-async fn surface(
+/// Runs the checks that need only the listing, the manifests and other metadata.
+async fn check_metadata(
     repository: &Repository,
     request: &AuditRequest,
     now: DateTime<Utc>,
 ) -> Result<(ClusterObjects, ClusterFacts, Findings), Error> {
     let cluster = &request.cluster;
-    let (mut facts, mut findings) = (ClusterFacts::default(), Findings::default());
+    let mut facts = ClusterFacts::default();
+    let mut findings = Findings::default();
     let inventory = Inventory::read(repository, cluster, |id, examined| {
-        let (fact, found) = manifest_facts::weigh(cluster, *id, examined);
-        facts.list.push(fact);
-        findings.extend(found);
+        let (fact, manifest_findings) = manifest_facts::check_manifest(cluster, *id, examined);
+        facts.manifests.push(fact);
+        findings.extend(manifest_findings);
     });
     let inventory = inventory.await?;
-    let is_elsewhere = request.secondaries.iter().any(|secondary| !secondary.ids.is_empty());
-    if inventory.objects.count == 0 && !is_elsewhere {
+
+    let is_in_secondary = request.secondaries.iter().any(|secondary| !secondary.ids.is_empty());
+    if inventory.objects.count == 0 && !is_in_secondary {
         repository.require_cluster(cluster).await?;
     }
-    for fact in &mut facts.list {
+    for fact in &mut facts.manifests {
         fact.stored_at = inventory.objects.stored_at.get(&fact.id).copied();
     }
+
     findings.extend(missing_snapshots(repository, request, &inventory.objects, now).await?);
     let listed = &repository.info().recipients;
-    findings.extend(readers::findings(cluster, &facts.list, &request.recipients, listed));
-    confirm_images(repository, cluster, &inventory.objects, &mut facts, &mut findings).await?;
-    // Read after the manifests: what was deleted since the listing is in it.
+    findings.extend(readers::findings(cluster, &facts.manifests, &request.recipients, listed));
+    recheck_objects(repository, cluster, &inventory.objects, &mut facts, &mut findings).await?;
+
+    // Read the deletion log after the manifests, so that it includes any deletions since the
+    // listing.
     let ledger = match repository.ledger(cluster).await {
         Ok(ledger) => Some(ledger),
         Err(error) => {
@@ -163,41 +182,60 @@ async fn surface(
             None
         }
     };
-    let gone = compare::gone_since(&inventory.objects.ids, &facts, ledger.as_ref());
+    let gone = compare::deleted_during_audit(&inventory.objects.ids, &facts, ledger.as_ref());
     findings.extend(gone.iter().map(compare::gone_finding));
+
     let grace = Grace { now, age: request.limits.grace };
-    let gone = &gone;
-    let mut orphans = stream::iter(compare::orphans(&inventory, grace))
-        .map(|orphan| async move {
-            let named = match &orphan.snapshot {
-                Some(id) if gone.contains(id) => return Ok(None),
-                Some(id) => repository.has_manifest(cluster, id).await?,
-                None => false,
-            };
-            // The save that it belonged to may have been committed, or it was pruned.
-            let there = repository.stored_image(cluster, &orphan.key).await?.is_some();
-            Ok::<_, Error>((there && !named).then(|| compare::orphan_finding(&orphan)))
-        })
-        .buffered(CONCURRENCY);
-    while let Some(finding) = orphans.next().await {
-        findings.extend(finding?);
-    }
-    findings.extend(compare::leftovers(cluster, &inventory, grace));
-    findings.count_more(kinds::OBJECT_UNKNOWN.code, compare::more_unknown_keys(&inventory.objects));
-    findings.extend(timeline::findings(cluster, &facts.list, ledger.as_ref(), now));
-    findings.extend(between(repository, request, &inventory.objects, now).await);
-    let elsewhere =
+    let orphans = compare::orphans(&inventory, grace);
+    recheck_orphans(repository, cluster, orphans, &gone, &mut findings).await?;
+    findings.extend(compare::leftover_findings(cluster, &inventory, grace));
+    findings.count_unlisted(
+        kinds::OBJECT_UNKNOWN.code,
+        compare::unlisted_unknown_key_count(&inventory.objects),
+    );
+
+    findings.extend(timeline::findings(cluster, &facts.manifests, ledger.as_ref(), now));
+    findings.extend(check_change_archive(repository, request, &inventory.objects, now).await);
+
+    let secondary_only =
         secondaries::compare(&request.secondaries, &inventory.objects.ids, ledger.as_ref());
-    findings.extend(elsewhere.findings);
-    facts.only_in_secondaries = elsewhere.newest;
+    findings.extend(secondary_only.findings);
+    facts.only_in_secondaries = secondary_only.newest;
     if let Some(ledger) = ledger {
-        facts.pruned = timeline::deleted_chains(&facts.list, &ledger).count();
+        facts.pruned = timeline::deleted_chains(&facts.manifests, &ledger).count();
         findings.extend(ledger.unusable_pages.into_iter().map(verify::unreadable));
     }
     Ok((inventory.objects, facts, findings))
 }
 
-/// Reports the snapshots that this host has seen and that have disappeared.
+/// Reports each of `orphans` that still exists and still has no manifest. Data of the snapshots in
+/// `gone`, which were deleted during the audit, is skipped.
+async fn recheck_orphans(
+    repository: &Repository,
+    cluster: &ClusterName,
+    orphans: Vec<OrphanImage>,
+    gone: &BTreeSet<SnapshotId>,
+    findings: &mut Findings,
+) -> Result<(), Error> {
+    let mut rechecks = stream::iter(orphans)
+        .map(|orphan| async move {
+            let has_manifest = match &orphan.snapshot {
+                Some(id) if gone.contains(id) => return Ok(None),
+                Some(id) => repository.has_manifest(cluster, id).await?,
+                None => false,
+            };
+            // Since the listing, the save may have committed, or a prune may have deleted the data.
+            let exists = repository.stored_image(cluster, &orphan.key).await?.is_some();
+            Ok::<_, Error>((exists && !has_manifest).then(|| compare::orphan_finding(&orphan)))
+        })
+        .buffered(MAX_CONCURRENT_RECHECKS);
+    while let Some(finding) = rechecks.next().await {
+        findings.extend(finding?);
+    }
+    Ok(())
+}
+
+/// Reports the snapshots that are in this host's local state but have disappeared.
 async fn missing_snapshots(
     repository: &Repository,
     request: &AuditRequest,
@@ -216,8 +254,9 @@ async fn missing_snapshots(
     Ok(findings.collect())
 }
 
-/// What the heads of the stream say, and what is gone of it. `etcdr verify --stream` looks deeper.
-async fn between(
+/// Checks the segment headers of the change archive, and reports missing changes.
+/// `etcdr verify --stream` performs a deeper check.
+async fn check_change_archive(
     repository: &Repository,
     request: &AuditRequest,
     objects: &ClusterObjects,
@@ -229,6 +268,7 @@ async fn between(
         let gone = request.memory.missing_changes(repository, cluster, now).await?;
         Ok::<_, RepositoryError>((histories, gone))
     };
+
     match read.await {
         Ok((histories, gone)) => {
             let mut findings = check::surface(&histories, &objects.ids);
@@ -236,53 +276,56 @@ async fn between(
             findings
         }
         Err(error) => {
-            let damaged = error.diagnosis().code == ExitCode::Damaged;
-            let kind = if damaged { check::DAMAGED } else { kinds::UNCHECKED };
+            let is_damaged = error.diagnosis().code == ExitCode::Damaged;
+            let kind = if is_damaged { check::DAMAGED } else { kinds::UNCHECKED };
             vec![kind.at(format!("{cluster}/deltas"), error.to_string())]
         }
     }
 }
 
-/// Checks again the images that the listing lacks or has with another size: a save or a prune may
-/// have run between the listing and the manifests.
-async fn confirm_images(
+/// Rechecks the snapshot data and chunk lists that are missing from the listing or have the wrong
+/// size. A save or a prune may have run between the listing and the reading of the manifests.
+async fn recheck_objects(
     repository: &Repository,
     cluster: &ClusterName,
     objects: &ClusterObjects,
     facts: &mut ClusterFacts,
     findings: &mut Findings,
 ) -> Result<(), Error> {
-    let mut checked = stream::iter(compare::suspects(objects, facts))
-        .map(|suspect| async move {
-            let object = repository.stored_image(cluster, &suspect.image).await?;
-            let manifest = repository.has_manifest(cluster, &suspect.id).await?;
-            Ok::<_, Error>((suspect.id, compare::confirm(&suspect, object, manifest)))
+    let mut checked = stream::iter(compare::image_mismatches(objects, facts))
+        .map(|mismatch| async move {
+            let object = repository.stored_image(cluster, &mismatch.image).await?;
+            let has_manifest = repository.has_manifest(cluster, &mismatch.id).await?;
+            let finding = compare::confirm_mismatch(&mismatch, object, has_manifest);
+            Ok::<_, Error>((mismatch.id, finding))
         })
-        .buffered(CONCURRENCY);
+        .buffered(MAX_CONCURRENT_RECHECKS);
     while let Some(checked) = checked.next().await {
         if let (id, Some(finding)) = checked? {
-            facts.broken.insert(id);
+            facts.damaged_images.insert(id);
             findings.add(finding);
         }
     }
-    let mut lists = stream::iter(compare::without_pieces(objects, facts))
-        .map(|(id, size)| async move {
-            let now = repository.stored_pieces(cluster, &id).await?.map(|list| list.size);
-            let lost = now != Some(size) && repository.has_manifest(cluster, &id).await?;
-            Ok::<_, Error>(lost.then(|| layout::pieces(cluster, &id).to_string()))
+
+    let mut chunk_lists = stream::iter(compare::chunk_list_mismatches(objects, facts))
+        .map(|(id, expected_size)| async move {
+            let actual_size = repository.stored_pieces(cluster, &id).await?.map(|list| list.size);
+            let is_lost =
+                actual_size != Some(expected_size) && repository.has_manifest(cluster, &id).await?;
+            Ok::<_, Error>(is_lost.then(|| layout::pieces(cluster, &id).to_string()))
         })
-        .buffered(CONCURRENCY);
-    while let Some(lost) = lists.next().await {
+        .buffered(MAX_CONCURRENT_RECHECKS);
+    while let Some(lost_key) = chunk_lists.next().await {
         let kind = verify::PIECES_UNUSABLE;
         findings.extend(
-            lost?.map(|key| kind.at(key, "the chunk list is missing or has the wrong size")),
+            lost_key?.map(|key| kind.at(key, "the chunk list is missing or has the wrong size")),
         );
     }
     Ok(())
 }
 
 impl Baseline {
-    /// What can be used, with what this audit and earlier ones found.
+    /// Returns the usable snapshots, with the results of this audit and of earlier audits applied.
     fn candidates(
         &self,
         verified: &BTreeMap<SnapshotId, DateTime<Utc>>,
@@ -297,62 +340,81 @@ impl Baseline {
                 AuditOutcome::Unchecked => {}
             }
         }
-        let mut all = self.facts.candidates(now);
-        for one in &mut all {
-            if damaged.contains(&one.id) {
-                one.proof = Proof::Damaged;
-            } else if one.proof.is_sound() && verified.contains_key(&one.id) {
-                one.proof = Proof::Audited;
+
+        let mut candidates = self.facts.candidates(now);
+        for candidate in &mut candidates {
+            if damaged.contains(&candidate.id) {
+                candidate.proof = Proof::Damaged;
+            } else if candidate.proof.is_sound() && verified.contains_key(&candidate.id) {
+                candidate.proof = Proof::Audited;
             }
         }
-        all
+        candidates
     }
 
-    /// The report as of now.
+    /// Builds the report for the audit's current progress.
     pub(super) fn report(
         &self,
-        steps: &Steps,
+        queue: &AuditQueue,
         state: AuditState,
         now: DateTime<Utc>,
     ) -> AuditReport {
         let mut verified = self.verified.clone();
-        for result in &steps.results {
-            let deep = result.passed.is_some_and(|level| level >= Level::Object);
-            if result.outcome == AuditOutcome::Good && deep {
+        for result in &queue.results {
+            let is_deep = result.passed.is_some_and(|level| level >= Level::Object);
+            if result.outcome == AuditOutcome::Good && is_deep {
                 verified.insert(result.id, result.at);
             }
         }
+
         let mut findings = self.findings.clone();
-        let (facts, cluster) = (&self.facts, &self.base.cluster);
-        let all = self.candidates(&verified, &steps.results, now);
-        let everywhere = secondaries::with_snapshots(&all, &facts.only_in_secondaries);
-        findings.extend(timeline::staleness(cluster, &everywhere, &self.limits, now));
-        let never = facts.usable().filter(|fact| !verified.contains_key(&fact.id)).count() as u64;
-        if never > 0 {
+        let facts = &self.facts;
+        let cluster = &self.template.cluster;
+        let candidates = self.candidates(&verified, &queue.results, now);
+        let with_secondaries = secondaries::with_snapshots(&candidates, &facts.only_in_secondaries);
+        findings.extend(timeline::staleness_findings(
+            cluster,
+            &with_secondaries,
+            &self.limits,
+            now,
+        ));
+
+        let never_verified =
+            facts.usable().filter(|fact| !verified.contains_key(&fact.id)).count() as u64;
+        if never_verified > 0 {
             let message = format!(
                 "{} never passed an audit at level object or deeper",
-                counted(never, "snapshot")
+                counted(never_verified, "snapshot")
             );
             findings.add(kinds::UNVERIFIED.at(cluster.to_string(), message));
         }
-        findings.extend(steps.note.clone());
-        findings.extend(steps.gone.iter().map(compare::gone_finding));
+        findings.extend(queue.abort_reason.clone());
+        findings.extend(queue.gone.iter().map(compare::gone_finding));
+
         let inventory = AuditInventory {
-            newest: newest_of(&all, |_| true),
-            newest_verified: newest_of(&all, |one| verified.contains_key(&one.id)),
-            never_verified: never,
-            ..self.base.inventory.clone()
+            newest: newest_matching(&candidates, |_| true),
+            newest_verified: newest_matching(&candidates, |candidate| {
+                verified.contains_key(&candidate.id)
+            }),
+            never_verified,
+            ..self.template.inventory.clone()
         };
-        let report = AuditReport { state, written_at: now, inventory, ..self.base.clone() };
-        with_results(report, steps, &findings)
+        let report = AuditReport { state, written_at: now, inventory, ..self.template.clone() };
+        finish_report(report, queue, &findings)
     }
 }
 
-/// A report with what was found, and with the verdict that follows from it.
-pub(super) fn with_results(report: AuditReport, steps: &Steps, findings: &Findings) -> AuditReport {
-    let (results, pending) = (steps.results.clone(), steps.pending.iter().copied().collect());
-    let totals = totals(steps);
-    let worst = findings.worst().max(walk::worst(&results));
+/// Adds the results and findings to `report`, and computes its totals and verdict.
+pub(super) fn finish_report(
+    report: AuditReport,
+    queue: &AuditQueue,
+    findings: &Findings,
+) -> AuditReport {
+    let results = queue.results.clone();
+    let pending = queue.pending.iter().copied().collect();
+    let totals = compute_totals(queue);
+
+    let worst = findings.worst_severity().max(walk::worst_severity(&results));
     let verdict = match worst {
         _ if totals.damaged > 0 => AuditVerdict::Damaged,
         Some(Severity::Damage) => AuditVerdict::Damaged,
@@ -360,29 +422,35 @@ pub(super) fn with_results(report: AuditReport, steps: &Steps, findings: &Findin
         _ if totals.unchecked > 0 => AuditVerdict::Warnings,
         _ => AuditVerdict::Good,
     };
+
     let mut counts = findings.counts().clone();
     for finding in results.iter().flat_map(|result| &result.findings) {
         let count = counts.entry(finding.code.clone()).or_default();
         *count = count.saturating_add(1);
     }
+
     let findings = findings.list().to_vec();
     AuditReport { verdict, totals, findings, counts, results, pending, ..report }
 }
 
-/// The newest that fits, of the etcd cluster that is saved now.
-fn newest_of(all: &[Candidate], fits: impl Fn(&Candidate) -> bool) -> Option<SnapshotId> {
-    let current = Clusters::of(all).current;
-    newest::newest(all, |one| one.cluster_id == current && fits(one)).map(|one| one.id)
+/// Returns the newest snapshot of the current etcd cluster that matches `predicate`.
+fn newest_matching(
+    candidates: &[Candidate],
+    predicate: impl Fn(&Candidate) -> bool,
+) -> Option<SnapshotId> {
+    let current = Clusters::of(candidates).current;
+    newest::newest(candidates, |candidate| candidate.cluster_id == current && predicate(candidate))
+        .map(|candidate| candidate.id)
 }
 
-fn totals(steps: &Steps) -> AuditTotals {
+fn compute_totals(queue: &AuditQueue) -> AuditTotals {
     let count =
-        |outcome| steps.results.iter().filter(|result| result.outcome == outcome).count() as u64;
+        |outcome| queue.results.iter().filter(|result| result.outcome == outcome).count() as u64;
     AuditTotals {
-        chosen: (steps.results.len() as u64).saturating_add(steps.pending.len() as u64),
+        chosen: (queue.results.len() as u64).saturating_add(queue.pending.len() as u64),
         good: count(AuditOutcome::Good),
         damaged: count(AuditOutcome::Damaged),
         unchecked: count(AuditOutcome::Unchecked),
-        bytes_read: steps.bytes_read,
+        bytes_read: queue.bytes_read,
     }
 }

@@ -1,4 +1,5 @@
-//! Writes reports during an audit and at its end, so that what a killed audit loses is bounded.
+//! Writes reports during an audit and at its end, which limits the work lost if the audit is
+//! killed.
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::{AuditReportName, Error as RepositoryError, Repository, SigningKey};
@@ -6,69 +7,79 @@ use etcdr_schemas::report::AuditReport;
 
 use crate::management::reports;
 
-/// Where reports go.
+/// The location to which audit reports are written.
 #[derive(Debug)]
 pub enum Destination {
-    /// Nowhere: the repository is only read.
+    /// Reports are not stored, so the audit only reads from the repository.
     Nowhere,
-    /// Under the cluster's reports, signed when there is a key.
+    /// Reports are stored under the cluster's `reports/` prefix, and signed if a key is given.
     Repository(Option<SigningKey>),
 }
 
-/// Writes reports of one audit, each under the next number.
+/// A writer for the sequentially numbered reports of one audit.
 ///
-/// A report is written when some time has passed since the last one: the interval that was asked
-/// for, or a twentieth of the run so far where that is longer. So a kill costs at most that much
-/// work again, and the number of reports grows with the logarithm of the time.
+/// A checkpoint is due after the requested interval, or after a twentieth of the elapsed run time
+/// if that is longer. A killed audit repeats at most that much work, and the number of reports
+/// grows logarithmically with the run time.
 pub(super) struct Checkpoints<'a> {
     repository: &'a Repository,
     destination: &'a Destination,
     interval: Duration,
-    began: DateTime<Utc>,
-    last: DateTime<Utc>,
+    started_at: DateTime<Utc>,
+    last_written_at: DateTime<Utc>,
     sequence: u32,
-    failed: bool,
+    has_failed: bool,
 }
 
 impl<'a> Checkpoints<'a> {
-    /// `sequence` is the number of the last report of the audit, 0 when there is none.
+    /// Creates a writer. `sequence` is the number of the audit's last report, or 0 if there is
+    /// none.
     pub(super) fn new(
         repository: &'a Repository,
         destination: &'a Destination,
         interval: Duration,
-        began: DateTime<Utc>,
+        started_at: DateTime<Utc>,
         sequence: u32,
     ) -> Self {
-        Self { repository, destination, interval, began, last: began, sequence, failed: false }
-    }
-
-    /// Whether it is time to write.
-    pub(super) fn is_due(&self, now: DateTime<Utc>) -> bool {
-        let since = |then: DateTime<Utc>| now.signed_duration_since(then);
-        let pause = self.interval.max(since(self.began) / 20);
-        let room = self.sequence.saturating_add(1) < AuditReportName::MOST;
-        matches!(self.destination, Destination::Repository(_))
-            && !self.failed
-            && room
-            && since(self.last) >= pause
-    }
-
-    /// Writes a report of the progress. A failure is reported at the end of the audit.
-    pub(super) async fn add(&mut self, report: AuditReport, now: DateTime<Utc>) {
-        self.last = now;
-        if let Err(error) = self.write(report).await {
-            tracing::warn!(%error, "cannot save the audit's progress");
-            self.failed = true;
+        Self {
+            repository,
+            destination,
+            interval,
+            started_at,
+            last_written_at: started_at,
+            sequence,
+            has_failed: false,
         }
     }
 
-    /// Writes a report under the next number and gives back the number.
+    /// Returns `true` if a checkpoint should be written.
+    pub(super) fn is_due(&self, now: DateTime<Utc>) -> bool {
+        let elapsed_since = |then: DateTime<Utc>| now.signed_duration_since(then);
+        let interval = self.interval.max(elapsed_since(self.started_at) / 20);
+        let has_spare_sequence = self.sequence.saturating_add(1) < AuditReportName::MOST;
+        matches!(self.destination, Destination::Repository(_))
+            && !self.has_failed
+            && has_spare_sequence
+            && elapsed_since(self.last_written_at) >= interval
+    }
+
+    /// Writes a checkpoint. A failure is logged and disables further checkpoints.
+    pub(super) async fn save_progress(&mut self, report: AuditReport, now: DateTime<Utc>) {
+        self.last_written_at = now;
+        if let Err(error) = self.write(report).await {
+            tracing::warn!(%error, "cannot save the audit's progress");
+            self.has_failed = true;
+        }
+    }
+
+    /// Writes a report under the next sequence number, and returns that number.
     ///
     /// # Errors
-    /// What the repository says.
+    /// Fails if the report cannot be stored.
     pub(super) async fn write(&mut self, mut report: AuditReport) -> Result<u32, RepositoryError> {
         let sequence = self.sequence.saturating_add(1);
         let Destination::Repository(key) = self.destination else { return Ok(sequence) };
+
         report.sequence = sequence;
         reports::write(self.repository, report, key.as_ref()).await?;
         self.sequence = sequence;

@@ -1,5 +1,5 @@
-//! Compares the listing with the manifests. Pure. What differs is checked again before it is
-//! reported, because saves and prunes go on meanwhile.
+//! Compares the listing with the manifests, without I/O. The caller rechecks each difference before
+//! reporting it, because saves and prunes may run concurrently.
 
 use std::collections::BTreeSet;
 
@@ -11,71 +11,82 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 use super::kinds;
 use super::manifest_facts::ClusterFacts;
 
-/// An image that is not as its manifest says, by the listing.
+/// A snapshot whose data, according to the listing, is missing or has the wrong size.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Suspect {
+pub(super) struct ImageMismatch {
     pub(super) id: SnapshotId,
+    /// The object key of the snapshot data.
     pub(super) image: Box<str>,
-    pub(super) expected: u64,
+    /// The size in the manifest, in bytes.
+    pub(super) expected_size: u64,
 }
 
-/// Images that are not in the listing, or have another size in it.
-pub(super) fn suspects(objects: &ClusterObjects, facts: &ClusterFacts) -> Vec<Suspect> {
-    let usable = facts.list.iter().filter_map(|fact| Some((fact.id, fact.details()?)));
+/// Returns the snapshots whose data is missing from the listing or has the wrong size.
+pub(super) fn image_mismatches(
+    objects: &ClusterObjects,
+    facts: &ClusterFacts,
+) -> Vec<ImageMismatch> {
+    let usable = facts.manifests.iter().filter_map(|fact| Some((fact.id, fact.details()?)));
     usable
         .filter(|(_, details)| {
             objects.images.get(&details.image).map(|image| image.size) != Some(details.stored_size)
         })
-        .map(|(id, details)| Suspect {
+        .map(|(id, details)| ImageMismatch {
             id,
             image: details.image.clone(),
-            expected: details.stored_size,
+            expected_size: details.stored_size,
         })
         .collect()
 }
 
-/// Snapshots whose list of pieces is not in the listing or has another size in it, and the size
-/// that it should have.
-pub(super) fn without_pieces(
+/// Returns the snapshots whose chunk list is missing from the listing or has the wrong size, each
+/// with the expected size.
+pub(super) fn chunk_list_mismatches(
     objects: &ClusterObjects,
     facts: &ClusterFacts,
 ) -> Vec<(SnapshotId, u64)> {
-    let named = facts.list.iter().filter_map(|fact| Some((fact.id, fact.details()?.pieces?)));
-    named.filter(|(id, size)| objects.pieces.get(id).map(|list| list.size) != Some(*size)).collect()
+    let expected =
+        facts.manifests.iter().filter_map(|fact| Some((fact.id, fact.details()?.chunk_list_size?)));
+    expected
+        .filter(|(id, size)| objects.pieces.get(id).map(|list| list.size) != Some(*size))
+        .collect()
 }
 
-/// What the second check of a suspect finds. `now` is the object, `manifest_there` whether it still
-/// has one.
-pub(super) fn confirm(
-    suspect: &Suspect,
-    now: Option<StoredObject>,
-    manifest_there: bool,
+/// Returns a finding if a second lookup confirms `mismatch`. `stored` is the snapshot data that the
+/// lookup found, and `has_manifest` is whether the manifest still exists.
+pub(super) fn confirm_mismatch(
+    mismatch: &ImageMismatch,
+    stored: Option<StoredObject>,
+    has_manifest: bool,
 ) -> Option<Finding> {
-    let (place, expected) = (suspect.image.to_string(), suspect.expected);
-    match now {
-        _ if !manifest_there => None,
+    let place = mismatch.image.to_string();
+    let expected_size = mismatch.expected_size;
+    match stored {
+        _ if !has_manifest => None,
         None => Some(
             kinds::IMAGE_MISSING
-                .at(place, format!("the data of snapshot {} is missing", suspect.id)),
+                .at(place, format!("the data of snapshot {} is missing", mismatch.id)),
         ),
-        Some(found) if found.size != expected => {
-            let message =
-                format!("the snapshot data is {} bytes long, but should be {expected}", found.size);
+        Some(object) if object.size != expected_size => {
+            let message = format!(
+                "the snapshot data is {} bytes long, but should be {expected_size}",
+                object.size
+            );
             Some(kinds::IMAGE_SIZE.at(place, message))
         }
         Some(_) => None,
     }
 }
 
-/// Images that no manifest names and that are old enough. The image of a manifest that cannot be
-/// used is not an orphan: nobody knows.
+/// Returns the snapshot data that no manifest refers to and that is older than the grace period.
+/// Data that may belong to an unusable manifest is excluded.
 pub(super) fn orphans(inventory: &Inventory, grace: Grace) -> Vec<OrphanImage> {
     let images = inventory.orphans(grace).images.into_iter();
     images.filter(|image| image.old && image.certainty != Certainty::Unknown).collect()
 }
 
-/// Snapshots that were listed, and that another command deleted before their manifest was read.
-pub(super) fn gone_since(
+/// Returns the listed snapshots that another command deleted before their manifests could be read.
+pub(super) fn deleted_during_audit(
     listed: &[SnapshotId],
     facts: &ClusterFacts,
     ledger: Option<&Ledger>,
@@ -85,12 +96,12 @@ pub(super) fn gone_since(
     unread.filter(|id| ledger.names(id)).copied().collect()
 }
 
-/// That a snapshot was deleted on purpose while the audit looked.
+/// Returns the finding for a snapshot that was deliberately deleted during the audit.
 pub(super) fn gone_finding(id: &SnapshotId) -> Finding {
     kinds::GONE.at(id.to_string(), "the snapshot was deliberately deleted during the audit")
 }
 
-/// What is found of an orphan: the image of a snapshot, or one that is staged.
+/// Returns the finding for orphaned snapshot data or an uncommitted upload.
 pub(super) fn orphan_finding(orphan: &OrphanImage) -> Finding {
     let size = orphan.size;
     match orphan.snapshot {
@@ -101,31 +112,32 @@ pub(super) fn orphan_finding(orphan: &OrphanImage) -> Finding {
     }
 }
 
-/// Signatures and lists of pieces without manifest, and keys that belong to nothing.
-pub(super) fn leftovers(
+/// Returns the findings for signatures and chunk lists without a manifest, and for unknown objects.
+pub(super) fn leftover_findings(
     cluster: &ClusterName,
     inventory: &Inventory,
     grace: Grace,
 ) -> Vec<Finding> {
-    let (orphans, mut found) = (inventory.orphans(grace), Vec::new());
+    let orphans = inventory.orphans(grace);
+    let mut findings = Vec::new();
     for (id, _) in orphans.signatures {
         let key = layout::signature(cluster, &id).to_string();
-        found.push(kinds::SIGNATURE_ORPHAN.at(key, "the signature has no matching manifest"));
+        findings.push(kinds::SIGNATURE_ORPHAN.at(key, "the signature has no matching manifest"));
     }
     for (id, _) in orphans.pieces {
         let key = layout::pieces(cluster, &id).to_string();
-        found.push(kinds::PIECES_ORPHAN.at(key, "the chunk list has no matching manifest"));
+        findings.push(kinds::PIECES_ORPHAN.at(key, "the chunk list has no matching manifest"));
     }
     for (key, stored) in &inventory.objects.unknown_keys {
         let message =
             format!("the object ({} bytes) is not part of the repository format", stored.size);
-        found.push(kinds::OBJECT_UNKNOWN.at(key, message));
+        findings.push(kinds::OBJECT_UNKNOWN.at(key, message));
     }
-    found
+    findings
 }
 
-/// Number of unknown keys beyond those that are listed.
-pub(super) const fn more_unknown_keys(objects: &ClusterObjects) -> u64 {
+/// Returns the number of unknown objects that exceed the listing's limit.
+pub(super) const fn unlisted_unknown_key_count(objects: &ClusterObjects) -> u64 {
     objects.unknown_keys_count.saturating_sub(MAX_UNKNOWN_KEYS as u64)
 }
 
@@ -138,15 +150,15 @@ mod tests {
     use etcdr_schemas::{Revision, Sha256Digest};
     use proptest::prelude::*;
 
-    use super::super::manifest_facts::{Details, ManifestFacts, Usability};
+    use super::super::manifest_facts::{ManifestDetails, ManifestFacts, ManifestState};
     use super::*;
 
-    fn at(minutes: i64) -> DateTime<Utc> {
+    fn minute(minutes: i64) -> DateTime<Utc> {
         DateTime::from_timestamp(1_700_000_000 + minutes * 60, 0).unwrap()
     }
 
     fn id(n: u32) -> SnapshotId {
-        SnapshotId::new(at(n.into()), Revision(n.into()), n)
+        SnapshotId::new(minute(n.into()), Revision(n.into()), n)
     }
 
     fn key(n: u32) -> Box<str> {
@@ -155,32 +167,36 @@ mod tests {
     }
 
     fn facts(sizes: &BTreeMap<u32, u64>) -> ClusterFacts {
-        let list = sizes.iter().rev().map(|(n, size)| ManifestFacts {
+        let manifests = sizes.iter().rev().map(|(n, size)| ManifestFacts {
             id: id(*n),
             sha256: None,
             stored_at: None,
-            usability: Usability::Usable(Details {
+            state: ManifestState::Usable(ManifestDetails {
                 image: key(*n),
                 stored_size: *size,
-                pieces: None,
+                chunk_list_size: None,
                 previous: None,
                 replaces: None,
                 repository_id: None,
-                captured: true,
+                is_captured: true,
                 taken_at: None,
-                suspect: false,
+                is_suspect: false,
                 revision: Revision((*n).into()),
                 cluster_id: None,
-                readers: Box::default(),
+                recipients: Box::default(),
             }),
         });
-        ClusterFacts { list: list.collect(), ..ClusterFacts::default() }
+        ClusterFacts { manifests: manifests.collect(), ..ClusterFacts::default() }
     }
 
-    /// What the listing has, all of it written at minute 0, and what the manifests say.
-    fn inventory(said: &BTreeMap<u32, u64>, found: &BTreeMap<u32, u64>) -> Inventory {
+    /// Builds an inventory from the sizes in the manifests and in the listing. All objects are
+    /// written at minute 0.
+    fn inventory(
+        manifest_sizes: &BTreeMap<u32, u64>,
+        listed_sizes: &BTreeMap<u32, u64>,
+    ) -> Inventory {
         let image =
-            |(n, size): (&u32, &u64)| (key(*n), StoredObject { size: *size, modified: at(0) });
+            |(n, size): (&u32, &u64)| (key(*n), StoredObject { size: *size, modified: minute(0) });
         let entry = |(n, size): (&u32, &u64)| {
             let entry = ManifestEntry {
                 cluster_id: None,
@@ -198,84 +214,102 @@ mod tests {
             (id(*n), entry)
         };
         let objects = ClusterObjects {
-            ids: said.keys().rev().map(|n| id(*n)).collect(),
-            images: found.iter().map(image).collect(),
+            ids: manifest_sizes.keys().rev().map(|n| id(*n)).collect(),
+            images: listed_sizes.iter().map(image).collect(),
             ..ClusterObjects::default()
         };
-        Inventory { objects, entries: said.iter().map(entry).collect(), ..Inventory::default() }
+        Inventory {
+            objects,
+            entries: manifest_sizes.iter().map(entry).collect(),
+            ..Inventory::default()
+        }
     }
 
-    /// A grace of half an hour, as of so many minutes later.
+    /// Returns a grace period of 30 minutes, evaluated at the given minute.
     fn grace(minutes: i64) -> Grace {
-        Grace { now: at(minutes), age: Duration::minutes(30) }
+        Grace { now: minute(minutes), age: Duration::minutes(30) }
     }
 
     proptest! {
-        /// Against two plain maps: what differs is suspected, what only the listing has is an
-        /// orphan.
+        /// Compared with a model of two maps: a missing or different size is a mismatch, and data
+        /// that is only in the listing is an orphan.
         #[test]
-        fn listing_and_manifests_are_compared_one_by_one(
-            said in prop::collection::btree_map(0u32..40, 1u64..3, 0..40),
-            found in prop::collection::btree_map(0u32..40, 1u64..3, 0..40),
+        fn mismatches_and_orphans_match_the_model(
+            expected in prop::collection::btree_map(0u32..40, 1u64..3, 0..40),
+            listed in prop::collection::btree_map(0u32..40, 1u64..3, 0..40),
         ) {
-            let (inventory, facts) = (inventory(&said, &found), facts(&said));
-            let suspected: BTreeSet<SnapshotId> =
-                suspects(&inventory.objects, &facts).iter().map(|suspect| suspect.id).collect();
-            let differing = said.iter().filter(|(n, size)| found.get(n) != Some(size));
-            prop_assert_eq!(suspected, differing.map(|(n, _)| id(*n)).collect::<BTreeSet<_>>());
-            let lonely: BTreeSet<_> =
+            let inventory = inventory(&expected, &listed);
+            let facts = facts(&expected);
+
+            let mismatches = image_mismatches(&inventory.objects, &facts);
+            let mismatched: BTreeSet<SnapshotId> =
+                mismatches.iter().map(|mismatch| mismatch.id).collect();
+            let differing = expected.iter().filter(|(n, size)| listed.get(n) != Some(size));
+            prop_assert_eq!(mismatched, differing.map(|(n, _)| id(*n)).collect::<BTreeSet<_>>());
+
+            let orphaned: BTreeSet<_> =
                 orphans(&inventory, grace(60)).into_iter().map(|orphan| orphan.snapshot).collect();
-            let extra = found.keys().filter(|n| !said.contains_key(n));
-            prop_assert_eq!(lonely, extra.map(|n| Some(id(*n))).collect::<BTreeSet<_>>());
+            let extra = listed.keys().filter(|n| !expected.contains_key(n));
+            prop_assert_eq!(orphaned, extra.map(|n| Some(id(*n))).collect::<BTreeSet<_>>());
             prop_assert!(orphans(&inventory, grace(20)).is_empty());
         }
     }
 
     #[test]
-    fn the_image_of_a_manifest_that_cannot_be_used_is_no_orphan() {
+    fn data_of_an_unusable_manifest_is_not_an_orphan() {
         let sizes = BTreeMap::from([(1, 1), (2, 1), (3, 1)]);
         let mut inventory = inventory(&sizes, &sizes);
         inventory.entries.remove(&id(2));
         inventory.incomplete = true;
         assert_eq!(orphans(&inventory, grace(60)), []);
-        // What belongs to another snapshot, which has no manifest at all, is one all the same.
+
+        // The data of another snapshot that has no manifest at all is still an orphan.
         inventory.entries.remove(&id(1));
-        inventory.objects.ids.retain(|there| *there != id(1));
+        inventory.objects.ids.retain(|listed| *listed != id(1));
         assert_eq!(orphans(&inventory, grace(60)).len(), 1);
-        // Unless a manifest is unread: it may be the one that names it.
+
+        // A manifest that could not be read might refer to any data, so nothing is an orphan.
         inventory.unread = true;
         assert_eq!(orphans(&inventory, grace(60)), []);
     }
 
     #[test]
-    fn a_clock_that_jumped_ahead_makes_nothing_old() {
-        let found = BTreeMap::from([(1, 1)]);
-        let mut inventory = inventory(&BTreeMap::new(), &found);
-        let signature = StoredObject { size: 1, modified: at(0) };
+    fn grace_period_must_pass_on_both_clocks() {
+        let listed_sizes = BTreeMap::from([(1, 1)]);
+        let mut inventory = inventory(&BTreeMap::new(), &listed_sizes);
+        let signature = StoredObject { size: 1, modified: minute(0) };
         inventory.objects.signatures.insert(id(2), signature);
-        let found_after = |inventory: &Inventory, minutes| {
-            let lonely = leftovers(&ClusterName::default(), inventory, grace(minutes)).len();
-            (orphans(inventory, grace(minutes)).len(), lonely)
+        let counts_after = |inventory: &Inventory, minutes| {
+            let leftovers =
+                leftover_findings(&ClusterName::default(), inventory, grace(minutes)).len();
+            (orphans(inventory, grace(minutes)).len(), leftovers)
         };
-        // By our clock it is a year later; the store has seen ten minutes.
-        inventory.objects.newest = Some(at(10));
-        assert_eq!(found_after(&inventory, 365 * 24 * 60), (0, 0));
-        // The store's clock has gone on as well.
-        inventory.objects.newest = Some(at(31));
-        assert_eq!(found_after(&inventory, 365 * 24 * 60), (1, 1));
-        // Ours is behind.
-        assert_eq!(found_after(&inventory, 10), (0, 0));
+
+        // A year has passed on the local clock, but only ten minutes on the storage backend's
+        // clock.
+        inventory.objects.newest = Some(minute(10));
+        assert_eq!(counts_after(&inventory, 365 * 24 * 60), (0, 0));
+
+        // The grace period has passed on the storage backend's clock too.
+        inventory.objects.newest = Some(minute(31));
+        assert_eq!(counts_after(&inventory, 365 * 24 * 60), (1, 1));
+
+        // The local clock is behind.
+        assert_eq!(counts_after(&inventory, 10), (0, 0));
     }
 
     #[test]
-    fn a_second_check_decides() {
-        let suspect = Suspect { id: id(1), image: key(1), expected: 5 };
-        let stored = |size| Some(StoredObject { size, modified: at(0) });
-        let code = |now, there| confirm(&suspect, now, there).map(|finding| finding.code);
+    fn mismatch_is_reported_only_if_the_recheck_confirms_it() {
+        let mismatch = ImageMismatch { id: id(1), image: key(1), expected_size: 5 };
+        let stored = |size| Some(StoredObject { size, modified: minute(0) });
+        let code = |stored, has_manifest| {
+            confirm_mismatch(&mismatch, stored, has_manifest).map(|finding| finding.code)
+        };
+
         assert_eq!(code(None, true).as_deref(), Some("image.missing"));
         assert_eq!(code(stored(4), true).as_deref(), Some("image.size"));
         assert_eq!(code(stored(5), true), None);
-        // Pruned meanwhile: manifest first, image afterwards.
+        // A concurrent prune deleted the manifest and then the data.
         assert_eq!(code(None, false), None);
     }
 }

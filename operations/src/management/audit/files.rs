@@ -1,5 +1,7 @@
-//! The audit of files that another program has written. They are chosen, paid for, reported and
-//! resumed as snapshots are; without manifests, the least that can be checked is their content.
+//! Audits external snapshots.
+//!
+//! Selection, budgets, reports and resumption work as they do for etcdr's own snapshots. External
+//! snapshots have no manifests, so the shallowest possible check is of their content.
 
 use std::sync::Arc;
 
@@ -14,8 +16,8 @@ use etcdr_schemas::{Diagnose, ExitCode, Hidden, NoticeKind, Progress};
 
 use super::checkpoints::Checkpoints;
 use super::findings::Findings;
-use super::history::{self, History};
-use super::walk::{MAX_FINDINGS, Steps};
+use super::history::{self, AuditHistory};
+use super::walk::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, timeline};
 use crate::Clock;
 use crate::snapshots::files::{
@@ -32,7 +34,7 @@ const INCOMPLETE: FindingKind = FindingKind {
         it.",
     commands: &[],
 };
-/// A file that cannot be read here.
+/// A file that cannot be read on this host.
 const UNREADABLE: FindingKind = FindingKind {
     code: "file.unreadable",
     severity: Severity::Warning,
@@ -40,7 +42,7 @@ const UNREADABLE: FindingKind = FindingKind {
         checked.",
     commands: &[],
 };
-/// Objects that were not looked at.
+/// Objects that were not examined.
 const LEFT_OUT: FindingKind = FindingKind {
     code: "file.left_out",
     severity: Severity::Notice,
@@ -49,14 +51,14 @@ const LEFT_OUT: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// The newest files hold old data, or a node has stopped writing files.
+/// The newest files contain old data, or a node has stopped writing files.
 const STALE_DATA: FindingKind = FindingKind {
     code: "file.stale",
     severity: Severity::Warning,
     advice: "Check the job that writes these files, and take a snapshot now.",
     commands: &[],
 };
-/// A newer file that may be a backup is not used.
+/// A newer file that may be a backup was skipped.
 const SKIPPED: FindingKind = FindingKind {
     code: "file.skipped",
     severity: Severity::Warning,
@@ -64,7 +66,7 @@ const SKIPPED: FindingKind = FindingKind {
              directory.",
     commands: &[],
 };
-/// The files may be stale, but there is a harmless explanation.
+/// The files may be stale, but there could be a harmless explanation.
 const FRESHNESS_UNKNOWN: FindingKind = FindingKind {
     code: "file.freshness_unknown",
     severity: Severity::Notice,
@@ -72,10 +74,12 @@ const FRESHNESS_UNKNOWN: FindingKind = FindingKind {
     commands: &[],
 };
 
-/// Audits the files of one cluster. `reports` keeps what audits of them find.
+/// Audits the external snapshots of one cluster. `reports` is the repository that stores the audit
+/// reports.
 ///
 /// # Errors
-/// When the files cannot be listed. What is found is in the report.
+/// Fails if the files cannot be listed. Problems with the files are findings in the report, not
+/// errors.
 pub async fn run_on_files(
     fetcher: Fetcher<'_>,
     reports: &Repository,
@@ -84,163 +88,199 @@ pub async fn run_on_files(
     clock: &Clock,
     stop: &mut Stop,
 ) -> Result<Audited, Error> {
-    let began = clock();
-    let (mut audit, mut steps) = FileAudit::prepare(fetcher, reports, request, began).await?;
-    let (level, sequence) = (audit.base.settings.level, audit.base.sequence);
+    let started_at = clock();
+    let (mut audit, mut queue) = FileAudit::prepare(fetcher, reports, request, started_at).await?;
+    let level = audit.template.settings.level;
+    let sequence = audit.template.sequence;
     let mut checkpoints =
-        Checkpoints::new(reports, &request.destination, request.checkpoint, began, sequence);
-    let hidden: Arc<dyn Progress> = Arc::new(Hidden);
-    let quiet = Fetcher { progress: &hidden, ..fetcher };
-    let mut freshness = FreshnessCheck::new(quiet, &audit.all);
+        Checkpoints::new(reports, &request.destination, request.checkpoint, started_at, sequence);
+
+    let no_progress: Arc<dyn Progress> = Arc::new(Hidden);
+    let quiet_fetcher = Fetcher { progress: &no_progress, ..fetcher };
+    let mut freshness = FreshnessCheck::new(quiet_fetcher, &audit.listing);
+
     fetcher.progress.begin("auditing", None);
     let state = loop {
-        let Some(id) = steps.pending.front() else { break AuditState::Complete };
-        // One of an audit that is resumed may have been deleted since.
-        let mut files = audit.all.files.iter_mut().enumerate();
+        let Some(id) = queue.pending.front() else { break AuditState::Complete };
+        // In a resumed audit, a pending file may have been deleted in the meantime.
+        let mut files = audit.listing.files.iter_mut().enumerate();
         if let Some((position, file)) = files.find(|(_, file)| file.is(id)) {
             if !budget.allows(file.facts.size, clock()) {
                 break AuditState::OutOfBudget;
             }
+
             let freshness = (position < RECENT).then_some(&mut freshness);
             let result = tokio::select! {
                 biased;
-                () = stop.raised() => break AuditState::Interrupted,
-                result = examine(quiet, file, level, freshness, clock) => result,
+                () = stop.wait() => break AuditState::Interrupted,
+                result = verify_file(quiet_fetcher, file, level, freshness, clock) => result,
             };
             budget.spend(file.facts.size);
             fetcher.progress.advance(file.facts.size);
-            steps.bytes_read = steps.bytes_read.saturating_add(file.facts.size);
+            queue.bytes_read = queue.bytes_read.saturating_add(file.facts.size);
             match result {
-                Ok(result) => steps.results.extend(result),
+                Ok(result) => queue.results.extend(result),
                 Err(error) => {
-                    steps.note = Some(kinds::UNCHECKED.at(&file.facts.name, error.to_string()));
+                    queue.abort_reason =
+                        Some(kinds::UNCHECKED.at(&file.facts.name, error.to_string()));
                     break AuditState::Interrupted;
                 }
             }
         }
-        steps.pending.pop_front();
+
+        queue.pending.pop_front();
         let now = clock();
         if checkpoints.is_due(now) {
-            checkpoints.add(audit.report(&steps, AuditState::Running, now), now).await;
+            checkpoints.save_progress(audit.report(&queue, AuditState::Running, now), now).await;
         }
     };
     fetcher.progress.end();
 
     let may_read = state == AuditState::Complete && budget.allows(MAX_OPTIONAL_BYTES, clock());
-    let reads = ReadBudget::new(0, if may_read { MAX_OPTIONAL_BYTES } else { 0 });
-    audit.check_freshness(&mut freshness, &reads, target_age(fetcher.settings), clock()).await;
-    let report = audit.report(&steps, state, clock());
-    let (report, _) = super::conclude(report, request, budget, checkpoints).await;
+    let read_budget = ReadBudget::new(0, if may_read { MAX_OPTIONAL_BYTES } else { 0 });
+    audit
+        .check_freshness(&mut freshness, &read_budget, target_age(fetcher.settings), clock())
+        .await;
+
+    let report = audit.report(&queue, state, clock());
+    let (report, _) = super::write_final_report(report, request, budget, checkpoints).await;
     Ok(Audited { report, resumed: sequence > 0, key: None })
 }
 
-/// Everything that is known before the first file is fetched.
+/// The state of an audit of external snapshots before any file is downloaded.
 struct FileAudit<'a> {
     request: &'a AuditRequest,
-    all: ClusterFiles,
-    history: History,
-    base: AuditReport,
+    listing: ClusterFiles,
+    history: AuditHistory,
+    /// The report fields that stay the same throughout the run.
+    template: AuditReport,
     notes: Vec<String>,
-    /// The findings about all files together.
-    overall: Vec<Finding>,
+    /// The findings that concern the cluster's files as a whole.
+    cluster_findings: Vec<Finding>,
 }
 
 impl<'a> FileAudit<'a> {
+    /// Lists the files, reads earlier reports, and selects the files to verify.
     async fn prepare(
         Fetcher { repository, .. }: Fetcher<'_>,
         reports: &Repository,
         request: &'a AuditRequest,
         now: DateTime<Utc>,
-    ) -> Result<(Self, Steps), Error> {
-        let all = repository.look(&request.cluster, MAX_FILES).await?;
-        let ids: Vec<_> = all.complete().map(|file| file.facts.id).collect();
-        let wanted = request.resume.then_some(&request.selection);
+    ) -> Result<(Self, AuditQueue), Error> {
+        let listing = repository.look(&request.cluster, MAX_FILES).await?;
+        let ids: Vec<_> = listing.complete().map(|file| file.facts.id).collect();
+
+        let resume = request.resume.then_some(&request.selection);
         let names = reports.reports(&request.cluster).await?.into_iter().map(|(name, _)| name);
-        let search = history::Search { ids: &ids, wanted, now };
-        let mut history = history::read(reports, &request.cluster, names, search).await?;
-        let mut base = history.unfinished.take().unwrap_or_else(|| {
+        let query = history::HistoryQuery { ids: &ids, resume, now };
+        let mut history = history::read(reports, &request.cluster, names, query).await?;
+
+        let mut template = history.unfinished.take().unwrap_or_else(|| {
             let mut settings = request.selection.settings(request.seed);
             settings.level = request.selection.level.unwrap_or(Level::Structure);
-            let pending = choose::choose(&ids, &settings, &history.verified);
-            AuditReport { pending, ..baseline::begin(reports, request, settings, now) }
+            let pending = choose::select_snapshots(&ids, &settings, &history.verified);
+            AuditReport { pending, ..baseline::new_report(reports, request, settings, now) }
         });
-        base.tool_version.clone_from(&request.tool_version);
-        base.inventory.objects = repository.objects;
+
+        template.tool_version.clone_from(&request.tool_version);
+        template.inventory.objects = repository.objects;
         let mut notes = repository.notes.clone();
         notes.extend(
-            (all.older > 0).then(|| format!("skipped {}", counted(all.older, "older file"))),
+            (listing.older > 0)
+                .then(|| format!("skipped {}", counted(listing.older, "older file"))),
         );
-        let steps = Steps::take_from(&mut base);
-        Ok((Self { request, all, history, base, notes, overall: Vec::new() }, steps))
+
+        let queue = AuditQueue::take_from(&mut template);
+        Ok((
+            Self { request, listing, history, template, notes, cluster_findings: Vec::new() },
+            queue,
+        ))
     }
 
     /// Adds the findings about stale data and about skipped objects.
     async fn check_freshness(
         &mut self,
         check: &mut FreshnessCheck<'_>,
-        reads: &ReadBudget,
+        read_budget: &ReadBudget,
         target_age: TimeDelta,
         now: DateTime<Utc>,
     ) {
-        let (all, max_age) = (&self.all, self.request.limits.max_age);
-        let mut notices = check.run(all, max_age.unwrap_or(target_age), reads).await;
-        notices.extend(all.age_note(target_age, now).filter(|_| max_age.is_none()));
-        let place = all.cluster.as_str();
+        let listing = &self.listing;
+        let max_age = self.request.limits.max_age;
+        let mut notices = check.run(listing, max_age.unwrap_or(target_age), read_budget).await;
+        notices.extend(listing.age_note(target_age, now).filter(|_| max_age.is_none()));
+
+        let place = listing.cluster.as_str();
         for notice in notices {
             let kind = if notice.is_warning() { STALE_DATA } else { FRESHNESS_UNKNOWN };
-            self.overall.push(kind.at(place, notice.text));
+            self.cluster_findings.push(kind.at(place, notice.text));
         }
 
-        let conflict = all.latest_time_conflict();
-        self.overall.extend(conflict.map(|notice| FRESHNESS_UNKNOWN.at(place, notice.text)));
-        // A file that is being written has a finding of its own.
-        let skipped = all.skipped_notices(now).into_iter();
+        let conflict = listing.latest_time_conflict();
+        self.cluster_findings
+            .extend(conflict.map(|notice| FRESHNESS_UNKNOWN.at(place, notice.text)));
+        // A file that is still being written is reported separately.
+        let skipped = listing.skipped_notices(now).into_iter();
         for notice in skipped.filter(|notice| !notice.is(NoticeKind::ExternalNotExamined)) {
             let kind = if notice.is_warning() { SKIPPED } else { LEFT_OUT };
-            self.overall.push(kind.at(place, notice.text));
+            self.cluster_findings.push(kind.at(place, notice.text));
         }
     }
 
-    /// The report as of now.
-    fn report(&self, steps: &Steps, state: AuditState, now: DateTime<Utc>) -> AuditReport {
-        let (cluster, mut findings) = (&self.request.cluster, Findings::default());
-        let all = self.candidates(steps, now);
-        findings.extend(timeline::staleness(cluster, &all, &self.request.limits, now));
-        if all.is_empty() && self.request.limits.max_age.is_none() {
+    /// Builds the report for the audit's current progress.
+    fn report(&self, queue: &AuditQueue, state: AuditState, now: DateTime<Utc>) -> AuditReport {
+        let cluster = &self.request.cluster;
+        let candidates = self.candidates(queue, now);
+
+        let mut findings = Findings::default();
+        findings.extend(timeline::staleness_findings(
+            cluster,
+            &candidates,
+            &self.request.limits,
+            now,
+        ));
+        if candidates.is_empty() && self.request.limits.max_age.is_none() {
             findings.add(kinds::STALE.at(cluster.as_str(), "no snapshot files found"));
         }
+
         findings.extend(self.notes.iter().map(|note| LEFT_OUT.at(cluster.as_str(), note)));
-        findings.extend(steps.note.clone());
-        findings.extend(self.overall.iter().cloned());
-        // What the first bytes show is said of every file, also outside of the sample.
-        for file in &self.all.files {
+        findings.extend(queue.abort_reason.clone());
+        findings.extend(self.cluster_findings.iter().cloned());
+        // Problems that show in a file's first bytes are reported even if the file is not in the
+        // sample.
+        for file in &self.listing.files {
             if let Err(error) = file.check()
-                && !steps.results.iter().any(|result| file.is(&result.id))
+                && !queue.results.iter().any(|result| file.is(&result.id))
             {
-                findings.add(finding(file, &error));
+                findings.add(error_finding(file, &error));
             }
         }
-        let newest = |fits: fn(Proof) -> bool| all.iter().find(|one| fits(one.proof));
-        let inventory = AuditInventory {
-            snapshots: all.len() as u64,
-            bytes: self.all.bytes,
-            newest: newest(Proof::is_sound).map(|one| one.id),
-            newest_verified: newest(|proof| proof == Proof::Audited).map(|one| one.id),
-            never_verified: all.iter().filter(|one| one.proof == Proof::ReadBack).count() as u64,
-            ..self.base.inventory.clone()
+
+        let newest = |predicate: fn(Proof) -> bool| {
+            candidates.iter().find(|file| predicate(file.proof)).map(|file| file.id)
         };
-        let base = AuditReport { state, written_at: now, inventory, ..self.base.clone() };
-        baseline::with_results(base, steps, &findings)
+        let unverified = candidates.iter().filter(|file| file.proof == Proof::ReadBack);
+        let inventory = AuditInventory {
+            snapshots: candidates.len() as u64,
+            bytes: self.listing.bytes,
+            newest: newest(Proof::is_sound),
+            newest_verified: newest(|proof| proof == Proof::Audited),
+            never_verified: unverified.count() as u64,
+            ..self.template.inventory.clone()
+        };
+        let report = AuditReport { state, written_at: now, inventory, ..self.template.clone() };
+        baseline::finish_report(report, queue, &findings)
     }
 
-    /// The complete files, with what this audit and earlier ones found.
-    fn candidates(&self, steps: &Steps, now: DateTime<Utc>) -> Vec<Candidate> {
+    /// Returns the complete files, with the results of this audit and of earlier audits applied.
+    fn candidates(&self, queue: &AuditQueue, now: DateTime<Utc>) -> Vec<Candidate> {
         let mut proofs = self.history.proofs();
-        proofs.extend(steps.results.iter().filter_map(|result| match result.outcome {
+        proofs.extend(queue.results.iter().filter_map(|result| match result.outcome {
             AuditOutcome::Good => Some((result.id, Proof::Audited)),
             AuditOutcome::Damaged => Some((result.id, Proof::Damaged)),
             AuditOutcome::Unchecked => None,
         }));
+
         let candidate = |FoundFile { facts, .. }: &FoundFile| Candidate {
             id: facts.id,
             taken: Taken::imported(facts.taken_at, now),
@@ -252,15 +292,16 @@ impl<'a> FileAudit<'a> {
                 _ => Proof::Suspect,
             },
         };
-        self.all.complete().map(candidate).collect()
+        self.listing.complete().map(candidate).collect()
     }
 }
 
-/// Checks one file. One that is not complete is marked, and is no result.
+/// Downloads and verifies one file. If the file is incomplete, marks it as such and returns `None`.
 ///
 /// # Errors
-/// When the store does not answer: the next file would fare no better.
-async fn examine(
+/// Fails on a transient error, such as an unreachable storage backend, which would affect the next
+/// file too.
+async fn verify_file(
     fetcher: Fetcher<'_>,
     file: &mut FoundFile,
     level: Level,
@@ -271,29 +312,34 @@ async fn examine(
     if let (Ok(fetched), Some(freshness)) = (&fetched, freshness) {
         freshness.record(fetched).await;
     }
+
     let (mut findings, passed) = match fetched {
         Ok(fetched) => match fetched.verify(level, fetcher.progress).await {
             Ok(report) => (report.findings, report.passed.last().copied()),
-            Err(error) => (vec![finding(file, &error)], None),
+            Err(error) => (vec![error_finding(file, &error)], None),
         },
         Err(Error::UnusableFile { state: state @ FileState::Incomplete, reason, .. }) => {
             file.mark(state, reason);
             return Ok(None);
         }
         Err(error) if !error.is_permanent() => return Err(error),
-        Err(error) => (vec![finding(file, &error)], None),
+        Err(error) => (vec![error_finding(file, &error)], None),
     };
-    let outcome = match findings.iter().any(|finding| finding.severity == Severity::Damage) {
-        true => AuditOutcome::Damaged,
-        false if passed == Some(level) => AuditOutcome::Good,
-        false => AuditOutcome::Unchecked,
+
+    let outcome = if findings.iter().any(|finding| finding.severity == Severity::Damage) {
+        AuditOutcome::Damaged
+    } else if passed == Some(level) {
+        AuditOutcome::Good
+    } else {
+        AuditOutcome::Unchecked
     };
-    findings.truncate(MAX_FINDINGS);
+    findings.truncate(MAX_FINDINGS_PER_SNAPSHOT);
     let (id, bytes) = (file.facts.id, file.facts.size);
     Ok(Some(AuditResult { id, outcome, passed, at: clock(), bytes, findings }))
 }
 
-fn finding(file: &FoundFile, error: &impl Diagnose) -> Finding {
+/// Converts an error from reading or verifying a file into a finding.
+fn error_finding(file: &FoundFile, error: &impl Diagnose) -> Finding {
     let kind = match error.exit_code() {
         ExitCode::Damaged => verify::CONTENT_DAMAGED,
         ExitCode::Key => kinds::KEY,

@@ -1,26 +1,26 @@
-//! Collects findings: lists a bounded number of each code, and counts all.
+//! Collects an audit's findings within a fixed memory limit.
 
 use std::collections::BTreeMap;
 
 use etcdr_schemas::report::{Finding, Severity};
 
-/// Most findings of one code that a report lists.
-const MAX_LISTED: u64 = 1_000;
+/// The maximum number of findings with the same code that a report lists.
+const MAX_LISTED_PER_CODE: u64 = 1_000;
 
-/// Findings, at most [`MAX_LISTED`] of each code; the numbers are of all.
+/// A collection that counts all findings, but stores at most [`MAX_LISTED_PER_CODE`] for each code.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Findings {
     list: Vec<Finding>,
     counts: BTreeMap<String, u64>,
-    worst: Option<Severity>,
+    worst_severity: Option<Severity>,
 }
 
 impl Findings {
     pub(super) fn add(&mut self, finding: Finding) {
-        self.worst = self.worst.max(Some(finding.severity));
+        self.worst_severity = self.worst_severity.max(Some(finding.severity));
         let count = self.counts.entry(finding.code.clone()).or_default();
         *count = count.saturating_add(1);
-        if *count <= MAX_LISTED {
+        if *count <= MAX_LISTED_PER_CODE {
             self.list.push(finding);
         }
     }
@@ -29,11 +29,11 @@ impl Findings {
         findings.into_iter().for_each(|finding| self.add(finding));
     }
 
-    /// Counts `more` findings of a code that are not listed one by one.
-    pub(super) fn count_more(&mut self, code: &str, more: u64) {
-        if more > 0 {
+    /// Adds `unlisted` to the count for `code`, without storing any findings.
+    pub(super) fn count_unlisted(&mut self, code: &str, unlisted: u64) {
+        if unlisted > 0 {
             let count = self.counts.entry(code.to_owned()).or_default();
-            *count = count.saturating_add(more);
+            *count = count.saturating_add(unlisted);
         }
     }
 
@@ -45,8 +45,8 @@ impl Findings {
         &self.counts
     }
 
-    pub(super) const fn worst(&self) -> Option<Severity> {
-        self.worst
+    pub(super) const fn worst_severity(&self) -> Option<Severity> {
+        self.worst_severity
     }
 }
 
@@ -56,12 +56,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_findings_are_counted_and_the_rare_ones_are_not_crowded_out() {
+    fn frequent_findings_are_capped_without_displacing_rare_ones() {
         let mut findings = Findings::default();
         findings.extend((0..5_000).map(|n| kinds::IMAGE_PART.at(n.to_string(), "x")));
         findings.add(kinds::IMAGE_MISSING.at("y", "gone"));
+
         assert_eq!(findings.list().len(), 1_001);
         assert_eq!(findings.counts()["image.part"], 5_000);
-        assert_eq!(findings.worst(), Some(Severity::Damage));
+        assert_eq!(findings.worst_severity(), Some(Severity::Damage));
     }
 }

@@ -1,5 +1,4 @@
-//! Reads what earlier audits found: when each snapshot was last found good, and which audit was not
-//! finished.
+//! Reads earlier audit reports to find each snapshot's last result and any unfinished audit.
 
 use std::collections::BTreeMap;
 
@@ -12,110 +11,119 @@ use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 
 use super::choose::Selection;
 use super::kinds;
-use crate::management::reports::{self, Distrust, KeptReport, Origin};
+use crate::management::reports::{self, PersistedReport, ReportOrigin, ReportReadError};
 
-/// Most reports that are read, newest first: what is older counts as never verified.
-const MAX_READ: usize = 200;
+/// The maximum number of reports to read, newest first. A snapshot that appears only in older
+/// reports is treated as never verified.
+const MAX_REPORTS: usize = 200;
 
-/// Audits that are read even when every snapshot was met already: one that began earlier may have
-/// ended later.
-const MIN_READ: usize = 8;
+/// The minimum number of reports to read, even if every snapshot already has a result. An audit
+/// that started earlier may have ended later.
+const MIN_REPORTS: usize = 8;
 
-/// What earlier audits found.
+/// The results of earlier audits.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    /// When each snapshot was last found good at level `object` or deeper.
+pub(super) struct AuditHistory {
+    /// The time at which each snapshot last passed an audit at level `object` or deeper.
     pub(super) verified: BTreeMap<SnapshotId, DateTime<Utc>>,
-    /// When each snapshot was last found damaged.
+    /// The time at which each snapshot was last found corrupt.
     damaged: BTreeMap<SnapshotId, DateTime<Utc>>,
-    /// The newest audit of the kind that was asked for, if it was not finished.
+    /// The report of the newest audit that matches the selection to resume, if it is unfinished.
     pub(super) unfinished: Option<AuditReport>,
-    /// Reports that are not what they should be.
+    /// The findings about reports that are corrupt or lack a valid signature.
     pub(super) findings: Vec<Finding>,
 }
 
-/// Reads the newest report of each audit; it holds what those before it held. A report that is not
-/// to be believed gives way to the one before it.
+/// Reads the newest report of each audit, which includes the results of that audit's earlier
+/// reports. If a report is invalid, the preceding report is used instead.
 ///
 /// # Errors
-/// What the store says. A denied read is no error: then there is no history.
+/// Fails if the storage backend fails.
 pub(super) async fn read(
     repository: &Repository,
     cluster: &ClusterName,
     names: impl Iterator<Item = AuditReportName>,
-    search: Search<'_>,
-) -> Result<History, RepositoryError> {
-    let mut history = History::default();
-    let mut settled = search.wanted.is_none();
-    let mut done: Option<AuditId> = None;
-    let mut left = MAX_READ;
+    query: HistoryQuery<'_>,
+) -> Result<AuditHistory, RepositoryError> {
+    let mut history = AuditHistory::default();
+    let mut is_resume_decided = query.resume.is_none();
+    let mut last_audit: Option<AuditId> = None;
+    let mut remaining = MAX_REPORTS;
+
     for name in names {
-        let enough = settled && left <= MAX_READ - MIN_READ;
-        if left == 0 || (enough && search.ids.iter().all(|id| history.verified.contains_key(id))) {
+        let has_read_enough = is_resume_decided && remaining <= MAX_REPORTS - MIN_REPORTS;
+        if remaining == 0
+            || (has_read_enough && query.ids.iter().all(|id| history.verified.contains_key(id)))
+        {
             break;
         }
-        if done == Some(name.audit) {
+        if last_audit == Some(name.audit) {
             continue;
         }
-        left = left.saturating_sub(1);
+
+        remaining = remaining.saturating_sub(1);
         let report = match reports::read::<AuditReport>(repository, cluster, name, &[]).await {
             Ok(Some(report)) => report,
             Ok(None) => continue,
-            Err(distrust) => {
-                let (kind, message) = finding(distrust)?;
+            Err(error) => {
+                let (kind, message) = classify_error(error)?;
                 let key = layout::report(cluster, name).to_string();
                 history.findings.push(kind.at(key, message));
                 continue;
             }
         };
-        done = Some(name.audit);
-        note(&mut history.verified, &report, search.now, is_good);
-        note(&mut history.damaged, &report, search.now, is_damaged);
-        if !settled && search.wanted.is_some_and(|wanted| wanted.fits(&report.settings)) {
-            settled = true;
+
+        last_audit = Some(name.audit);
+        record_times(&mut history.verified, &report, query.now, is_good);
+        record_times(&mut history.damaged, &report, query.now, is_damaged);
+        if !is_resume_decided
+            && query.resume.is_some_and(|selection| selection.fits(&report.settings))
+        {
+            is_resume_decided = true;
             history.unfinished = (report.state != AuditState::Complete).then_some(report);
         }
     }
     Ok(history)
 }
 
-/// What the history is read for.
+/// The information to look for in earlier audit reports.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Search<'a> {
-    /// Snapshots whose last verification is wanted.
+pub(super) struct HistoryQuery<'a> {
+    /// The snapshots whose last verification is needed.
     pub(super) ids: &'a [SnapshotId],
-    /// What an audit must be like to be resumed; `None` when none is to be.
-    pub(super) wanted: Option<&'a Selection>,
-    /// Results from the future are those of now.
+    /// The selection that an audit must match to be resumed, or `None` to resume no audit.
+    pub(super) resume: Option<&'a Selection>,
+    /// The current time. Later timestamps in reports are clamped to it.
     pub(super) now: DateTime<Utc>,
 }
 
-impl History {
-    /// What the last audit that checked each snapshot says of it.
+impl AuditHistory {
+    /// Returns the result of the last audit that checked each snapshot.
     pub(super) fn proofs(&self) -> BTreeMap<SnapshotId, Proof> {
         let good = self.verified.keys().map(|id| (*id, Proof::Audited));
-        let damaged = self.damaged.iter().filter(|(id, at)| {
-            // In doubt it is damaged.
-            self.verified.get(id).is_none_or(|good| good <= *at)
+        let damaged = self.damaged.iter().filter(|(id, damaged_at)| {
+            // If both results have the same time, treat the snapshot as corrupt.
+            self.verified.get(id).is_none_or(|verified_at| verified_at <= *damaged_at)
         });
         good.chain(damaged.map(|(id, _)| (*id, Proof::Damaged))).collect()
     }
 }
 
-/// Adds the results of a report that fit. The latest time counts.
-fn note(
-    noted: &mut BTreeMap<SnapshotId, DateTime<Utc>>,
+/// Records in `times` the latest time at which each snapshot had a result that matches `predicate`.
+fn record_times(
+    times: &mut BTreeMap<SnapshotId, DateTime<Utc>>,
     report: &AuditReport,
     now: DateTime<Utc>,
-    fits: fn(&AuditResult) -> bool,
+    predicate: fn(&AuditResult) -> bool,
 ) {
-    for result in report.results.iter().filter(|result| fits(result)) {
-        let at = result.at.min(now);
-        let entry = noted.entry(result.id).or_insert(at);
-        *entry = (*entry).max(at);
+    for result in report.results.iter().filter(|result| predicate(result)) {
+        let checked_at = result.at.min(now);
+        let entry = times.entry(result.id).or_insert(checked_at);
+        *entry = (*entry).max(checked_at);
     }
 }
 
+/// Returns `true` if the snapshot passed at level `object` or deeper.
 fn is_good(result: &AuditResult) -> bool {
     result.outcome == AuditOutcome::Good
         && result.passed.is_some_and(|level| level >= Level::Object)
@@ -125,11 +133,11 @@ fn is_damaged(result: &AuditResult) -> bool {
     result.outcome == AuditOutcome::Damaged
 }
 
-impl KeptReport for AuditReport {
+impl PersistedReport for AuditReport {
     type Name = AuditReportName;
 
-    fn origin(&self) -> Origin<'_, AuditReportName> {
-        Origin {
+    fn origin(&self) -> ReportOrigin<'_, AuditReportName> {
+        ReportOrigin {
             name: AuditReportName { audit: self.audit, sequence: self.sequence },
             cluster: &self.cluster,
             repository_id: &self.repository_id,
@@ -137,16 +145,18 @@ impl KeptReport for AuditReport {
     }
 }
 
-/// What an audit finds in a report that is not believed.
+/// Converts the error for an invalid report into a finding kind and a message.
 ///
 /// # Errors
-/// What the store says, where the report could not be read at all.
-pub(super) fn finding(distrust: Distrust) -> Result<(FindingKind, String), RepositoryError> {
-    let text = distrust.to_string();
-    Ok(match distrust {
-        Distrust::Store(error) => return Err(error),
-        Distrust::Signature(_) => (kinds::REPORT_SIGNATURE, text),
-        Distrust::Unsigned => (kinds::REPORT_UNSIGNED, text),
-        Distrust::Damaged(_) => (kinds::REPORT_DAMAGED, text),
+/// Returns the storage backend's error if the report could not be read at all.
+pub(super) fn classify_error(
+    error: ReportReadError,
+) -> Result<(FindingKind, String), RepositoryError> {
+    let text = error.to_string();
+    Ok(match error {
+        ReportReadError::Store(error) => return Err(error),
+        ReportReadError::BadSignature(_) => (kinds::REPORT_SIGNATURE, text),
+        ReportReadError::Unsigned => (kinds::REPORT_UNSIGNED, text),
+        ReportReadError::Damaged(_) => (kinds::REPORT_DAMAGED, text),
     })
 }

@@ -1,4 +1,4 @@
-//! What an audit needs to know of a manifest, and what is wrong with the manifest by itself. Pure.
+//! Checks each manifest in isolation, and extracts the fields that an audit needs. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -13,219 +13,242 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 
 use super::kinds;
 
-/// What is kept of a manifest while the others are read: some 300 bytes.
+/// The summary of a manifest that stays in memory during an audit, about 300 bytes.
 #[derive(Debug, Clone)]
 pub(super) struct ManifestFacts {
     pub(super) id: SnapshotId,
-    pub(super) usability: Usability,
-    /// Of the stored bytes; absent when they could not be read.
+    pub(super) state: ManifestState,
+    /// The SHA-256 of the stored manifest, or `None` if the manifest could not be read.
     pub(super) sha256: Option<Sha256Digest>,
-    /// When the manifest was written, by the store's clock; absent when it is not known.
+    /// The time at which the manifest was written, by the storage backend's clock, if known.
     pub(super) stored_at: Option<DateTime<Utc>>,
 }
 
-/// Most recipients of a snapshot that are kept: one more than there can be.
-const MAX_READERS: usize = 65;
+/// The maximum number of recipients retained per snapshot: one more than a valid snapshot can have.
+const MAX_RECIPIENTS: usize = 65;
 
-/// What can be done with a manifest.
+/// The result of reading and validating a manifest.
 #[derive(Debug, Clone)]
-pub(super) enum Usability {
-    /// Believed.
-    Usable(Details),
-    /// Damaged, or not the one its name says.
+pub(super) enum ManifestState {
+    /// The manifest is valid and trusted.
+    Usable(ManifestDetails),
+    /// The manifest is corrupt or does not match its object key.
     Damaged,
-    /// May be sound, but not for this version or this public key.
+    /// The manifest may be intact, but its format is unsupported or a required signature is
+    /// missing.
     Refused,
-    /// The store did not give it.
+    /// The storage backend failed to return the manifest.
     Unread,
 }
 
-/// What a usable manifest says.
+/// The fields of a usable manifest that an audit needs.
 #[derive(Debug, Clone)]
-pub(super) struct Details {
+pub(super) struct ManifestDetails {
+    /// The object key of the snapshot data.
     pub(super) image: Box<str>,
     pub(super) stored_size: u64,
-    /// Bytes of the list of its pieces; absent where the manifest names none.
-    pub(super) pieces: Option<u64>,
+    /// The size of the chunk list in bytes, or `None` if the manifest refers to no chunk list.
+    pub(super) chunk_list_size: Option<u64>,
+    /// The SHA-256 of the previous manifest in the chain.
     pub(super) previous: Option<Sha256Digest>,
-    /// The snapshot that it takes the place of.
+    /// The snapshot that this one replaced in a key rotation.
     pub(super) replaces: Option<SnapshotId>,
-    /// The repository that it was saved into.
+    /// The ID of the repository in which the snapshot was originally saved.
     pub(super) repository_id: Option<Box<str>>,
-    pub(super) captured: bool,
-    /// When an imported file was taken, where known.
+    /// Whether etcdr took the snapshot from etcd, rather than importing it from a file.
+    pub(super) is_captured: bool,
+    /// The time at which an imported snapshot was taken, if known.
     pub(super) taken_at: Option<DateTime<Utc>>,
-    pub(super) suspect: bool,
+    pub(super) is_suspect: bool,
     pub(super) revision: Revision,
     pub(super) cluster_id: Option<ClusterId>,
-    /// Whom the image is encrypted to; none: it is not.
-    pub(super) readers: Box<[Box<str>]>,
+    /// The recipients of the snapshot data. Empty if the data is not encrypted.
+    pub(super) recipients: Box<[Box<str>]>,
 }
 
 impl ManifestFacts {
-    pub(super) const fn details(&self) -> Option<&Details> {
-        match &self.usability {
-            Usability::Usable(details) => Some(details),
-            Usability::Damaged | Usability::Refused | Usability::Unread => None,
+    pub(super) const fn details(&self) -> Option<&ManifestDetails> {
+        match &self.state {
+            ManifestState::Usable(details) => Some(details),
+            ManifestState::Damaged | ManifestState::Refused | ManifestState::Unread => None,
         }
     }
 
-    /// When the snapshot was taken.
+    /// Returns the time at which the snapshot was taken, checked for plausibility against `now`.
     pub(super) fn taken(&self, now: DateTime<Utc>) -> Taken {
         match self.details() {
-            Some(details) if !details.captured => Taken::imported(details.taken_at, now),
+            Some(details) if !details.is_captured => Taken::imported(details.taken_at, now),
             _ => Taken::captured(&self.id, self.stored_at, now),
         }
     }
 
-    /// What decides which snapshot is the newest; of a manifest that can be used.
+    /// Returns the fields that determine the newest snapshot, or `None` if the manifest is
+    /// unusable.
     pub(super) fn candidate(&self, now: DateTime<Utc>) -> Option<Candidate> {
         let details = self.details()?;
         Some(Candidate {
             id: self.id,
             taken: self.taken(now),
             cluster_id: details.cluster_id,
-            imported: !details.captured,
+            imported: !details.is_captured,
             stored_size: details.stored_size,
-            proof: if details.suspect { Proof::Suspect } else { Proof::ReadBack },
+            proof: if details.is_suspect { Proof::Suspect } else { Proof::ReadBack },
         })
     }
 }
 
-/// Weighs one manifest.
-pub(super) fn weigh(
+/// Validates one manifest, and returns its summary and findings.
+pub(super) fn check_manifest(
     cluster: &ClusterName,
     id: SnapshotId,
     examined: &Result<ExaminedManifest, RepositoryError>,
 ) -> (ManifestFacts, Vec<Finding>) {
     let key = layout::manifest(cluster, &id).to_string();
-    let fact = |usability, sha256| ManifestFacts { id, usability, sha256, stored_at: None };
+    let fact = |state, sha256| ManifestFacts { id, state, sha256, stored_at: None };
+
     let examined = match examined {
         Ok(examined) => examined,
         Err(error @ RepositoryError::Damaged { .. }) => {
             let finding = kinds::MANIFEST_UNREADABLE.at(key, error.to_string());
-            return (fact(Usability::Damaged, None), vec![finding]);
+            return (fact(ManifestState::Damaged, None), vec![finding]);
         }
         Err(error) => {
             let finding = kinds::UNCHECKED.at(key, error.to_string());
-            return (fact(Usability::Unread, None), vec![finding]);
+            return (fact(ManifestState::Unread, None), vec![finding]);
         }
     };
+
     let sha256 = Some(examined.sha256);
     // The contents of a manifest without a valid signature are not read.
     if let Err(error) = &examined.signature {
-        let (kind, usability) = match error {
-            RepositoryError::Unsigned { .. } => (kinds::SIGNATURE_MISSING, Usability::Refused),
+        let (kind, state) = match error {
+            RepositoryError::Unsigned { .. } => (kinds::SIGNATURE_MISSING, ManifestState::Refused),
             RepositoryError::OtherRepository { .. } => {
-                (kinds::MANIFEST_REPOSITORY, Usability::Damaged)
+                (kinds::MANIFEST_REPOSITORY, ManifestState::Damaged)
             }
-            _ => (kinds::SIGNATURE_WRONG, Usability::Damaged),
+            _ => (kinds::SIGNATURE_WRONG, ManifestState::Damaged),
         };
-        return (fact(usability, sha256), vec![kind.at(key, error.to_string())]);
+        return (fact(state, sha256), vec![kind.at(key, error.to_string())]);
     }
+
     match &examined.manifest {
         Ok(manifest) => {
-            let mut findings = names(cluster, id, manifest, &key);
+            let mut findings = name_findings(cluster, id, manifest, &key);
             if !findings.is_empty() {
-                return (fact(Usability::Damaged, sha256), findings);
+                return (fact(ManifestState::Damaged, sha256), findings);
             }
-            findings.extend(remarks(manifest, &key));
-            (fact(Usability::Usable(details(manifest)), sha256), findings)
+            findings.extend(recorded_findings(manifest, &key));
+            (fact(ManifestState::Usable(extract_details(manifest)), sha256), findings)
         }
         Err(error @ ManifestError::UnknownFormat(_)) => {
             let finding = kinds::MANIFEST_FORMAT.at(key, error.to_string());
-            (fact(Usability::Refused, sha256), vec![finding])
+            (fact(ManifestState::Refused, sha256), vec![finding])
         }
         Err(error) => {
             let finding = kinds::MANIFEST_UNREADABLE.at(key, error.to_string());
-            (fact(Usability::Damaged, sha256), vec![finding])
+            (fact(ManifestState::Damaged, sha256), vec![finding])
         }
     }
 }
 
-fn details(manifest: &Manifest) -> Details {
-    Details {
+fn extract_details(manifest: &Manifest) -> ManifestDetails {
+    ManifestDetails {
         image: manifest.image.key.as_str().into(),
         stored_size: manifest.image.stored_size,
-        pieces: manifest.image.pieces.as_ref().map(|list| list.size),
+        chunk_list_size: manifest.image.pieces.as_ref().map(|list| list.size),
         previous: manifest.previous_manifest_sha256,
         replaces: manifest.replaces,
         repository_id: manifest.repository_id.as_deref().map(Into::into),
-        captured: manifest.kind == ImageKind::Full,
+        is_captured: manifest.kind == ImageKind::Full,
         taken_at: manifest.taken_at,
-        suspect: !manifest.suspect.is_empty(),
+        is_suspect: !manifest.suspect.is_empty(),
         revision: manifest.revision,
         cluster_id: manifest.cluster_id,
-        readers: match &manifest.image.codec.encryption {
-            Some(Encryption::Age { recipients }) => {
-                recipients.iter().take(MAX_READERS).map(|one| one.as_str().into()).collect()
-            }
+        recipients: match &manifest.image.codec.encryption {
+            Some(Encryption::Age { recipients }) => recipients
+                .iter()
+                .take(MAX_RECIPIENTS)
+                .map(|recipient| recipient.as_str().into())
+                .collect(),
             None => Box::default(),
         },
     }
 }
 
-/// Names that do not match: a manifest under another's name, or with another's image.
-fn names(cluster: &ClusterName, id: SnapshotId, manifest: &Manifest, key: &str) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let mut differs = |message: String| found.push(message);
+/// Returns a finding if a manifest is stored under another snapshot's key or refers to another
+/// snapshot's objects.
+fn name_findings(
+    cluster: &ClusterName,
+    id: SnapshotId,
+    manifest: &Manifest,
+    key: &str,
+) -> Vec<Finding> {
+    let mut problems = Vec::new();
     if manifest.id != id || manifest.cluster != *cluster {
-        differs(format!(
+        problems.push(format!(
             "the manifest belongs to snapshot {} of cluster {}",
             manifest.id, manifest.cluster
         ));
     }
     if manifest.started_at.timestamp() != manifest.id.time().timestamp() {
-        differs(format!(
+        problems.push(format!(
             "the manifest's start time, {}, does not match the snapshot ID",
             manifest.started_at
         ));
     }
+
     let image = &manifest.image.key;
-    let inside = layout::parse_image(cluster, image).is_some();
-    let own = layout::image(cluster, &id, &manifest.image.codec);
-    if !(inside && (own.as_ref() == image.as_str() || layout::is_staging(image))) {
+    let is_in_cluster = layout::parse_image(cluster, image).is_some();
+    let expected_key = layout::image(cluster, &id, &manifest.image.codec);
+    if !(is_in_cluster && (expected_key.as_ref() == image.as_str() || layout::is_staging(image))) {
         let image: String = image.chars().take(200).collect();
-        differs(format!("the manifest refers to {image:?}, which is not this snapshot's data"));
+        problems
+            .push(format!("the manifest refers to {image:?}, which is not this snapshot's data"));
     }
     if !layout::names_own_pieces(manifest) {
-        differs("the manifest refers to the chunk list of another snapshot".to_owned());
+        problems.push("the manifest refers to the chunk list of another snapshot".to_owned());
     }
-    if found.is_empty() { Vec::new() } else { vec![kinds::MANIFEST_NAME.at(key, found.join("; "))] }
+
+    if problems.is_empty() {
+        Vec::new()
+    } else {
+        vec![kinds::MANIFEST_NAME.at(key, problems.join("; "))]
+    }
 }
 
-/// What the save recorded itself.
-fn remarks(manifest: &Manifest, key: &str) -> Vec<Finding> {
-    let mut found = Vec::new();
+/// Returns the findings for problems that the manifest itself records: suspect reasons, hash
+/// mismatches and inconsistent times.
+fn recorded_findings(manifest: &Manifest, key: &str) -> Vec<Finding> {
+    let mut findings = Vec::new();
     for reason in manifest.suspect.iter().take(5) {
         let reason: String = reason.chars().take(400).collect();
-        found.push(kinds::SUSPECT.at(key, reason));
+        findings.push(kinds::SUSPECT.at(key, reason));
     }
-    let dissent = manifest.compared().map_or(0, |hash| hash.dissented.len());
-    if found.is_empty() && dissent > 0 {
-        found.push(
-            kinds::SUSPECT
-                .at(key, format!("{} reported a different HashKV", counted(dissent, "member"))),
-        );
+
+    let mismatch_count = manifest.compared().map_or(0, |hash| hash.dissented.len());
+    if findings.is_empty() && mismatch_count > 0 {
+        let message = format!("{} reported a different HashKV", counted(mismatch_count, "member"));
+        findings.push(kinds::SUSPECT.at(key, message));
     }
+
     if manifest.finished_at < manifest.started_at {
         let message = format!(
             "the snapshot finished at {}, before its start time of {}",
             manifest.finished_at, manifest.started_at
         );
-        found.push(kinds::CLOCK_ORDER.at(key, message));
+        findings.push(kinds::CLOCK_ORDER.at(key, message));
     }
-    found
+    findings
 }
 
-/// Facts about all manifests of a cluster, newest first, in the shape in which the walk
-/// needs them.
+/// The facts about all snapshots of a cluster that are known without reading snapshot data.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClusterFacts {
-    pub(super) list: Vec<ManifestFacts>,
-    /// Snapshots whose damage is known without reading their image.
-    pub(super) broken: BTreeSet<SnapshotId>,
-    /// How many snapshots are not there because they were deleted on purpose.
+    /// The summary of each manifest, newest first.
+    pub(super) manifests: Vec<ManifestFacts>,
+    /// The snapshots whose data is missing or has the wrong size.
+    pub(super) damaged_images: BTreeSet<SnapshotId>,
+    /// The number of snapshots that were deliberately deleted.
     pub(super) pruned: u64,
     /// The newest snapshots that exist only in a secondary repository.
     pub(super) only_in_secondaries: Vec<Candidate>,
@@ -233,22 +256,25 @@ pub(super) struct ClusterFacts {
 
 impl ClusterFacts {
     pub(super) fn get(&self, id: &SnapshotId) -> Option<&ManifestFacts> {
-        let at = self.list.binary_search_by(|fact| id.cmp(&fact.id)).ok()?;
-        self.list.get(at)
+        let index = self.manifests.binary_search_by(|fact| id.cmp(&fact.id)).ok()?;
+        self.manifests.get(index)
     }
 
     pub(super) fn ids(&self) -> Vec<SnapshotId> {
-        self.list.iter().map(|fact| fact.id).collect()
+        self.manifests.iter().map(|fact| fact.id).collect()
     }
 
-    /// Usable, with its image there, as decisions about the newest need them.
+    /// Returns the usable snapshots, in the form needed to determine the newest one.
     pub(super) fn candidates(&self, now: DateTime<Utc>) -> Vec<Candidate> {
         self.usable().filter_map(|fact| fact.candidate(now)).collect()
     }
 
-    /// Those that are usable as far as is known without reading images.
+    /// Returns the snapshots that have a valid manifest and data of the right size.
     pub(super) fn usable(&self) -> impl Iterator<Item = &ManifestFacts> {
-        let usable = |fact: &&ManifestFacts| fact.details().is_some();
-        self.list.iter().filter(usable).filter(|fact| !self.broken.contains(&fact.id))
+        let is_usable = |fact: &&ManifestFacts| fact.details().is_some();
+        self.manifests
+            .iter()
+            .filter(is_usable)
+            .filter(|fact| !self.damaged_images.contains(&fact.id))
     }
 }

@@ -1,8 +1,8 @@
-//! Who can open the images, against who should. Pure.
+//! Compares each snapshot's recipients with the expected recipients. Performs no I/O.
 //!
-//! Recipients change by themselves only with somebody's will: a snapshot whose recipients are not
-//! those of the ones before it is named, unless the list is trusted. The ones before it are sound,
-//! whatever `etcdr.json` says by now.
+//! Recipients only change through deliberate action. A snapshot whose recipients differ from those
+//! of earlier snapshots is therefore reported, unless the new list is trusted. The earlier
+//! snapshots are not reported, regardless of what `etcdr.json` currently contains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,124 +11,142 @@ use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::{AuditReader, Finding};
 
 use super::kinds;
-use super::manifest_facts::{Details, ManifestFacts};
+use super::manifest_facts::{ManifestDetails, ManifestFacts};
 use crate::setup::trust::TrustedRecipients;
 
-/// Most recipients that are counted.
-const MOST: usize = 100;
+/// The maximum number of distinct recipients that are counted.
+const MAX_COUNTED_RECIPIENTS: usize = 100;
 
-/// Who can open how many snapshots. `listed` is what `etcdr.json` says, for where no list is
-/// trusted.
-pub(super) fn uses(
+/// Counts the snapshots that each recipient can decrypt. `listed` contains the recipients in
+/// `etcdr.json`, which are considered current if there is no trusted list.
+pub(super) fn count_by_recipient(
     facts: &[ManifestFacts],
     trusted: &TrustedRecipients,
     listed: &[String],
 ) -> Vec<AuditReader> {
     let current = trusted.lists.first().map_or(listed, Vec::as_slice);
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for reader in facts.iter().filter_map(ManifestFacts::details).flat_map(|one| &one.readers) {
-        if counts.len() < MOST || counts.contains_key(reader.as_ref()) {
-            *counts.entry(reader).or_default() += 1;
+    for recipient in
+        facts.iter().filter_map(ManifestFacts::details).flat_map(|details| &details.recipients)
+    {
+        if counts.len() < MAX_COUNTED_RECIPIENTS || counts.contains_key(recipient.as_ref()) {
+            *counts.entry(recipient).or_default() += 1;
         }
     }
-    let reader = |(recipient, snapshots): (&str, u64)| AuditReader {
+
+    let to_row = |(recipient, snapshots): (&str, u64)| AuditReader {
         recipient: recipient.to_owned(),
-        current: current.iter().any(|one| one == recipient),
+        current: current.iter().any(|other| other == recipient),
         snapshots,
     };
-    counts.into_iter().map(reader).collect()
+    counts.into_iter().map(to_row).collect()
 }
 
-/// Findings about recipients. `listed` is what `etcdr.json` says.
+/// Returns the findings about unexpected recipients. `listed` contains the recipients in
+/// `etcdr.json`.
 pub(super) fn findings(
     cluster: &ClusterName,
     facts: &[ManifestFacts],
     trusted: &TrustedRecipients,
     listed: &[String],
 ) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if let Some(distrust) = &trusted.distrust {
-        found.push(kinds::REPOSITORY_CHANGED.at(layout::REPOSITORY, distrust.clone()));
+        findings.push(kinds::REPOSITORY_CHANGED.at(layout::REPOSITORY, distrust.clone()));
     }
-    let line = line(facts);
-    // Without a list that is trusted, the oldest snapshot says how it was.
-    let first = line.first().map(|(_, details)| set(&details.readers));
-    let known: Vec<_> = match trusted.lists.as_slice() {
-        [] => first.into_iter().collect(),
+
+    let snapshots = in_storage_order(facts);
+    // Without a trusted list, the oldest snapshot defines the expected recipients.
+    let oldest = snapshots.first().map(|(_, details)| to_set(&details.recipients));
+    let expected_sets: Vec<_> = match trusted.lists.as_slice() {
+        [] => oldest.into_iter().collect(),
         lists => lists.iter().map(|list| list.iter().map(String::as_str).collect()).collect(),
     };
-    // A list that was replaced since, and was the first: nothing changed with its snapshots.
-    let last = line.last().map(|(_, details)| set(&details.readers));
-    let began = line.first().map(|(_, details)| set(&details.readers));
-    let mut fine = true;
-    let mut before = None;
-    for (fact, details) in &line {
-        let own = set(&details.readers);
-        if before.as_ref() != Some(&own) {
-            let is_first = began.as_ref() == Some(&own) && before.is_none();
-            fine = known.contains(&own) || (is_first && last.as_ref() != Some(&own));
+    // The initial recipients are also accepted if they have since been replaced. The first
+    // snapshots did not change the recipients, so they are not reported.
+    let newest = snapshots.last().map(|(_, details)| to_set(&details.recipients));
+    let initial = snapshots.first().map(|(_, details)| to_set(&details.recipients));
+
+    let mut is_expected = true;
+    let mut previous = None;
+    for (fact, details) in &snapshots {
+        let actual = to_set(&details.recipients);
+        if previous.as_ref() != Some(&actual) {
+            let is_first = initial.as_ref() == Some(&actual) && previous.is_none();
+            is_expected =
+                expected_sets.contains(&actual) || (is_first && newest.as_ref() != Some(&actual));
         }
-        if !fine {
+        if !is_expected {
             let place = layout::manifest(cluster, &fact.id).to_string();
-            found.push(differing(&own, known.first(), &details.image, place));
+            findings.push(mismatch_finding(&actual, expected_sets.first(), &details.image, place));
         }
-        before = Some(own);
+        previous = Some(actual);
     }
-    if let Some(last) = last.filter(|last| trusted.lists.is_empty() && *last != set(listed)) {
+
+    if let Some(newest) =
+        newest.filter(|newest| trusted.lists.is_empty() && *newest != to_set(listed))
+    {
         let message = format!(
             "the recipients are {}, but the latest snapshot is encrypted to {}",
-            names(&set(listed)),
-            names(&last)
+            format_recipients(&to_set(listed)),
+            format_recipients(&newest)
         );
-        found.push(kinds::REPOSITORY_CHANGED.at(layout::REPOSITORY, message));
+        findings.push(kinds::REPOSITORY_CHANGED.at(layout::REPOSITORY, message));
     }
-    found
+    findings
 }
 
-/// Usable snapshots in the order in which they were stored. A file that is imported has the time of
-/// its data in its id.
-fn line(facts: &[ManifestFacts]) -> Vec<(&ManifestFacts, &Details)> {
-    let mut line: Vec<_> = facts.iter().filter_map(|fact| Some((fact, fact.details()?))).collect();
-    line.sort_by_key(|(fact, details)| {
-        let stored = fact.stored_at.filter(|_| !details.captured);
+/// Returns the usable snapshots in the order in which they were stored. The ID of an imported
+/// snapshot contains the time of its data, so its storage time is used instead.
+fn in_storage_order(facts: &[ManifestFacts]) -> Vec<(&ManifestFacts, &ManifestDetails)> {
+    let mut snapshots: Vec<_> =
+        facts.iter().filter_map(|fact| Some((fact, fact.details()?))).collect();
+    snapshots.sort_by_key(|(fact, details)| {
+        let stored = fact.stored_at.filter(|_| !details.is_captured);
         (stored.unwrap_or(fact.id.time()), fact.id)
     });
-    line
+    snapshots
 }
 
-fn set<S: AsRef<str>>(list: &[S]) -> BTreeSet<&str> {
+fn to_set<S: AsRef<str>>(list: &[S]) -> BTreeSet<&str> {
     list.iter().map(AsRef::as_ref).collect()
 }
 
-fn names(set: &BTreeSet<&str>) -> String {
-    if set.is_empty() {
+/// Formats up to five recipients for a message, truncated to 400 characters.
+fn format_recipients(recipients: &BTreeSet<&str>) -> String {
+    if recipients.is_empty() {
         "(none)".to_owned()
     } else {
-        let some: Vec<&str> = set.iter().copied().take(5).collect();
-        some.join(", ").chars().take(400).collect()
+        let shown: Vec<&str> = recipients.iter().copied().take(5).collect();
+        shown.join(", ").chars().take(400).collect()
     }
 }
 
-fn differing(
-    own: &BTreeSet<&str>,
+/// Returns the finding for a snapshot that is unencrypted or has unexpected recipients.
+fn mismatch_finding(
+    actual: &BTreeSet<&str>,
     expected: Option<&BTreeSet<&str>>,
     image: &str,
     place: String,
 ) -> Finding {
     let empty = BTreeSet::new();
     let expected = expected.unwrap_or(&empty);
-    if own.is_empty() {
-        let message =
-            format!("{image} is not encrypted, but should be encrypted to {}", names(expected));
+    if actual.is_empty() {
+        let message = format!(
+            "{image} is not encrypted, but should be encrypted to {}",
+            format_recipients(expected)
+        );
         return kinds::IMAGE_PLAIN.at(place, message);
     }
-    let part = |what: &str, left: &BTreeSet<&str>, right: &BTreeSet<&str>| {
-        let some: BTreeSet<&str> = left.difference(right).copied().collect();
-        (!some.is_empty()).then(|| format!("{what} {}", names(&some)))
+
+    let describe_difference = |prefix: &str, left: &BTreeSet<&str>, right: &BTreeSet<&str>| {
+        let difference: BTreeSet<&str> = left.difference(right).copied().collect();
+        (!difference.is_empty()).then(|| format!("{prefix} {}", format_recipients(&difference)))
     };
-    let more = part("the snapshot is unexpectedly encrypted to", own, expected);
-    let missing = part("the snapshot is not encrypted to", expected, own);
-    let parts: Vec<String> = more.into_iter().chain(missing).collect();
+    let unexpected =
+        describe_difference("the snapshot is unexpectedly encrypted to", actual, expected);
+    let missing = describe_difference("the snapshot is not encrypted to", expected, actual);
+    let parts: Vec<String> = unexpected.into_iter().chain(missing).collect();
     kinds::IMAGE_RECIPIENTS.at(place, parts.join("; "))
 }
 
@@ -137,38 +155,40 @@ mod tests {
     use chrono::DateTime;
     use etcdr_schemas::{Revision, SnapshotId};
 
-    use super::super::manifest_facts::Usability;
+    use super::super::manifest_facts::ManifestState;
     use super::*;
 
     fn letters(text: &str) -> Vec<String> {
         text.chars().map(String::from).collect()
     }
 
-    /// Snapshots by their recipients, the oldest first; `-` is not encrypted.
-    fn facts(line: &str) -> Vec<ManifestFacts> {
-        let words = line.split_whitespace().enumerate();
+    /// Builds snapshots from a list of words, oldest first. Each letter is a recipient, and `-` is
+    /// an unencrypted snapshot.
+    fn facts(snapshots: &str) -> Vec<ManifestFacts> {
+        let words = snapshots.split_whitespace().enumerate();
         let mut facts: Vec<_> = words
             .map(|(n, word)| {
                 let time =
                     DateTime::from_timestamp(1_700_000_000 + i64::try_from(n).unwrap(), 0).unwrap();
-                let readers = letters(word.trim_matches('-')).into_iter().map(Into::into).collect();
-                let details = Details {
+                let recipients =
+                    letters(word.trim_matches('-')).into_iter().map(Into::into).collect();
+                let details = ManifestDetails {
                     image: "x".into(),
                     stored_size: 1,
-                    pieces: None,
+                    chunk_list_size: None,
                     previous: None,
                     replaces: None,
                     repository_id: None,
-                    captured: true,
+                    is_captured: true,
                     taken_at: None,
-                    suspect: false,
+                    is_suspect: false,
                     revision: Revision(1),
                     cluster_id: None,
-                    readers,
+                    recipients,
                 };
                 ManifestFacts {
                     id: SnapshotId::new(time, Revision(1), u32::try_from(n).unwrap()),
-                    usability: Usability::Usable(details),
+                    state: ManifestState::Usable(details),
                     sha256: None,
                     stored_at: None,
                 }
@@ -179,9 +199,10 @@ mod tests {
     }
 
     #[test]
-    fn the_snapshot_that_changed_is_named_and_not_those_before_it() {
-        // Snapshots, oldest first; trusted lists, the current first; what etcdr.json says; places.
-        let rows = [
+    fn recipient_change_is_reported_from_the_first_changed_snapshot() {
+        // Each case has the snapshots (oldest first), the trusted lists (current first), the
+        // recipients in etcdr.json, and the expected locations of the findings.
+        let cases = [
             ("a a a", "", "a", ""),
             ("a a ax", "", "ax", "2"),
             ("a a ax ax", "", "ax", "2 3"),
@@ -201,25 +222,30 @@ mod tests {
             ("", "a", "a", ""),
             ("", "", "a", ""),
         ];
-        for (line, trusted, listed, expected) in rows {
+        for (snapshots, trusted, listed, expected) in cases {
             let lists = trusted.split_whitespace().map(letters).collect();
             let trusted = TrustedRecipients { lists, distrust: None };
-            let facts = facts(line);
-            let found = findings(&ClusterName::default(), &facts, &trusted, &letters(listed));
-            let mut places: Vec<String> = found
+            let facts = facts(snapshots);
+            let reported = findings(&ClusterName::default(), &facts, &trusted, &letters(listed));
+
+            let mut places: Vec<String> = reported
                 .iter()
-                .map(|one| {
-                    let at = facts.iter().rev().position(|f| one.place.contains(&f.id.to_string()));
-                    at.map_or("json".to_owned(), |at| at.to_string())
+                .map(|finding| {
+                    let index = facts
+                        .iter()
+                        .rev()
+                        .position(|fact| finding.place.contains(&fact.id.to_string()));
+                    index.map_or("json".to_owned(), |index| index.to_string())
                 })
                 .collect();
             places.sort();
-            assert_eq!(places.join(" "), expected, "{line} ({listed})");
+            assert_eq!(places.join(" "), expected, "{snapshots} ({listed})");
         }
+
         let distrust =
             TrustedRecipients { lists: vec![letters("a")], distrust: Some("x".to_owned()) };
-        let found = findings(&ClusterName::default(), &facts("a"), &distrust, &letters("ax"));
-        assert_eq!(found.len(), 1);
-        assert_eq!(found[0].code, kinds::REPOSITORY_CHANGED.code);
+        let reported = findings(&ClusterName::default(), &facts("a"), &distrust, &letters("ax"));
+        assert_eq!(reported.len(), 1);
+        assert_eq!(reported[0].code, kinds::REPOSITORY_CHANGED.code);
     }
 }

@@ -5,10 +5,10 @@ use etcdr_schemas::report::{AuditReport, AuditSample, Level};
 use super::choose::Selection;
 
 impl Selection {
-    /// Returns whether the report is of an audit with this selection. The age of the report is not
-    /// considered. `has_files` is set for a repository of external snapshots.
+    /// Returns `true` if `report` comes from an audit with this selection. The age of the report is
+    /// not considered. `has_files` is set for a repository of external snapshots.
     ///
-    /// An unset level or sample means the default, so a shallower or sampled audit does not count.
+    /// An unset level or sample means the default, so a shallower or sampled audit does not match.
     #[must_use]
     pub fn is_covered_by(mut self, report: &AuditReport, has_files: bool) -> bool {
         self.level.get_or_insert(if has_files { Level::Structure } else { Level::Object });

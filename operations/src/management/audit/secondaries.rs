@@ -10,40 +10,42 @@ use etcdr_schemas::report::Finding;
 use super::kinds;
 use crate::snapshots::replicas::SecondarySnapshots;
 
-/// The snapshots that the audited repository does not have, and did not delete.
+/// The snapshots that exist in a secondary repository, but were neither found in nor deleted from
+/// the audited repository.
 #[derive(Debug, Default)]
-pub(super) struct OnlyElsewhere {
-    /// The newest restorable one of each secondary repository.
+pub(super) struct SecondaryOnlySnapshots {
+    /// The newest restorable snapshot of each secondary repository, if only that repository has it.
     pub(super) newest: Vec<Candidate>,
-    /// One finding for each secondary repository that has any.
+    /// One finding for each secondary repository that has such snapshots.
     pub(super) findings: Vec<Finding>,
 }
 
+/// Finds the snapshots that exist only in a secondary repository.
 pub(super) fn compare(
     secondaries: &[SecondarySnapshots],
     listed: &[SnapshotId],
     ledger: Option<&Ledger>,
-) -> OnlyElsewhere {
-    let mut known = ledger.map(Ledger::deleted_ids).unwrap_or_default();
-    known.extend(listed);
+) -> SecondaryOnlySnapshots {
+    let mut known_ids = ledger.map(Ledger::deleted_ids).unwrap_or_default();
+    known_ids.extend(listed);
 
-    let mut result = OnlyElsewhere::default();
+    let mut result = SecondaryOnlySnapshots::default();
     for SecondarySnapshots { repository, ids, newest } in secondaries {
-        let unknown: BTreeSet<_> = ids.iter().filter(|id| !known.contains(id)).collect();
-        let Some(last) = unknown.last() else { continue };
+        let unknown_ids: BTreeSet<_> = ids.iter().filter(|id| !known_ids.contains(id)).collect();
+        let Some(last) = unknown_ids.last() else { continue };
 
         let message = format!(
             "found {} only in this secondary repository; the latest is {last}",
-            counted(unknown.len(), "snapshot")
+            counted(unknown_ids.len(), "snapshot")
         );
         result.findings.push(kinds::ONLY_IN_SECONDARY.at(repository, message));
-        result.newest.extend(newest.filter(|newest| unknown.contains(&newest.id)));
+        result.newest.extend(newest.filter(|newest| unknown_ids.contains(&newest.id)));
     }
     result
 }
 
-/// Adds the snapshots of secondary repositories to the audited ones. Those of another etcd cluster
-/// are left out, because they must not make stale backups look fresh.
+/// Adds the snapshots of secondary repositories to the audited ones. Snapshots of another etcd
+/// cluster are excluded, because they must not make stale backups look fresh.
 pub(super) fn with_snapshots(audited: &[Candidate], others: &[Candidate]) -> Vec<Candidate> {
     let current = Clusters::of(audited).current;
     let related = others.iter().filter(|other| audited.is_empty() || other.cluster_id == current);

@@ -1,4 +1,5 @@
-//! Compares snapshots with one another and with the clock: chain, revisions, clusters, age. Pure.
+//! Checks the sequence of snapshots: the manifest chain, revisions, etcd cluster IDs and ages.
+//! Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +11,16 @@ use etcdr_schemas::report::Finding;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 
 use super::kinds;
-use super::manifest_facts::{Details, ManifestFacts, Usability};
+use super::manifest_facts::{ManifestDetails, ManifestFacts, ManifestState};
 
-/// How old things may be.
+/// The age limits that an audit checks.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// The newest snapshot.
+    /// The maximum age of the newest usable snapshot, or `None` for no limit.
     pub max_age: Option<Duration>,
-    /// The newest snapshot that was verified.
+    /// The maximum age of the newest verified snapshot, or `None` for no limit.
     pub max_verified_age: Option<Duration>,
-    /// What is younger may belong to a save that is on its way.
+    /// The minimum age of an orphaned object. A younger object may belong to a save in progress.
     pub grace: Duration,
 }
 
@@ -29,134 +30,155 @@ impl Default for Limits {
     }
 }
 
-/// Findings that need more than one manifest. `facts` are newest first. Without a ledger nobody
-/// knows which gaps are intended, and none is reported.
+/// Returns the findings that result from comparing manifests. `facts` must be sorted newest first.
+///
+/// Without a deletion log, deliberate gaps are indistinguishable from data loss, so no gaps are
+/// reported.
 pub(super) fn findings(
     cluster: &ClusterName,
     facts: &[ManifestFacts],
     ledger: Option<&Ledger>,
     now: DateTime<Utc>,
 ) -> Vec<Finding> {
-    let key = |fact: &ManifestFacts| layout::manifest(cluster, &fact.id).to_string();
-    let mut found = chain(facts, ledger, now, &key);
-    found.extend(neighbours(facts, now, &key));
-    let all: Vec<_> = facts.iter().filter_map(|fact| fact.candidate(now)).collect();
-    let clusters = Clusters::of(&all).interleaved;
-    if !clusters.is_empty() {
-        let ids: Vec<_> = clusters.iter().map(ToString::to_string).collect();
+    let manifest_key = |fact: &ManifestFacts| layout::manifest(cluster, &fact.id).to_string();
+    let mut findings = chain_findings(facts, ledger, now, &manifest_key);
+    findings.extend(neighbor_findings(facts, now, &manifest_key));
+
+    let candidates: Vec<_> = facts.iter().filter_map(|fact| fact.candidate(now)).collect();
+    let interleaved = Clusters::of(&candidates).interleaved;
+    if !interleaved.is_empty() {
+        let ids: Vec<_> = interleaved.iter().map(ToString::to_string).collect();
         let message =
             format!("the latest snapshots alternate between etcd clusters {}", ids.join(" and "));
-        found.push(kinds::CLUSTERS_INTERLEAVE.at(cluster.to_string(), message));
+        findings.push(kinds::CLUSTERS_INTERLEAVE.at(cluster.to_string(), message));
     }
+
     for fact in facts.iter().filter(|fact| matches!(fact.taken(now), Taken::Ahead { .. })) {
         let stored = fact.stored_at.map(|time| format!(" (stored at {time})")).unwrap_or_default();
         let message = format!(
             "the snapshot is dated {}{stored}, but the current time is {now}",
             fact.id.time()
         );
-        found.push(kinds::CLOCK_FUTURE.at(key(fact), message));
+        findings.push(kinds::CLOCK_FUTURE.at(manifest_key(fact), message));
     }
-    found
+    findings
 }
 
-/// What the ledger knows of snapshots that are not among the facts.
+/// Returns the chain links that the deletion log records for snapshots that are not in `facts`.
 pub(super) fn deleted_chains(facts: &[ManifestFacts], ledger: &Ledger) -> DeletedChains {
     ledger.deleted_chains(&|id| facts.binary_search_by(|fact| id.cmp(&fact.id)).is_ok())
 }
 
-/// Captured manifests of one etcd cluster.
+/// The part of one etcd cluster's manifest chain that has been visited so far.
 #[derive(Default)]
-struct Line {
-    /// The earliest capture.
+struct ChainState {
+    /// The time of the oldest snapshot in the chain.
     oldest: Option<DateTime<Utc>>,
-    /// Place of the last one that was met, counted among all manifests from the oldest on.
-    last: Option<usize>,
+    /// The position of the last visited manifest, counted among all manifests from the oldest.
+    last_position: Option<usize>,
 }
 
-/// Each manifest names the SHA-256 of the one before it of its etcd cluster. That one may be gone
-/// where the ledger says so, and of the oldest without that: it may have been deleted before there
-/// was a ledger. Imported files are no part of it.
-fn chain(
+/// Checks the manifest chain for breaks, forks and restarts.
+///
+/// Each manifest contains the SHA-256 of the previous manifest of the same etcd cluster. The
+/// predecessor may be missing if the deletion log accounts for it. The oldest manifest's
+/// predecessor may always be missing, because its deletion may predate the log. Imported snapshots
+/// are not part of the chain.
+fn chain_findings(
     facts: &[ManifestFacts],
     ledger: Option<&Ledger>,
     now: DateTime<Utc>,
-    key: &dyn Fn(&ManifestFacts) -> String,
+    manifest_key: &dyn Fn(&ManifestFacts) -> String,
 ) -> Vec<Finding> {
     let by_digest: BTreeMap<Sha256Digest, SnapshotId> =
         facts.iter().filter_map(|fact| Some((fact.sha256?, fact.id))).collect();
-    // What could not be read may be what is missed.
-    let unread =
-        |fact: &ManifestFacts| fact.sha256.is_none() && matches!(fact.usability, Usability::Unread);
-    let holes = ledger.is_none() || facts.iter().any(unread);
+    // A manifest that could not be read may be the missing link.
+    let is_unread =
+        |fact: &ManifestFacts| fact.sha256.is_none() && matches!(fact.state, ManifestState::Unread);
+    let is_incomplete = ledger.is_none() || facts.iter().any(is_unread);
     let deleted = ledger.map(|ledger| deleted_chains(facts, ledger)).unwrap_or_default();
-    // One that was written anew for other recipients follows what the old one followed.
+
+    // A re-encrypted snapshot has the same predecessor as the snapshot that it replaces.
     let replaced: BTreeSet<SnapshotId> =
         facts.iter().filter_map(|fact| fact.details()?.replaces).collect();
-    // After a failover each repository has gone on from the last snapshot that both had.
-    let mut followers: BTreeMap<(Sha256Digest, Option<&str>), SnapshotId> = BTreeMap::new();
-    let mut lines: BTreeMap<Option<ClusterId>, Line> = BTreeMap::new();
-    let mut found = Vec::new();
-    // Oldest first, so that of two followers the later one is named.
-    for (place, fact) in facts.iter().rev().enumerate() {
+    // Successors are tracked per repository, because after a failover each repository continues
+    // from the last snapshot that both had.
+    let mut successors: BTreeMap<(Sha256Digest, Option<&str>), SnapshotId> = BTreeMap::new();
+    let mut chains: BTreeMap<Option<ClusterId>, ChainState> = BTreeMap::new();
+    let mut findings = Vec::new();
+
+    // Iterate oldest first, so that a fork is reported at the later of the two successors.
+    for (position, fact) in facts.iter().rev().enumerate() {
         let Some(details) = fact.details() else { continue };
-        if !details.captured && details.previous.is_none() {
+        if !details.is_captured && details.previous.is_none() {
             continue;
         }
-        // One that is dated ahead has its own finding, and has no place among the others.
-        let ahead = matches!(fact.taken(now), Taken::Ahead { .. });
-        let line = lines.entry(details.cluster_id).or_default();
-        // By the second: among saves of one second the id does not show the order.
-        let oldest = *line.oldest.get_or_insert(fact.id.time());
+
+        // A snapshot dated in the future has its own finding, and its position in the chain is
+        // unknown.
+        let is_in_future = matches!(fact.taken(now), Taken::Ahead { .. });
+        let chain = chains.entry(details.cluster_id).or_default();
+        // Compare times rather than IDs, because IDs do not order saves within the same second.
+        let oldest = *chain.oldest.get_or_insert(fact.id.time());
         let is_oldest = oldest == fact.id.time();
+
         let Some(previous) = details.previous else {
-            // Whoever saves looks at so many manifests for the one to follow, and no further.
-            let near = line.last.is_some_and(|last| place - last <= WINDOW);
-            if !is_oldest && near && !ahead {
+            // A save searches only the last `WINDOW` manifests for its predecessor.
+            let is_in_window =
+                chain.last_position.is_some_and(|last_position| position - last_position <= WINDOW);
+            if !is_oldest && is_in_window && !is_in_future {
                 let message = "the manifest does not refer to a previous manifest, although older \
                                snapshots exist";
-                found.push(kinds::CHAIN_RESTART.at(key(fact), message));
+                findings.push(kinds::CHAIN_RESTART.at(manifest_key(fact), message));
             }
-            line.last = Some(place);
+            chain.last_position = Some(position);
             continue;
         };
-        line.last = Some(place);
-        let known = |digest: &Sha256Digest| by_digest.contains_key(digest);
-        let accounted = known(&previous) || deleted.explains(&previous, known, Some(oldest));
-        if !accounted && !is_oldest && !holes {
+        chain.last_position = Some(position);
+
+        let exists = |digest: &Sha256Digest| by_digest.contains_key(digest);
+        let is_explained = exists(&previous) || deleted.explains(&previous, exists, Some(oldest));
+        if !is_explained && !is_oldest && !is_incomplete {
             let message = "the previous manifest in the chain is missing or modified, and the \
                 deletion log does not account for it";
-            found.push(kinds::CHAIN_BROKEN.at(key(fact), message));
+            findings.push(kinds::CHAIN_BROKEN.at(manifest_key(fact), message));
         }
-        if ahead || replaced.contains(&fact.id) {
+
+        if is_in_future || replaced.contains(&fact.id) {
             continue;
         }
         let link = (previous, details.repository_id.as_deref());
-        let Some(other) = followers.insert(link, fact.id) else { continue };
-        // Among saves of one second the id does not show which is later, and a third one may follow
-        // either.
-        let pruned = || ledger.and_then(|ledger| ledger.snapshot(&previous));
-        let followed = by_digest.get(&previous).copied().or_else(pruned).map(|id| id.time());
-        if followed.is_none_or(|time| time != fact.id.time() && time != other.time()) {
+        let Some(other) = successors.insert(link, fact.id) else { continue };
+
+        // IDs do not order saves within the same second, so a later save may follow either one.
+        let find_pruned = || ledger.and_then(|ledger| ledger.snapshot(&previous));
+        let previous_time =
+            by_digest.get(&previous).copied().or_else(find_pruned).map(|id| id.time());
+        if previous_time.is_none_or(|time| time != fact.id.time() && time != other.time()) {
             let message = format!("the manifest refers to the same previous manifest as {other}");
-            found.push(kinds::CHAIN_FORK.at(key(fact), message));
+            findings.push(kinds::CHAIN_FORK.at(manifest_key(fact), message));
         }
     }
-    found
+    findings
 }
 
-/// The cluster id against the snapshot before, and the revision against the one before of that
-/// cluster. Imports come from anywhere and are left out, and what is dated ahead has no neighbours.
-fn neighbours(
+/// Reports changes of the etcd cluster ID between consecutive snapshots, and revision regressions
+/// within one etcd cluster.
+///
+/// Imported snapshots are ignored because they can come from anywhere. Snapshots dated in the
+/// future are ignored because their position is unknown.
+fn neighbor_findings(
     facts: &[ManifestFacts],
     now: DateTime<Utc>,
-    key: &dyn Fn(&ManifestFacts) -> String,
+    manifest_key: &dyn Fn(&ManifestFacts) -> String,
 ) -> Vec<Finding> {
     let dated = facts.iter().filter(|fact| fact.taken(now).time().is_some());
     let captured = dated.filter_map(|fact| Some((fact, fact.details()?)));
-    let captured: Vec<_> = captured.filter(|(_, details)| details.captured).collect();
+    let captured: Vec<_> = captured.filter(|(_, details)| details.is_captured).collect();
+
     let mut newer: BTreeMap<Option<ClusterId>, (&ManifestFacts, Revision)> = BTreeMap::new();
-    let mut found = Vec::new();
-    for (at, (fact, details)) in captured.iter().enumerate() {
+    let mut findings = Vec::new();
+    for (index, (fact, details)) in captured.iter().enumerate() {
         let next = newer.insert(details.cluster_id, (fact, details.revision));
         if let Some((next, revision)) = next.filter(|(_, revision)| *revision < details.revision) {
             let message = format!(
@@ -164,85 +186,93 @@ fn neighbours(
                  revision {}",
                 fact.id, details.revision
             );
-            found.push(kinds::REVISION_BACK.at(key(next), message));
+            findings.push(kinds::REVISION_BACK.at(manifest_key(next), message));
         }
-        let before = captured.get(at + 1);
-        if let (Some(new), Some((before, Details { cluster_id: Some(old), .. }))) =
-            (details.cluster_id, before)
-            && new != *old
+
+        let previous = captured.get(index + 1);
+        if let (Some(new_id), Some((previous, ManifestDetails { cluster_id: Some(old_id), .. }))) =
+            (details.cluster_id, previous)
+            && new_id != *old_id
         {
             let message = format!(
-                "the snapshot is from etcd cluster {new}, but the previous snapshot {} is from \
-                 {old}",
-                before.id
+                "the snapshot is from etcd cluster {new_id}, but the previous snapshot {} is from \
+                 {old_id}",
+                previous.id
             );
-            found.push(kinds::CLUSTER_CHANGED.at(key(fact), message));
+            findings.push(kinds::CLUSTER_CHANGED.at(manifest_key(fact), message));
         }
     }
-    found
+    findings
 }
 
-/// Whether the newest sound snapshot, and the newest verified one, are young enough: of the
-/// etcd cluster that is saved now, or of each where several are.
-pub(super) fn staleness(
+/// Checks the ages of the newest usable snapshot and the newest verified snapshot against `limits`.
+/// The check applies to the current etcd cluster, or to each cluster if several alternate.
+pub(super) fn staleness_findings(
     cluster: &ClusterName,
-    all: &[Candidate],
+    candidates: &[Candidate],
     limits: &Limits,
     now: DateTime<Utc>,
 ) -> Vec<Finding> {
-    let clusters = Clusters::of(all);
-    let several = clusters.interleaved.len() > 1;
-    let ids: Vec<_> = if several {
+    let clusters = Clusters::of(candidates);
+    let is_interleaved = clusters.interleaved.len() > 1;
+    let ids: Vec<_> = if is_interleaved {
         clusters.interleaved.into_iter().map(Some).collect()
     } else {
         vec![clusters.current]
     };
-    let mut found = Vec::new();
+
+    let mut findings = Vec::new();
     for id in ids {
-        let proven = newest::newest(all, |one| one.cluster_id == id && one.proof == Proof::Audited);
+        let newest_verified = newest::newest(candidates, |candidate| {
+            candidate.cluster_id == id && candidate.proof == Proof::Audited
+        });
         let checks = [
-            (limits.max_age, newest::restorable(all, id), kinds::STALE, "usable snapshot"),
-            (limits.max_verified_age, proven, kinds::STALE_VERIFIED, "verified snapshot"),
+            (limits.max_age, newest::restorable(candidates, id), kinds::STALE, "usable snapshot"),
+            (limits.max_verified_age, newest_verified, kinds::STALE_VERIFIED, "verified snapshot"),
         ];
-        let of = id.filter(|_| several).map(|id| format!(" of etcd cluster {id}"));
-        let of = of.unwrap_or_default();
-        for (limit, newest, kind, what) in checks {
+        let cluster_suffix =
+            id.filter(|_| is_interleaved).map(|id| format!(" of etcd cluster {id}"));
+        let cluster_suffix = cluster_suffix.unwrap_or_default();
+        for (limit, newest, kind, description) in checks {
             let Some(limit) = limit else { continue };
             let Some(newest) = newest else {
-                let message = format!("no {what}{of} exists");
-                found.push(kind.at(cluster.to_string(), message));
+                let message = format!("no {description}{cluster_suffix} exists");
+                findings.push(kind.at(cluster.to_string(), message));
                 continue;
             };
-            let limit_text = span(limit);
+
+            let limit_text = format_duration(limit);
             let message = match newest.taken.age(now) {
                 Some(age) if age <= limit => continue,
                 Some(age) => {
                     format!(
-                        "the latest {what}{of} is {} old, which exceeds the limit of {limit_text}",
-                        span(age)
+                        "the latest {description}{cluster_suffix} is {} old, which exceeds the \
+                         limit of {limit_text}",
+                        format_duration(age)
                     )
                 }
                 None => format!(
-                    "the age of the latest {what}{of} is unknown; the limit is {limit_text}"
+                    "the age of the latest {description}{cluster_suffix} is unknown; the limit is \
+                     {limit_text}"
                 ),
             };
-            found.push(kind.at(newest.id.to_string(), message));
+            findings.push(kind.at(newest.id.to_string(), message));
         }
     }
-    found
+    findings
 }
 
-/// A time span for people: the two largest units.
-fn span(duration: Duration) -> String {
+/// Formats a duration using its two largest nonzero units.
+fn format_duration(duration: Duration) -> String {
     let seconds = duration.num_seconds().max(0);
     let units = [("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)];
     let mut rest = seconds;
     let mut parts = Vec::new();
-    for (name, size) in units {
-        let count = rest / size;
-        rest %= size;
+    for (unit, unit_seconds) in units {
+        let count = rest / unit_seconds;
+        rest %= unit_seconds;
         if count > 0 && parts.len() < 2 {
-            parts.push(format!("{count} {name}"));
+            parts.push(format!("{count} {unit}"));
         }
     }
     if parts.is_empty() { "0 s".to_owned() } else { parts.join(" ") }
@@ -257,8 +287,8 @@ mod tests {
     use super::*;
     use etcdr_repository::newest::SKEW;
 
-    /// Snapshots `count - 1` to 0, one a minute, each following the one before.
-    fn line(count: u8) -> Vec<ManifestFacts> {
+    /// Returns a chain of `count` snapshots taken one minute apart, newest first.
+    fn chain_of(count: u8) -> Vec<ManifestFacts> {
         (0..count).rev().map(|n| fact(n, n.checked_sub(1))).collect()
     }
 
@@ -270,57 +300,59 @@ mod tests {
         DateTime::from_timestamp(1_700_000_000 + i64::from(n) * 60, 0).unwrap()
     }
 
+    /// Returns the facts of snapshot `n`, whose predecessor is snapshot `previous`.
     fn fact(n: u8, previous: Option<u8>) -> ManifestFacts {
         let revision = Revision(100 + i64::from(n));
-        let details = Details {
+        let details = ManifestDetails {
             image: "x".into(),
             stored_size: 1,
-            pieces: None,
+            chunk_list_size: None,
             previous: previous.map(digest),
             replaces: None,
             repository_id: None,
-            captured: true,
+            is_captured: true,
             taken_at: None,
-            suspect: false,
+            is_suspect: false,
             revision,
             cluster_id: Some(ClusterId(7)),
-            readers: Box::default(),
+            recipients: Box::default(),
         };
         ManifestFacts {
             id: SnapshotId::new(time(n), revision, n.into()),
-            usability: Usability::Usable(details),
+            state: ManifestState::Usable(details),
             sha256: Some(digest(n)),
             stored_at: None,
         }
     }
 
-    fn change(fact: &mut ManifestFacts, change: impl FnOnce(&mut Details)) {
-        if let Usability::Usable(details) = &mut fact.usability {
-            change(details);
+    fn edit_details(fact: &mut ManifestFacts, edit: impl FnOnce(&mut ManifestDetails)) {
+        if let ManifestState::Usable(details) = &mut fact.state {
+            edit(details);
         }
     }
 
-    fn codes(facts: &[ManifestFacts]) -> Vec<String> {
-        codes_with(facts, &Ledger::default())
+    fn finding_codes(facts: &[ManifestFacts]) -> Vec<String> {
+        finding_codes_with(facts, &Ledger::default())
     }
 
-    fn codes_with(facts: &[ManifestFacts], ledger: &Ledger) -> Vec<String> {
-        let found = findings(&ClusterName::default(), facts, Some(ledger), time(200));
-        found.into_iter().map(|finding| finding.code).collect()
+    fn finding_codes_with(facts: &[ManifestFacts], ledger: &Ledger) -> Vec<String> {
+        let findings = findings(&ClusterName::default(), facts, Some(ledger), time(200));
+        findings.into_iter().map(|finding| finding.code).collect()
     }
 
+    /// A modification of an intact chain.
     type Defect = fn(&mut Vec<ManifestFacts>);
 
     #[test]
-    fn each_break_of_the_line_has_its_code_and_no_other() {
+    fn each_chain_defect_yields_exactly_its_codes() {
         let cases: [(&str, Defect, &[&str]); 19] = [
             ("whole", |_| {}, &[]),
             (
                 "the first of two of one second has the greater id",
                 |facts| {
                     facts[3].id = SnapshotId::new(time(0), Revision(101), 1);
-                    change(&mut facts[3], |d| d.previous = None);
-                    change(&mut facts[4], |d| d.previous = Some(digest(1)));
+                    edit_details(&mut facts[3], |details| details.previous = None);
+                    edit_details(&mut facts[4], |details| details.previous = Some(digest(1)));
                 },
                 &[],
             ),
@@ -328,7 +360,7 @@ mod tests {
                 "two of one second, and one that follows the earlier",
                 |facts| {
                     facts[1].id = SnapshotId::new(time(2), Revision(103), 3);
-                    change(&mut facts[0], |d| d.previous = Some(digest(2)));
+                    edit_details(&mut facts[0], |details| details.previous = Some(digest(2)));
                 },
                 &[],
             ),
@@ -341,32 +373,38 @@ mod tests {
             ),
             (
                 "one unread",
-                |facts| (facts[2].sha256, facts[2].usability) = (None, Usability::Unread),
+                |facts| (facts[2].sha256, facts[2].state) = (None, ManifestState::Unread),
                 &[],
             ),
             (
                 "two after one",
-                |facts| change(&mut facts[0], |d| d.previous = Some(digest(2))),
+                |facts| edit_details(&mut facts[0], |details| details.previous = Some(digest(2))),
                 &["manifest.chain.fork"],
             ),
             (
                 "begins anew",
-                |facts| change(&mut facts[0], |d| d.previous = None),
+                |facts| edit_details(&mut facts[0], |details| details.previous = None),
                 &["manifest.chain.restart"],
             ),
             (
                 "goes back",
-                |facts| change(&mut facts[1], |d| d.revision = Revision(3)),
+                |facts| edit_details(&mut facts[1], |details| details.revision = Revision(3)),
                 &["snapshot.revision.back"],
             ),
             (
                 "an import between",
-                |facts| change(&mut facts[1], |d| (d.revision, d.captured) = (Revision(3), false)),
+                |facts| {
+                    edit_details(&mut facts[1], |details| {
+                        (details.revision, details.is_captured) = (Revision(3), false);
+                    });
+                },
                 &[],
             ),
             (
                 "another cluster, and back",
-                |facts| change(&mut facts[1], |d| d.cluster_id = Some(ClusterId(8))),
+                |facts| {
+                    edit_details(&mut facts[1], |details| details.cluster_id = Some(ClusterId(8)));
+                },
                 &[
                     "snapshot.cluster.changed",
                     "snapshot.cluster.changed",
@@ -376,24 +414,28 @@ mod tests {
             (
                 "another cluster, with a line of its own",
                 |facts| {
-                    for at in [0, 1] {
-                        change(&mut facts[at], |d| d.cluster_id = Some(ClusterId(8)));
+                    for index in [0, 1] {
+                        edit_details(&mut facts[index], |details| {
+                            details.cluster_id = Some(ClusterId(8));
+                        });
                     }
-                    change(&mut facts[1], |d| (d.previous, d.revision) = (None, Revision(3)));
-                    change(&mut facts[0], |d| d.revision = Revision(4));
+                    edit_details(&mut facts[1], |details| {
+                        (details.previous, details.revision) = (None, Revision(3));
+                    });
+                    edit_details(&mut facts[0], |details| details.revision = Revision(4));
                 },
                 &["snapshot.cluster.changed"],
             ),
             (
                 "two clusters in turns, each with its line",
                 |facts| {
-                    for (at, previous) in [(1, Some(digest(1))), (3, None)] {
-                        change(&mut facts[at], |d| {
-                            (d.cluster_id, d.previous) = (Some(ClusterId(8)), previous);
+                    for (index, previous) in [(1, Some(digest(1))), (3, None)] {
+                        edit_details(&mut facts[index], |details| {
+                            (details.cluster_id, details.previous) = (Some(ClusterId(8)), previous);
                         });
                     }
-                    change(&mut facts[0], |d| d.previous = Some(digest(2)));
-                    change(&mut facts[2], |d| d.previous = Some(digest(0)));
+                    edit_details(&mut facts[0], |details| details.previous = Some(digest(2)));
+                    edit_details(&mut facts[2], |details| details.previous = Some(digest(0)));
                 },
                 &[
                     "snapshot.cluster.changed",
@@ -406,16 +448,20 @@ mod tests {
             (
                 "an old file was imported, and the oldest before it was deleted without a ledger",
                 |facts| {
-                    change(&mut facts[4], |d| (d.captured, d.previous) = (false, None));
-                    change(&mut facts[3], |d| d.previous = Some(digest(99)));
+                    edit_details(&mut facts[4], |details| {
+                        (details.is_captured, details.previous) = (false, None);
+                    });
+                    edit_details(&mut facts[3], |details| details.previous = Some(digest(99)));
                 },
                 &[],
             ),
             (
                 "a file imported between is no link",
                 |facts| {
-                    change(&mut facts[2], |d| (d.captured, d.previous) = (false, None));
-                    change(&mut facts[1], |d| d.previous = Some(digest(1)));
+                    edit_details(&mut facts[2], |details| {
+                        (details.is_captured, details.previous) = (false, None);
+                    });
+                    edit_details(&mut facts[1], |details| details.previous = Some(digest(1)));
                 },
                 &[],
             ),
@@ -446,14 +492,14 @@ mod tests {
             ),
         ];
         for (name, defect, expected) in cases {
-            let mut facts = line(5);
+            let mut facts = chain_of(5);
             defect(&mut facts);
-            assert_eq!(codes(&facts), expected, "{name}");
+            assert_eq!(finding_codes(&facts), expected, "{name}");
         }
     }
 
-    /// What the ledger says of these.
-    fn ledger(of: &[ManifestFacts]) -> Ledger {
+    /// Returns a deletion log with an entry for each snapshot in `deleted`.
+    fn ledger(deleted: &[ManifestFacts]) -> Ledger {
         let entry = |fact: &ManifestFacts| LedgerEntry {
             id: fact.id,
             manifest_sha256: fact.sha256.unwrap(),
@@ -466,69 +512,75 @@ mod tests {
             reason: String::new(),
             extra: serde_json::Map::new(),
         };
-        of.iter().map(entry).collect::<Vec<_>>().iter().collect()
+        deleted.iter().map(entry).collect::<Vec<_>>().iter().collect()
     }
 
     #[test]
-    fn a_pruned_snapshot_is_no_gap_unless_it_is_there_and_was_exchanged() {
-        let mut facts = line(5);
-        let noted = ledger(&facts[2..3]);
+    fn deletion_log_explains_a_gap_but_not_a_modified_manifest() {
+        let mut facts = chain_of(5);
+        let log = ledger(&facts[2..3]);
         facts[2].sha256 = Some(digest(99));
-        assert_eq!(codes_with(&facts, &noted), ["manifest.chain.broken"]);
+        assert_eq!(finding_codes_with(&facts, &log), ["manifest.chain.broken"]);
         facts.remove(2);
-        assert_eq!(codes_with(&facts, &noted), Vec::<String>::new());
-        // Two that follow one that was pruned are two histories all the same.
-        change(&mut facts[0], |details| details.previous = Some(digest(2)));
-        assert_eq!(codes_with(&facts, &noted), ["manifest.chain.fork"]);
-        // Where the ledger cannot be read, nothing is known.
-        let mut facts = line(5);
+        assert_eq!(finding_codes_with(&facts, &log), Vec::<String>::new());
+
+        // Two successors of a pruned snapshot are still a fork.
+        edit_details(&mut facts[0], |details| details.previous = Some(digest(2)));
+        assert_eq!(finding_codes_with(&facts, &log), ["manifest.chain.fork"]);
+
+        // If the deletion log cannot be read, gaps are not reported.
+        let mut facts = chain_of(5);
         facts.remove(2);
         assert!(findings(&ClusterName::default(), &facts, None, time(200)).is_empty());
     }
 
     #[test]
     fn snapshots_from_the_future_are_reported_beyond_the_skew() {
-        let facts = line(5);
-        let found = |now| {
-            let found = findings(&ClusterName::default(), &facts, None, now);
-            found.iter().filter(|finding| finding.code == "snapshot.clock.future").count()
+        let facts = chain_of(5);
+        let count_future = |now| {
+            let findings = findings(&ClusterName::default(), &facts, None, now);
+            findings.iter().filter(|finding| finding.code == "snapshot.clock.future").count()
         };
-        assert_eq!(found(time(4) - SKEW), 0);
-        assert_eq!(found(time(4) - SKEW - Duration::seconds(1)), 1);
-        assert_eq!(found(time(0) - Duration::days(1)), 5);
+        assert_eq!(count_future(time(4) - SKEW), 0);
+        assert_eq!(count_future(time(4) - SKEW - Duration::seconds(1)), 1);
+        assert_eq!(count_future(time(0) - Duration::days(1)), 5);
     }
 
     #[test]
-    fn age_is_that_of_the_newest_that_can_be_used() {
+    fn staleness_uses_the_newest_usable_snapshot() {
         let cluster = ClusterName::default();
         let limits = |age, verified_age| Limits {
             max_age: Some(Duration::seconds(age)),
             max_verified_age: Some(Duration::seconds(verified_age)),
             ..Limits::default()
         };
-        let all = |list: &[ManifestFacts]| -> Vec<Candidate> {
-            let mut all: Vec<_> = list.iter().filter_map(|fact| fact.candidate(time(6))).collect();
-            let second = all.iter_mut().find(|one| one.id == fact(1, None).id);
-            second.into_iter().for_each(|one| one.proof = Proof::Audited);
-            all
+        let to_candidates = |facts: &[ManifestFacts]| -> Vec<Candidate> {
+            let mut candidates: Vec<_> =
+                facts.iter().filter_map(|fact| fact.candidate(time(6))).collect();
+            let second = candidates.iter_mut().find(|candidate| candidate.id == fact(1, None).id);
+            second.into_iter().for_each(|candidate| candidate.proof = Proof::Audited);
+            candidates
         };
-        let codes = |all: &[Candidate], limits: Limits| -> Vec<String> {
-            let found = staleness(&cluster, all, &limits, time(6));
-            found.into_iter().map(|finding| finding.code).collect()
+        let codes = |candidates: &[Candidate], limits: Limits| -> Vec<String> {
+            let findings = staleness_findings(&cluster, candidates, &limits, time(6));
+            findings.into_iter().map(|finding| finding.code).collect()
         };
-        let whole = all(&line(5));
-        assert_eq!(codes(&whole, limits(120, 300)), Vec::<String>::new());
-        assert_eq!(codes(&whole, limits(119, 300)), ["snapshot.stale"]);
-        assert_eq!(codes(&whole, limits(120, 299)), ["snapshot.stale.verified"]);
-        // None of these is a snapshot to rely on.
+
+        let intact = to_candidates(&chain_of(5));
+        assert_eq!(codes(&intact, limits(120, 300)), Vec::<String>::new());
+        assert_eq!(codes(&intact, limits(119, 300)), ["snapshot.stale"]);
+        assert_eq!(codes(&intact, limits(120, 299)), ["snapshot.stale.verified"]);
+
+        // Corrupt and suspect snapshots do not satisfy the age limit.
         for proof in [Proof::Damaged, Proof::Suspect] {
-            let mut bad = whole.clone();
+            let mut bad = intact.clone();
             bad[0].proof = proof;
             assert_eq!(codes(&bad, limits(120, 300)), ["snapshot.stale"], "{proof:?}");
         }
-        let mut ahead = line(5);
+
+        let mut ahead = chain_of(5);
         ahead.insert(0, fact(100, Some(4)));
-        let mut ahead = all(&ahead);
+        let mut ahead = to_candidates(&ahead);
         ahead[0].proof = Proof::Audited;
         assert_eq!(codes(&ahead, limits(119, 300)), ["snapshot.stale"]);
         assert_eq!(codes(&ahead, limits(120, 299)), ["snapshot.stale.verified"]);
@@ -537,14 +589,20 @@ mod tests {
             ["snapshot.stale", "snapshot.stale.verified"],
             "nobody knows how old it is"
         );
-        // Another cluster's snapshots are no comfort, whether it replaced this one or lives on.
-        let of = |one: &Candidate, id| Candidate { cluster_id: Some(ClusterId(id)), ..*one };
-        let mut two = whole.clone();
-        two[1] = of(&two[1], 8);
-        assert_eq!(codes(&two, limits(130, 9_999)), ["snapshot.stale", "snapshot.stale.verified"]);
-        let imported = Candidate { imported: true, ..of(&whole[0], 8) };
+
+        // Snapshots of another etcd cluster do not satisfy the limit, whether that cluster replaced
+        // this one or runs alongside it.
+        let in_cluster =
+            |candidate: &Candidate, id| Candidate { cluster_id: Some(ClusterId(id)), ..*candidate };
+        let mut two_clusters = intact.clone();
+        two_clusters[1] = in_cluster(&two_clusters[1], 8);
         assert_eq!(
-            codes(&[&[imported], &whole[1..]].concat(), limits(120, 300)),
+            codes(&two_clusters, limits(130, 9_999)),
+            ["snapshot.stale", "snapshot.stale.verified"]
+        );
+        let imported = Candidate { imported: true, ..in_cluster(&intact[0], 8) };
+        assert_eq!(
+            codes(&[&[imported], &intact[1..]].concat(), limits(120, 300)),
             ["snapshot.stale"]
         );
         assert_eq!(codes(&[], limits(1, 1)), ["snapshot.stale", "snapshot.stale.verified"]);
@@ -552,56 +610,63 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_short() {
+    fn durations_are_formatted_with_two_units() {
         let cases =
             [(0, "0 s"), (59, "59 s"), (3_600, "1 h"), (90_061, "1 d 1 h"), (61, "1 min 1 s")];
         for (seconds, text) in cases {
-            assert_eq!(span(Duration::seconds(seconds)), text);
+            assert_eq!(format_duration(Duration::seconds(seconds)), text);
         }
     }
 
     proptest! {
-        /// Whatever of a line is pruned, and whatever is lost: a break is reported for exactly
-        /// those that lead to a lost one before they come to one that is there.
+        /// For any mix of pruned and lost manifests, a break is reported for exactly those
+        /// manifests whose nearest unpruned predecessor is lost.
         #[test]
-        fn every_loss_is_told_and_no_prune(fate in prop::collection::vec(0u8..5, 30)) {
-            let all = line(30);
-            let with = |wanted: fn(u8) -> bool| -> Vec<ManifestFacts> {
-                let some = all.iter().zip(&fate).filter(|(_, fate)| wanted(**fate));
-                some.map(|(fact, _)| fact.clone()).collect()
+        fn lost_manifests_are_reported_but_pruned_ones_are_not(
+            fates in prop::collection::vec(0u8..5, 30),
+        ) {
+            // Fate 0 is lost, 1 is pruned, and anything greater is present.
+            let chain = chain_of(30);
+            let with_fate = |predicate: fn(u8) -> bool| -> Vec<ManifestFacts> {
+                let matching = chain.iter().zip(&fates).filter(|(_, fate)| predicate(**fate));
+                matching.map(|(fact, _)| fact.clone()).collect()
             };
-            let (facts, pruned) = (with(|fate| fate > 1), with(|fate| fate == 1));
-            let oldest = (0..30).rfind(|at| fate[*at] > 1);
-            let losses = (0..30).filter(|at| fate[*at] > 1 && Some(*at) != oldest);
-            let before = |at: usize| fate[at + 1..].iter().find(|fate| **fate != 1);
-            let losses = losses.filter(|at| before(*at) == Some(&0)).count();
-            let found = codes_with(&facts, &ledger(&pruned));
-            prop_assert_eq!(found.len(), losses);
-            prop_assert!(found.iter().all(|code| code == "manifest.chain.broken"));
+            let facts = with_fate(|fate| fate > 1);
+            let pruned = with_fate(|fate| fate == 1);
+
+            let oldest = (0..30).rfind(|index| fates[*index] > 1);
+            let present = (0..30).filter(|index| fates[*index] > 1 && Some(*index) != oldest);
+            let previous_fate = |index: usize| fates[index + 1..].iter().find(|fate| **fate != 1);
+            let losses = present.filter(|index| previous_fate(*index) == Some(&0)).count();
+
+            let codes = finding_codes_with(&facts, &ledger(&pruned));
+            prop_assert_eq!(codes.len(), losses);
+            prop_assert!(codes.iter().all(|code| code == "manifest.chain.broken"));
         }
 
-        /// Whatever is taken out of a line: a break is reported for exactly those whose predecessor
-        /// is gone, but for the oldest that is left.
+        /// For any set of removed manifests, a break is reported for exactly those manifests whose
+        /// predecessor is missing, except for the oldest one.
         #[test]
-        fn every_gap_is_told_once(gone in prop::collection::btree_set(0usize..30, 0..30)) {
-            let all = line(30);
-            let kept = all.iter().enumerate().filter(|(at, _)| !gone.contains(at));
+        fn each_gap_is_reported_once(removed in prop::collection::btree_set(0usize..30, 0..30)) {
+            let chain = chain_of(30);
+            let kept = chain.iter().enumerate().filter(|(index, _)| !removed.contains(index));
             let facts: Vec<ManifestFacts> = kept.map(|(_, fact)| fact.clone()).collect();
-            let present: Vec<usize> = (0..30).filter(|at| !gone.contains(at)).collect();
+            let present: Vec<usize> = (0..30).filter(|index| !removed.contains(index)).collect();
             let gaps = present.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
-            let found = codes(&facts);
-            prop_assert_eq!(found.len(), gaps);
-            prop_assert!(found.iter().all(|code| code == "manifest.chain.broken"));
+
+            let codes = finding_codes(&facts);
+            prop_assert_eq!(codes.len(), gaps);
+            prop_assert!(codes.iter().all(|code| code == "manifest.chain.broken"));
         }
     }
 
     #[test]
-    fn what_was_saved_into_another_repository_is_no_fork() {
-        let mut facts = line(5);
-        change(&mut facts[0], |one| one.previous = Some(digest(2)));
-        change(&mut facts[1], |one| one.repository_id = Some("second".into()));
-        assert_eq!(codes(&facts), [""; 0]);
-        change(&mut facts[0], |one| one.repository_id = Some("second".into()));
-        assert_eq!(codes(&facts), ["manifest.chain.fork"]);
+    fn successor_in_another_repository_is_not_a_fork() {
+        let mut facts = chain_of(5);
+        edit_details(&mut facts[0], |details| details.previous = Some(digest(2)));
+        edit_details(&mut facts[1], |details| details.repository_id = Some("second".into()));
+        assert_eq!(finding_codes(&facts), [""; 0]);
+        edit_details(&mut facts[0], |details| details.repository_id = Some("second".into()));
+        assert_eq!(finding_codes(&facts), ["manifest.chain.fork"]);
     }
 }

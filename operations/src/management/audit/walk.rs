@@ -1,5 +1,5 @@
-//! Checks the chosen snapshots one after the other at the level asked for; whatever one gives, the
-//! next one follows.
+//! Verifies the selected snapshots in turn, at the requested level. A failed snapshot does not end
+//! the audit.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -13,19 +13,19 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ClusterName, Diagnose, ExitCode, Hidden, Progress, SnapshotId};
 
 use super::choose::{self, Budget};
-use super::manifest_facts::{ClusterFacts, Usability};
+use super::manifest_facts::{ClusterFacts, ManifestState};
 use super::{Stop, kinds};
 use crate::snapshots::verify;
 use crate::{Clock, Error};
 
-/// Most findings that are kept of one snapshot.
-pub(super) const MAX_FINDINGS: usize = 20;
+/// The maximum number of findings that are retained for one snapshot.
+pub(super) const MAX_FINDINGS_PER_SNAPSHOT: usize = 20;
 
-/// Snapshots in a row that may fail because the store does not answer, before the walk gives up.
-const MAX_SILENT: u32 = 3;
+/// The number of consecutive snapshots that may fail with a transient error before the audit stops.
+const MAX_CONSECUTIVE_FAILURES: u32 = 3;
 
-/// What a walk needs.
-pub(super) struct Walk<'a> {
+/// The context for verifying the snapshots of one cluster.
+pub(super) struct Verifier<'a> {
     pub(super) repository: &'a Repository,
     pub(super) cluster: &'a ClusterName,
     pub(super) level: Level,
@@ -36,20 +36,21 @@ pub(super) struct Walk<'a> {
     pub(super) progress: &'a Arc<dyn Progress>,
 }
 
-/// How far a walk came.
+/// The finished and pending snapshots of an audit.
 #[derive(Debug, Default)]
-pub(super) struct Steps {
+pub(super) struct AuditQueue {
     pub(super) results: Vec<AuditResult>,
     pub(super) pending: VecDeque<SnapshotId>,
     pub(super) bytes_read: u64,
-    /// Snapshots that another command deleted while this walk was on its way to them.
+    /// The snapshots that another command deleted before they were verified.
     pub(super) gone: Vec<SnapshotId>,
-    /// Why it ended before its time, when the store went away.
-    pub(super) note: Option<Finding>,
+    /// The finding that explains why the audit ended early, if the storage backend became
+    /// unreachable.
+    pub(super) abort_reason: Option<Finding>,
 }
 
-impl Steps {
-    /// How far the audit of a report came.
+impl AuditQueue {
+    /// Moves the results and pending snapshots out of `report`, to resume its audit.
     pub(super) fn take_from(report: &mut AuditReport) -> Self {
         Self {
             results: std::mem::take(&mut report.results),
@@ -60,118 +61,134 @@ impl Steps {
     }
 }
 
-impl Walk<'_> {
-    /// Goes on until everything is checked, the budget is used up, or it is stopped. `after` is
-    /// called after each snapshot.
+impl Verifier<'_> {
+    /// Verifies pending snapshots until none remain, the budget is exhausted, or the audit is
+    /// stopped. Calls `on_progress` after each snapshot.
     pub(super) async fn run(
         &self,
-        steps: &mut Steps,
+        queue: &mut AuditQueue,
         budget: &mut Budget,
         stop: &mut Stop,
-        mut after: impl AsyncFnMut(&Steps, DateTime<Utc>),
+        mut on_progress: impl AsyncFnMut(&AuditQueue, DateTime<Utc>),
     ) -> AuditState {
-        let mut silent = 0;
-        while let Some(&id) = steps.pending.front() {
+        let mut consecutive_failures = 0;
+        while let Some(&id) = queue.pending.front() {
             let cost = self.cost(&id);
             if !budget.allows(cost, (self.clock)()) {
                 return AuditState::OutOfBudget;
             }
-            let examined = tokio::select! {
+
+            let check = tokio::select! {
                 biased;
-                () = stop.raised() => return AuditState::Interrupted,
-                examined = self.examine(&id) => examined,
+                () = stop.wait() => return AuditState::Interrupted,
+                check = self.verify_snapshot(&id) => check,
             };
-            steps.pending.pop_front();
-            // A snapshot that was deleted meanwhile is no result.
-            let sound = examined.as_ref().is_none_or(Examination::is_good);
-            if !sound && self.repository.is_gone_since(self.cluster, &id).await.unwrap_or(false) {
-                steps.gone.push(id);
-            } else if let Some(Examination { result, unreachable }) = examined {
-                silent = if unreachable { silent + 1 } else { 0 };
+            queue.pending.pop_front();
+
+            // A snapshot that was deleted in the meantime gets no result.
+            let is_good = check.as_ref().is_none_or(SnapshotCheck::is_good);
+            if !is_good && self.repository.is_gone_since(self.cluster, &id).await.unwrap_or(false) {
+                queue.gone.push(id);
+            } else if let Some(SnapshotCheck { result, is_transient_failure }) = check {
+                consecutive_failures =
+                    if is_transient_failure { consecutive_failures + 1 } else { 0 };
                 budget.spend(result.bytes);
-                steps.bytes_read = steps.bytes_read.saturating_add(result.bytes);
+                queue.bytes_read = queue.bytes_read.saturating_add(result.bytes);
                 self.progress.advance(result.bytes);
-                steps.results.push(result);
+                queue.results.push(result);
             }
-            after(steps, (self.clock)()).await;
-            if silent >= MAX_SILENT {
-                let last = steps.results.last().and_then(|result| result.findings.first());
-                let why = last.map(|finding| finding.message.as_str()).unwrap_or_default();
+            on_progress(queue, (self.clock)()).await;
+
+            if consecutive_failures >= MAX_CONSECUTIVE_FAILURES {
+                let last_finding = queue.results.last().and_then(|result| result.findings.first());
+                let cause =
+                    last_finding.map(|finding| finding.message.as_str()).unwrap_or_default();
                 let message = format!(
-                    "requests to the storage backend failed for {silent} snapshots in a row: \
-                     {why}"
+                    "requests to the storage backend failed for {consecutive_failures} snapshots \
+                     in a row: {cause}"
                 );
-                steps.note = Some(kinds::UNCHECKED.at(self.cluster.to_string(), message));
-                put_back(steps, silent);
+                queue.abort_reason = Some(kinds::UNCHECKED.at(self.cluster.to_string(), message));
+                requeue_last(queue, consecutive_failures);
                 return AuditState::Interrupted;
             }
         }
         AuditState::Complete
     }
 
-    /// Stored bytes that the check of a snapshot will read.
+    /// Returns the number of stored bytes that verifying a snapshot will read.
     pub(super) fn cost(&self, id: &SnapshotId) -> u64 {
-        let whole = self.facts.get(id).filter(|fact| !self.facts.broken.contains(&fact.id));
-        let details = whole.and_then(|fact| fact.details());
-        details.map_or(0, |details| choose::cost(self.level, details.stored_size))
+        let intact =
+            self.facts.get(id).filter(|fact| !self.facts.damaged_images.contains(&fact.id));
+        let details = intact.and_then(|fact| fact.details());
+        details.map_or(0, |details| choose::read_cost(self.level, details.stored_size))
     }
 
-    async fn examine(&self, id: &SnapshotId) -> Option<Examination> {
+    /// Verifies one snapshot. Returns `None` if the snapshot is not among the audited manifests.
+    async fn verify_snapshot(&self, id: &SnapshotId) -> Option<SnapshotCheck> {
         let fact = self.facts.get(id)?;
-        let known = |outcome, passed| Some(Examination::plain(self.result(id, outcome, passed)));
-        match &fact.usability {
-            Usability::Damaged => return known(AuditOutcome::Damaged, None),
-            Usability::Refused | Usability::Unread => return known(AuditOutcome::Unchecked, None),
-            Usability::Usable(_) if self.facts.broken.contains(id) => {
-                return known(AuditOutcome::Damaged, Some(Level::Manifest));
+        let from_metadata = |outcome, passed| {
+            Some(SnapshotCheck::from_result(self.new_result(id, outcome, passed)))
+        };
+        match &fact.state {
+            ManifestState::Damaged => return from_metadata(AuditOutcome::Damaged, None),
+            ManifestState::Refused | ManifestState::Unread => {
+                return from_metadata(AuditOutcome::Unchecked, None);
             }
-            Usability::Usable(_) if self.level == Level::Manifest => {
-                return known(AuditOutcome::Good, Some(Level::Manifest));
+            ManifestState::Usable(_) if self.facts.damaged_images.contains(id) => {
+                return from_metadata(AuditOutcome::Damaged, Some(Level::Manifest));
             }
-            Usability::Usable(_) => {}
+            ManifestState::Usable(_) if self.level == Level::Manifest => {
+                return from_metadata(AuditOutcome::Good, Some(Level::Manifest));
+            }
+            ManifestState::Usable(_) => {}
         }
-        // Read again: what is kept of it is not enough, and it may have changed.
+
+        // Read the manifest again, because the summary is incomplete and the manifest may have
+        // changed.
         let loaded = match self.repository.manifest(self.cluster, id).await {
             Ok(loaded) => loaded,
-            Err(error) => return Some(self.failed(id, None, &error)),
+            Err(error) => return Some(self.check_from_error(id, None, &error)),
         };
-        let hidden: Arc<dyn Progress> = Arc::new(Hidden);
+
+        let no_progress: Arc<dyn Progress> = Arc::new(Hidden);
         let manifest = &loaded.manifest;
         let scratch_dir = self.scratch_dir.map(Path::to_owned);
         let options = verify::VerifyOptions { level: self.level, scratch_dir };
         let (report, outcome) =
-            verify::image(self.repository, manifest, options, self.identities, &hidden).await;
+            verify::image(self.repository, manifest, options, self.identities, &no_progress).await;
+
         let passed = report.passed.last().copied();
-        let mut examined = match outcome {
+        let mut check = match outcome {
             Ok(()) => {
                 let verdict = verify::verdict::<Error>(&report.findings, Ok(()));
-                Examination::plain(self.result(id, verdict.outcome(), passed))
+                SnapshotCheck::from_result(self.new_result(id, verdict.outcome(), passed))
             }
-            Err(error) => self.failed(id, passed, &error),
+            Err(error) => self.check_from_error(id, passed, &error),
         };
-        let result = &mut examined.result;
-        // A level that failed has read the image to its end or near it; one that could not be made
-        // has not.
-        let read = match result.outcome {
+
+        let result = &mut check.result;
+        // A level that failed has read all or most of the data. A level that could not run has not.
+        let last_read_level = match result.outcome {
             AuditOutcome::Good | AuditOutcome::Unchecked => passed.unwrap_or(Level::Manifest),
-            AuditOutcome::Damaged => next(passed.unwrap_or(Level::Manifest)).min(self.level),
+            AuditOutcome::Damaged => next_level(passed.unwrap_or(Level::Manifest)).min(self.level),
         };
-        result.bytes = choose::cost(read, manifest.image.stored_size);
+        result.bytes = choose::read_cost(last_read_level, manifest.image.stored_size);
+
         let mut findings = report.findings;
-        // The worst ones are kept.
+        // Keep the most severe findings.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-        findings.truncate(MAX_FINDINGS);
+        findings.truncate(MAX_FINDINGS_PER_SNAPSHOT);
         result.findings.extend(findings);
-        Some(examined)
+        Some(check)
     }
 
-    /// The check could not be made, or says that the manifest itself is damaged now.
-    fn failed(
+    /// Builds the result for a verification that could not run, or that found the manifest corrupt.
+    fn check_from_error(
         &self,
         id: &SnapshotId,
         passed: Option<Level>,
         error: &(impl Diagnose + ?Sized),
-    ) -> Examination {
+    ) -> SnapshotCheck {
         let text: String = error.to_string().chars().take(600).collect();
         let place = id.to_string();
         let verdict = verify::verdict(&[], Err(error));
@@ -180,26 +197,33 @@ impl Walk<'_> {
             (_, ExitCode::Key) => kinds::KEY.at(place, text),
             _ => kinds::UNCHECKED.at(place, text),
         };
-        let mut result = self.result(id, verdict.outcome(), passed);
+
+        let mut result = self.new_result(id, verdict.outcome(), passed);
         result.findings.push(finding);
-        Examination { result, unreachable: !error.is_permanent() }
+        SnapshotCheck { result, is_transient_failure: !error.is_permanent() }
     }
 
-    fn result(&self, id: &SnapshotId, outcome: AuditOutcome, passed: Option<Level>) -> AuditResult {
+    fn new_result(
+        &self,
+        id: &SnapshotId,
+        outcome: AuditOutcome,
+        passed: Option<Level>,
+    ) -> AuditResult {
         let at = (self.clock)();
         AuditResult { id: *id, outcome, passed, at, bytes: 0, findings: Vec::new() }
     }
 }
 
-struct Examination {
+/// The result of verifying one snapshot.
+struct SnapshotCheck {
     result: AuditResult,
-    /// The store did not answer; it may when asked again.
-    unreachable: bool,
+    /// Whether the verification failed with an error that a retry may resolve.
+    is_transient_failure: bool,
 }
 
-impl Examination {
-    const fn plain(result: AuditResult) -> Self {
-        Self { result, unreachable: false }
+impl SnapshotCheck {
+    const fn from_result(result: AuditResult) -> Self {
+        Self { result, is_transient_failure: false }
     }
 
     fn is_good(&self) -> bool {
@@ -207,19 +231,20 @@ impl Examination {
     }
 }
 
-fn next(level: Level) -> Level {
+/// Returns the next deeper level, or `level` itself if it is the deepest.
+fn next_level(level: Level) -> Level {
     Level::ALL.into_iter().find(|other| *other > level).unwrap_or(level)
 }
 
-/// Those that the store did not give are still to be checked: `--resume` tries them again.
-fn put_back(steps: &mut Steps, count: u32) {
-    let keep = steps.results.len().saturating_sub(count as usize);
-    for result in steps.results.split_off(keep).into_iter().rev() {
-        steps.pending.push_front(result.id);
+/// Moves the last `count` results back to the pending snapshots, so that `--resume` retries them.
+fn requeue_last(queue: &mut AuditQueue, count: u32) {
+    let keep = queue.results.len().saturating_sub(count as usize);
+    for result in queue.results.split_off(keep).into_iter().rev() {
+        queue.pending.push_front(result.id);
     }
 }
 
-/// Worst severity among the findings of results.
-pub(super) fn worst(results: &[AuditResult]) -> Option<Severity> {
+/// Returns the highest severity among the findings in `results`.
+pub(super) fn worst_severity(results: &[AuditResult]) -> Option<Severity> {
     results.iter().flat_map(|result| &result.findings).map(|finding| finding.severity).max()
 }

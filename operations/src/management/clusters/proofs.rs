@@ -1,4 +1,4 @@
-//! What the last drills and the last audit of a cluster say.
+//! Reads the results of a cluster's recent drills and its last audit.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
@@ -10,124 +10,145 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use crate::management::drill_reports;
-use crate::management::reports::{self, Distrust};
+use crate::management::reports::{self, ReportReadError};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::ClusterFiles;
 
-/// Most reports of audits that are read to find one that is believed.
-const MAX_AUDITS: usize = 3;
+/// The maximum number of audit reports that are read to find a valid one.
+const MAX_AUDIT_REPORTS: usize = 3;
 
-/// What the last drills and the last audit say.
+/// The results of a cluster's recent drills and its last audit.
 #[derive(Debug, Default)]
-pub(super) struct Proofs {
+pub(super) struct CheckResults {
+    /// The newest valid drill report.
     drill: Option<DrillReport>,
+    /// The time and verdict of the last audit.
     audit: Option<(DateTime<Utc>, AuditVerdict)>,
-    /// What was restored and when, the latest first.
+    /// The snapshots that a drill restored, with the time of the drill, newest first.
     proven: Vec<(SnapshotId, DateTime<Utc>)>,
-    /// What was found damaged, when, and by whom.
+    /// The snapshots that were found corrupt, with the time and a description of the failed check.
     damaged: Vec<(SnapshotId, DateTime<Utc>, &'static str)>,
 }
 
-/// Reads reports.
+/// A reader of drill and audit reports.
 #[derive(Clone, Copy)]
-pub(super) struct ProofReader<'a> {
+pub(super) struct CheckReader<'a> {
     pub(super) repository: &'a Repository,
-    /// Keys that vouch for reports of drills.
+    /// Additional public keys that may sign drill reports.
     pub(super) keys: &'a [PublicKey],
     pub(super) now: DateTime<Utc>,
 }
 
-/// Notes of each file what drills and audits on this machine have found.
+/// Annotates external snapshots with the results of the drills and audits that ran on this host.
 ///
 /// # Errors
-/// When their reports cannot be read.
+/// Fails if the reports cannot be read.
 pub async fn mark_files(
     settings: &Settings,
-    all: &mut ClusterFiles,
+    files: &mut ClusterFiles,
     now: DateTime<Utc>,
 ) -> Result<(), crate::Error> {
-    let (repository, keys) =
-        (settings.open_reports_or_empty().await?, settings.drill_public_keys()?);
-    let reader = ProofReader { repository: &repository, keys: &keys, now };
-    let listed = repository.overview(&all.cluster).await?;
-    reader.proofs(&all.cluster, &listed, drill_reports::MOST).await?.mark(all);
+    let repository = settings.open_reports_or_empty().await?;
+    let keys = settings.drill_public_keys()?;
+    let reader = CheckReader { repository: &repository, keys: &keys, now };
+
+    let overview = repository.overview(&files.cluster).await?;
+    let results = reader.read_results(&files.cluster, &overview, drill_reports::MOST).await?;
+    results.apply_to_files(files);
     Ok(())
 }
 
-impl ProofReader<'_> {
-    /// Reads reports of drills until `enough` have proven a restore, and that of the last audit.
-    pub(super) async fn proofs(
+impl CheckReader<'_> {
+    /// Reads drill reports, newest first, until `max_successes` successful restores are found. Then
+    /// reads the last audit report.
+    pub(super) async fn read_results(
         &self,
         cluster: &ClusterName,
-        listed: &Overview,
-        enough: usize,
-    ) -> Result<Proofs, Error> {
-        let (Self { repository, keys, now }, mut found) = (*self, Proofs::default());
-        for (drill, at) in listed.drills.iter().rev().take(drill_reports::MOST) {
-            if found.proven.len() >= enough {
+        overview: &Overview,
+        max_successes: usize,
+    ) -> Result<CheckResults, Error> {
+        let Self { repository, keys, now } = *self;
+        let mut results = CheckResults::default();
+
+        for (drill, stored_at) in overview.drills.iter().rev().take(drill_reports::MOST) {
+            if results.proven.len() >= max_successes {
                 break;
             }
-            let one = [(*drill, *at)];
-            let read = drill_reports::read(repository, cluster, &one, keys, 1, now).await?;
-            read.newest.into_iter().for_each(|report| found.note_drill(report));
+            let listed = [(*drill, *stored_at)];
+            let stored = drill_reports::read(repository, cluster, &listed, keys, 1, now).await?;
+            if let Some(report) = stored.newest {
+                results.add_drill(report);
+            }
         }
-        let past = listed.audits.keys().rev().filter(|name| name.audit.time() <= now + SKEW);
-        for name in past.take(MAX_AUDITS).copied().collect::<Vec<_>>() {
+
+        let past_audits =
+            overview.audits.keys().rev().filter(|name| name.audit.time() <= now + SKEW);
+        for name in past_audits.take(MAX_AUDIT_REPORTS).copied().collect::<Vec<_>>() {
             match reports::read::<AuditReport>(repository, cluster, name, &[]).await {
                 Ok(Some(report)) => {
-                    found.note_audit(&report);
+                    results.add_audit(&report);
                     break;
                 }
-                Err(Distrust::Store(error)) => return Err(error),
+                Err(ReportReadError::Store(error)) => return Err(error),
                 Ok(None) | Err(_) => {}
             }
         }
-        Ok(found)
+        Ok(results)
     }
 }
 
-impl Proofs {
-    fn note_drill(&mut self, report: DrillReport) {
-        let at = report.ended_at;
-        self.proven.extend(report.proven().map(|proven| (proven.snapshot.id, at)));
-        let bad = report.scenarios.iter().filter(|run| run.verdict == DrillVerdict::BackupBad);
-        // Of a moment, the changes may be at fault and not the snapshot before them.
-        let bad = bad.filter_map(|run| run.snapshot.as_ref()).filter(|one| one.moment.is_none());
-        self.damaged.extend(bad.map(|snapshot| (snapshot.id, at, "it failed a drill")));
+impl CheckResults {
+    fn add_drill(&mut self, report: DrillReport) {
+        let ended_at = report.ended_at;
+        self.proven.extend(report.proven().map(|proven| (proven.snapshot.id, ended_at)));
+
+        let failed = report.scenarios.iter().filter(|run| run.verdict == DrillVerdict::BackupBad);
+        // If a point-in-time recovery failed, the archived changes may be at fault rather than the
+        // base snapshot.
+        let failed = failed
+            .filter_map(|run| run.snapshot.as_ref())
+            .filter(|snapshot| snapshot.moment.is_none());
+        self.damaged.extend(failed.map(|snapshot| (snapshot.id, ended_at, "it failed a drill")));
         self.drill.get_or_insert(report);
     }
 
-    fn note_audit(&mut self, report: &AuditReport) {
+    fn add_audit(&mut self, report: &AuditReport) {
         self.audit = Some((report.written_at, report.verdict));
-        let bad = report.results.iter().filter(|one| one.outcome == AuditOutcome::Damaged);
-        self.damaged.extend(bad.map(|one| (one.id, one.at, "it failed an audit")));
+        let failed = report.results.iter().filter(|result| result.outcome == AuditOutcome::Damaged);
+        self.damaged.extend(failed.map(|result| (result.id, result.at, "it failed an audit")));
     }
 
-    /// Whether a snapshot was found damaged.
+    /// Returns `true` if a drill or an audit found the snapshot corrupt.
     pub(super) fn is_damaged(&self, id: &SnapshotId) -> bool {
         self.damaged.iter().any(|(damaged, ..)| damaged == id)
     }
 
-    /// What was found before a file was last written says nothing of it.
-    pub(super) fn mark(&self, all: &mut ClusterFiles) {
-        for file in all.files.iter_mut().filter(|file| file.facts.reason.is_none()) {
-            let counts = |id, at| file.is(id) && at >= file.modified();
-            let proven = self.proven.iter().find(|(id, at)| counts(id, *at)).map(|(_, at)| *at);
-            match self.damaged.iter().find(|(id, at, _)| counts(id, *at) && Some(*at) > proven) {
-                Some((.., by)) => file.mark(FileState::Damaged, (*by).to_owned()),
-                None => file.facts.proven_at = proven,
+    /// Marks each file as corrupt or as successfully drilled. Results from before the file's last
+    /// modification are ignored.
+    pub(super) fn apply_to_files(&self, files: &mut ClusterFiles) {
+        for file in files.files.iter_mut().filter(|file| file.facts.reason.is_none()) {
+            let applies = |id, time| file.is(id) && time >= file.modified();
+            let proven_at =
+                self.proven.iter().find(|(id, time)| applies(id, *time)).map(|(_, time)| *time);
+            let mut failures = self.damaged.iter();
+            match failures.find(|(id, time, _)| applies(id, *time) && Some(*time) > proven_at) {
+                Some((.., reason)) => file.mark(FileState::Damaged, (*reason).to_owned()),
+                None => file.facts.proven_at = proven_at,
             }
         }
     }
 
-    pub(super) fn fill(&self, status: &mut ClusterStatus) {
-        status.proven_at = self.proven.first().map(|(_, at)| *at);
+    /// Adds the drill and audit results, and the resulting problems, to a cluster's status.
+    pub(super) fn apply_to_status(&self, status: &mut ClusterStatus) {
+        status.proven_at = self.proven.first().map(|(_, time)| *time);
         (status.audited_at, status.audit) = self.audit.unzip();
         if status.audit == Some(AuditVerdict::Damaged) {
             status.add(ProblemKind::Damaged, "the last audit found corruption");
         }
+
         let Some(drill) = &self.drill else { return };
-        (status.drilled_at, status.drill) = (Some(drill.started_at), Some(drill.verdict));
+        status.drilled_at = Some(drill.started_at);
+        status.drill = Some(drill.verdict);
         let outcome = drill.deciding_run().map_or(&drill.summary, |run| &run.summary);
         match drill.verdict {
             DrillVerdict::BackupBad => status.add(ProblemKind::Damaged, outcome),

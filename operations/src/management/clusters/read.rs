@@ -1,4 +1,4 @@
-//! Reads what is to be said of each cluster of one repository, with as few requests as tell it.
+//! Reads the status of each cluster in one repository, with as few requests as possible.
 
 use std::sync::Arc;
 
@@ -12,24 +12,25 @@ use etcdr_schemas::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::proofs::{ProofReader, Proofs};
+use super::proofs::{CheckReader, CheckResults};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{
     ClusterFiles, Error, Fetcher, FileRepository, FreshnessCheck, MAX_OPTIONAL_BYTES, RECENT,
     ReadBudget, target_age,
 };
 
-/// Clusters that are read at once.
-const AT_ONCE: usize = 16;
-/// Most clusters of one repository.
+/// The maximum number of clusters that are read concurrently.
+const MAX_CONCURRENT_CLUSTERS: usize = 16;
+/// The maximum number of clusters that are read from one repository.
 const MAX_CLUSTERS: usize = 20_000;
-/// Manifests that are always read: the fewest that show two clusters taking turns.
-const FEW: usize = 3;
-/// Snapshots before the newest that its size is compared with.
-const COMPARED: usize = 7;
+/// The minimum number of manifests to read. It takes three to detect two etcd clusters that
+/// alternate.
+const MIN_MANIFESTS: usize = 3;
+/// The maximum number of earlier snapshots whose sizes are compared with the newest snapshot.
+const MAX_COMPARED_SIZES: usize = 7;
 
-/// All clusters of a repository, and what was not looked at.
-pub(super) async fn all(
+/// Returns the status of every cluster in a repository, and notes about anything that was skipped.
+pub(super) async fn read_clusters(
     settings: &Settings,
     now: DateTime<Utc>,
 ) -> Result<(Vec<ClusterStatus>, Vec<Notice>), Error> {
@@ -38,8 +39,9 @@ pub(super) async fn all(
     } else {
         None
     };
-    let (repository, keys) =
-        (settings.open_reports_or_empty().await?, settings.drill_public_keys()?);
+    let repository = settings.open_reports_or_empty().await?;
+    let keys = settings.drill_public_keys()?;
+
     let (mut clusters, mut notes) = match &files {
         Some(files) => {
             let (clusters, note) = files.clusters_and_notes().await?;
@@ -57,10 +59,11 @@ pub(super) async fn all(
         clusters.truncate(MAX_CLUSTERS);
     }
     if clusters.is_empty() {
-        // A repository without any backup must not look like one without any problem.
+        // An empty repository must not appear healthy, so report the configured cluster.
         clusters.push(settings.config.cluster.clone());
     }
-    let reader = ProofReader { repository: &repository, keys: &keys, now };
+
+    let reader = CheckReader { repository: &repository, keys: &keys, now };
     // Without a state directory there is no place to unpack a file, and no cache for its revision.
     let scratch =
         settings.state().ok().flatten().map(|state| state.file("")).filter(|dir| dir.is_dir());
@@ -71,72 +74,90 @@ pub(super) async fn all(
         fetcher: Fetcher { repository, settings, scratch, progress },
         budget,
     });
-    let read = stream::iter(clusters).map(|cluster| one(reader, files, cluster));
-    Ok((read.buffered(AT_ONCE).try_collect().await?, notes))
+
+    let statuses = stream::iter(clusters).map(|cluster| read_cluster(reader, files, cluster));
+    Ok((statuses.buffered(MAX_CONCURRENT_CLUSTERS).try_collect().await?, notes))
 }
 
-/// Reads the files of all clusters of a repository, within one budget.
+/// A reader of external snapshots, with one download budget for all clusters of a repository.
 #[derive(Clone, Copy)]
 struct FileReader<'a> {
     fetcher: Fetcher<'a>,
     budget: &'a ReadBudget,
 }
 
-/// A store that does not answer ends the survey. A refusal may be for this cluster alone.
-async fn one(
-    reader: ProofReader<'_>,
+/// Reads the status of one cluster.
+///
+/// A transient error ends the survey. A permanent error, such as a denied request, may affect only
+/// this cluster and is recorded in its status.
+async fn read_cluster(
+    reader: CheckReader<'_>,
     files: Option<FileReader<'_>>,
     cluster: ClusterName,
 ) -> Result<ClusterStatus, Error> {
     let mut status = ClusterStatus { cluster, seen_at: reader.now, ..ClusterStatus::default() };
     let read = async {
-        let listed = reader.repository.overview(&status.cluster).await?;
-        let proofs = reader.proofs(&status.cluster, &listed, 1).await?;
-        proofs.fill(&mut status);
+        let overview = reader.repository.overview(&status.cluster).await?;
+        let checks = reader.read_results(&status.cluster, &overview, 1).await?;
+        checks.apply_to_status(&mut status);
         match files {
-            Some(files) => of_files(files, &proofs, &mut status).await,
-            None => of_snapshots(reader, &listed, &proofs, &mut status).await,
+            Some(files) => read_external_snapshots(files, &checks, &mut status).await,
+            None => read_snapshots(reader, &overview, &checks, &mut status).await,
         }
     };
+
     match read.await {
         Err(error) if error.is_permanent() => {
             status.add(ProblemKind::Unreadable, error.to_string());
         }
-        read => read?,
+        result => result?,
     }
     Ok(status)
 }
 
-async fn of_files(
+/// Fills in `status` from a cluster's external snapshots.
+async fn read_external_snapshots(
     files: FileReader<'_>,
-    proofs: &Proofs,
+    checks: &CheckResults,
     status: &mut ClusterStatus,
 ) -> Result<(), Error> {
-    let mut all = files.fetcher.repository.look(&status.cluster, RECENT).await?;
-    proofs.mark(&mut all);
-    note_freshness(files, &all, status).await;
-    (status.snapshots, status.bytes) = (all.complete().count() as u64 + all.older, all.bytes);
-    let faults = all.complete().take(RECENT).filter_map(|file| file.check().err());
-    note_unreadable(status, &faults.map(|error| error.to_string()).collect::<Vec<_>>());
-    let facts = all.files.iter().map(|file| &file.facts);
-    let mut sound = facts.filter(|file| file.state == FileState::Listed);
-    let Some(newest) = sound.next() else { return Ok(()) };
+    let mut listing = files.fetcher.repository.look(&status.cluster, RECENT).await?;
+    checks.apply_to_files(&mut listing);
+    check_freshness(files, &listing, status).await;
+
+    status.snapshots = listing.complete().count() as u64 + listing.older;
+    status.bytes = listing.bytes;
+    let faults = listing.complete().take(RECENT).filter_map(|file| file.check().err());
+    report_unreadable(status, &faults.map(|error| error.to_string()).collect::<Vec<_>>());
+
+    let facts = listing.files.iter().map(|file| &file.facts);
+    let mut usable = facts.filter(|file| file.state == FileState::Listed);
+    let Some(newest) = usable.next() else { return Ok(()) };
     status.newest = Some(newest.name.clone());
-    (status.taken_at, status.newest_bytes) = (newest.taken_at, Some(newest.size));
-    // By the database where that is known: whoever begins to compress has lost nothing.
-    let before = sound.filter_map(|file| match newest.db_size {
+    status.taken_at = newest.taken_at;
+    status.newest_bytes = Some(newest.size);
+
+    // Compare database sizes if they are known, so that enabling compression does not look like
+    // data loss.
+    let earlier_sizes = usable.filter_map(|file| match newest.db_size {
         Some(_) => file.db_size,
         None => (file.form == newest.form).then_some(file.size),
     });
-    note_shrunk(status, newest.db_size.unwrap_or(newest.size), before);
+    check_shrinkage(status, newest.db_size.unwrap_or(newest.size), earlier_sizes);
     Ok(())
 }
 
-/// Adds the notices about stale data and skipped objects. Each warning is a problem.
-async fn note_freshness(files: FileReader<'_>, all: &ClusterFiles, status: &mut ClusterStatus) {
+/// Adds the notices about stale data and skipped objects to `status`, with a problem for each
+/// warning.
+async fn check_freshness(
+    files: FileReader<'_>,
+    listing: &ClusterFiles,
+    status: &mut ClusterStatus,
+) {
     let max_age = target_age(files.fetcher.settings);
-    let stale = FreshnessCheck::new(files.fetcher, all).run(all, max_age, files.budget).await;
-    let skipped = all.skipped_notices(status.seen_at);
+    let stale =
+        FreshnessCheck::new(files.fetcher, listing).run(listing, max_age, files.budget).await;
+    let skipped = listing.skipped_notices(status.seen_at);
 
     for (kind, notices) in [(ProblemKind::Stale, stale), (ProblemKind::Unreadable, skipped)] {
         for warning in notices.iter().filter(|notice| notice.is_warning()) {
@@ -144,40 +165,49 @@ async fn note_freshness(files: FileReader<'_>, all: &ClusterFiles, status: &mut 
         }
         status.notices.extend(notices);
     }
-    status.notices.extend(all.latest_time_conflict());
+    status.notices.extend(listing.latest_time_conflict());
 }
 
-async fn of_snapshots(
-    reader: ProofReader<'_>,
-    listed: &Overview,
-    proofs: &Proofs,
+/// Fills in `status` from a cluster's newest manifests and change archive.
+async fn read_snapshots(
+    reader: CheckReader<'_>,
+    overview: &Overview,
+    checks: &CheckResults,
     status: &mut ClusterStatus,
 ) -> Result<(), Error> {
-    (status.snapshots, status.bytes) = (listed.snapshots, listed.bytes);
+    status.snapshots = overview.snapshots;
+    status.bytes = overview.bytes;
     let cluster = status.cluster.clone();
-    let recent = Recent::of(reader.repository, &cluster, &listed.listing, reader.now);
+    let recent = Recent::of(reader.repository, &cluster, &overview.listing, reader.now);
+
     let window = recent.order().get(..WINDOW).unwrap_or(recent.order());
-    // Revisions of one cluster only rise. Where the keys say otherwise, all manifests must tell.
-    let rising = window.is_sorted_by(|newer, older| newer.revision() >= older.revision());
-    let (mut usable, mut faults, mut sound) = (Vec::new(), Vec::new(), false);
-    for (read, id) in window.iter().enumerate() {
-        if rising && sound && read >= FEW {
+    // The revisions of one etcd cluster never decrease. If the snapshot IDs show a decrease, read
+    // every manifest in the window.
+    let revisions_increase =
+        window.is_sorted_by(|newer, older| newer.revision() >= older.revision());
+    let mut usable = Vec::new();
+    let mut faults = Vec::new();
+    let mut has_restorable = false;
+    for (index, id) in window.iter().enumerate() {
+        if revisions_increase && has_restorable && index >= MIN_MANIFESTS {
             break;
         }
-        let Some(mut one) = recent.one(id).await? else { continue };
-        if let Some(fault) = fault(&one, listed) {
+        let Some(mut snapshot) = recent.one(id).await? else { continue };
+        if let Some(fault) = snapshot_fault(&snapshot, overview) {
             faults.push(format!("{id}: {fault}"));
             continue;
         }
-        if proofs.is_damaged(id) {
-            one.candidate.proof = Proof::Damaged;
+        if checks.is_damaged(id) {
+            snapshot.candidate.proof = Proof::Damaged;
         }
-        sound |= one.candidate.proof.is_sound() && one.candidate.taken.time().is_some();
-        usable.push(one.candidate);
+        has_restorable |=
+            snapshot.candidate.proof.is_sound() && snapshot.candidate.taken.time().is_some();
+        usable.push(snapshot.candidate);
     }
-    note_unreadable(status, &faults);
-    let shown = window.first().and_then(|id| listed.listing.shown.get(id));
-    status.unsigned = shown.is_some_and(|shown| shown.signature.is_none());
+    report_unreadable(status, &faults);
+
+    let entry = window.first().and_then(|id| overview.listing.shown.get(id));
+    status.unsigned = entry.is_some_and(|entry| entry.signature.is_none());
     let clusters = Clusters::of(&usable);
     if let Some(ids) = clusters.ambiguous() {
         let ids = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
@@ -186,41 +216,54 @@ async fn of_snapshots(
             format!("etcd clusters {ids} are backed up under the same name"),
         );
     }
+
     let Some(newest) = newest::restorable(&usable, clusters.current) else { return Ok(()) };
     status.newest = Some(newest.id.to_string());
-    (status.taken_at, status.newest_bytes) = (newest.taken.time(), Some(newest.stored_size));
-    let earlier = usable.iter().filter(|one| one.id < newest.id).map(|one| one.stored_size);
-    let images = listed.images.iter().rev();
+    status.taken_at = newest.taken.time();
+    status.newest_bytes = Some(newest.stored_size);
+
+    let earlier_sizes = usable
+        .iter()
+        .filter(|candidate| candidate.id < newest.id)
+        .map(|candidate| candidate.stored_size);
+    let images = overview.images.iter().rev();
     let is_earlier = |key: &str| layout::image_of(key).is_some_and(|id| id < newest.id);
-    let mut sizes: Vec<_> =
-        images.filter(|(key, _)| is_earlier(key)).take(COMPARED).map(|(_, size)| *size).collect();
-    // Where nothing may be deleted, images keep their first keys, which hold no id.
+    let mut sizes: Vec<_> = images
+        .filter(|(key, _)| is_earlier(key))
+        .take(MAX_COMPARED_SIZES)
+        .map(|(_, size)| *size)
+        .collect();
+    // Without delete permission, snapshot data keeps its staging key, which contains no snapshot
+    // ID.
     if sizes.is_empty() {
-        sizes.extend(earlier);
+        sizes.extend(earlier_sizes);
     }
-    note_shrunk(status, newest.stored_size, sizes.into_iter());
-    status.archived_until = archived_until(reader, listed, newest.cluster_id).await;
+    check_shrinkage(status, newest.stored_size, sizes.into_iter());
+
+    status.archived_until = read_archived_until(reader, overview, newest.cluster_id).await;
     Ok(())
 }
 
-fn fault(one: &RecentSnapshot, listed: &Overview) -> Option<&'static str> {
-    let Some(image) = one.loaded.as_ref().map(|loaded| &loaded.manifest.image) else {
+/// Returns the reason why a snapshot cannot be restored, judging by its manifest and the listing.
+fn snapshot_fault(snapshot: &RecentSnapshot, overview: &Overview) -> Option<&'static str> {
+    let Some(image) = snapshot.loaded.as_ref().map(|loaded| &loaded.manifest.image) else {
         let unsigned = "the manifest is not signed by a trusted key";
-        return Some(if one.distrusted { unsigned } else { "the manifest is unusable" });
+        return Some(if snapshot.distrusted { unsigned } else { "the manifest is unusable" });
     };
-    let whole = listed.images.get(&image.key) == Some(&image.stored_size);
-    (!whole).then_some("the snapshot data is missing or has the wrong size")
+    let has_image = overview.images.get(&image.key) == Some(&image.stored_size);
+    (!has_image).then_some("the snapshot data is missing or has the wrong size")
 }
 
-/// As the newest segments say. Whether those before them are there is for an audit to find.
-async fn archived_until(
-    reader: ProofReader<'_>,
-    listed: &Overview,
+/// Returns the time up to which changes are archived, according to the newest segments. Gaps before
+/// those segments are left for an audit to find.
+async fn read_archived_until(
+    reader: CheckReader<'_>,
+    overview: &Overview,
     cluster_id: Option<ClusterId>,
 ) -> Option<DateTime<Utc>> {
     let mut until = None;
-    for segment in &listed.segments {
-        // A short one may have been packed and deleted since.
+    for segment in &overview.segments {
+        // A short segment may have been merged and deleted since the listing.
         if let Ok(head) = reader.repository.segment_head(segment).await
             && Some(head.history.cluster_id) == cluster_id
         {
@@ -230,7 +273,8 @@ async fn archived_until(
     until
 }
 
-fn note_unreadable(status: &mut ClusterStatus, faults: &[String]) {
+/// Records the number of unreadable snapshots, and adds a problem that describes the first one.
+fn report_unreadable(status: &mut ClusterStatus, faults: &[String]) {
     status.unreadable = faults.len() as u64;
     match faults {
         [] => {}
@@ -241,13 +285,23 @@ fn note_unreadable(status: &mut ClusterStatus, faults: &[String]) {
     }
 }
 
-/// Against the median: one large snapshot raises no alarm, and one small one does not end it.
-fn note_shrunk(status: &mut ClusterStatus, newest: u64, before: impl Iterator<Item = u64>) {
-    let mut before: Vec<_> = before.take(COMPARED).collect();
-    before.sort_unstable();
-    if let Some(usual) = before.get(before.len() / 2).filter(|usual| newest < **usual / 2) {
-        let share = newest.saturating_mul(100) / usual;
-        let text = format!("the latest snapshot is only {share}% of the size of earlier snapshots");
+/// Adds a problem if the newest snapshot is less than half the median size of the earlier ones.
+///
+/// With the median, one large snapshot does not raise an alert, and one small snapshot does not
+/// clear it.
+fn check_shrinkage(
+    status: &mut ClusterStatus,
+    newest_size: u64,
+    earlier_sizes: impl Iterator<Item = u64>,
+) {
+    let mut earlier_sizes: Vec<_> = earlier_sizes.take(MAX_COMPARED_SIZES).collect();
+    earlier_sizes.sort_unstable();
+
+    let Some(&median) = earlier_sizes.get(earlier_sizes.len() / 2) else { return };
+    if newest_size < median / 2 {
+        let percent = newest_size.saturating_mul(100) / median;
+        let text =
+            format!("the latest snapshot is only {percent}% of the size of earlier snapshots");
         status.add(ProblemKind::Shrunk, text);
     }
 }

@@ -1,4 +1,5 @@
-//! Counts the snapshots that agents saved to a secondary repository during a failover.
+//! Includes in a survey the snapshots that agents saved to a secondary repository during a
+//! failover.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::Candidate;
@@ -11,8 +12,8 @@ use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{not_considered, query_secondaries};
 use crate::snapshots::replicas::newest_restorable;
 
-/// The clusters that are looked up concurrently in one repository.
-const MAX_CONCURRENT: usize = 16;
+/// The maximum number of clusters that are looked up concurrently in one repository.
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 /// Updates the survey of the primary repository with newer snapshots from the repositories that its
 /// agents copy into. [`super::repositories`] leaves those out, because they repeat its clusters.
@@ -30,7 +31,7 @@ pub async fn add_secondaries(primary: &mut Survey, settings: &Settings, now: Dat
     let names = &names;
     let replies = query_secondaries(&settings, |repository| async move {
         let lookups = names.iter().map(|name| newest_restorable(&repository, name, None, now));
-        stream::iter(lookups).buffered(MAX_CONCURRENT).try_collect::<Vec<_>>().await
+        stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS).try_collect::<Vec<_>>().await
     });
     for (repository, reply) in replies.await {
         let snapshots = match reply {
@@ -52,7 +53,7 @@ pub async fn add_secondaries(primary: &mut Survey, settings: &Settings, now: Dat
             }
 
             let status = primary.clusters.iter_mut().find(|status| status.cluster == *cluster);
-            if status.is_some_and(|status| count_if_newer(status, &snapshot)) {
+            if status.is_some_and(|status| update_if_newer(status, &snapshot)) {
                 primary.repository.add_notice(NoticeKind::ReplicaNewest.with(format!(
                     "the latest snapshot of {cluster} is in repository {repository}"
                 )));
@@ -61,7 +62,8 @@ pub async fn add_secondaries(primary: &mut Survey, settings: &Settings, now: Dat
     }
 }
 
-fn count_if_newer(status: &mut ClusterStatus, snapshot: &Candidate) -> bool {
+/// Makes `snapshot` the cluster's newest snapshot if it is newer. Returns `true` if it was.
+fn update_if_newer(status: &mut ClusterStatus, snapshot: &Candidate) -> bool {
     let is_newer = snapshot.taken.time() > status.taken_at;
     if is_newer {
         status.newest = Some(snapshot.id.to_string());

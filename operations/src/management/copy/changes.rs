@@ -1,4 +1,4 @@
-//! Copies what is archived between the snapshots, byte by byte.
+//! Copies the change archive to another repository byte for byte.
 
 use std::collections::BTreeSet;
 
@@ -13,136 +13,158 @@ use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 use super::Error;
 use crate::archive::timeline_records::{FoundRecord, is_damage, record_of};
 
-/// The changes of a cluster, and where they are copied to.
+/// The parameters of a copy of a cluster's change archive.
 pub struct CopyChanges<'a> {
-    /// Where they are archived.
+    /// The source repository.
     pub from: &'a Repository,
-    /// Where they are copied to.
+    /// The destination repository.
     pub to: &'a Repository,
-    /// The cluster.
+    /// The name of the cluster.
     pub cluster: &'a ClusterName,
 }
 
-/// Up to where the newest history is copied.
+/// The position up to which the newest timeline has been copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopiedUntil {
-    /// The history.
+    /// The ID of the timeline.
     pub history: HistoryId,
-    /// Its last revision that is there.
+    /// The last revision that has been copied.
     pub last: Revision,
-    /// Whether the newest segment is encrypted: the name of the next one says so, too.
+    /// Whether the newest segment is encrypted, which determines the object key of the next
+    /// segment.
     encrypted: bool,
 }
 
 impl CopyChanges<'_> {
-    /// Copies histories and segments that are not there yet, the oldest first. What is damaged
-    /// where it is, is not copied, and the others are. `None` where there is no history, or the
-    /// work was ended.
+    /// Copies the timelines and segments that the destination lacks, oldest first. Segments that
+    /// are corrupt in the source are skipped.
+    ///
+    /// The returned position is `None` if there is no timeline, or if `should_continue` stopped the
+    /// copy.
     ///
     /// # Errors
-    /// [`Error`]; what was copied is whole, and the next run goes on.
+    /// Fails if either repository fails. Segments that were already copied are complete, and the
+    /// next run copies the rest.
     pub async fn all(
         &self,
-        goes_on: &(dyn Fn() -> bool + Send + Sync),
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
     ) -> Result<(CopiedChanges, Option<CopiedUntil>), Error> {
-        self.copy(goes_on, false).await.map_err(|error| self.of_transfer(error))
+        self.copy(should_continue, false).await.map_err(|error| self.map_transfer_error(error))
     }
 
-    /// Says what [`CopyChanges::all`] would copy.
+    /// Reports what [`CopyChanges::all`] would copy.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if either repository cannot be read.
     pub async fn plan(&self) -> Result<CopiedChanges, Error> {
         let planned = self.copy(&|| true, true).await;
-        planned.map(|(planned, _)| planned).map_err(|error| self.of_transfer(error))
+        planned.map(|(planned, _)| planned).map_err(|error| self.map_transfer_error(error))
     }
 
-    /// Copies the segments that have come since, one after the other, without a listing.
+    /// Copies the segments that follow `until`, in order, and advances `until`. This needs no
+    /// listing.
     ///
     /// # Errors
-    /// As [`CopyChanges::all`]; also for a segment that is damaged.
+    /// Fails if either repository fails or a segment is corrupt.
     pub async fn next(&self, until: &mut CopiedUntil) -> Result<CopiedChanges, Error> {
         let mut copied = CopiedChanges::default();
         loop {
             let first = Revision(until.last.0.saturating_add(1));
             let next = self.from.live_segment(self.cluster, until.history, first, until.encrypted);
             let Some(next) = next.await.map_err(Error::CopySource)? else { return Ok(copied) };
-            let head =
-                self.segment(&next, &mut copied).await.map_err(|error| self.of_transfer(error))?;
+            let result = self.copy_segment(&next, &mut copied).await;
+            let head = result.map_err(|error| self.map_transfer_error(error))?;
             until.last = head.last;
         }
     }
 
     async fn copy(
         &self,
-        goes_on: &(dyn Fn() -> bool + Send + Sync),
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
         dry_run: bool,
     ) -> Result<(CopiedChanges, Option<CopiedUntil>), TransferError> {
         let Self { from, to, cluster } = *self;
-        let (mut copied, mut until) = (CopiedChanges::default(), None);
+        let mut copied = CopiedChanges::default();
+        let mut until = None;
         let histories = from.histories(cluster).await.map_err(TransferError::Source)?;
         if histories.is_empty() {
             return Ok((copied, None));
         }
-        let gone = from.ledger(cluster).await.map_err(TransferError::Source)?;
-        let known = to.ledger(cluster).await.map_err(TransferError::Target)?;
+
+        let source_log = from.ledger(cluster).await.map_err(TransferError::Source)?;
+        let target_log = to.ledger(cluster).await.map_err(TransferError::Target)?;
         for history in histories {
-            let found = record_of(from, cluster, history).await.map_err(TransferError::Source)?;
-            let Some(FoundRecord { record, .. }) = found else { continue };
-            // Where one has another meaning, the numbers after it have, too.
-            if copied.apart.iter().any(|one| one.cluster_id == history.cluster_id) {
+            let source_record =
+                record_of(from, cluster, history).await.map_err(TransferError::Source)?;
+            let Some(FoundRecord { record, .. }) = source_record else { continue };
+
+            // Once a timeline differs between the repositories, so do all later timelines of that
+            // etcd cluster.
+            if copied.apart.iter().any(|diverged| diverged.cluster_id == history.cluster_id) {
                 copied.apart.push(history);
                 continue;
             }
-            // Where there is one already, it stays.
+            // An existing timeline record in the destination is never overwritten.
             if dry_run || !to.begin_history(&record).await.map_err(TransferError::Target)? {
-                let there = record_of(to, cluster, history).await.map_err(TransferError::Target)?;
-                if there.is_some_and(|there| there.record.base != record.base) {
+                let target_record =
+                    record_of(to, cluster, history).await.map_err(TransferError::Target)?;
+                if target_record.is_some_and(|existing| existing.record.base != record.base) {
                     copied.apart.push(history);
                     continue;
                 }
             }
+
             if !dry_run {
-                self.explain(history, &gone, &known).await?;
+                self.log_expired_changes(history, &source_log, &target_log).await?;
             }
+
             let listed = from.segments(cluster, history).await.map_err(TransferError::Source)?;
-            let newest = NewestSegment::of(from, &listed).await?;
-            for segment in self.missing(history, &listed, &newest).await? {
-                if !goes_on() {
+            let newest = NewestHeads::read(from, &listed).await?;
+            for segment in self.segments_to_copy(history, &listed, &newest).await? {
+                if !should_continue() {
                     return Ok((copied, None));
                 }
                 if dry_run {
-                    count(&mut copied, segment);
+                    add_to_totals(&mut copied, segment);
                     continue;
                 }
-                match self.segment(segment, &mut copied).await {
+                match self.copy_segment(segment, &mut copied).await {
                     Err(TransferError::Source(error)) if is_damage(&error) => {
                         copied.damaged.push(segment.key().to_owned());
                     }
-                    // Packed, or too old, since it was listed: the next run copies the pack.
+                    // The segment was merged or has expired since the listing. The next run copies
+                    // the merged segment.
                     Err(TransferError::Source(error))
                         if error.store_fault() == Some(StoreFault::Missing) => {}
-                    Ok(head) if head.kind == SegmentKind::Pack => self.replaced(&head).await?,
-                    done => drop(done?),
+                    Ok(head) if head.kind == SegmentKind::Pack => {
+                        self.delete_merged_segments(&head).await?;
+                    }
+                    result => drop(result?),
                 }
             }
-            let last = newest.last().unwrap_or(record.base.revision());
+
+            let last = newest.last_revision().unwrap_or(record.base.revision());
             let encrypted = listed.last().is_some_and(ListedSegment::is_encrypted);
             until = Some(CopiedUntil { history, last, encrypted });
         }
         Ok((copied, until))
     }
 
-    async fn segment(
+    /// Copies one segment and returns its header. The segment is added to `copied` if it was
+    /// written.
+    async fn copy_segment(
         &self,
         segment: &ListedSegment,
         copied: &mut CopiedChanges,
     ) -> Result<SegmentHead, TransferError> {
         let received = match self.to.receive_segment(self.from, segment).await {
-            // Nothing says yet that it is copied on purpose.
-            Err(TransferError::Target(RepositoryError::OtherRepository { found, .. })) => {
+            // The destination has no copy record for the segment's origin yet.
+            Err(TransferError::Target(RepositoryError::OtherRepository {
+                found: origin_id,
+                ..
+            })) => {
                 let record = CopyRecord {
-                    copy_of: found,
+                    copy_of: origin_id,
                     repository_id: self.to.id().to_owned(),
                     cluster: self.cluster.clone(),
                     written_at: segment.modified,
@@ -153,113 +175,137 @@ impl CopyChanges<'_> {
             }
             received => received,
         };
+
         let (head, written) = received?;
         if written {
-            count(copied, segment);
+            add_to_totals(copied, segment);
         }
         Ok(head)
     }
 
-    /// What was deleted for its age does not come, and must not be missed there either.
-    async fn explain(
+    /// Copies the deletion log entry for a timeline's expired changes, so that they are not
+    /// reported as missing in the destination.
+    async fn log_expired_changes(
         &self,
         history: HistoryId,
-        gone: &Ledger,
-        known: &Ledger,
+        source_log: &Ledger,
+        target_log: &Ledger,
     ) -> Result<(), TransferError> {
         let Self { to, cluster, .. } = *self;
-        let Some(mut changes) = gone.changes_of(history).cloned() else { return Ok(()) };
-        // What is kept longer there is not gone.
-        let there = to.segments(cluster, history).await.map_err(TransferError::Target)?;
-        let first = there.first().map_or(Revision(i64::MAX), |first| first.first);
+        let Some(mut changes) = source_log.changes_of(history).cloned() else { return Ok(()) };
+        // Do not log changes as expired if the destination still has them.
+        let in_target = to.segments(cluster, history).await.map_err(TransferError::Target)?;
+        let first = in_target.first().map_or(Revision(i64::MAX), |first| first.first);
         changes.until = changes.until.min(Revision(first.0 - 1));
-        if changes.until > known.changes_until(history).unwrap_or_default() {
+        if changes.until > target_log.changes_until(history).unwrap_or_default() {
             to.record_old_changes(cluster, changes).await.map_err(TransferError::Target)?;
         }
         Ok(())
     }
 
-    /// Segments that are not in the target, and are needed there.
-    async fn missing<'s>(
+    /// Returns the segments that the destination lacks, or has with outdated recipients.
+    async fn segments_to_copy<'s>(
         &self,
         history: HistoryId,
         listed: &'s [ListedSegment],
-        newest: &NewestSegment,
+        newest: &NewestHeads,
     ) -> Result<Vec<&'s ListedSegment>, TransferError> {
-        let there = self.to.segments(self.cluster, history).await.map_err(TransferError::Target)?;
-        let there: BTreeSet<_> = there.iter().map(|one| (one.kind, one.first)).collect();
-        // The short segments of older packs are deleted already.
-        let packed = |one: &ListedSegment| {
+        let in_target =
+            self.to.segments(self.cluster, history).await.map_err(TransferError::Target)?;
+        let in_target: BTreeSet<_> =
+            in_target.iter().map(|segment| (segment.kind, segment.first)).collect();
+
+        // Skip the short segments that the newest merged segment contains. Those of older merged
+        // segments have already been deleted.
+        let is_merged = |segment: &ListedSegment| {
             let pack = newest.pack.as_ref();
-            one.kind == SegmentKind::Live && pack.is_some_and(|pack| holds(pack, one))
+            segment.kind == SegmentKind::Live
+                && pack.is_some_and(|pack| pack_contains(pack, segment))
         };
-        let is_there = |one: &&ListedSegment| there.contains(&(one.kind, one.first));
-        let copied: Vec<_> = listed.iter().filter(is_there).collect();
-        // A rotation of keys writes all of them again, one after the other.
-        let mut rotated = false;
-        for one in copied.first().into_iter().chain(copied.last()) {
-            rotated |= self.is_rotated(one).await?;
+
+        let is_in_target =
+            |segment: &&ListedSegment| in_target.contains(&(segment.kind, segment.first));
+        let copied: Vec<_> = listed.iter().filter(is_in_target).collect();
+
+        // A key rotation rewrites all segments in order, so it is enough to check the first and the
+        // last.
+        let mut was_rotated = false;
+        for segment in copied.first().into_iter().chain(copied.last()) {
+            was_rotated |= self.has_outdated_recipients(segment).await?;
         }
-        let wanted = |one: &&ListedSegment| (rotated || !is_there(one)) && !packed(one);
-        Ok(listed.iter().filter(wanted).collect())
-    }
 
-    /// Whether a segment that is there is encrypted to the recipients of before.
-    async fn is_rotated(&self, one: &ListedSegment) -> Result<bool, TransferError> {
-        let own = match self.from.segment_head(one).await {
-            Err(error) if error.is_permanent() => return Ok(false),
-            own => own.map_err(TransferError::Source)?,
+        let needs_copy = |segment: &&ListedSegment| {
+            (was_rotated || !is_in_target(segment)) && !is_merged(segment)
         };
-        Ok(self.to.segment_head(one).await.is_ok_and(|copy| self.from.is_rotated(&own, &copy)))
+        Ok(listed.iter().filter(needs_copy).collect())
     }
 
-    /// Deletes the short segments that a pack holds, where that is allowed.
-    async fn replaced(&self, pack: &SegmentHead) -> Result<(), TransferError> {
+    /// Returns `true` if the destination's copy of a segment is still encrypted to the recipients
+    /// from before a key rotation.
+    async fn has_outdated_recipients(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<bool, TransferError> {
+        let source_head = match self.from.segment_head(segment).await {
+            Err(error) if error.is_permanent() => return Ok(false),
+            source_head => source_head.map_err(TransferError::Source)?,
+        };
+        let target_head = self.to.segment_head(segment).await;
+        Ok(target_head.is_ok_and(|target_head| self.from.is_rotated(&source_head, &target_head)))
+    }
+
+    /// Deletes the destination's short segments that `pack` contains, ignoring failed deletions.
+    async fn delete_merged_segments(&self, pack: &SegmentHead) -> Result<(), TransferError> {
         let live = self.to.segments_of(self.cluster, pack.history, SegmentKind::Live).await;
-        for one in live.map_err(TransferError::Target)?.iter().filter(|one| holds(pack, one)) {
-            // One that stays does no harm.
-            let _ = self.to.delete_segment(one).await;
+        let live = live.map_err(TransferError::Target)?;
+        for segment in live.iter().filter(|segment| pack_contains(pack, segment)) {
+            // A leftover short segment is harmless.
+            let _ = self.to.delete_segment(segment).await;
         }
         Ok(())
     }
 
-    fn of_transfer(&self, error: TransferError) -> Error {
+    fn map_transfer_error(&self, error: TransferError) -> Error {
         match error {
             TransferError::Source(error) => Error::CopySource(error),
-            TransferError::Target(error) => Error::target(self.to, error),
+            TransferError::Target(error) => Error::copy_target(self.to, error),
         }
     }
 }
 
-fn count(copied: &mut CopiedChanges, segment: &ListedSegment) {
+fn add_to_totals(copied: &mut CopiedChanges, segment: &ListedSegment) {
     copied.segments += 1;
     copied.bytes = copied.bytes.saturating_add(segment.size);
 }
 
-fn holds(pack: &SegmentHead, one: &ListedSegment) -> bool {
-    (pack.first..=pack.last).contains(&one.first)
+/// Returns `true` if `segment` starts within the revision range of the merged segment `pack`.
+fn pack_contains(pack: &SegmentHead, segment: &ListedSegment) -> bool {
+    (pack.first..=pack.last).contains(&segment.first)
 }
 
-/// The heads of the newest segments of a listing, as far as they are sound.
-struct NewestSegment {
+/// The headers of the newest segments in a listing. A corrupt header is treated as absent.
+struct NewestHeads {
+    /// The header of the newest merged segment.
     pack: Option<SegmentHead>,
-    any: Option<SegmentHead>,
+    /// The header of the last listed segment of any kind.
+    last_listed: Option<SegmentHead>,
 }
 
-impl NewestSegment {
-    async fn of(from: &Repository, listed: &[ListedSegment]) -> Result<Self, TransferError> {
-        let head = async |one: Option<&ListedSegment>| {
-            let Some(one) = one else { return Ok(None) };
-            match from.segment_head(one).await {
+impl NewestHeads {
+    async fn read(from: &Repository, listed: &[ListedSegment]) -> Result<Self, TransferError> {
+        let read_head = async |segment: Option<&ListedSegment>| {
+            let Some(segment) = segment else { return Ok(None) };
+            match from.segment_head(segment).await {
                 Err(error) if is_damage(&error) => Ok(None),
                 head => head.map(Some).map_err(TransferError::Source),
             }
         };
-        let pack = listed.iter().rfind(|one| one.kind == SegmentKind::Pack);
-        Ok(Self { pack: head(pack).await?, any: head(listed.last()).await? })
+
+        let pack = listed.iter().rfind(|segment| segment.kind == SegmentKind::Pack);
+        Ok(Self { pack: read_head(pack).await?, last_listed: read_head(listed.last()).await? })
     }
 
-    fn last(&self) -> Option<Revision> {
-        self.pack.iter().chain(&self.any).map(|head| head.last).max()
+    fn last_revision(&self) -> Option<Revision> {
+        self.pack.iter().chain(&self.last_listed).map(|head| head.last).max()
     }
 }

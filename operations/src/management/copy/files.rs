@@ -1,5 +1,5 @@
-//! Copies files that another program has written: each becomes a snapshot, as by an import. Its
-//! manifest has the time and the name of the file, so a second run knows what is there already.
+//! Copies external snapshots into a repository by importing each file. The manifest records the
+//! time and name of the file, so that later runs can skip it.
 
 use std::collections::BTreeSet;
 
@@ -18,50 +18,52 @@ use crate::setup::settings::Settings;
 use crate::snapshots::files::{self, ClusterFiles, Fetcher, FoundFile};
 use crate::{Clock, Error};
 
-/// Which files are copied where.
+/// The parameters of a copy of external snapshots.
 pub struct CopyFiles<'a> {
-    /// Gets the files.
+    /// The fetcher that downloads the files.
     pub fetcher: Fetcher<'a>,
-    /// All files of the cluster.
+    /// All snapshot files of the cluster.
     pub files: &'a ClusterFiles,
-    /// Which of them.
+    /// The files to copy.
     pub wanted: Wanted,
-    /// Where to.
+    /// The destination repository.
     pub to: &'a Repository,
-    /// The settings of that repository.
+    /// The settings of the destination repository.
     pub target: &'a Settings,
-    /// The name of the cluster there.
+    /// The name of the cluster in the destination.
     pub cluster: &'a ClusterName,
-    /// Random: the ids of the new snapshots come from it.
+    /// A random seed for the IDs of the new snapshots.
     pub seed: u32,
-    /// Version recorded in manifests.
+    /// The etcdr version to record in the manifests.
     pub tool_version: &'a str,
 }
 
 impl CopyFiles<'_> {
-    /// What would be copied.
+    /// Reports what would be copied, without writing anything.
     ///
     /// # Errors
-    /// When the target cannot be read.
+    /// Fails if the destination cannot be read.
     pub async fn plan(&self) -> Result<CopyReport, Error> {
-        Ok(self.report(self.rows().await?, true))
+        Ok(self.build_report(self.select_files().await?, true))
     }
 
-    /// Copies what is not there, the newest first. Gives what ended the run early, too.
+    /// Copies the files that the destination lacks, newest first. Returns the report and the error
+    /// that ended the copy early, if any.
     ///
     /// # Errors
-    /// When the target cannot be read.
+    /// Fails if the destination cannot be read.
     pub async fn run(
         &self,
         recipients: Option<&Recipients>,
         clock: &Clock,
     ) -> Result<(CopyReport, Option<std::io::Error>), Error> {
-        let (mut rows, mut failure) = (self.rows().await?, None);
+        let mut rows = self.select_files().await?;
+        let mut failure = None;
         for (file, row) in rows.iter_mut().filter(|(_, row)| row.outcome == CopyOutcome::Missing) {
             let fetched = match self.fetcher.fetch(file).await {
                 Ok(fetched) => fetched,
                 Err(error @ (Error::UnusableFile { .. } | Error::LockedFile(_))) => {
-                    refuse(row, &error);
+                    mark_rejected(row, &error);
                     continue;
                 }
                 Err(error) => {
@@ -69,10 +71,11 @@ impl CopyFiles<'_> {
                     break;
                 }
             };
+
             match self.import(&fetched, recipients, clock).await {
                 Ok(id) => (row.id, row.outcome) = (id, CopyOutcome::Copied),
                 Err(Error::Engine(error)) if error.exit_code() == ExitCode::Damaged => {
-                    refuse(row, &file.unusable(FileState::Damaged, error.to_string()));
+                    mark_rejected(row, &file.unusable(FileState::Damaged, error.to_string()));
                 }
                 Err(error) => {
                     failure = Some(carry(error));
@@ -80,28 +83,33 @@ impl CopyFiles<'_> {
                 }
             }
         }
-        Ok((self.report(rows, false), failure))
+        Ok((self.build_report(rows, false), failure))
     }
 
-    async fn rows(&self) -> Result<Vec<(&FoundFile, CopiedSnapshot)>, Error> {
+    /// Returns each selected file with its state in the destination.
+    async fn select_files(&self) -> Result<Vec<(&FoundFile, CopiedSnapshot)>, Error> {
         let deleted = match self.wanted {
             Wanted::Named(_) => BTreeSet::new(),
             _ => self.to.ledger(self.cluster).await?.deleted_ids(),
         };
-        let deleted = deleted.iter().map(SnapshotId::time).collect();
+        let deleted_times = deleted.iter().map(SnapshotId::time).collect();
+
         let wanted = self.files.files.iter().filter(|file| match &self.wanted {
             Wanted::All => true,
             Wanted::Since(time) => file.facts.taken_at >= Some(*time),
             Wanted::Named(ids) => ids.contains(&file.facts.id),
         });
-        let times: BTreeSet<_> = wanted.clone().map(taken).collect();
+
+        let times: BTreeSet<_> = wanted.clone().map(recorded_time).collect();
         let mut ids = self.to.list(self.cluster).await?.ids;
-        // A file of an unknown time has the time of its import in its id.
+        // If a file's time is unknown, its snapshot ID has the time of the import, so any ID may
+        // match.
         ids.retain(|id| times.contains(&Some(id.time())) || times.contains(&None));
-        let (there, _unusable) = self.to.manifests(self.cluster, &ids).await;
-        Ok(wanted.map(|file| (file, row(file, &there, &deleted))).collect())
+        let (manifests, _unusable) = self.to.manifests(self.cluster, &ids).await;
+        Ok(wanted.map(|file| (file, report_row(file, &manifests, &deleted_times))).collect())
     }
 
+    /// Imports a downloaded file into the destination, and returns the new snapshot ID.
     async fn import(
         &self,
         fetched: &files::FetchedFile,
@@ -118,12 +126,13 @@ impl CopyFiles<'_> {
             tool_version: self.tool_version.to_owned(),
             taken_at: facts.taken_at.map_or(TakenAt::Unknown, TakenAt::Said),
         };
+
         let chunks = Box::new(unpack::open(&fetched.path())?);
         let saved = import::import(self.to, request, chunks, clock, self.fetcher.progress).await?;
         Ok(saved.manifest.id)
     }
 
-    fn report(&self, rows: Vec<(&FoundFile, CopiedSnapshot)>, dry_run: bool) -> CopyReport {
+    fn build_report(&self, rows: Vec<(&FoundFile, CopiedSnapshot)>, dry_run: bool) -> CopyReport {
         let mut snapshots: Vec<_> = rows.into_iter().map(|(_, row)| row).collect();
         let mut totals = CopyTotals::default();
         for row in &snapshots {
@@ -139,9 +148,10 @@ impl CopyFiles<'_> {
                 CopyOutcome::Gone | CopyOutcome::Incomplete => {}
             }
         }
-        let named = matches!(self.wanted, Wanted::Named(_));
-        snapshots.retain(|row| named || row.outcome != CopyOutcome::There);
-        let older = (self.files.older > 0 && !named).then_some(self.files.older);
+
+        let is_named = matches!(self.wanted, Wanted::Named(_));
+        snapshots.retain(|row| is_named || row.outcome != CopyOutcome::There);
+        let older = (self.files.older > 0 && !is_named).then_some(self.files.older);
         CopyReport {
             from: self.fetcher.repository.url(),
             to: self.to.location().to_string(),
@@ -159,35 +169,41 @@ impl CopyFiles<'_> {
     }
 }
 
-/// The time of a file, as a manifest records it.
-fn taken(FoundFile { facts, .. }: &FoundFile) -> Option<DateTime<Utc>> {
+/// Returns a file's time as a manifest would record it, or `None` if the time is unknown.
+fn recorded_time(FoundFile { facts, .. }: &FoundFile) -> Option<DateTime<Utc>> {
     facts.taken_at.map(|_| facts.id.time())
 }
 
-fn row(
+/// Builds the report row for a file, given the destination's manifests and the times of its deleted
+/// snapshots.
+fn report_row(
     file: &FoundFile,
-    there: &[LoadedManifest],
-    deleted: &BTreeSet<DateTime<Utc>>,
+    manifests: &[LoadedManifest],
+    deleted_times: &BTreeSet<DateTime<Utc>>,
 ) -> CopiedSnapshot {
-    let name = format!("/{}", file.facts.name.rsplit('/').next().unwrap_or_default());
-    let mut there = there.iter().map(|loaded| &loaded.manifest);
-    let copy = there.find(|it| it.taken_at == taken(file) && it.source.endpoint.ends_with(&name));
+    let name_suffix = format!("/{}", file.facts.name.rsplit('/').next().unwrap_or_default());
+    let mut manifests = manifests.iter().map(|loaded| &loaded.manifest);
+    let copy = manifests.find(|manifest| {
+        manifest.taken_at == recorded_time(file) && manifest.source.endpoint.ends_with(&name_suffix)
+    });
     let (id, outcome) = match copy {
         Some(copy) => (copy.id, CopyOutcome::There),
-        None if deleted.contains(&file.facts.id.time()) => {
+        None if deleted_times.contains(&file.facts.id.time()) => {
             (file.facts.id, CopyOutcome::DeletedThere)
         }
         None => (file.facts.id, CopyOutcome::Missing),
     };
+
     let reason = Some(file.facts.name.clone());
     let mut row = CopiedSnapshot { id, stored_size: file.facts.size, outcome, reason };
     if let (CopyOutcome::Missing, Err(error)) = (outcome, file.check()) {
-        refuse(&mut row, &error);
+        mark_rejected(&mut row, &error);
     }
     row
 }
 
-fn refuse(row: &mut CopiedSnapshot, error: &Error) {
+/// Marks a row as corrupt, incomplete or rejected, depending on `error`.
+fn mark_rejected(row: &mut CopiedSnapshot, error: &Error) {
     row.reason = Some(error.to_string());
     row.outcome = match error {
         Error::UnusableFile { state: FileState::Damaged, .. } => CopyOutcome::Damaged,

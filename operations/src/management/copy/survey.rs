@@ -1,4 +1,5 @@
-//! What two repositories hold of a cluster, and what follows for a copy. Deciding is pure.
+//! Compares a cluster's snapshots in two repositories to determine which ones to copy. Only the
+//! initial read does I/O.
 
 use std::collections::BTreeSet;
 
@@ -9,130 +10,141 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::Error;
 
-/// Which snapshots are wanted.
+/// The selection of snapshots to copy.
 #[derive(Debug, Clone)]
 pub enum Wanted {
-    /// All that are not there, but for those that were deleted there.
+    /// All snapshots that the destination lacks, except those that were deleted from it.
     All,
-    /// Those of them that were saved since this time.
+    /// Like [`Wanted::All`], but only the snapshots saved at or after this time.
     Since(DateTime<Utc>),
-    /// These, also when they were deleted there.
+    /// The given snapshots, even if they were deleted from the destination.
     Named(Vec<SnapshotId>),
 }
 
-/// What two repositories hold of one cluster.
+/// The snapshots of one cluster in the source and destination repositories.
 #[derive(Debug, Clone)]
 pub struct Survey {
     source: Inventory,
     target: ClusterObjects,
-    /// What was deleted in the target on purpose.
+    /// The snapshots that were deliberately deleted from the destination.
     deleted: BTreeSet<SnapshotId>,
 }
 
 impl Survey {
-    /// Looks at both. `before` is an earlier survey: manifests that it knows are not read again.
+    /// Reads both repositories. Manifests that the earlier survey `previous` contains are not read
+    /// again.
     ///
     /// # Errors
-    /// [`Error::CopySource`] and [`Error::CopyTarget`] for what the stores say.
+    /// Returns [`Error::CopySource`] or [`Error::CopyTarget`] if the respective repository cannot
+    /// be read.
     pub async fn take(
         from: &Repository,
         to: &Repository,
         cluster: &ClusterName,
-        before: Option<Self>,
+        previous: Option<Self>,
     ) -> Result<Self, Error> {
         let location = to.location().to_string();
-        let source = match before {
-            Some(before) => before.source.read_again(from, cluster).await,
+        let source = match previous {
+            Some(previous) => previous.source.read_again(from, cluster).await,
             None => from.inventory(cluster).await,
         };
         let source = source.map_err(Error::CopySource)?;
         if source.objects.count == 0 {
             from.require_cluster(cluster).await.map_err(Error::CopySource)?;
         }
-        let failed =
+
+        let target_error =
             |error| Error::CopyTarget { location: location.clone(), error: Box::new(error) };
-        let target = to.list_objects(cluster).await.map_err(failed)?;
-        let here: BTreeSet<_> = target.ids.iter().collect();
-        // Nobody asks the ledger where nothing is missing.
-        let deleted = if source.entries.keys().all(|id| here.contains(id)) {
+        let target = to.list_objects(cluster).await.map_err(target_error)?;
+        let in_target: BTreeSet<_> = target.ids.iter().collect();
+        // The deletion log is only needed if a snapshot is missing from the destination.
+        let deleted = if source.entries.keys().all(|id| in_target.contains(id)) {
             BTreeSet::new()
         } else {
-            to.ledger(cluster).await.map_err(failed)?.deleted_ids()
+            to.ledger(cluster).await.map_err(target_error)?.deleted_ids()
         };
         Ok(Self { source, target, deleted })
     }
 
-    /// What becomes of each snapshot that is wanted, newest first; those that are there are left
-    /// out unless they are named. What is dated ahead was saved when its manifest was written.
+    /// Returns the state in the destination of each selected snapshot, newest first.
+    ///
+    /// Snapshots that the destination already has are omitted unless they were selected by name.
+    /// For a snapshot dated in the future, [`Wanted::Since`] uses the time at which its manifest
+    /// was stored.
     #[must_use]
     pub fn rows(&self, wanted: &Wanted, now: DateTime<Utc>) -> Vec<CopiedSnapshot> {
-        let here = self.ids_there();
-        let named = matches!(wanted, Wanted::Named(_));
+        let in_target = self.ids_there();
+        let is_named = matches!(wanted, Wanted::Named(_));
         let is_wanted = |id: &SnapshotId| match wanted {
             Wanted::All => true,
             Wanted::Since(time) => {
                 let stored_at = self.source.objects.stored_at.get(id).copied();
-                let saved = if id.time() > now { stored_at.unwrap_or(now) } else { id.time() };
-                saved >= *time
+                let saved_at = if id.time() > now { stored_at.unwrap_or(now) } else { id.time() };
+                saved_at >= *time
             }
             Wanted::Named(ids) => ids.contains(id),
         };
-        let believed = self.source.entries.iter().rev().filter(|(_, entry)| entry.trusted);
-        let rows = believed.filter(|(id, _)| is_wanted(id)).map(|(id, entry)| {
-            let outcome = match () {
-                () if here.contains(id) => CopyOutcome::There,
-                () if self.deleted.contains(id) && !named => CopyOutcome::DeletedThere,
-                () => CopyOutcome::Missing,
+
+        let trusted = self.source.entries.iter().rev().filter(|(_, entry)| entry.trusted);
+        let rows = trusted.filter(|(id, _)| is_wanted(id)).map(|(id, entry)| {
+            let outcome = if in_target.contains(id) {
+                CopyOutcome::There
+            } else if self.deleted.contains(id) && !is_named {
+                CopyOutcome::DeletedThere
+            } else {
+                CopyOutcome::Missing
             };
             CopiedSnapshot { id: *id, stored_size: entry.stored_size, outcome, reason: None }
         });
-        rows.filter(|row| named || row.outcome != CopyOutcome::There).collect()
+        rows.filter(|row| is_named || row.outcome != CopyOutcome::There).collect()
     }
 
-    /// Snapshots that are in the target, with their images: one whose image is gone or has another
-    /// size is copied again.
+    /// Returns the snapshots that the destination has. A snapshot whose data is missing or has the
+    /// wrong size is excluded, so that it is copied again.
     #[must_use]
     pub fn ids_there(&self) -> BTreeSet<SnapshotId> {
-        let whole = |id: &&SnapshotId| {
+        let has_image = |id: &&SnapshotId| {
             self.source.entries.get(id).is_none_or(|entry| {
                 let image = self.target.images.get(&entry.image);
                 image.is_some_and(|image| image.size == entry.stored_size)
             })
         };
-        self.target.ids.iter().filter(whole).copied().collect()
+        self.target.ids.iter().filter(has_image).copied().collect()
     }
 
-    /// Snapshots of the target whose place another one of the source has taken, for other
-    /// recipients: the old one, and the new one.
+    /// Returns `(old, new)` for each snapshot in the destination that a re-encrypted snapshot has
+    /// replaced in the source.
     pub(super) fn replaced(&self) -> impl Iterator<Item = (SnapshotId, SnapshotId)> {
         let entries = self.source.entries.iter();
-        let believed = entries.filter(|(_, entry)| entry.trusted);
-        let pairs = believed.filter_map(|(new, entry)| Some((entry.replaces?, *new)));
-        let moment = |id: &SnapshotId| (id.time(), id.revision());
-        pairs.filter(move |(old, new)| moment(old) == moment(new) && self.target.ids.contains(old))
+        let trusted = entries.filter(|(_, entry)| entry.trusted);
+        let pairs = trusted.filter_map(|(new, entry)| Some((entry.replaces?, *new)));
+        let point_in_time = |id: &SnapshotId| (id.time(), id.revision());
+        pairs.filter(move |(old, new)| {
+            point_in_time(old) == point_in_time(new) && self.target.ids.contains(old)
+        })
     }
 
-    /// How many snapshots of the source are in the target.
+    /// Returns the number of source snapshots that the destination has.
     #[must_use]
     pub fn there(&self) -> u64 {
-        let here = self.ids_there();
-        self.source.entries.keys().filter(|id| here.contains(id)).count() as u64
+        let in_target = self.ids_there();
+        self.source.entries.keys().filter(|id| in_target.contains(id)).count() as u64
     }
 
-    /// Ids of the repositories that the snapshots of the source were written into.
+    /// Returns the IDs of the repositories in which the source's snapshots were originally saved.
     #[must_use]
     pub fn homes(&self) -> BTreeSet<&str> {
-        let believed = self.source.entries.values().filter(|entry| entry.trusted);
-        believed.filter_map(|entry| entry.home.as_deref()).collect()
+        let trusted = self.source.entries.values().filter(|entry| entry.trusted);
+        trusted.filter_map(|entry| entry.home.as_deref()).collect()
     }
 
-    /// Manifests of the source that cannot be used.
+    /// Returns the unusable manifests in the source.
     #[must_use]
     pub fn unusable(&self) -> &[Unusable] {
         &self.source.unusable
     }
 
-    /// What the source holds.
+    /// Returns the inventory of the source.
     #[must_use]
     pub const fn inventory(&self) -> &Inventory {
         &self.source

@@ -1,5 +1,5 @@
-//! Changes whom new snapshots are encrypted to, as `etcdr.json` says it to all machines. Whoever
-//! changes it by name accepts it here; every other machine decides for itself.
+//! Changes the recipients of new snapshots, which `etcdr.json` publishes to all hosts. The host
+//! that makes the change accepts it automatically; every other host must accept it separately.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Recipients, Repository};
@@ -9,21 +9,23 @@ use super::Error;
 use crate::setup::settings::Settings;
 use crate::setup::trust::{self, Accepted};
 
-/// Who is to be added and removed, as people write recipients.
+/// A change to a repository's recipient list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyChange {
-    /// Recipients, or files of them.
+    /// The recipients to add, as public keys or paths of recipient files.
     pub add: Vec<String>,
-    /// Recipients, or files of them.
+    /// The recipients to remove, as public keys or paths of recipient files.
     pub remove: Vec<String>,
 }
 
 impl KeyChange {
-    /// These recipients, and nobody else of those that a repository lists. So it goes over to
-    /// another kind of them, of which none can share a file with the old ones.
+    /// Returns the change that replaces all of a repository's recipients with `recipients`.
+    ///
+    /// This is the way to switch to a type of recipient that cannot be combined with the old ones
+    /// in one age file.
     ///
     /// # Errors
-    /// Recipients that cannot be used together.
+    /// Fails if the recipients are invalid or cannot be used together.
     pub fn to_only(repository: &Repository, recipients: &[String]) -> Result<Self, Error> {
         let add = Recipients::parse_or_read(recipients)?.texts().to_vec();
         let listed = repository.default_recipients()?;
@@ -32,10 +34,11 @@ impl KeyChange {
         Ok(Self { add, remove })
     }
 
-    /// Changes the list, signs it where there is a key, and accepts it on this machine.
+    /// Updates the recipient list, signs it if a signing key is configured, and accepts it on this
+    /// host.
     ///
     /// # Errors
-    /// [`Error`]; then the list is as it was, or as it is wanted: to do it again does no harm.
+    /// After an error, the list is either unchanged or fully updated, so it is safe to retry.
     pub async fn carry_out(
         &self,
         settings: &Settings,
@@ -43,20 +46,22 @@ impl KeyChange {
         now: DateTime<Utc>,
         dry_run: bool,
     ) -> Result<KeyChangeReport, Error> {
-        refuse_doubt(settings, repository, now).await?;
+        require_accepted_recipients(settings, repository, now).await?;
+
         let before = match repository.default_recipients()? {
             Some(recipients) => recipients.texts().to_vec(),
             None => Vec::new(),
         };
-        let after = self.applied(&before)?;
+        let after = self.apply_to(&before)?;
         let signer = settings.signing_key()?;
-        let missing = |from: &[String], of: &[String]| -> Vec<String> {
-            of.iter().filter(|one| !from.contains(one)).cloned().collect()
+
+        let difference = |left: &[String], right: &[String]| -> Vec<String> {
+            left.iter().filter(|recipient| !right.contains(recipient)).cloned().collect()
         };
         let mut report = KeyChangeReport {
             repository: repository.location().to_string(),
-            added: missing(&before, after.texts()),
-            removed: missing(after.texts(), &before),
+            added: difference(after.texts(), &before),
+            removed: difference(&before, after.texts()),
             recipients: after.texts().to_vec(),
             signed: signer.is_some(),
             accepted_here: false,
@@ -65,29 +70,39 @@ impl KeyChange {
         if dry_run {
             return Ok(report);
         }
+
         trust::check_operator(settings, signer.as_ref())?;
-        // Also where nothing changes: a run that was killed may not have signed it.
+        // Write the list even if it is unchanged: an interrupted run may have left it unsigned.
         let changed = repository.change_recipients(&after, signer.as_ref(), now).await?;
         let accepted = Accepted { recipients: report.recipients.clone(), repository_id: None };
         report.accepted_here = trust::accept(settings, &changed, &accepted, now).await?.is_ok();
         Ok(report)
     }
 
-    /// The list after the change, which is never empty.
-    fn applied(&self, before: &[String]) -> Result<Recipients, Error> {
-        // One by one: those that go may be of two kinds.
-        let parsed = |texts: &[String]| {
-            let each = texts.iter().map(|text| Recipients::parse_or_read(&[text]));
-            let each = each.collect::<Result<Vec<_>, _>>();
-            each.map(|all| all.iter().flat_map(Recipients::texts).cloned().collect::<Vec<_>>())
+    /// Returns the recipient list after this change. The result is never empty.
+    fn apply_to(&self, before: &[String]) -> Result<Recipients, Error> {
+        // Parse each entry separately, because the recipients to remove may be of incompatible
+        // types.
+        let parse_each = |texts: &[String]| -> Result<Vec<String>, RepositoryError> {
+            let mut recipients = Vec::new();
+            for text in texts {
+                recipients.extend_from_slice(Recipients::parse_or_read(&[text])?.texts());
+            }
+            Ok(recipients)
         };
-        let (add, remove) = (parsed(&self.add)?, parsed(&self.remove)?);
-        if let Some(text) = remove.iter().find(|one| !before.contains(one)) {
-            let (text, listed) = (text.clone(), before.join(", "));
-            return Err(Error::UnknownRecipient { text, listed });
+        let add = parse_each(&self.add)?;
+        let remove = parse_each(&self.remove)?;
+
+        if let Some(text) = remove.iter().find(|recipient| !before.contains(recipient)) {
+            return Err(Error::UnknownRecipient { text: text.clone(), listed: before.join(", ") });
         }
-        let after: Vec<_> =
-            before.iter().chain(&add).filter(|one| !remove.contains(one)).cloned().collect();
+
+        let after: Vec<_> = before
+            .iter()
+            .chain(&add)
+            .filter(|recipient| !remove.contains(recipient))
+            .cloned()
+            .collect();
         if after.is_empty() {
             return Err(Error::LastRecipient { removed: remove.join(", ") });
         }
@@ -95,8 +110,9 @@ impl KeyChange {
     }
 }
 
-/// Whoever changes the list vouches for all of it: it must be what this machine knows.
-async fn refuse_doubt(
+/// Fails unless the repository's recipients match the ones this host has accepted. Changing the
+/// list endorses every recipient on it.
+async fn require_accepted_recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
@@ -108,6 +124,7 @@ async fn refuse_doubt(
         }
         Err(error) => return Err(error),
     };
+
     match change {
         Some(change) => Err(Error::RepositoryChanged { change: change.to_string() }),
         None => Ok(()),
@@ -121,24 +138,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encrypted_never_falls_to_plain() {
-        let new = || etcdr_repository::keys::generate().recipient;
-        let (a, b) = (new(), new());
+    fn change_never_disables_encryption() {
+        let new_recipient = || etcdr_repository::keys::generate().recipient;
+        let (a, b) = (new_recipient(), new_recipient());
         let change = |add: &[&String], remove: &[&String], before: &[&String]| {
-            let texts =
-                |list: &[&String]| list.iter().map(|one| (*one).clone()).collect::<Vec<_>>();
+            let texts = |list: &[&String]| {
+                list.iter().map(|recipient| (*recipient).clone()).collect::<Vec<_>>()
+            };
             let change = KeyChange { add: texts(add), remove: texts(remove) };
-            change.applied(&texts(before)).map(|all| all.texts().to_vec())
+            change.apply_to(&texts(before)).map(|recipients| recipients.texts().to_vec())
         };
+
         assert_eq!(change(&[&b], &[], &[&a]).unwrap(), [a.clone(), b.clone()]);
         assert_eq!(change(&[&a], &[], &[&a]).unwrap(), from_ref(&a), "it is there already");
         assert_eq!(change(&[&a], &[], &[]).unwrap(), from_ref(&a), "plain becomes encrypted");
         assert_eq!(change(&[], &[&a], &[&a, &b]).unwrap(), from_ref(&b));
         assert_eq!(change(&[&b], &[&a], &[&a]).unwrap(), from_ref(&b));
-        let new = etcdr_repository::keys::generate_post_quantum().recipient;
-        assert!(change(&[&new], &[], &[&a]).is_err(), "they cannot share a file");
-        assert_eq!(change(&[&new], &[&a, &b], &[&a, &b]).unwrap(), from_ref(&new));
-        assert_eq!(change(&[], &[&new], &[&a, &new]).unwrap(), from_ref(&a), "of an old version");
+
+        let post_quantum = etcdr_repository::keys::generate_post_quantum().recipient;
+        assert!(change(&[&post_quantum], &[], &[&a]).is_err(), "they cannot share a file");
+        assert_eq!(
+            change(&[&post_quantum], &[&a, &b], &[&a, &b]).unwrap(),
+            from_ref(&post_quantum)
+        );
+        assert_eq!(
+            change(&[], &[&post_quantum], &[&a, &post_quantum]).unwrap(),
+            from_ref(&a),
+            "of an old version"
+        );
+
         assert!(matches!(change(&[], &[&a], &[&a]), Err(Error::LastRecipient { .. })));
         assert!(matches!(change(&[], &[&b], &[&a]), Err(Error::UnknownRecipient { .. })));
         assert!(change(&[&"age1".to_owned()], &[], &[&a]).is_err());

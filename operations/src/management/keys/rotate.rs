@@ -1,12 +1,14 @@
-//! Encrypts all that is in a repository to other recipients.
+//! Re-encrypts a repository's snapshots and change archive to new recipients.
 //!
 //! ```text
-//! survey ─▶ for each snapshot, the oldest first:
-//!     image with a new header ─▶ read back, opened ─▶ hold ─▶ manifest ─▶ ledger ─▶ old one goes
+//! survey ─▶ for each snapshot, oldest first:
+//!     data with a new header ─▶ read back, decrypt ─▶ hold ─▶ manifest
+//!         ─▶ deletion log ─▶ delete the old snapshot
 //! ```
-//! At each moment every snapshot can be opened by somebody who was meant to: the old one is deleted
-//! only when the new one is there and was read again. A run that is killed leaves some snapshots
-//! twice, and the next one goes on.
+//!
+//! Every snapshot can be decrypted by the old or the new recipients at all times, because the old
+//! snapshot is deleted only after its replacement has been stored and read back. An interrupted run
+//! leaves two copies of some snapshots, and the next run resumes from there.
 
 use std::collections::BTreeMap;
 
@@ -25,113 +27,119 @@ use etcdr_schemas::{
 };
 use serde_json::Map;
 
-use super::survey::Survey;
+use super::survey::RotationSurvey;
 use super::{Error, changes};
 use crate::Clock;
 use crate::setup::trust::memory::Memory;
 
-/// Snapshots whose end is noted together.
-const BATCH: usize = 16;
+/// The number of snapshots whose deletion is logged together.
+const BATCH_SIZE: usize = 16;
 
-/// What is encrypted to whom.
+/// The parameters of a key rotation.
 pub struct RotateRequest<'a> {
-    /// Where; it signs what is deleted.
+    /// The repository to re-encrypt. Its signing key signs the deletion log entries.
     pub repository: &'a Repository,
-    /// The clusters.
+    /// The clusters whose backups are re-encrypted.
     pub clusters: &'a [ClusterName],
-    /// Identities of the old recipients, and of a new one.
+    /// The decryption keys for the old recipients and for at least one new recipient.
     pub identities: &'a Identities,
-    /// The new recipients: all of them.
+    /// The complete list of new recipients.
     pub recipients: &'a Recipients,
-    /// Whether somebody has named them, and not the repository.
+    /// Whether the user specified the recipients explicitly. Otherwise, they are the repository's
+    /// defaults.
     pub are_named: bool,
-    /// Signs the new manifests.
+    /// The key that signs the new manifests.
     pub signing_key: Option<&'a SigningKey>,
-    /// Whether an old snapshot goes also where no identity at hand opens the new one.
+    /// Whether to delete the old snapshots without testing that the new ones can be decrypted.
     pub untried: bool,
-    /// What this machine remembers of the repository.
+    /// This host's local state for the repository.
     pub memory: &'a Memory,
-    /// Random: the ids of the new snapshots come from it.
+    /// A random seed for the IDs of the new snapshots.
     pub seed: u64,
-    /// Version of etcdr.
+    /// The etcdr version to record in the new manifests.
     pub tool_version: &'a str,
 }
 
-/// What became of it, and what ended the run early.
+/// The result of a key rotation, which may be incomplete.
 #[derive(Debug)]
 pub struct Rotated {
-    /// What became of each snapshot.
+    /// The outcome for each snapshot.
     pub report: KeyRotateReport,
-    /// Why not all was done.
+    /// The error that ended the rotation early, if any.
     pub failure: Option<Error>,
 }
 
 impl RotateRequest<'_> {
-    /// What would be done. Nothing is written, and no key is needed.
+    /// Reports what a rotation would do. This writes nothing and needs no keys.
     ///
     /// # Errors
-    /// When the store does not answer.
+    /// Fails if the storage backend fails.
     pub async fn plan(&self) -> Result<KeyRotateReport, Error> {
-        let mut report = self.empty(true);
+        let mut report = self.empty_report(true);
         for cluster in self.clusters {
-            let survey = Survey::take(self.repository, cluster, self.recipients).await?;
-            note(&mut report, cluster, &survey);
-            let found = changes::due(self.repository, cluster, self.recipients).await?;
-            report.changes.segments += found.len() as u64;
-            report.changes.bytes += found.iter().map(|one| one.size).sum::<u64>();
+            let survey = RotationSurvey::read(self.repository, cluster, self.recipients).await?;
+            add_survey(&mut report, cluster, &survey);
+
+            let segments =
+                changes::segments_to_rotate(self.repository, cluster, self.recipients).await?;
+            report.changes.segments += segments.len() as u64;
+            report.changes.bytes += segments.iter().map(|segment| segment.size).sum::<u64>();
         }
         Ok(report)
     }
 
-    /// Encrypts everything to the new recipients. What nobody can open, and what is damaged, stays
-    /// as it is.
+    /// Re-encrypts the backups to the new recipients. Backups that are corrupt or cannot be
+    /// decrypted are left unchanged.
     ///
     /// # Errors
-    /// [`Error`] when nothing was begun; afterwards it is in [`Rotated::failure`].
+    /// Fails only before anything has been written. Later errors are returned in
+    /// [`Rotated::failure`].
     pub async fn run(&self, clock: &Clock, progress: &dyn Progress) -> Result<Rotated, Error> {
-        let mut report = self.empty(false);
+        let mut report = self.empty_report(false);
         let mut surveys = Vec::new();
         for cluster in self.clusters {
-            let survey = Survey::take(self.repository, cluster, self.recipients).await?;
-            let signed = self.repository.checks_signatures()
+            let survey = RotationSurvey::read(self.repository, cluster, self.recipients).await?;
+            let is_signed = self.repository.checks_signatures()
                 || !survey.inventory.objects.signatures.is_empty();
-            if signed && self.signing_key.is_none() && !survey.due.is_empty() {
+            if is_signed && self.signing_key.is_none() && !survey.due.is_empty() {
                 return Err(Error::NoSigningKey);
             }
-            if let Some(newest) = survey.newest_copy().filter(|_| !self.are_named) {
+            if let Some(newest) = survey.newest_if_foreign_copy().filter(|_| !self.are_named) {
                 return Err(Error::CopiedForOthers { newest });
             }
-            note(&mut report, cluster, &survey);
+            add_survey(&mut report, cluster, &survey);
             surveys.push((cluster, survey));
         }
         self.check_keys().await?;
+
         let due = report.snapshots.iter().filter(|row| row.outcome == RotateOutcome::Due);
         progress.begin("re-encrypting", Some(due.map(|row| row.stored_size).sum()));
         let mut failure = None;
         for (cluster, survey) in surveys {
             let rows = report.snapshots.iter_mut().filter(|row| row.cluster == *cluster);
             let rows: Vec<_> = rows.filter(|row| row.outcome == RotateOutcome::Due).collect();
-            let run = Rotation {
+            let rotation = ClusterRotation {
                 request: self,
                 cluster,
                 survey,
                 clock,
                 progress,
-                moved: BTreeMap::new(),
+                new_checksums: BTreeMap::new(),
             };
-            failure = run.all(rows).await.err();
+            failure = rotation.rotate_all(rows).await.err();
             if failure.is_none() {
-                failure = self.changes(cluster, &mut report.changes).await.err();
+                failure = self.rotate_archive(cluster, &mut report.changes).await.err();
             }
             if failure.is_some() {
                 break;
             }
         }
         progress.end();
+
         Ok(Rotated { report, failure: failure.map(Error::from) })
     }
 
-    fn empty(&self, dry_run: bool) -> KeyRotateReport {
+    fn empty_report(&self, dry_run: bool) -> KeyRotateReport {
         KeyRotateReport {
             repository: self.repository.location().to_string(),
             recipients: self.recipients.texts().to_vec(),
@@ -144,7 +152,7 @@ impl RotateRequest<'_> {
         }
     }
 
-    /// Keys that fit are found out before anything is written.
+    /// Checks the decryption keys and the signing key before anything is written.
     async fn check_keys(&self) -> Result<(), Error> {
         if self.identities.is_empty() {
             return Err(Error::NoIdentity);
@@ -155,25 +163,30 @@ impl RotateRequest<'_> {
         if self.untried {
             return Ok(());
         }
-        let (identities, recipients) = (self.identities.clone(), self.recipients.clone());
-        // Plugins may wait for a person.
-        let trying = tokio::task::spawn_blocking(move || identities.check_can_open(&recipients));
-        match trying.await {
+
+        let identities = self.identities.clone();
+        let recipients = self.recipients.clone();
+        // An age plugin may block while it waits for user input.
+        let check = tokio::task::spawn_blocking(move || identities.check_can_open(&recipients));
+        match check.await {
             Ok(Err(error)) if error.exit_code() == ExitCode::Key => {
                 Err(Error::UntriedRecipients { recipients: self.recipients.texts().join(", ") })
             }
-            Ok(tried) => Ok(tried?),
+            Ok(result) => Ok(result?),
             Err(error) => Err(RepositoryError::Worker(error.to_string()).into()),
         }
     }
 
-    async fn changes(
+    /// Re-encrypts the segments of a cluster's change archive, and adds them to `total`.
+    async fn rotate_archive(
         &self,
         cluster: &ClusterName,
         total: &mut RotatedChanges,
     ) -> Result<(), RepositoryError> {
         let keys = (self.identities, self.recipients);
-        for segment in changes::due(self.repository, cluster, self.recipients).await? {
+        let segments =
+            changes::segments_to_rotate(self.repository, cluster, self.recipients).await?;
+        for segment in segments {
             let written = self.repository.rewrap_segment(&segment, keys, self.signing_key).await;
             match written {
                 Ok(true) => {
@@ -182,7 +195,7 @@ impl RotateRequest<'_> {
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    own_fault(error)?;
+                    classify_error(error)?;
                     total.left += 1;
                 }
             }
@@ -191,27 +204,30 @@ impl RotateRequest<'_> {
     }
 }
 
-/// The rows of a cluster, and what needs a look.
-fn note(report: &mut KeyRotateReport, cluster: &ClusterName, survey: &Survey) {
+/// Adds a cluster's snapshots to the report, with a warning for each unusable manifest.
+fn add_survey(report: &mut KeyRotateReport, cluster: &ClusterName, survey: &RotationSurvey) {
     let rows = survey.due.iter().map(|id| (id, RotateOutcome::Due));
     let rows = rows.chain(survey.plain.iter().rev().map(|id| (id, RotateOutcome::Plain)));
     report.snapshots.extend(rows.map(|(id, outcome)| RotatedSnapshot {
         cluster: cluster.clone(),
         id: *id,
-        stored_size: survey.size(id),
+        stored_size: survey.stored_size(id),
         outcome,
         replaced_by: None,
         reason: None,
     }));
-    report.current = report.current.saturating_add(survey.current);
+
+    report.current = report.current.saturating_add(survey.current_count);
+
     let unusable = survey.inventory.unusable.iter();
-    report.add_notices(unusable.map(|one| {
-        NoticeKind::ManifestUnusable.with(format!("skipped {}: {}", one.key, one.reason))
+    report.add_notices(unusable.map(|manifest| {
+        NoticeKind::ManifestUnusable.with(format!("skipped {}: {}", manifest.key, manifest.reason))
     }));
 }
 
-/// What an error says of one snapshot or segment; a store that fails is no fault of it.
-fn own_fault(error: RepositoryError) -> Result<(RotateOutcome, String), RepositoryError> {
+/// Converts an error that affects only one snapshot or segment into an outcome and a reason. Any
+/// other error, such as a storage backend failure, is returned unchanged.
+fn classify_error(error: RepositoryError) -> Result<(RotateOutcome, String), RepositoryError> {
     let outcome = match error.diagnosis().code {
         _ if matches!(error, RepositoryError::UnknownSnapshot { .. }) => RotateOutcome::Gone,
         _ if error.store_fault().is_some_and(|fault| fault != StoreFault::Archived) => {
@@ -224,92 +240,109 @@ fn own_fault(error: RepositoryError) -> Result<(RotateOutcome, String), Reposito
     Ok((outcome, error.to_string()))
 }
 
-/// The snapshots of one cluster.
-struct Rotation<'a> {
+/// The re-encryption of one cluster's snapshots.
+struct ClusterRotation<'a> {
     request: &'a RotateRequest<'a>,
     cluster: &'a ClusterName,
-    survey: Survey,
+    survey: RotationSurvey,
     clock: &'a Clock,
     progress: &'a dyn Progress,
-    /// SHA-256 of manifests that were written anew, by that of the old ones.
-    moved: BTreeMap<Sha256Digest, Sha256Digest>,
+    /// The SHA-256 of each rewritten manifest, by the SHA-256 of the manifest that it replaces.
+    new_checksums: BTreeMap<Sha256Digest, Sha256Digest>,
 }
 
-impl Rotation<'_> {
-    async fn all(mut self, mut rows: Vec<&mut RotatedSnapshot>) -> Result<(), RepositoryError> {
-        for batch in rows.chunks_mut(BATCH) {
-            let (mut written, mut failed) = (Vec::new(), None);
-            for (at, row) in batch.iter_mut().enumerate() {
-                match self.write_anew(&row.id).await {
-                    Ok(new) => written.push((at, new)),
-                    Err(error) => match own_fault(error) {
+impl ClusterRotation<'_> {
+    /// Re-encrypts the snapshots in batches, and records each outcome in its row.
+    async fn rotate_all(
+        mut self,
+        mut rows: Vec<&mut RotatedSnapshot>,
+    ) -> Result<(), RepositoryError> {
+        for batch in rows.chunks_mut(BATCH_SIZE) {
+            let mut written = Vec::new();
+            let mut failure = None;
+            for (index, row) in batch.iter_mut().enumerate() {
+                match self.write_replacement(&row.id).await {
+                    Ok(new) => written.push((index, new)),
+                    Err(error) => match classify_error(error) {
                         Ok((outcome, reason)) => {
                             (row.outcome, row.reason) = (outcome, Some(reason));
                         }
                         Err(error) => {
-                            failed = Some(error);
+                            failure = Some(error);
                             break;
                         }
                     },
                 }
             }
-            // Also after a failure: what is written has taken the place of the old ones.
-            let retired = self.retire(batch, &written).await;
-            failed.map_or(retired, Err)?;
+
+            // Delete the replaced snapshots even after a failure, because their replacements are
+            // committed.
+            let deleted = self.delete_replaced(batch, &written).await;
+            failure.map_or(deleted, Err)?;
         }
         Ok(())
     }
 
-    /// A snapshot like `old`, for the new recipients, as whoever restores it will read it.
-    async fn write_anew(&mut self, old: &SnapshotId) -> Result<LoadedManifest, RepositoryError> {
+    /// Writes a copy of `old` that is encrypted to the new recipients. Returns the new manifest,
+    /// read back as a restore would read it.
+    async fn write_replacement(
+        &mut self,
+        old: &SnapshotId,
+    ) -> Result<LoadedManifest, RepositoryError> {
         let RotateRequest { repository, identities, recipients, .. } = *self.request;
         let loaded = repository.manifest(self.cluster, old).await?;
         let image = &loaded.manifest.image;
-        if let Some(new) = self.written_before(old, &loaded.manifest).await? {
-            self.moved.insert(loaded.sha256, new.sha256);
+        if let Some(new) = self.find_earlier_replacement(old, &loaded.manifest).await? {
+            self.new_checksums.insert(loaded.sha256, new.sha256);
             return Ok(new);
         }
-        let seeded = Sha256Digest::of(format!("{:016x} {old}", self.request.seed).as_bytes());
-        let [a, b, c, d, ..] = *seeded.as_bytes();
+
+        let id_hash = Sha256Digest::of(format!("{:016x} {old}", self.request.seed).as_bytes());
+        let [a, b, c, d, ..] = *id_hash.as_bytes();
         let id = SnapshotId::new(old.time(), old.revision(), u32::from_be_bytes([a, b, c, d]));
-        let files = self.files_anew(&loaded.manifest, &id).await?;
+        let files = self.reencrypt_host_files(&loaded.manifest, &id).await?;
         let keys = (identities, recipients);
-        let proven = repository.rewrap_image(self.cluster, image, &id, keys, self.progress).await?;
+        let new_image =
+            repository.rewrap_image(self.cluster, image, &id, keys, self.progress).await?;
+
         let previous = loaded.manifest.previous_manifest_sha256;
         let manifest = Manifest {
             id,
-            image: proven.describe(image.plain_sha256),
+            image: new_image.describe(image.plain_sha256),
             files,
             tool_version: self.request.tool_version.to_owned(),
             previous_manifest_sha256: previous
-                .map(|digest| *self.moved.get(&digest).unwrap_or(&digest)),
+                .map(|digest| *self.new_checksums.get(&digest).unwrap_or(&digest)),
             replaces: Some(*old),
             ..loaded.manifest
         };
-        match self.list(old, manifest).await {
+
+        match self.commit_replacement(old, manifest).await {
             Err(error @ RepositoryError::CommitUnsure { .. }) => return Err(error),
             Err(error) => {
-                // Nobody needs them; without the right to delete, they do no harm.
+                // Clean up the unused hold and data. They are harmless if they cannot be deleted.
                 let _ = repository.release(self.cluster, &id).await;
-                let _ = repository.discard(proven).await;
+                let _ = repository.discard(new_image).await;
                 return Err(error);
             }
             Ok(()) => {}
         }
+
         let new = repository.manifest(self.cluster, &id).await?;
-        self.moved.insert(loaded.sha256, new.sha256);
+        self.new_checksums.insert(loaded.sha256, new.sha256);
         Ok(new)
     }
 
-    /// Stores the files of the host once more, for the new recipients.
-    async fn files_anew(
+    /// Stores a snapshot's host files under the ID `id`, encrypted to the new recipients.
+    async fn reencrypt_host_files(
         &self,
         old: &Manifest,
         id: &SnapshotId,
     ) -> Result<Option<FilesArchive>, RepositoryError> {
         let RotateRequest { repository, identities, recipients, .. } = *self.request;
         let files = match repository.host_files(old, identities).await {
-            // No reason to leave the image to a key that may be stolen.
+            // Corrupt host files must not leave the snapshot data encrypted to a key that may be
+            // compromised.
             Err(error @ RepositoryError::Damaged { .. }) => {
                 tracing::warn!(
                     %error,
@@ -322,35 +355,43 @@ impl Rotation<'_> {
         if files.is_empty() {
             return Ok(None);
         }
+
         let FilesArchive { key, size, sha256, .. } =
             repository.store_host_files(self.cluster, id, files, recipients).await?;
         Ok(old.files.clone().map(|old| FilesArchive { key, size, sha256, ..old }))
     }
 
-    /// What an earlier run has written in the place of a snapshot, where it is whole and really is
-    /// that: whoever can write to the store could have put something else there.
-    async fn written_before(
+    /// Returns the replacement for `old` that an earlier run wrote, if there is a valid one.
+    ///
+    /// The replacement must be intact and contain the same data, because an attacker with write
+    /// access could have planted another snapshot.
+    async fn find_earlier_replacement(
         &self,
         old: &SnapshotId,
         manifest: &Manifest,
     ) -> Result<Option<LoadedManifest>, RepositoryError> {
         let RotateRequest { repository, identities, .. } = *self.request;
-        let Some(id) = self.survey.written.get(old) else { return Ok(None) };
-        let moment = |id: &SnapshotId| (id.time(), id.revision());
-        if moment(id) != moment(old) {
+        let Some(id) = self.survey.replacements.get(old) else { return Ok(None) };
+        let point_in_time = |id: &SnapshotId| (id.time(), id.revision());
+        if point_in_time(id) != point_in_time(old) {
             return Ok(None);
         }
+
         let new = match repository.manifest(self.cluster, id).await {
             Err(RepositoryError::UnknownSnapshot { .. }) => return Ok(None),
             new => new?,
         };
-        let (before, image) = (&manifest.image, &new.manifest.image);
-        let same = repository.is_rewrapped(before, image, identities, self.progress).await?;
-        Ok((same && self.opens(&new.manifest).await?).then_some(new))
+
+        let old_image = &manifest.image;
+        let new_image = &new.manifest.image;
+        let has_same_data =
+            repository.is_rewrapped(old_image, new_image, identities, self.progress).await?;
+        Ok((has_same_data && self.can_decrypt(&new.manifest).await?).then_some(new))
     }
 
-    /// Whether an identity at hand opens a new image, where that is asked for.
-    async fn opens(&self, new: &Manifest) -> Result<bool, RepositoryError> {
+    /// Returns `true` if one of the decryption keys opens the new snapshot, or if that test is
+    /// disabled.
+    async fn can_decrypt(&self, new: &Manifest) -> Result<bool, RepositoryError> {
         let RotateRequest { repository, identities, untried, .. } = *self.request;
         if untried {
             return Ok(true);
@@ -361,27 +402,35 @@ impl Rotation<'_> {
         }
     }
 
-    /// Makes a new snapshot exist, and held where the old one is.
-    async fn list(&self, old: &SnapshotId, manifest: Manifest) -> Result<(), RepositoryError> {
+    /// Commits the manifest of a replacement snapshot, after testing decryption and copying the
+    /// hold on `old`.
+    async fn commit_replacement(
+        &self,
+        old: &SnapshotId,
+        manifest: Manifest,
+    ) -> Result<(), RepositoryError> {
         let RotateRequest { repository, identities, untried, signing_key, .. } = *self.request;
         if !untried {
             repository.open_image(&manifest.image, identities).await?;
         }
-        // Before it exists: no prune may find it without its hold.
-        self.hold_too(old, &manifest.id).await?;
+
+        // Place the hold first, so that a prune never sees the new snapshot without it.
+        self.copy_hold(old, &manifest.id).await?;
         repository.commit_as_it_is(manifest, signing_key).await.map(drop)
     }
 
-    async fn hold_too(&self, old: &SnapshotId, new: &SnapshotId) -> Result<(), RepositoryError> {
-        let (repository, now) = (self.request.repository, (self.clock)());
+    /// Copies the hold on `old`, if there is one, to `new`.
+    async fn copy_hold(&self, old: &SnapshotId, new: &SnapshotId) -> Result<(), RepositoryError> {
+        let repository = self.request.repository;
+        let now = (self.clock)();
         let hold = match repository.hold_of(self.cluster, old, now).await? {
             None | Some(HoldState::Vanished | HoldState::Needed) => return Ok(()),
             Some(HoldState::Holds(hold) | HoldState::Expired(hold)) => {
                 Hold { snapshot: *new, ..hold }
             }
-            Some(HoldState::Unreadable(why)) => Hold {
+            Some(HoldState::Unreadable(cause)) => Hold {
                 snapshot: *new,
-                reason: format!("{old} was held, and its hold cannot be read: {why}"),
+                reason: format!("{old} was held, and its hold cannot be read: {cause}"),
                 by: None,
                 created_at: now,
                 expires_at: None,
@@ -394,35 +443,42 @@ impl Rotation<'_> {
         repository.hold(self.cluster, &hold).await
     }
 
-    /// Deletes the old snapshots of a batch whose place was taken.
-    async fn retire(
+    /// Deletes the snapshots in `batch` that have been replaced. `written` contains the index and
+    /// new manifest of each.
+    async fn delete_replaced(
         &mut self,
         batch: &mut [&mut RotatedSnapshot],
         written: &[(usize, LoadedManifest)],
     ) -> Result<(), RepositoryError> {
-        let (repository, now) = (self.request.repository, (self.clock)());
+        let repository = self.request.repository;
+        let now = (self.clock)();
+
         let mut deletions = Vec::new();
-        for (at, new) in written {
-            let Some(row) = batch.get(*at) else { continue };
-            // To an audit, whatever followed the old one goes on with the new one.
+        for (index, new) in written {
+            let Some(row) = batch.get(*index) else { continue };
+            // Audits must link the old snapshot's successor to the new manifest.
             if let Some(entry) = self.survey.inventory.entries.get_mut(&row.id) {
                 entry.previous = Some(new.sha256);
             }
             deletions.push((row.id, format!("{} has the same content", new.manifest.id)));
         }
+
         let inventory = &self.survey.inventory;
         let recorded =
             repository.record_pruned(self.cluster, inventory, deletions, None, now).await?;
-        for (at, new) in written {
-            let Some(row) = batch.get_mut(*at) else { continue };
+
+        for (index, new) in written {
+            let Some(row) = batch.get_mut(*index) else { continue };
             let (old, new) = (row.id, &new.manifest);
-            self.hold_too(&old, &new.id).await?;
+            self.copy_hold(&old, &new.id).await?;
             row.replaced_by = Some(new.id);
-            // A prune may have judged that it is too old, and then the old one is, too.
+            // A concurrent prune may have deleted the new snapshot as expired. The old one has then
+            // expired too.
             if !repository.has_manifest(self.cluster, &new.id).await? {
                 (row.outcome, row.replaced_by) = (RotateOutcome::Due, None);
                 continue;
             }
+
             let deleted = repository.delete_snapshot(self.cluster, &old, &recorded, now, true);
             row.outcome = match deleted.await? {
                 PruneOutcome::Deleted | PruneOutcome::Gone => RotateOutcome::Rotated,

@@ -1,4 +1,4 @@
-//! What of a cluster is encrypted to whom, before anything is encrypted to others.
+//! Classifies a cluster's snapshots by their recipients, before a key rotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,74 +6,81 @@ use etcdr_repository::{Error, ExaminedManifest, Inventory, Recipients, Repositor
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
-use super::recipients;
+use super::image_recipients;
 
-/// The snapshots of a cluster, by whether they are encrypted to the recipients that are wanted.
+/// The snapshots of a cluster, grouped by whether they are encrypted to the new recipients.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct RotationSurvey {
     pub(super) inventory: Inventory,
-    /// Encrypted to others, the oldest first.
+    /// The snapshots that need to be re-encrypted, oldest first.
     pub(super) due: Vec<SnapshotId>,
-    /// Not encrypted.
+    /// The unencrypted snapshots.
     pub(super) plain: Vec<SnapshotId>,
-    /// How many are as they should be.
-    pub(super) current: u64,
-    /// The newest one, and whether it is a copy that is encrypted to others.
+    /// The number of snapshots that are already encrypted to the new recipients.
+    pub(super) current_count: u64,
+    /// The newest snapshot, and whether it was copied from another repository and has other
+    /// recipients.
     newest: Option<(SnapshotId, bool)>,
-    /// What an earlier run has written in the place of one that is still there.
-    pub(super) written: BTreeMap<SnapshotId, SnapshotId>,
+    /// The re-encrypted snapshots that an earlier run wrote, by the ID of the snapshot they
+    /// replace.
+    pub(super) replacements: BTreeMap<SnapshotId, SnapshotId>,
 }
 
-impl Survey {
-    /// Reads all manifests. One that cannot be used is in the inventory only.
-    pub(super) async fn take(
+impl RotationSurvey {
+    /// Reads all manifests of a cluster. Unusable manifests appear only in the inventory.
+    pub(super) async fn read(
         repository: &Repository,
         cluster: &ClusterName,
         wanted: &Recipients,
     ) -> Result<Self, Error> {
-        let (wanted, own) = (set(wanted.texts()), &repository.info().repository_id);
+        let wanted = recipient_set(wanted.texts());
+        let own_id = &repository.info().repository_id;
+
         let mut survey = Self::default();
         let inventory = Inventory::read(repository, cluster, |id, examined| {
-            let Some(manifest) = usable(examined) else { return };
-            let readers = recipients(&manifest.image);
-            let copied = manifest.repository_id.as_ref().is_some_and(|home| home != own);
-            let copied = copied && !readers.is_empty() && set(readers) != wanted;
-            survey.newest = survey.newest.max(Some((*id, copied)));
-            match readers {
+            let Some(manifest) = trusted_manifest(examined) else { return };
+            let recipients = image_recipients(&manifest.image);
+            let is_copy = manifest.repository_id.as_ref().is_some_and(|origin| origin != own_id);
+            let is_foreign_copy =
+                is_copy && !recipients.is_empty() && recipient_set(recipients) != wanted;
+            survey.newest = survey.newest.max(Some((*id, is_foreign_copy)));
+
+            match recipients {
                 [] => survey.plain.push(*id),
-                readers if set(readers) == wanted => {
-                    survey.current = survey.current.saturating_add(1);
-                    survey.written.extend(manifest.replaces.map(|old| (old, *id)));
+                recipients if recipient_set(recipients) == wanted => {
+                    survey.current_count = survey.current_count.saturating_add(1);
+                    survey.replacements.extend(manifest.replaces.map(|old| (old, *id)));
                 }
                 _ => survey.due.push(*id),
             }
         });
         survey.inventory = inventory.await?;
-        let there = &survey.inventory.entries;
-        survey.due.retain(|id| there.contains_key(id));
+
+        let entries = &survey.inventory.entries;
+        survey.due.retain(|id| entries.contains_key(id));
         survey.due.reverse();
         Ok(survey)
     }
 
-    /// The newest snapshot, where it is a copy that is encrypted to others: in its own repository,
-    /// the recipients may be others by now.
-    pub(super) fn newest_copy(&self) -> Option<SnapshotId> {
-        self.newest.filter(|(_, copied)| *copied).map(|(id, _)| id)
+    /// Returns the newest snapshot if it was copied from another repository and has other
+    /// recipients. In that case, the recipients of the source repository may have changed.
+    pub(super) fn newest_if_foreign_copy(&self) -> Option<SnapshotId> {
+        self.newest.filter(|(_, is_foreign_copy)| *is_foreign_copy).map(|(id, _)| id)
     }
 
-    /// Bytes of the image of a snapshot.
-    pub(super) fn size(&self, id: &SnapshotId) -> u64 {
+    /// Returns the stored size of a snapshot's data in bytes, or 0 for an unknown snapshot.
+    pub(super) fn stored_size(&self, id: &SnapshotId) -> u64 {
         self.inventory.entries.get(id).map_or(0, |entry| entry.stored_size)
     }
 }
 
-/// What a manifest says that may be believed.
-pub(super) fn usable(examined: &Result<ExaminedManifest, Error>) -> Option<&Manifest> {
+/// Returns the manifest if it is valid and passed the signature check.
+pub(super) fn trusted_manifest(examined: &Result<ExaminedManifest, Error>) -> Option<&Manifest> {
     let examined = examined.as_ref().ok().filter(|examined| examined.signature.is_ok())?;
     examined.manifest.as_ref().ok()
 }
 
-/// The order in which recipients are listed says nothing.
-pub(super) fn set(texts: &[String]) -> BTreeSet<&str> {
+/// Returns the recipients as a set, because their order is irrelevant.
+pub(super) fn recipient_set(texts: &[String]) -> BTreeSet<&str> {
     texts.iter().map(String::as_str).collect()
 }

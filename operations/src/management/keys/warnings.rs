@@ -1,4 +1,4 @@
-//! Detects a change of the recipients that has no effect on this host.
+//! Detects a change to the recipients that has no effect on this host.
 
 use etcdr_schemas::report::KeyChangeReport;
 use etcdr_schemas::{Notice, NoticeKind};

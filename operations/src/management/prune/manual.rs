@@ -1,4 +1,4 @@
-//! The additional rules for deletions that a user starts, possibly on a host without an agent.
+//! Adds the rules for deletions that a user starts, possibly on a host without an agent.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository};
@@ -12,7 +12,8 @@ use crate::{Error, archive};
 
 /// Returns how long a prune on this host must keep archived changes.
 ///
-/// This host may not have the agents' configuration, so the longer of the two periods applies.
+/// This host may not have the agents' configuration, so the longer of this host's period and the
+/// agents' period applies.
 ///
 /// # Errors
 /// Fails if the storage backend fails.
@@ -22,15 +23,15 @@ pub async fn archive_retention(
     cluster: &ClusterName,
     now: DateTime<Utc>,
 ) -> Result<Span, RepositoryError> {
-    let by_agents = archive::kept_by_agents(repository, cluster, now).await?;
-    Ok(settings.config.stream.keep.max(by_agents))
+    let agent_retention = archive::kept_by_agents(repository, cluster, now).await?;
+    Ok(settings.config.stream.keep.max(agent_retention))
 }
 
 /// Deletes snapshots, and removes them from the local state so that this host does not report them
 /// as missing.
 ///
 /// # Errors
-/// Those of [`delete`](super::delete). The local state is then unchanged.
+/// Returns the errors of [`delete`](super::delete). On error, the local state is unchanged.
 pub async fn delete_and_forget(
     settings: &Settings,
     repository: &Repository,
