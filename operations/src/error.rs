@@ -1,4 +1,5 @@
-//! Why an operation was not carried out. Damage that a check finds is no error, but a finding.
+//! Defines the error type of all operations. Corruption that a check detects is a finding, not an
+//! error.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,129 +24,129 @@ mod diagnosis;
 
 pub use diagnosis::Work;
 
-/// Why an operation was not carried out.
+/// An error that prevented an operation from completing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// etcd could not be asked or run, or its stream broke.
+    /// A request to etcd failed, etcd could not be started, or a stream from etcd was interrupted.
     #[error(transparent)]
     Node(#[from] etcdr_node::Error),
     /// A database could not be read or written.
     #[error(transparent)]
     Engine(#[from] etcdr_restore_engine::Error),
-    /// The repository could not be read or written, or not opened with these keys.
+    /// The repository could not be read or written, or could not be opened with the given keys.
     #[error(transparent)]
     Repository(#[from] etcdr_repository::Error),
-    /// Bytes could not be read or written. An error of ours may travel inside.
+    /// An I/O error, which may wrap another etcdr error.
     #[error("{}{}", if carried(.0).is_some() { "" } else { "cannot read or write a file: " }, .0)]
     Io(#[from] io::Error),
-    /// A worker thread ended early.
+    /// A worker thread panicked or was canceled.
     #[error("a worker thread failed: {0}")]
     Worker(#[from] tokio::task::JoinError),
 
     // Configuration.
-    /// One of the further repositories is not there.
+    /// A secondary repository does not exist.
     #[error("{error}")]
     FurtherMissing {
-        /// Its name.
+        /// The name of the secondary repository.
         name: String,
-        /// What is missing.
+        /// The error from opening the repository.
         #[source]
         error: Box<etcdr_repository::Error>,
     },
-    /// The repository holds other programs' files, and more than reading them was asked for.
+    /// The operation is not supported on a repository of external snapshots, which is read-only.
     #[error("{location} contains external snapshots, which are read-only and have no manifests")]
     OnlyFiles {
-        /// Where it is.
+        /// The URL of the repository.
         location: String,
     },
-    /// A member is needed, and the configuration says that there is none.
+    /// The operation needs a running etcd member, but the configuration sets `etcd: none`.
     #[error("this command requires a live etcd, but the configuration sets `etcd: none`")]
     NoEtcd,
     /// A repository did not respond within the time allowed for comparing repositories.
     #[error("the repository did not respond in time")]
     NoResponse,
-    /// The list of recipients is to be signed by somebody who may not.
+    /// The recipient list would be signed with a key other than the operator key.
     #[error(
         "cannot sign the recipient list: repository.operator_key is set, so only the operator key \
          may sign the list"
     )]
     NotOperator,
-    /// Two repositories of the configuration are one.
+    /// Two configured repositories refer to the same storage location.
     #[error(
         "{name} and {other} are the same repository: an object written to one appears in the other"
     )]
     OneRepository {
-        /// The one that was to be changed.
+        /// The name of the repository that would have been modified.
         name: String,
-        /// The other one.
+        /// The name of the other repository.
         other: String,
     },
-    /// Nobody can say whether they are.
+    /// Two configured repositories could not be confirmed to be separate.
     #[error("cannot confirm that {name} and {other} are separate repositories: {why}")]
     MaybeOneRepository {
-        /// The one that was to be changed.
+        /// The name of the repository that would have been modified.
         name: String,
-        /// The other one.
+        /// The name of the other repository.
         other: String,
-        /// Why it cannot be found out.
+        /// The reason why the check was inconclusive.
         why: String,
     },
-    /// A file of this machine that the configuration names.
+    /// A local file or listen address from the configuration cannot be used.
     #[error("{what}: {source}")]
     Local {
-        /// What was tried.
+        /// A description of the operation that failed.
         what: String,
-        /// Why it failed.
+        /// The underlying I/O error.
         source: io::Error,
     },
 
     // Saving.
-    /// etcd's read transaction was open for as long as it may be, and the stream was not over.
+    /// The snapshot transfer kept etcd's read transaction open for longer than allowed.
     #[error(
         "the snapshot transfer from etcd exceeded the time limit of {} s after only \
          {taken} of {}",
-        limit.as_secs_f32(), Bytes(*total)
+        limit.as_secs_f32(), ByteCount(*total)
     )]
     HeldTooLong {
-        /// The longest time.
+        /// The maximum duration of the read transaction.
         limit: Duration,
-        /// Bytes that had come.
+        /// The number of bytes received.
         taken: u64,
-        /// Bytes of the whole stream.
+        /// The size of the snapshot in bytes, or `u64::MAX` if it is unknown.
         total: u64,
     },
-    /// No endpoint was given.
+    /// No etcd endpoint was specified.
     #[error("no etcd endpoint specified")]
     NoEndpoint,
-    /// The manifest may or may not have been written.
+    /// The manifest write timed out, so the snapshot may or may not have been committed.
     #[error(
         "cannot confirm that the manifest of snapshot {id} was written: the storage backend did \
          not respond within {limit:?}"
     )]
     CommitUnsure {
-        /// The snapshot.
+        /// The ID of the snapshot.
         id: SnapshotId,
-        /// How long it was waited for.
+        /// The timeout that expired.
         limit: Duration,
     },
 
     // Verifying.
-    /// The level needs a file that it can read at random.
+    /// The verification level needs random access, but the file is compressed or inside an archive.
     #[error(
         "cannot verify {file}: --level structure and --level semantic need random access to the \
          file, but it is compressed or inside an archive"
     )]
     Packed {
-        /// The file.
+        /// The name of the file.
         file: String,
     },
 
     // Reading keys.
-    /// Several definitions have that name.
+    /// A Kubernetes resource name matches several resource types.
     #[error(transparent)]
     Ambiguous(#[from] AmbiguousKind),
-    /// There is more than is held at once.
+    /// The selected keys and values exceed the memory limit.
     #[error("the selected keys and values exceed the limit of {} MiB", .most >> 20)]
     TooMuch {
         /// The limit, in bytes.
@@ -153,10 +154,10 @@ pub enum Error {
     },
 
     // Exporting.
-    /// There is a file of that name.
+    /// The output file already exists.
     #[error("{} already exists", path.display())]
     Exists {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
     },
 
@@ -166,474 +167,487 @@ pub enum Error {
     Reclaim(#[from] crate::recovery::reclaim::Failure),
 
     // Audits.
-    /// Stopped before the first snapshot was checked.
+    /// The audit was stopped before it verified the first snapshot.
     #[error("the audit was interrupted while it was reading manifests")]
     AuditInterrupted,
-    /// There is no report.
+    /// The cluster has no audit report.
     #[error("no audit report found for cluster {cluster}")]
     NoReport {
-        /// The cluster.
+        /// The name of the cluster.
         cluster: ClusterName,
     },
-    /// The newest report is not to be believed.
+    /// The newest audit report is corrupt or lacks a valid signature.
     #[error("{key}: {message}")]
     BadReport {
-        /// Its key.
+        /// The object key of the report.
         key: String,
-        /// What is wrong.
+        /// The kind of problem.
         kind: FindingKind,
-        /// What is wrong with it, as a sentence.
+        /// A description of the problem.
         message: String,
     },
 
     // Deleting.
-    /// The policy keeps everything.
+    /// The retention policy has no rules, so nothing would be deleted.
     #[error("no retention rule specified")]
     NoRule,
-    /// Somebody holds it.
+    /// The snapshot is protected by a hold.
     #[error("snapshot {id} is {why}")]
     Held {
-        /// The snapshot.
+        /// The ID of the snapshot.
         id: SnapshotId,
-        /// `held …`, by whom and why.
+        /// A description of the hold that starts with `held` and includes the owner and reason.
         why: String,
     },
-    /// A restore would be made of it.
+    /// The snapshot is protected because a restore would use it.
     #[error("cannot delete snapshot {id} because a restore would use it: {why}")]
     NewestSnapshot {
-        /// The snapshot.
+        /// The ID of the snapshot.
         id: SnapshotId,
-        /// Which it is.
+        /// The reason why a restore would use the snapshot.
         why: &'static str,
     },
-    /// Nobody knows what it is.
+    /// The snapshot's manifest is unusable, so the effect of deleting the snapshot is unknown.
     #[error("cannot tell what would be deleted: snapshot {id} has an unusable manifest")]
     UnusableManifest {
-        /// The snapshot.
+        /// The ID of the snapshot.
         id: SnapshotId,
     },
 
     // Copying.
-    /// The repository that they are in cannot be read.
+    /// The source repository of a copy cannot be read.
     #[error("cannot read the source repository: {0}")]
     CopySource(#[source] etcdr_repository::Error),
-    /// The repository that they are copied to does not take them.
+    /// The destination repository of a copy cannot be read or written.
     #[error("cannot copy to {location}: {error}")]
     CopyTarget {
-        /// Its URL.
+        /// The URL of the destination.
         location: String,
-        /// Why.
+        /// The error from the destination.
         #[source]
         error: Box<etcdr_repository::Error>,
     },
-    /// Source and target are one repository.
+    /// The source and destination of a copy are the same repository.
     #[error("cannot copy {location} to itself")]
     CopyIntoItself {
-        /// Its URL.
+        /// The URL of the repository.
         location: String,
     },
-    /// Nobody can sign that these are copies, and readers would refuse them.
+    /// No signing key is available for the copy record, so hosts that verify signatures would
+    /// reject the copies.
     #[error(
         "cannot copy to {location} without a signing key: hosts that verify signatures reject \
          backups from another repository unless a signed record authorizes the copy"
     )]
     UnsignedCopy {
-        /// URL of the target.
+        /// The URL of the destination.
         location: String,
     },
-    /// The target has other changes under the name of a history.
+    /// The destination has a timeline with the same ID but different changes.
     #[error("timeline {history} already exists in {location}, but contains different changes")]
     OtherHistory {
-        /// URL of the target.
+        /// The URL of the destination.
         location: String,
-        /// The history.
+        /// The ID of the timeline.
         history: HistoryId,
     },
 
     // Changing keys.
-    /// No identity was given: what is there cannot be opened.
+    /// No decryption key was given, so the existing snapshots cannot be decrypted.
     #[error("cannot decrypt the snapshots: no decryption key specified")]
     NoIdentity,
-    /// None of the identities opens what is encrypted to the new recipients.
+    /// None of the decryption keys matches a new recipient, so re-encrypted snapshots cannot be
+    /// tested.
     #[error("none of the decryption keys matches any of the new recipients ({recipients})")]
     UntriedRecipients {
-        /// The new recipients.
+        /// The new recipients, separated by commas.
         recipients: String,
     },
-    /// What was copied is encrypted to others than the list of this repository has.
+    /// The newest snapshot was copied from another repository, and is not encrypted to this
+    /// repository's recipients.
     #[error(
         "snapshot {newest} was copied from another repository and is not encrypted to this \
          repository's recipients"
     )]
     CopiedForOthers {
-        /// The newest snapshot.
+        /// The ID of the newest snapshot.
         newest: SnapshotId,
     },
-    /// Snapshots are signed, and there is no key to sign the new ones with.
+    /// The snapshots are signed, but no signing key is available for the re-encrypted ones.
     #[error("cannot sign the re-encrypted snapshots: no signing key specified")]
     NoSigningKey,
-    /// `etcdr.json` is not what this machine knows.
+    /// `etcdr.json` differs from the version in this host's local state.
     #[error("the repository's etcdr.json differs from the version recorded on this host: {change}")]
     RepositoryChanged {
-        /// How it differs.
+        /// A description of the difference.
         change: String,
     },
-    /// Encrypted never falls to plain.
+    /// Removing the recipients would leave none, which would disable encryption.
     #[error(
         "cannot remove {removed}: no recipient would remain, so snapshots would no longer be \
          encrypted"
     )]
     LastRecipient {
-        /// Who was to be removed.
+        /// The recipients to remove, separated by commas.
         removed: String,
     },
-    /// It is none of the recipients.
+    /// The recipient to remove is not in the repository's recipient list.
     #[error("{text} is not a recipient of this repository; current recipients: {listed}")]
     UnknownRecipient {
-        /// What was typed.
+        /// The unknown recipient.
         text: String,
-        /// The recipients.
+        /// The current recipients, separated by commas.
         listed: String,
     },
 
-    // Other programs' files.
-    /// The folder of files cannot be opened or listed.
+    // External snapshots.
+    /// The directory of external snapshots cannot be opened or listed.
     #[error(transparent)]
     Folder(etcdr_repository::Error),
-    /// It is not clear which folder is meant.
+    /// No directory of external snapshots matches the cluster name.
     #[error("no snapshot files found for cluster {cluster}; available clusters: {known}")]
     UnknownCluster {
-        /// What was asked for.
+        /// The requested cluster name.
         cluster: ClusterName,
-        /// Some that there are.
+        /// Some of the available cluster names.
         known: String,
     },
-    /// The name fits no file, or several.
+    /// A snapshot name matches no file, or more than one.
     #[error("{name} matches {fitting} of {}", counted(*files, "snapshot file"))]
     UnknownFile {
-        /// What was asked for.
+        /// The requested name.
         name: String,
-        /// How many it fits.
+        /// The number of matching files.
         fitting: usize,
-        /// How many there are.
+        /// The total number of files.
         files: usize,
     },
-    /// Something was asked for that files cannot give.
+    /// The named feature requires snapshot manifests, which external snapshots do not have.
     #[error("{0} requires snapshot manifests, which external snapshots do not have")]
     NeedsManifest(String),
-    /// The file cannot be used.
-    #[error("{name} {}: {reason}", verb(*state))]
+    /// An external snapshot is incomplete, corrupt or unreadable.
+    #[error("{name} {}: {reason}", describe_state(*state))]
     UnusableFile {
-        /// Its name.
+        /// The name of the file.
         name: String,
-        /// What it is.
+        /// The state of the file.
         state: FileState,
-        /// Why.
+        /// A description of the problem.
         reason: String,
     },
-    /// No identity opens the file.
+    /// None of the decryption keys can decrypt the named file.
     #[error(
         "cannot decrypt {0}: the file is encrypted with age, and no matching decryption key was \
          provided"
     )]
     LockedFile(String),
 
-    // The archive.
-    /// An object of the repository that is needed and cannot be used.
+    // The change archive.
+    /// A required repository object is unusable. The error is shared, so that it can be returned
+    /// more than once.
     #[error(transparent)]
     Object(#[from] Arc<etcdr_repository::Error>),
-    /// There is no snapshot from which the stream could go on.
+    /// There is no snapshot from which the change archive can continue.
     #[error("the change archive needs a new base snapshot: {why}")]
     NoBase {
-        /// Why the last one is of no use.
+        /// The reason why the latest snapshot is unsuitable.
         why: String,
     },
-    /// A member has other rows than the stream.
+    /// A member's data has diverged from the change archive.
     #[error(
         "the data diverges at revision {first}, because the cluster was restored or its members \
          are inconsistent: {what}"
     )]
     Parted {
-        /// Which members.
+        /// A description of the divergence, including the members involved.
         what: String,
         /// The first revision that was compared.
         first: Revision,
     },
-    /// The member that is watched holds other data than most of them.
+    /// The data of the watched member differs from the data of the majority.
     #[error("the data on member {member} differs from that of the majority at revision {revision}")]
     Outvoted {
-        /// The member.
+        /// The ID of the watched member.
         member: MemberId,
-        /// The revision at which they were compared.
+        /// The revision at which the members were compared.
         revision: Revision,
     },
-    /// The agents of the cluster go on with another history.
+    /// The cluster's other agents have switched to a newer timeline.
     #[error("the change archive now continues on a newer timeline, {newest}")]
     Replaced {
-        /// That one.
+        /// The ID of the newer timeline.
         newest: HistoryId,
     },
-    /// The moment is in no snapshot and in no segment.
-    #[error("no recovery point matches {wanted}{}", around(*before, *after))]
+    /// No snapshot or segment covers the requested recovery point.
+    #[error("no recovery point matches {wanted}{}", nearest_points_hint(*before, *after))]
     NotCovered {
-        /// What was asked for.
+        /// The requested recovery point.
         wanted: String,
-        /// The nearest revision before it that is.
+        /// The nearest restorable revision before the requested point, if any.
         before: Option<Revision>,
-        /// The nearest after it.
+        /// The nearest restorable revision after the requested point, if any.
         after: Option<Revision>,
     },
-    /// It was covered, as this machine has seen, and the changes that led there are gone.
+    /// The local state shows that the recovery point existed, but the changes leading to it have
+    /// disappeared.
     #[error("recovery point `{wanted}` is no longer available: {gone}")]
     Gone {
-        /// What was asked for.
+        /// The requested recovery point.
         wanted: String,
-        /// The nearest revision before it that is left, where it is between two snapshots.
+        /// The nearest earlier revision that can still be restored, if it lies between two
+        /// snapshots.
         before: Option<Revision>,
-        /// What is gone.
+        /// The changes that have disappeared.
         gone: Box<MissingChanges>,
     },
-    /// Another etcd cluster had it, which was saved under the same name before.
+    /// The recovery point belongs to an earlier etcd cluster that was backed up under the same
+    /// name.
     #[error(
         "{wanted} belongs to an earlier etcd cluster that was backed up under the same cluster \
          name"
     )]
     OtherCluster {
-        /// What was asked for.
+        /// The requested recovery point.
         wanted: MomentName,
-        /// The other one.
+        /// The ID of the earlier etcd cluster.
         cluster_id: ClusterId,
     },
-    /// The cluster had it before it was set back. It has not come to it again, or with other rows.
+    /// The recovery point predates a rollback. The cluster has since either not reached that
+    /// revision, or reached it with different data.
     #[error("{wanted} refers to the state of the cluster before a rollback")]
     SetBack {
-        /// What was asked for.
+        /// The requested recovery point.
         wanted: MomentName,
-        /// When it was there.
+        /// The time at which the cluster was in that state, before the rollback.
         at: DateTime<Utc>,
     },
-    /// A moment cannot be built from a snapshot, which is damaged.
+    /// A recovery point cannot be rebuilt because its base snapshot is corrupt.
     #[error("cannot rebuild revision {revision} from snapshot {base}: {source}")]
     Damaged {
-        /// The moment.
+        /// The revision of the recovery point.
         revision: Revision,
-        /// The snapshot.
+        /// The ID of the base snapshot.
         base: SnapshotId,
-        /// What was found.
+        /// The error that revealed the corruption.
         source: Box<Self>,
     },
-    /// A moment cannot be built from a segment, which is damaged.
+    /// A recovery point cannot be rebuilt because a segment is corrupt.
     #[error("{source}")]
     DamagedSegment {
-        /// Its key.
+        /// The object key of the segment.
         key: String,
-        /// The nearest revision before it that can be built.
+        /// The nearest earlier revision that can be rebuilt, if any.
         before: Option<Revision>,
-        /// What was found.
+        /// The error that revealed the corruption.
         source: Box<Self>,
     },
-    /// What was written is not what a member said that it held.
+    /// The HashKV of the rebuilt data differs from the HashKV that a member reported.
     #[error(
         "hash mismatch at revision {revision}: the rebuilt data has HashKV {found}, but a member \
          reported {expected}"
     )]
     Differs {
-        /// The revision.
+        /// The revision at which the hashes were compared.
         revision: Revision,
-        /// The hash of what was written.
+        /// The HashKV of the rebuilt data.
         found: u32,
-        /// That of the member.
+        /// The HashKV that the member reported.
         expected: u32,
     },
 
     // Drills.
-    /// There is no repository that a report could be of, or it cannot be reached.
+    /// The drill could not start because the repository is missing or unreachable, so there is no
+    /// report.
     #[error("cannot run the drill, so there is no verdict on the backup: {0}")]
     NoDrill(#[source] Box<Self>),
-    /// It was asked to end.
+    /// The drill was stopped by a signal.
     #[error("the drill was interrupted; its temporary resources have been cleaned up")]
     DrillInterrupted,
 
-    // Opening a moment.
-    /// The sandbox, the data or the API server do not suit.
+    // Opening a recovery point.
+    /// The sandbox, the data or the API server is unsuitable for opening a recovery point.
     #[error("{what}")]
     Unfit {
-        /// What happened.
+        /// A description of the problem.
         what: String,
-        /// What to do.
+        /// Advice on how to fix the problem.
         next: String,
         /// The parts of `next`; empty if it is plain text.
         next_parts: Vec<MessagePart>,
     },
 
-    // A node's recovery.
-    /// A file of this machine.
+    // Recovery by the supervisor (`etcdr node`).
+    /// The restored data could not be moved into the data directory.
     #[error("cannot move the restored data into place: {0}")]
     Install(io::Error),
-    /// What is in the place of the plan is none that was confirmed.
+    /// The object at the recovery plan's key is not a valid, confirmed plan.
     #[error(
         "cannot create a recovery plan: {key} already exists in the repository and is invalid: \
          {reason}"
     )]
     NoPlan {
-        /// Its key in the repository.
+        /// The object key of the plan.
         key: String,
-        /// What is wrong with it.
+        /// The reason why the object is invalid.
         reason: String,
     },
-    /// The store does not let exactly one plan win.
+    /// The storage backend does not support conditional writes, which are needed to agree on one
+    /// recovery plan.
     #[error("the storage backend does not support conditional writes (If-None-Match)")]
     NoCondition,
-    /// Voters have not declared their data lost.
+    /// Some voting members have not declared that they lost their data.
     #[error(
         "only {declared} of {voters} voting members have declared that they lost their data; \
          declarations are missing from {}{}",
-        silent.join(", "), survivors.iter().map(|one| format!("; {one}")).collect::<String>()
+        silent.join(", "),
+        survivors.iter().map(|survivor| format!("; {survivor}")).collect::<String>()
     )]
     TooFewVoters {
-        /// Voters that have.
+        /// The number of voting members that have declared their data lost.
         declared: usize,
-        /// All voters.
+        /// The total number of voting members.
         voters: usize,
-        /// Names of the others.
+        /// The names of the voting members that have made no declaration.
         silent: Vec<String>,
-        /// Those of them that answer.
+        /// The members without a declaration that still respond.
         survivors: Vec<Survivor>,
     },
-    /// What was restored is not what the plan says.
+    /// The restore would create a different etcd cluster than the recovery plan specifies.
     #[error("the restore would create cluster {found}, but the recovery plan specifies {planned}")]
     PlanDiffers {
-        /// The cluster that the restore comes to.
+        /// The ID of the cluster that the restore would create.
         found: ClusterId,
-        /// That of the plan.
+        /// The cluster ID in the recovery plan.
         planned: ClusterId,
     },
 
-    // A host's recovery.
+    // Recovery of a kubeadm host (`etcdr recover`).
     /// A recovery cannot proceed.
     #[error(transparent)]
     Recover(#[from] RecoverError),
     /// Another recovery holds the lock.
     #[error("another `etcdr recover` is running on this host")]
     RecoveryRuns,
-    /// Other members answer.
+    /// etcd is still running on the listed members.
     #[error("refusing to create a second cluster: etcd is still running on {}", .0.join(", "))]
     OthersRun(Vec<String>),
-    /// The cluster was restored on another host.
+    /// The cluster was already restored on the host with this URL.
     #[error(
         "refusing to start etcd on its old data: the cluster was restored on another host ({0})"
     )]
     RestoredAt(String),
-    /// Other members are silent, and may run where this host does not reach them.
+    /// The listed members do not respond, and may still be running behind a network partition.
     #[error("cannot tell whether etcd is stopped on {}", .0.join(", "))]
     OthersUnconfirmed(Vec<String>),
-    /// The API server lacks keys of encryption at rest.
+    /// The API server lacks the listed encryption-at-rest keys.
     #[error(
         "this host's API server lacks the encryption-at-rest keys needed to decrypt the data: {}",
         .0.join(", ")
     )]
     UnknownKeys(Vec<String>),
-    /// A file without which the control plane does not start.
+    /// A file that the control plane needs is missing, and no snapshot contains it.
     #[error("{} is missing, and no snapshot contains it", .0.display())]
     MissingFile(PathBuf),
-    /// The old data and the new do not both fit.
+    /// There is not enough disk space for both the old and the restored data.
     #[error(
         "not enough disk space: the restore needs {} MiB, but only {} MiB is free",
         needed >> 20, free >> 20
     )]
     NoRoom {
-        /// Bytes that are needed.
+        /// The required space, in bytes.
         needed: u64,
-        /// Bytes that are free.
+        /// The available space, in bytes.
         free: u64,
     },
-    /// There is nothing to go back to.
+    /// No earlier recovery on this host can be undone.
     #[error("nothing to undo: no recovery has moved any data aside on this host")]
     NothingToUndo,
-    /// A file of this machine.
+    /// A file on this host cannot be read or modified.
     #[error("{}: {source}", path.display())]
     HostFile {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The journal or a manifest cannot be written.
+    /// The recovery journal or a static pod manifest cannot be written.
     #[error(transparent)]
     HostWrite(etcdr_restore_engine::Error),
-    /// The flags in the manifest of etcd cannot be edited.
+    /// The flags in etcd's static pod manifest cannot be edited.
     #[error(
         "cannot set --initial-cluster in the static pod manifest etcd.yaml: etcdr cannot edit \
          etcd's flags in that file"
     )]
     OtherManifest,
-    /// The kubelet did not end a pod.
+    /// The kubelet did not stop a pod in time.
     #[error("{program} is still running {} s after it was told to stop", POD_TIMEOUT.as_secs())]
     StillRuns {
-        /// The program.
+        /// The name of the program that is still running.
         program: &'static str,
     },
-    /// The kubelet did not start a pod, or it does not work.
+    /// A pod did not start or did not become ready in time.
     #[error(
         "{program} is still not ready {} s after its static pod manifest was restored: {reason}",
         POD_TIMEOUT.as_secs()
     )]
     PodSilent {
-        /// The program.
+        /// The name of the program that is not ready.
         program: &'static str,
-        /// What came instead of an answer.
+        /// The reason why the readiness check failed.
         reason: String,
     },
-    /// The restored cluster does not take this member.
+    /// This member could not join the restored cluster.
     #[error("cannot join the cluster at {url}: {source}")]
     Join {
-        /// Where it was asked.
+        /// The URL of the restored cluster.
         url: String,
-        /// What came of it.
+        /// The error from the join request.
         source: etcdr_node::Error,
     },
-    /// etcd runs on something else than what was restored.
+    /// etcd is running on data other than the restored data.
     #[error(
         "etcd is not running on the restored data: its HashKV at revision {revision} is {found} \
          instead of {wanted}"
     )]
     OtherData {
-        /// The revision.
+        /// The revision at which the hashes were compared.
         revision: Revision,
-        /// What etcd says.
+        /// The HashKV that etcd reports.
         found: u32,
-        /// What was computed.
+        /// The HashKV computed from the restored data.
         wanted: u32,
     },
 }
 
 impl Error {
-    /// An error of opening a repository, which is one of the further ones where it has a name.
-    pub(crate) fn of_opening(error: etcdr_repository::Error, further: Option<&str>) -> Self {
-        match further {
-            Some(name) if is_missing(&error) => {
+    /// Converts an error from opening a repository. `secondary_name` is the repository's name if it
+    /// is a secondary one.
+    pub(crate) fn of_opening(error: etcdr_repository::Error, secondary_name: Option<&str>) -> Self {
+        match secondary_name {
+            Some(name) if is_repository_missing(&error) => {
                 Self::FurtherMissing { name: name.to_owned(), error: Box::new(error) }
             }
             _ => error.into(),
         }
     }
 
-    /// That a repository does not take the copies.
-    pub(crate) fn target(to: &Repository, error: etcdr_repository::Error) -> Self {
+    /// Wraps an error from the destination repository of a copy.
+    pub(crate) fn copy_target(to: &Repository, error: etcdr_repository::Error) -> Self {
         Self::CopyTarget { location: to.location().to_string(), error: Box::new(error) }
     }
 
-    /// Whether there is no repository.
+    /// Returns `true` if the repository or its bucket does not exist.
     #[must_use]
     pub const fn is_missing(&self) -> bool {
         match self {
-            Self::Repository(error) => is_missing(error),
+            Self::Repository(error) => is_repository_missing(error),
             Self::FurtherMissing { .. } => true,
             _ => false,
         }
     }
 
-    /// The error of an object as its repository gave it, where nobody else has it any more.
+    /// Converts [`Error::Object`] into [`Error::Repository`] if the inner error is no longer
+    /// shared.
     pub(crate) fn of_repository(self) -> Self {
         match self {
             Self::Object(error) => {
@@ -643,31 +657,32 @@ impl Error {
         }
     }
 
-    /// Whether an object was deleted after it was listed, as short segments are that an agent has
-    /// packed. Whoever looks again finds the pack.
+    /// Returns `true` if an object was deleted after it was listed, for example a short segment
+    /// that an agent has merged. A retry finds the merged segment.
     #[must_use]
     pub fn is_outdated(&self) -> bool {
-        let gone = |error: &etcdr_repository::Error| {
+        let is_object_missing = |error: &etcdr_repository::Error| {
             error.store_fault() == Some(etcdr_repository::StoreFault::Missing)
         };
         match self {
-            Self::Repository(error) => gone(error),
+            Self::Repository(error) => is_object_missing(error),
             Self::Engine(etcdr_restore_engine::Error::Source { source }) => {
                 let inner =
                     carried(source).map(|error| error as &(dyn std::error::Error + 'static));
-                inner.and_then(|error| error.downcast_ref()).is_some_and(gone)
+                inner.and_then(|error| error.downcast_ref()).is_some_and(is_object_missing)
             }
             _ => false,
         }
     }
 }
 
-const fn is_missing(error: &etcdr_repository::Error) -> bool {
+const fn is_repository_missing(error: &etcdr_repository::Error) -> bool {
     use etcdr_repository::Error::{BucketMissing, RepositoryMissing};
     matches!(error, RepositoryMissing { .. } | BucketMissing { .. })
 }
 
-const fn verb(state: FileState) -> &'static str {
+/// Returns the phrase that follows a file's name in the message of [`Error::UnusableFile`].
+const fn describe_state(state: FileState) -> &'static str {
     match state {
         FileState::Incomplete => "is incomplete",
         FileState::Damaged => "is corrupt",
@@ -675,20 +690,23 @@ const fn verb(state: FileState) -> &'static str {
     }
 }
 
-fn around(before: Option<Revision>, after: Option<Revision>) -> String {
+/// Returns the message suffix that names the nearest recovery points, if there are any.
+fn nearest_points_hint(before: Option<Revision>, after: Option<Revision>) -> String {
     match (before, after) {
         (Some(before), Some(after)) => {
             format!("; the nearest recovery points are @r{before} and @r{after}")
         }
-        (Some(one), None) | (None, Some(one)) => format!("; the nearest recovery point is @r{one}"),
+        (Some(nearest), None) | (None, Some(nearest)) => {
+            format!("; the nearest recovery point is @r{nearest}")
+        }
         (None, None) => String::new(),
     }
 }
 
-/// A number of bytes; `u64::MAX` for a stream that did not announce its size.
-struct Bytes(u64);
+/// A byte count for messages. `u64::MAX` represents a stream of unknown size.
+struct ByteCount(u64);
 
-impl fmt::Display for Bytes {
+impl fmt::Display for ByteCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             u64::MAX => f.write_str("an unknown number of bytes"),

@@ -11,8 +11,9 @@ use crate::snapshots::verify;
 
 /// Returns the exit code of an operation that succeeded with these notices.
 ///
-/// A failover is what a secondary repository is for, and a backup job may still be writing its
-/// file. Both are printed as warnings, but scripts rely on exit code 0 for them.
+/// A failover to a secondary repository and a skipped external snapshot, which a backup job may
+/// still be writing, are expected. Both are printed as warnings, but scripts rely on exit code 0
+/// for them.
 #[must_use]
 pub fn of_notices<'a>(notices: impl IntoIterator<Item = &'a Notice>) -> ExitCode {
     let is_expected = |notice: &Notice| {
@@ -21,10 +22,12 @@ pub fn of_notices<'a>(notices: impl IntoIterator<Item = &'a Notice>) -> ExitCode
     warnings_if(notices.into_iter().any(|notice| notice.is_warning() && !is_expected(notice)))
 }
 
-/// Returns the exit code for the notices of a resolved name, in any operation but a restore.
+/// Returns the exit code for the notices from resolving a snapshot name, in any operation except a
+/// restore.
 ///
-/// Doubts about what a snapshot contains do not count: scripts export and read suspect snapshots on
-/// purpose. A point in time after a rollback counts, because it may not be the one that was meant.
+/// Warnings about a snapshot's contents are ignored, because scripts export and read suspect
+/// snapshots deliberately. A rollback warning does apply to a point in time, because that point may
+/// not be the intended one.
 #[must_use]
 pub fn of_resolution(notices: &[Notice]) -> ExitCode {
     let is_point_in_time = notices.iter().any(|notice| notice.is(NoticeKind::PitrResolved));
@@ -117,27 +120,28 @@ pub fn of_prune(report: &PruneReport) -> ExitCode {
 /// Returns the exit code of a copy that did not end with an error.
 #[must_use]
 pub fn of_copy(report: &CopyReport) -> ExitCode {
-    let any = |outcome| report.snapshots.iter().any(|row| row.outcome == outcome);
+    let has_outcome = |outcome| report.snapshots.iter().any(|row| row.outcome == outcome);
     let has_corrupt_changes = report.changes.iter().any(|changes| !changes.damaged.is_empty());
-    if any(CopyOutcome::Damaged) || has_corrupt_changes {
+    if has_outcome(CopyOutcome::Damaged) || has_corrupt_changes {
         return ExitCode::Damaged;
     }
 
     let has_diverged = report.changes.iter().any(|changes| !changes.apart.is_empty());
-    warnings_if(any(CopyOutcome::Refused) || has_diverged || !report.warnings.is_empty())
+    warnings_if(has_outcome(CopyOutcome::Refused) || has_diverged || !report.warnings.is_empty())
 }
 
 /// Returns the exit code of a key rotation that did not end with an error.
 #[must_use]
 pub fn of_rotation(report: &KeyRotateReport) -> ExitCode {
-    let any = |outcome| report.snapshots.iter().any(|row| row.outcome == outcome);
-    if any(RotateOutcome::Damaged) {
+    let has_outcome = |outcome| report.snapshots.iter().any(|row| row.outcome == outcome);
+    if has_outcome(RotateOutcome::Damaged) {
         ExitCode::Damaged
-    } else if any(RotateOutcome::Unopened) {
+    } else if has_outcome(RotateOutcome::Unopened) {
         ExitCode::Key
     } else {
-        let is_incomplete =
-            any(RotateOutcome::Withheld) || any(RotateOutcome::Plain) || report.changes.left > 0;
+        let is_incomplete = has_outcome(RotateOutcome::Withheld)
+            || has_outcome(RotateOutcome::Plain)
+            || report.changes.left > 0;
         warnings_if(is_incomplete || !report.warnings.is_empty())
     }
 }

@@ -1,4 +1,5 @@
-//! What each error means: whether another try helps, the exit code, what is safe, what to do next.
+//! Maps each error to its diagnosis: whether a retry can help, the exit code, what is safe, and
+//! what to do next.
 
 use std::io::{self, ErrorKind};
 
@@ -15,25 +16,27 @@ use crate::archive::MomentName;
 use crate::snapshots::verify::use_another;
 use crate::support::stop;
 
-/// Work that can promise more after a failure than the library that failed.
+/// A kind of operation that gives stronger guarantees after a failure than the underlying library
+/// error states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
     /// A save or an import.
     Save,
     /// A prune, or a deletion by name.
     Delete,
-    /// A rotation of keys.
+    /// A key rotation.
     Rotate,
 }
 
 impl Error {
-    /// The diagnosis of an error that ended this work.
+    /// Returns the diagnosis for this error, with the safety guarantee of the operation that it
+    /// ended.
     #[must_use]
     pub fn diagnosis_after(&self, work: Work) -> Diagnosis {
         let safe = match work {
-            Work::Save => NOT_RECORDED,
-            Work::Delete => ONLY_DECIDED,
-            Work::Rotate => ALL_OPEN,
+            Work::Save => SNAPSHOT_NOT_SAVED,
+            Work::Delete => LISTED_SNAPSHOTS_INTACT,
+            Work::Rotate => ROTATION_RESUMABLE,
         };
         match self {
             Self::Repository(RepositoryError::CommitUnsure { .. }) => self.diagnosis(),
@@ -56,15 +59,15 @@ impl Diagnose for Error {
             Self::Damaged { source, .. }
             | Self::DamagedSegment { source, .. }
             | Self::NoDrill(source) => source.diagnosis(),
-            Self::CopySource(error) => error.diagnosis().with_safe(COPIES_WHOLE),
-            Self::CopyTarget { error, .. } => error.diagnosis().with_safe(COPIES_WHOLE),
+            Self::CopySource(error) => error.diagnosis().with_safe(COPIES_INTACT),
+            Self::CopyTarget { error, .. } => error.diagnosis().with_safe(COPIES_INTACT),
             Self::Folder(error) if error.exit_code() == RepositoryMissing => permanent(
                 RepositoryMissing,
-                ONLY_READ,
+                FILES_UNMODIFIED,
                 "Check that the URL is correct and that the disk is mounted.",
             ),
-            Self::Folder(error) => error.diagnosis().with_safe(ONLY_READ),
-            // Without its name, the advice would make, or look at, the first one.
+            Self::Folder(error) => error.diagnosis().with_safe(FILES_UNMODIFIED),
+            // Without `--repository`, the suggested command would act on the primary repository.
             Self::FurtherMissing { name, error } => {
                 let diagnosis = error.diagnosis();
                 let advice = diagnosis.advice().edit_commands(|command| {
@@ -76,39 +79,45 @@ impl Diagnose for Error {
             }
             Self::Io(source) => transient(
                 Failed,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 "Check that the disk has no errors and enough free space, then run the command \
                  again.",
             )
             .caused_by(source),
             Self::Local { source, .. } => {
-                permanent(Failed, NOTHING, local_advice(source)).caused_by(source)
+                permanent(Failed, NOTHING_CHANGED, local_advice(source)).caused_by(source)
             }
             Self::Install(source) => transient(
                 Failed,
-                NOT_INSTALLED,
+                OLD_DATA_KEPT,
                 "Check the data directory's permissions, and make sure that its disk has enough \
                  free space.",
             )
             .caused_by(source),
             Self::Worker(_) => Diagnosis::unknown(),
-            Self::DrillInterrupted => stop::Interrupted.diagnosis().with_safe(NOTHING_LEFT),
-            Self::OnlyFiles { .. } => permanent(Usage, UNCHANGED, copy_files()),
-            Self::NoEtcd => permanent(Config, UNCHANGED, "Set etcd.endpoint in the configuration."),
+            Self::DrillInterrupted => stop::Interrupted.diagnosis().with_safe(DRILL_CLEANED_UP),
+            Self::OnlyFiles { .. } => {
+                permanent(Usage, NOTHING_CHANGED_OR_DELETED, copy_files_advice())
+            }
+            Self::NoEtcd => permanent(
+                Config,
+                NOTHING_CHANGED_OR_DELETED,
+                "Set etcd.endpoint in the configuration.",
+            ),
             Self::NoResponse => transient(
                 Failed,
-                UNCHANGED,
+                NOTHING_CHANGED_OR_DELETED,
                 "Check the repository's URL and the network connection.",
             ),
             Self::NotOperator => permanent(
                 Key,
-                UNCHANGED,
+                NOTHING_CHANGED_OR_DELETED,
                 "Pass the private operator key with --signing-key FILE. Run this command on a \
                  host that does not take backups, and keep the key file on that host.",
             ),
             Self::OneRepository { name, other } => permanent(
                 Config,
-                UNCHANGED,
+                NOTHING_CHANGED_OR_DELETED,
                 message![
                     format!("Give {name} its own location: change its "),
                     Message::code("url"),
@@ -125,7 +134,7 @@ impl Diagnose for Error {
             ),
             Self::MaybeOneRepository { other, .. } => transient(
                 Failed,
-                UNCHANGED,
+                NOTHING_CHANGED_OR_DELETED,
                 format!(
                     "Make sure that repository {other} is readable, or remove it from the \
                      configuration if it is permanently lost. Then run the command again. If both \
@@ -135,16 +144,16 @@ impl Diagnose for Error {
             ),
             Self::HeldTooLong { .. } => transient(
                 Failed,
-                NOT_RECORDED,
+                SNAPSHOT_NOT_SAVED,
                 "Set capture.spool to buffer the snapshot on local disk. Alternatively, increase \
                  capture.rate_limit or capture.max_hold, or use a faster storage backend.",
             ),
             Self::NoEndpoint => {
-                permanent(Usage, NOT_RECORDED, "Pass --endpoints or set ETCDCTL_ENDPOINTS.")
+                permanent(Usage, SNAPSHOT_NOT_SAVED, "Pass --endpoints or set ETCDCTL_ENDPOINTS.")
             }
             Self::CommitUnsure { .. } => transient(
                 Failed,
-                PERHAPS_RECORDED,
+                SNAPSHOT_MAYBE_SAVED,
                 message![
                     "Check whether the snapshot appears in ",
                     Subcommand::SnapshotList,
@@ -159,11 +168,11 @@ impl Diagnose for Error {
                  extract the file first, or import it and verify the imported snapshot.",
             ),
             Self::Ambiguous(_) => {
-                permanent(Usage, NOTHING, "Qualify the resource type with its API group.")
+                permanent(Usage, NOTHING_CHANGED, "Qualify the resource type with its API group.")
             }
             Self::TooMuch { .. } => permanent(
                 Usage,
-                NOTHING,
+                NOTHING_CHANGED,
                 "Select one resource type at a time, or use a longer key prefix.",
             ),
             Self::Exists { .. } => permanent(
@@ -172,27 +181,28 @@ impl Diagnose for Error {
                 "Choose another path, or move the existing file away.",
             ),
             Self::AuditInterrupted => {
-                transient(Interrupted, ONLY_REPORTS, "Run the same command again.")
+                transient(Interrupted, BACKUPS_UNMODIFIED, "Run the same command again.")
             }
             Self::NoReport { .. } => permanent(
                 NotCovered,
-                ONLY_REPORTS,
+                BACKUPS_UNMODIFIED,
                 message!["Create one with ", Subcommand::Audit, "."],
             ),
-            // Not signed at all: the key decides that it is not believed. Otherwise it was changed.
+            // An unsigned report is rejected only because a public key is configured. Any other bad
+            // report has been modified.
             Self::BadReport { kind, .. } if kind.severity == Severity::Notice => {
-                permanent(Key, ONLY_REPORTS, kind.advice)
+                permanent(Key, BACKUPS_UNMODIFIED, kind.advice)
             }
-            Self::BadReport { kind, .. } => permanent(Damaged, ONLY_REPORTS, kind.advice),
+            Self::BadReport { kind, .. } => permanent(Damaged, BACKUPS_UNMODIFIED, kind.advice),
             Self::NoRule => permanent(
                 Usage,
-                NOT_DELETED,
+                NOTHING_DELETED,
                 "Pass at least one of --keep-last, --keep-hourly, --keep-daily, --keep-weekly, \
                  --keep-monthly, --keep-yearly, --keep-within or --max-total-size.",
             ),
             Self::Held { .. } => permanent(
                 Failed,
-                NOT_DELETED,
+                NOTHING_DELETED,
                 message![
                     "Release the hold with ",
                     Subcommand::SnapshotHold.args(["NAME", "--release"]),
@@ -201,12 +211,12 @@ impl Diagnose for Error {
             ),
             Self::NewestSnapshot { .. } => permanent(
                 Failed,
-                NOT_DELETED,
+                NOTHING_DELETED,
                 "Take a new snapshot first, or pass --force to delete this one anyway.",
             ),
             Self::UnusableManifest { .. } => permanent(
                 Failed,
-                NOT_DELETED,
+                NOTHING_DELETED,
                 message![
                     "Run ",
                     Subcommand::Verify.args(["NAME", "--level", "manifest"]),
@@ -216,51 +226,52 @@ impl Diagnose for Error {
             ),
             Self::CopyIntoItself { .. } => permanent(
                 Usage,
-                COPIES_WHOLE,
+                COPIES_INTACT,
                 "Choose a different destination with --to, or a different source with \
                  --repository.",
             ),
             Self::OtherHistory { .. } => permanent(
                 Failed,
-                COPIES_WHOLE,
+                COPIES_INTACT,
                 "Copy to a different directory or prefix on that storage backend.",
             ),
             Self::UnsignedCopy { .. } => permanent(
                 Key,
-                COPIES_WHOLE,
+                COPIES_INTACT,
                 "Pass --signing-key FILE or set repository.signing_key. The key is only needed \
                  once, to sign the record that authorizes copies from the source repository.",
             ),
             Self::NoIdentity => permanent(
                 Key,
-                NOTHING,
+                NOTHING_CHANGED,
                 "Pass --identity FILE twice: once with an old recipient's decryption key, and once \
                  with a new recipient's.",
             ),
             Self::UntriedRecipients { .. } => permanent(
                 Key,
-                NOTHING,
+                NOTHING_CHANGED,
                 "Pass a new recipient's decryption key with another --identity FILE, so that etcdr \
                  can test each re-encrypted snapshot before deleting the original. If you need to \
                  keep that key off this host, pass --untried to skip the test.",
             ),
-            // No command to be copied: it would be one for this repository.
+            // The advice has no copyable command, because such a command would act on this
+            // repository.
             Self::CopiedForOthers { .. } => permanent(
                 Key,
-                NOTHING,
+                NOTHING_CHANGED,
                 "Use --to to specify the primary repository's recipients. Otherwise, the snapshots \
                  would be re-encrypted to an old key. To see those recipients, run `key list` \
                  without the --repository flag.",
             ),
             Self::NoSigningKey => permanent(
                 Key,
-                NOTHING,
+                NOTHING_CHANGED,
                 "Pass --signing-key FILE or set repository.signing_key. Hosts that verify \
                  signatures would reject unsigned snapshots.",
             ),
             Self::RepositoryChanged { .. } => permanent(
                 Failed,
-                NOTHING,
+                NOTHING_CHANGED,
                 message![
                     "If you made this change, accept the change first. ",
                     Subcommand::RepositoryShow,
@@ -269,37 +280,41 @@ impl Diagnose for Error {
             ),
             Self::LastRecipient { .. } => permanent(
                 Usage,
-                NOTHING,
+                NOTHING_CHANGED,
                 message!["Add the new recipient first with ", Subcommand::KeyAdd, "."],
             ),
             Self::UnknownRecipient { .. } => permanent(
                 Usage,
-                NOTHING,
+                NOTHING_CHANGED,
                 message!["Run ", Subcommand::KeyList, " to see the current recipients."],
             ),
             Self::UnknownCluster { .. } => permanent(
                 NotCovered,
-                ONLY_READ,
+                FILES_UNMODIFIED,
                 "Choose one of the available clusters with --cluster NAME.",
             ),
-            Self::UnknownFile { .. } => permanent(NotCovered, ONLY_READ, list_files()),
-            Self::NeedsManifest(_) => permanent(Usage, ONLY_READ, copy_files()),
+            Self::UnknownFile { .. } => {
+                permanent(NotCovered, FILES_UNMODIFIED, list_files_advice())
+            }
+            Self::NeedsManifest(_) => permanent(Usage, FILES_UNMODIFIED, copy_files_advice()),
             Self::UnusableFile { state: FileState::Damaged, .. } => {
-                permanent(Damaged, ONLY_READ, use_another())
+                permanent(Damaged, FILES_UNMODIFIED, use_another())
             }
             Self::UnusableFile { state: FileState::Incomplete, .. } => transient(
                 NotCovered,
-                ONLY_READ,
+                FILES_UNMODIFIED,
                 "Wait until the file is fully written, or use `latest` for the most recent \
                  complete file.",
             ),
-            Self::UnusableFile { .. } => permanent(Failed, ONLY_READ, list_files()),
-            Self::LockedFile(_) => {
-                permanent(Key, ONLY_READ, "Pass the file's decryption key with --identity FILE.")
-            }
+            Self::UnusableFile { .. } => permanent(Failed, FILES_UNMODIFIED, list_files_advice()),
+            Self::LockedFile(_) => permanent(
+                Key,
+                FILES_UNMODIFIED,
+                "Pass the file's decryption key with --identity FILE.",
+            ),
             Self::NoBase { .. } => transient(
                 NotCovered,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 message![
                     "Take a snapshot with ",
                     Subcommand::SnapshotSave,
@@ -308,24 +323,24 @@ impl Diagnose for Error {
             ),
             Self::Parted { .. } => transient(
                 NotCovered,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 "If the cluster was not restored, compare its members with `etcdctl endpoint \
                  hashkv --cluster`.",
             ),
             Self::Outvoted { .. } => transient(
                 NotCovered,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 "Replace that member: remove it from the cluster, delete its data directory, and \
                  add the member again.",
             ),
             Self::Replaced { .. } => transient(
                 NotCovered,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 "No action is needed. The agent switches to the new timeline automatically.",
             ),
             Self::NotCovered { .. } => permanent(
                 NotCovered,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 message![
                     "Run ",
                     Subcommand::Timeline,
@@ -334,16 +349,16 @@ impl Diagnose for Error {
                 ],
             ),
             Self::Gone { wanted, before, .. } => {
-                permanent(NotCovered, AS_THEY_WERE, what_is_left(wanted, *before))
+                permanent(NotCovered, DATA_UNMODIFIED, remaining_points_advice(wanted, *before))
             }
             Self::OtherCluster { wanted, cluster_id } => permanent(
                 NotCovered,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 format!("To select the earlier cluster, use `{wanted}@{cluster_id}`."),
             ),
             Self::SetBack { at, .. } => permanent(
                 NotCovered,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 format!(
                     "To select the state from before the rollback, use `{}`.",
                     MomentName::At(*at)
@@ -351,7 +366,7 @@ impl Diagnose for Error {
             ),
             Self::Differs { .. } => permanent(
                 Damaged,
-                AS_THEY_WERE,
+                DATA_UNMODIFIED,
                 message![
                     "Restore from a snapshot with --snapshot-only, and run ",
                     Subcommand::Audit,
@@ -359,11 +374,11 @@ impl Diagnose for Error {
                 ],
             ),
             Self::Unfit { next, next_parts, .. } => {
-                permanent(Failed, COPY_GONE, Message::from_fields(next, next_parts))
+                permanent(Failed, SANDBOX_REMOVED, Message::from_fields(next, next_parts))
             }
             Self::NoPlan { key, .. } => transient(
                 Damaged,
-                NOT_STARTED,
+                ETCD_NOT_STARTED,
                 message![
                     format!("Delete {key} from the repository, then run "),
                     Subcommand::NodeRecover.args(["--yes"]),
@@ -373,7 +388,7 @@ impl Diagnose for Error {
             ),
             Self::NoCondition => permanent(
                 Config,
-                NOT_STARTED,
+                ETCD_NOT_STARTED,
                 message![
                     "Restore manually on every host. See ",
                     Subcommand::Restore.args(["--help"]),
@@ -382,7 +397,7 @@ impl Diagnose for Error {
             ),
             Self::TooFewVoters { .. } => transient(
                 NotCovered,
-                NOT_STARTED,
+                ETCD_NOT_STARTED,
                 message![
                     "Check the listed hosts first, because their data may be newer than any \
                      snapshot. You can back up that data with ",
@@ -393,22 +408,22 @@ impl Diagnose for Error {
             ),
             Self::PlanDiffers { .. } => permanent(
                 Failed,
-                NOT_STARTED,
+                ETCD_NOT_STARTED,
                 "Use the same version of etcdr on all hosts. If the versions already match, the \
                  recovery plan was forged: delete its `plan.json` file from the repository.",
             ),
             Self::Recover(error) => error.diagnosis(),
             Self::RecoveryRuns => {
-                permanent(Claimed, NOT_STOPPED, "Wait for the other recovery to finish.")
+                permanent(Claimed, NOTHING_STOPPED, "Wait for the other recovery to finish.")
             }
             Self::OthersRun(_) => permanent(
                 NotCovered,
-                NOT_STOPPED,
+                NOTHING_STOPPED,
                 "Run this command again without --yes to see what to do on each host.",
             ),
             Self::RestoredAt(url) => permanent(
                 NotCovered,
-                NOT_STOPPED,
+                NOTHING_STOPPED,
                 message![
                     "Join the restored cluster with ",
                     Subcommand::Recover.args(["--join"]).value(url).args(["--yes"]),
@@ -417,7 +432,7 @@ impl Diagnose for Error {
             ),
             Self::OthersUnconfirmed(_) => permanent(
                 NotCovered,
-                NOT_STOPPED,
+                NOTHING_STOPPED,
                 "Make sure that etcd is stopped on all of these hosts, because it may still be \
                  running behind a network partition. Then run the command again with \
                  --others-stopped. If a host is lost, add --give-up HOST and keep that host \
@@ -425,7 +440,7 @@ impl Diagnose for Error {
             ),
             Self::UnknownKeys(_) => permanent(
                 Key,
-                NOT_STOPPED,
+                NOTHING_STOPPED,
                 message![
                     "Add these keys to the API server's --encryption-provider-config file, or \
                      choose another source to restore from. To extract the copy of that file that \
@@ -436,37 +451,37 @@ impl Diagnose for Error {
             ),
             Self::NoRoom { .. } => permanent(
                 Failed,
-                NOT_STOPPED,
+                NOTHING_STOPPED,
                 "Free up space on the disk that contains the data directory.",
             ),
             Self::MissingFile(_) | Self::NothingToUndo => permanent(
                 NotCovered,
-                NOT_STOPPED,
+                NOTHING_STOPPED,
                 message!["Run ", Subcommand::Recover, " to see the available options."],
             ),
             Self::HostFile { .. } | Self::HostWrite(_) => {
-                permanent(Failed, MOVED_ASIDE, "Fix the file, then run the command again.")
+                permanent(Failed, OLD_DATA_MOVED_ASIDE, "Fix the file, then run the command again.")
             }
             Self::OtherManifest => permanent(
                 Failed,
-                MOVED_ASIDE,
+                OLD_DATA_MOVED_ASIDE,
                 "Restore manually, following docs/how-to/restore-kubernetes.md.",
             ),
             Self::StillRuns { .. } | Self::PodSilent { .. } => permanent(
                 Failed,
-                MOVED_ASIDE,
+                OLD_DATA_MOVED_ASIDE,
                 "Check `journalctl -u kubelet` and the pod's log in /var/log/pods. Then run the \
                  command again to continue.",
             ),
             Self::Join { .. } => permanent(
                 Failed,
-                MOVED_ASIDE,
+                OLD_DATA_MOVED_ASIDE,
                 "Check that the URL is correct and that etcd is serving requests there, then run \
                  the command again.",
             ),
             Self::OtherData { .. } => permanent(
                 Failed,
-                MOVED_ASIDE,
+                OLD_DATA_MOVED_ASIDE,
                 "Find out which data directory etcd uses. The API server is still stopped.",
             ),
         }
@@ -499,8 +514,9 @@ fn local_advice(source: &io::Error) -> &'static str {
     }
 }
 
-fn what_is_left(wanted: &str, before: Option<Revision>) -> Message {
-    let left = match before {
+/// Returns the advice for a recovery point whose changes have disappeared.
+fn remaining_points_advice(wanted: &str, before: Option<Revision>) -> Message {
+    let alternative = match before {
         Some(before) => format!("Use `@r{before}`, the latest remaining recovery point, or run "),
         None if wanted == MomentName::Now.to_string() => {
             "Use `latest` for the latest snapshot, or run ".to_owned()
@@ -508,42 +524,45 @@ fn what_is_left(wanted: &str, before: Option<Revision>) -> Message {
         None => "Pass --snapshot-only to use the preceding snapshot, or run ".to_owned(),
     };
     message![
-        left,
+        alternative,
         Subcommand::Restore.args(["now", "--fallback"]),
         " to restore the latest remaining state."
     ]
 }
 
-const NOTHING: &str = "Nothing was changed.";
-const UNCHANGED: &str = "Nothing was changed or deleted.";
-const NOT_RECORDED: &str = "No snapshot was saved. etcd and all earlier snapshots are unchanged.";
-const PERHAPS_RECORDED: &str = "etcd and all earlier snapshots are unchanged. If the new snapshot \
-                                appears in the list of snapshots, it is complete.";
-const ONLY_REPORTS: &str = "No backups were modified. An audit only writes its own reports.";
-const NOT_DELETED: &str = "Nothing was deleted.";
-const ONLY_DECIDED: &str = "All snapshots that are still listed are intact. etcdr only removed \
-    data that had already been selected for deletion.";
-const COPIES_WHOLE: &str = "The source repository was not modified. Anything already copied is \
-    intact, and partially copied snapshots are never listed.";
-const ALL_OPEN: &str = "Every snapshot still exists, encrypted to either the old or the new \
-    recipients. Run the command again to resume.";
-const ONLY_READ: &str = "The snapshot files were not modified.";
-const AS_THEY_WERE: &str = "The repository and etcd were not modified.";
-const NOTHING_LEFT: &str = "The repository and the live cluster were not modified. A drill leaves \
-    no files behind unless you pass --keep.";
-const COPY_GONE: &str =
-    "The repository and the live cluster were not modified, and the temporary copy was removed.";
-const NOT_STARTED: &str = "Nothing was changed, and etcd was not started.";
-const NOT_INSTALLED: &str = "No existing data was deleted, and etcd was not started.";
-const NOT_STOPPED: &str = "Nothing was stopped or replaced.";
-const MOVED_ASIDE: &str = "Nothing was deleted. Any data that was replaced has been moved aside \
-                           and is kept next to the new data.";
+// Statements of what is safe after an error.
 
-fn list_files() -> Message {
+const NOTHING_CHANGED: &str = "Nothing was changed.";
+const NOTHING_CHANGED_OR_DELETED: &str = "Nothing was changed or deleted.";
+const SNAPSHOT_NOT_SAVED: &str =
+    "No snapshot was saved. etcd and all earlier snapshots are unchanged.";
+const SNAPSHOT_MAYBE_SAVED: &str = "etcd and all earlier snapshots are unchanged. If the new \
+    snapshot appears in the list of snapshots, it is complete.";
+const BACKUPS_UNMODIFIED: &str = "No backups were modified. An audit only writes its own reports.";
+const NOTHING_DELETED: &str = "Nothing was deleted.";
+const LISTED_SNAPSHOTS_INTACT: &str = "All snapshots that are still listed are intact. etcdr only \
+    removed data that had already been selected for deletion.";
+const COPIES_INTACT: &str = "The source repository was not modified. Anything already copied is \
+    intact, and partially copied snapshots are never listed.";
+const ROTATION_RESUMABLE: &str = "Every snapshot still exists, encrypted to either the old or the \
+    new recipients. Run the command again to resume.";
+const FILES_UNMODIFIED: &str = "The snapshot files were not modified.";
+const DATA_UNMODIFIED: &str = "The repository and etcd were not modified.";
+const DRILL_CLEANED_UP: &str = "The repository and the live cluster were not modified. A drill \
+    leaves no files behind unless you pass --keep.";
+const SANDBOX_REMOVED: &str =
+    "The repository and the live cluster were not modified, and the temporary copy was removed.";
+const ETCD_NOT_STARTED: &str = "Nothing was changed, and etcd was not started.";
+const OLD_DATA_KEPT: &str = "No existing data was deleted, and etcd was not started.";
+const NOTHING_STOPPED: &str = "Nothing was stopped or replaced.";
+const OLD_DATA_MOVED_ASIDE: &str = "Nothing was deleted. Any data that was replaced has been \
+    moved aside and is kept next to the new data.";
+
+fn list_files_advice() -> Message {
     message!["Run ", Subcommand::SnapshotList, " to see the files and their IDs."]
 }
 
-fn copy_files() -> Message {
+fn copy_files_advice() -> Message {
     message![
         "You can list, inspect, drill and restore external snapshots, and read keys from them. \
          You can also verify or audit them at level content or deeper. For anything else, copy \
