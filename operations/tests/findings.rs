@@ -1,4 +1,4 @@
-//! The advice of every finding and its typed commands agree.
+//! Tests that the commands in each finding's advice text match its typed commands.
 
 use etcdr_operations::{archive, audit, verify};
 use etcdr_restore_engine::{findings, semantic};

@@ -1,4 +1,4 @@
-//! Journals, receipts and state files of an earlier build keep their serialized names.
+//! Tests that journals, receipts and state files from an earlier build keep their serialized names.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ type RoundTrip = fn(&Value) -> serde_json::Result<Value>;
 
 const FIXTURES: &str = "../tests/repositories/local-files";
 
-/// The type that reads each fixture, by the start of the file name.
+/// The round-trip function for each fixture, by file name prefix.
 const READERS: [(&str, RoundTrip); 7] = [
     ("clusters", round_trip::<Survey>),
     ("journal", round_trip::<Journal>),
@@ -30,7 +30,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(stored: &Value) -> serde_json::Re
     serde_json::to_value(T::deserialize(stored)?)
 }
 
-/// Asserts that `rewritten` has every value of `stored`. It may have additional fields.
+/// Asserts that `rewritten` contains every value in `stored`. Additional fields are allowed.
 fn assert_preserved(stored: &Value, rewritten: &Value, path: &str) {
     match stored {
         Value::Object(fields) => {

@@ -1,6 +1,8 @@
-//! Goal: whoever names a moment gets it, or hears what is left; never another state of the cluster.
-//! Method: repositories that are crafted object by object, without etcd, each with a table of names
-//! and what they mean. The requests to the store are counted, too: a store may take 50 ms for each.
+//! Tests that a point-in-time name resolves to exactly that state, or to an error that lists the
+//! remaining recovery points.
+//!
+//! Each case builds a repository object by object, without etcd, and has a table of names and
+//! expected results. Storage requests are counted too, because each one can take 50 ms.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a test, its helpers too")]
 
@@ -16,108 +18,117 @@ use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::PeriodKind;
 
-use world::Step::{Archived, Begun, Deleted, Flipped, Imported, Looked, Saved, Spoiled};
-use world::{After, Line, Step, World, after, at, live};
+use world::Step::{
+    Archive, BeginTimeline, Delete, FlipBit, Import, Overwrite, RecordLocalState, Save,
+};
+use world::{Predecessor, Step, TestCluster, TestRepository, after, at_second, live};
 
 const OLD_ROWS: &[(i64, &str)] = &[(1, "common"), (31, "old")];
 const NEW_ROWS: &[(i64, &str)] = &[(1, "common"), (31, "new")];
 
-/// The cluster.
-const OLD: Line = Line { cluster: 7, states: OLD_ROWS, index: 10 };
-/// The same after it was set back to revision 30 by etcd's own restore: raft's log is a new one.
-const RESTORED: Line = Line { cluster: 7, states: NEW_ROWS, index: -25 };
-/// The same after an older copy of its disk was started.
-const OLDER_DISK: Line = Line { cluster: 7, states: NEW_ROWS, index: 10 };
-/// Another one that began with the state of revision 30.
-const OTHER: Line = Line { cluster: 8, states: NEW_ROWS, index: -25 };
-/// The same with a raised revision.
-const RAISED: Line = Line { cluster: 8, states: NEW_ROWS, index: -900_000_000 };
+/// The original cluster.
+const OLD: TestCluster = TestCluster { id: 7, values: OLD_ROWS, raft_offset: 10 };
+/// The cluster after etcd's own restore rolled it back to revision 30, which started a new Raft
+/// log.
+const RESTORED: TestCluster = TestCluster { id: 7, values: NEW_ROWS, raft_offset: -25 };
+/// The cluster after it was started from an older copy of its disk.
+const OLDER_DISK: TestCluster = TestCluster { id: 7, values: NEW_ROWS, raft_offset: 10 };
+/// A cluster with a different ID that started from the state at revision 30.
+const OTHER: TestCluster = TestCluster { id: 8, values: NEW_ROWS, raft_offset: -25 };
+/// A cluster with a different ID that was restored with a revision bump.
+const BUMPED: TestCluster = TestCluster { id: 8, values: NEW_ROWS, raft_offset: -900_000_000 };
 
-/// A name, and what it means.
-type Row = (&'static str, &'static str);
+/// A point-in-time name and its expected result, in the format of [`summarize`].
+type Lookup = (&'static str, &'static str);
 
 struct Case {
     name: &'static str,
     steps: Vec<Step>,
-    rows: Vec<Row>,
-    /// Requests to the store for all rows.
-    requests: usize,
+    lookups: Vec<Lookup>,
+    /// The maximum number of storage requests for all lookups together.
+    max_requests: usize,
 }
 
-/// What a person hears of it, in short.
-fn told(found: Result<Option<FoundMoment>, Error>) -> String {
-    let second = |time: DateTime<Utc>| (time - at(0)).num_seconds();
-    let left =
+/// Summarizes the result of a lookup in one line.
+fn summarize(result: Result<Option<FoundMoment>, Error>) -> String {
+    let to_seconds = |time: DateTime<Utc>| (time - at_second(0)).num_seconds();
+    let format_revision =
         |before: Option<Revision>| before.map_or_else(String::new, |before| before.to_string());
-    match found {
+
+    match result {
         Ok(None) => "a snapshot".to_owned(),
-        Ok(Some(found)) => {
-            let (cluster, number) = (found.history.cluster_id, found.history.number);
-            let (base, count) = (found.base.revision(), found.segments());
-            let mut text = format!("{} of {cluster}-{number}: {base} + {count}", found.revision);
-            text.extend(found.at.map(|at| format!(", at {}", second(at))));
-            text.extend(found.next.map(|next| {
+        Ok(Some(point)) => {
+            let (cluster, number) = (point.history.cluster_id, point.history.number);
+            let (base, count) = (point.base.revision(), point.segments());
+            let mut text = format!("{} of {cluster}-{number}: {base} + {count}", point.revision);
+            text.extend(point.at.map(|time| format!(", at {}", to_seconds(time))));
+            text.extend(point.next.map(|next| {
                 let late = if next.late { " late" } else { "" };
-                format!(", next{late} {}", second(next.at))
+                format!(", next{late} {}", to_seconds(next.at))
             }));
-            text.extend(found.set_back.map(|lost| format!(", lost {}", lost.revision)));
+            text.extend(point.set_back.map(|lost| format!(", lost {}", lost.revision)));
             text
         }
         Err(Error::NotCovered { before, after, .. }) => {
-            format!("none: {}..{}", left(before), left(after))
+            format!("none: {}..{}", format_revision(before), format_revision(after))
         }
         Err(Error::Gone { before, gone, .. }) => {
-            format!("gone: {} to {}, left {}", gone.first, gone.last, left(before))
+            format!("gone: {} to {}, left {}", gone.first, gone.last, format_revision(before))
         }
         Err(Error::OtherCluster { cluster_id, .. }) => format!("of cluster {cluster_id}"),
-        Err(Error::SetBack { at, .. }) => format!("set back after {}", second(at)),
+        Err(Error::SetBack { at, .. }) => format!("set back after {}", to_seconds(at)),
         Err(Error::Repository(RepositoryError::TwoClusters { .. })) => "two clusters".to_owned(),
         Err(error) => error.to_string(),
     }
 }
 
-async fn check(case: &Case) -> Vec<String> {
-    let (world, mut wrong, mut requests) = (World::after(&case.steps).await, Vec::new(), 0);
-    for (name, expected) in &case.rows {
-        let found = told(world.find(name).await);
-        requests += world.store.take().len();
-        if found != *expected {
-            wrong.push(format!("{}: (\"{name}\", \"{found}\"), not {expected}", case.name));
+/// Runs the lookups of one case, and returns a message for each failure.
+async fn check_case(case: &Case) -> Vec<String> {
+    let fixture = TestRepository::build(&case.steps).await;
+    let mut failures = Vec::new();
+    let mut requests = 0;
+    for (name, expected) in &case.lookups {
+        let actual = summarize(fixture.find(name).await);
+        requests += fixture.store.take_requests().len();
+        if actual != *expected {
+            failures.push(format!("{}: (\"{name}\", \"{actual}\"), not {expected}", case.name));
         }
     }
-    if requests > case.requests {
-        wrong.push(format!("{}: {requests} requests, and not {}", case.name, case.requests));
+
+    if requests > case.max_requests {
+        failures.push(format!("{}: {requests} requests, and not {}", case.name, case.max_requests));
     }
-    wrong
+    failures
 }
 
-/// A snapshot, and the changes after it.
-fn one_history() -> Vec<Step> {
+/// Returns the steps for one snapshot followed by three segments.
+fn one_timeline() -> Vec<Step> {
     vec![
-        Saved(OLD, 0, 20, 0),
-        Begun(OLD, 0, None),
-        Archived(live(OLD, 0, 21..=25, 10)),
-        Archived(live(OLD, 0, 26..=30, 15)),
-        Archived(live(OLD, 0, 31..=40, 30)),
+        Save(OLD, 0, 20, 0),
+        BeginTimeline(OLD, 0, None),
+        Archive(live(OLD, 0, 21..=25, 10)),
+        Archive(live(OLD, 0, 26..=30, 15)),
+        Archive(live(OLD, 0, 31..=40, 30)),
     ]
 }
 
 fn cases() -> Vec<Case> {
-    let and = |more: &[Step]| [one_history(), more.to_vec()].concat();
-    let case = |name, steps, rows: &[Row], requests| {
-        let rows = rows.to_vec();
-        Case { name, steps, rows, requests }
+    let one_timeline_and = |more: &[Step]| [one_timeline(), more.to_vec()].concat();
+    let case = |name, steps, lookups: &[Lookup], max_requests| {
+        let lookups = lookups.to_vec();
+        Case { name, steps, lookups, max_requests }
     };
+
     vec![
         case(
             "nothing is archived",
-            vec![Saved(OLD, 0, 20, 0)],
+            vec![Save(OLD, 0, 20, 0)],
             &[("now", "a snapshot"), ("r20", "a snapshot")],
             6,
         ),
         case(
             "a whole history",
-            one_history(),
+            one_timeline(),
             &[
                 ("now", "40 of 7-0: 20 + 3, at 39"),
                 ("now@7", "40 of 7-0: 20 + 3, at 39"),
@@ -139,10 +150,10 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "packs, and short segments that are left beside them",
-            and(&[
-                Archived(live(OLD, 0, 21..=30, 10).packed()),
-                Saved(OLD, 42, 40, 0),
-                Archived(live(OLD, 0, 41..=45, 50)),
+            one_timeline_and(&[
+                Archive(live(OLD, 0, 21..=30, 10).packed()),
+                Save(OLD, 42, 40, 0),
+                Archive(live(OLD, 0, 41..=45, 50)),
             ]),
             &[
                 ("now", "45 of 7-0: 40 + 1, at 54"),
@@ -158,12 +169,12 @@ fn cases() -> Vec<Case> {
         case(
             "a gap, and a later snapshot",
             vec![
-                Saved(OLD, 0, 20, 0),
-                Begun(OLD, 0, None),
-                Archived(live(OLD, 0, 21..=25, 10)),
-                Archived(live(OLD, 0, 31..=40, 30)),
-                Saved(OLD, 50, 40, 27),
-                Archived(live(OLD, 0, 41..=45, 60)),
+                Save(OLD, 0, 20, 0),
+                BeginTimeline(OLD, 0, None),
+                Archive(live(OLD, 0, 21..=25, 10)),
+                Archive(live(OLD, 0, 31..=40, 30)),
+                Save(OLD, 50, 40, 27),
+                Archive(live(OLD, 0, 41..=45, 60)),
             ],
             &[
                 ("now", "45 of 7-0: 40 + 1, at 64"),
@@ -179,7 +190,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "the stream has ended, and snapshots go on",
-            and(&[Saved(OLD, 100, 50, 0), Saved(OLD, 200, 60, 55)]),
+            one_timeline_and(&[Save(OLD, 100, 50, 0), Save(OLD, 200, 60, 55)]),
             &[
                 ("now", "60 of 7-0: 60 + 0"),
                 ("r45", "45 of 7-0: 50 + 0"),
@@ -193,7 +204,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "an idle cluster: later snapshots of the same revision",
-            and(&[Saved(OLD, 100, 40, 0), Saved(OLD, 200, 40, 0)]),
+            one_timeline_and(&[Save(OLD, 100, 40, 0), Save(OLD, 200, 40, 0)]),
             &[
                 ("now", "40 of 7-0: 40 + 0, at 39"),
                 ("t150", "40 of 7-0: 40 + 0, at 39"),
@@ -203,10 +214,10 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "set back by etcd's restore, and archived",
-            and(&[
-                Saved(RESTORED, 60, 33, 0),
-                Begun(RESTORED, 1, after(7, 0, true)),
-                Archived(live(RESTORED, 1, 34..=37, 70)),
+            one_timeline_and(&[
+                Save(RESTORED, 60, 33, 0),
+                BeginTimeline(RESTORED, 1, after(7, 0, true)),
+                Archive(live(RESTORED, 1, 34..=37, 70)),
             ]),
             &[
                 ("now", "37 of 7-1: 33 + 1, at 73, lost 40"),
@@ -223,7 +234,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "set back by etcd's restore, and only saved",
-            and(&[Saved(RESTORED, 60, 35, 0)]),
+            one_timeline_and(&[Save(RESTORED, 60, 35, 0)]),
             &[
                 ("now", "a snapshot"),
                 ("r25", "25 of 7-0: 20 + 1, at 14"),
@@ -236,10 +247,10 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "set back by an older disk, and archived",
-            and(&[
-                Saved(OLDER_DISK, 60, 45, 0),
-                Begun(OLDER_DISK, 1, after(7, 0, true)),
-                Archived(live(OLDER_DISK, 1, 46..=49, 70)),
+            one_timeline_and(&[
+                Save(OLDER_DISK, 60, 45, 0),
+                BeginTimeline(OLDER_DISK, 1, after(7, 0, true)),
+                Archive(live(OLDER_DISK, 1, 46..=49, 70)),
             ]),
             &[
                 ("now", "49 of 7-1: 45 + 1, at 73"),
@@ -254,7 +265,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "set back by an older disk, and only saved",
-            and(&[Saved(OLDER_DISK, 60, 45, 0)]),
+            one_timeline_and(&[Save(OLDER_DISK, 60, 45, 0)]),
             &[
                 ("now", "a snapshot"),
                 ("r35", "35 of 7-0: 20 + 3, at 34"),
@@ -266,10 +277,10 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "restored as another cluster",
-            and(&[
-                Saved(OTHER, 60, 30, 0),
-                Begun(OTHER, 0, after(7, 0, true)),
-                Archived(live(OTHER, 0, 31..=35, 70)),
+            one_timeline_and(&[
+                Save(OTHER, 60, 30, 0),
+                BeginTimeline(OTHER, 0, after(7, 0, true)),
+                Archive(live(OTHER, 0, 31..=35, 70)),
             ]),
             &[
                 ("now", "35 of 8-0: 30 + 1, at 74, lost 40"),
@@ -285,10 +296,10 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "restored with a raised revision",
-            and(&[
-                Saved(RAISED, 60, 1_000_000_040, 0),
-                Begun(RAISED, 0, after(7, 0, true)),
-                Archived(live(RAISED, 0, 1_000_000_041..=1_000_000_045, 70)),
+            one_timeline_and(&[
+                Save(BUMPED, 60, 1_000_000_040, 0),
+                BeginTimeline(BUMPED, 0, after(7, 0, true)),
+                Archive(live(BUMPED, 0, 1_000_000_041..=1_000_000_045, 70)),
             ]),
             &[
                 ("now", "1000000045 of 8-0: 1000000040 + 1, at 74"),
@@ -300,12 +311,12 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "two live clusters under one name",
-            and(&[
-                Saved(OTHER, 45, 30, 0),
-                Begun(OTHER, 0, after(7, 0, true)),
-                Archived(live(OTHER, 0, 31..=35, 70)),
-                Archived(live(OLD, 0, 41..=60, 150)),
-                Saved(OLD, 180, 60, 0),
+            one_timeline_and(&[
+                Save(OTHER, 45, 30, 0),
+                BeginTimeline(OTHER, 0, after(7, 0, true)),
+                Archive(live(OTHER, 0, 31..=35, 70)),
+                Archive(live(OLD, 0, 41..=60, 150)),
+                Save(OLD, 180, 60, 0),
             ]),
             &[
                 ("now", "two clusters"),
@@ -320,7 +331,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "a cluster of which nothing is archived",
-            and(&[Saved(OTHER, 60, 35, 0)]),
+            one_timeline_and(&[Save(OTHER, 60, 35, 0)]),
             &[
                 ("now", "a snapshot"),
                 ("now@7", "40 of 7-0: 20 + 3, at 39"),
@@ -330,14 +341,19 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "a history beside a member that the others outvoted",
-            and(&[
-                Saved(OLDER_DISK, 60, 45, 0),
-                Begun(
+            one_timeline_and(&[
+                Save(OLDER_DISK, 60, 45, 0),
+                BeginTimeline(
                     OLDER_DISK,
                     1,
-                    Some(After { cluster: 7, number: 0, apart: false, agreed_until: Some(28) }),
+                    Some(Predecessor {
+                        cluster: 7,
+                        number: 0,
+                        apart: false,
+                        agreed_until: Some(28),
+                    }),
                 ),
-                Archived(live(OLDER_DISK, 1, 46..=49, 70)),
+                Archive(live(OLDER_DISK, 1, 46..=49, 70)),
             ]),
             &[
                 ("now", "49 of 7-1: 45 + 1, at 73"),
@@ -350,7 +366,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "a standby wrote on after the next history had begun",
-            and(&[Saved(OLD, 32, 32, 32), Begun(OLD, 1, after(7, 0, false))]),
+            one_timeline_and(&[Save(OLD, 32, 32, 32), BeginTimeline(OLD, 1, after(7, 0, false))]),
             &[
                 ("now", "40 of 7-0: 20 + 3, at 39"),
                 ("r28", "28 of 7-0: 20 + 2, at 17"),
@@ -362,29 +378,32 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "changes from before the next history do not extend it",
-            and(&[Saved(OLD, 60, 32, 32), Begun(OLD, 1, after(7, 0, false))]),
+            one_timeline_and(&[Save(OLD, 60, 32, 32), BeginTimeline(OLD, 1, after(7, 0, false))]),
             &[("now", "32 of 7-1: 32 + 0"), ("r35", "set back after 34")],
             60,
         ),
         case(
             "changes with other rows do not extend the next history",
-            and(&[Saved(OLDER_DISK, 32, 32, 32), Begun(OLDER_DISK, 1, after(7, 0, false))]),
+            one_timeline_and(&[
+                Save(OLDER_DISK, 32, 32, 32),
+                BeginTimeline(OLDER_DISK, 1, after(7, 0, false)),
+            ]),
             &[("now", "32 of 7-1: 32 + 0"), ("r35", "set back after 34")],
             60,
         ),
         case(
             "the next history begins at the last revision",
-            and(&[Saved(OLD, 100, 40, 40), Begun(OLD, 1, after(7, 0, false))]),
+            one_timeline_and(&[Save(OLD, 100, 40, 40), BeginTimeline(OLD, 1, after(7, 0, false))]),
             &[("t70", "40 of 7-0: 20 + 3, at 39")],
             30,
         ),
         case(
             "what is damaged",
-            and(&[
-                Saved(OLD, 42, 40, 0),
-                Spoiled("/manifests/", 40),
-                Archived(live(OLD, 0, 21..=30, 10).packed()),
-                Flipped("/packs/", 21),
+            one_timeline_and(&[
+                Save(OLD, 42, 40, 0),
+                Overwrite("/manifests/", 40),
+                Archive(live(OLD, 0, 21..=30, 10).packed()),
+                FlipBit("/packs/", 21),
             ]),
             &[
                 ("now", "40 of 7-0: 20 + 2, at 39"),
@@ -395,7 +414,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "the newest changes are damaged",
-            and(&[Spoiled("/live/", 31)]),
+            one_timeline_and(&[Overwrite("/live/", 31)]),
             &[
                 ("now", "none: 30.."),
                 ("r28", "28 of 7-0: 20 + 2, at 17"),
@@ -407,7 +426,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "changes in the middle are damaged",
-            and(&[Spoiled("/live/", 26)]),
+            one_timeline_and(&[Overwrite("/live/", 26)]),
             &[
                 ("now", "none: 25.."),
                 ("r25", "25 of 7-0: 20 + 1, at 14"),
@@ -420,7 +439,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "the record of a history is gone",
-            and(&[Deleted("/histories/", 0)]),
+            one_timeline_and(&[Delete("/histories/", 0)]),
             &[
                 ("now", "40 of 7-0: 20 + 3, at 39"),
                 ("r28", "28 of 7-0: 20 + 2, at 17"),
@@ -430,7 +449,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "the record of a history is damaged",
-            and(&[Spoiled("/histories/", 0)]),
+            one_timeline_and(&[Overwrite("/histories/", 0)]),
             &[
                 ("now", "40 of 7-0: 20 + 3, at 39"),
                 ("r28", "28 of 7-0: 20 + 2, at 17"),
@@ -440,7 +459,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "the first snapshot is gone",
-            and(&[Saved(OLD, 42, 40, 0), Deleted("/manifests/", 20)]),
+            one_timeline_and(&[Save(OLD, 42, 40, 0), Delete("/manifests/", 20)]),
             &[
                 ("now", "40 of 7-0: 40 + 0, at 39"),
                 ("r28", "28 of 7-0: 40 + 0"),
@@ -452,12 +471,12 @@ fn cases() -> Vec<Case> {
         case(
             "a clock was ahead",
             vec![
-                Saved(OLD, 0, 20, 0),
-                Begun(OLD, 0, None),
-                Archived(live(OLD, 0, 21..=25, 10).ahead(500)),
-                Archived(live(OLD, 0, 26..=30, 20).ahead(500)),
-                Archived(live(OLD, 0, 31..=40, 30)),
-                Archived(live(OLD, 0, 41..=45, 50)),
+                Save(OLD, 0, 20, 0),
+                BeginTimeline(OLD, 0, None),
+                Archive(live(OLD, 0, 21..=25, 10).ahead(500)),
+                Archive(live(OLD, 0, 26..=30, 20).ahead(500)),
+                Archive(live(OLD, 0, 31..=40, 30)),
+                Archive(live(OLD, 0, 41..=45, 50)),
             ],
             &[
                 ("now", "45 of 7-0: 20 + 4, at 54"),
@@ -471,11 +490,11 @@ fn cases() -> Vec<Case> {
         case(
             "changes that came late",
             vec![
-                Saved(OLD, 0, 20, 0),
-                Begun(OLD, 0, None),
-                Archived(live(OLD, 0, 21..=25, 10)),
-                Archived(live(OLD, 0, 26..=30, 20).late()),
-                Archived(live(OLD, 0, 31..=40, 30)),
+                Save(OLD, 0, 20, 0),
+                BeginTimeline(OLD, 0, None),
+                Archive(live(OLD, 0, 21..=25, 10)),
+                Archive(live(OLD, 0, 26..=30, 20).late()),
+                Archive(live(OLD, 0, 31..=40, 30)),
             ],
             &[
                 ("t12", "23 of 7-0: 20 + 1, at 12, next 13"),
@@ -487,7 +506,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "imported snapshots lead to nothing",
-            and(&[Imported(OLD, 50, 40), Imported(OLD, 55, 28)]),
+            one_timeline_and(&[Import(OLD, 50, 40), Import(OLD, 55, 28)]),
             &[
                 ("now", "40 of 7-0: 20 + 3, at 39"),
                 ("r28", "28 of 7-0: 20 + 2, at 17"),
@@ -497,7 +516,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "all changes are deleted",
-            and(&[Looked, Deleted("/deltas/", 0)]),
+            one_timeline_and(&[RecordLocalState, Delete("/deltas/", 0)]),
             &[
                 ("now", "gone: 21 to 40, left "),
                 ("r20", "a snapshot"),
@@ -510,7 +529,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "all changes are deleted but where they began",
-            and(&[Looked, Deleted("/live/", 0)]),
+            one_timeline_and(&[RecordLocalState, Delete("/live/", 0)]),
             &[
                 ("now", "gone: 21 to 40, left 20"),
                 ("r20", "20 of 7-0: 20 + 0"),
@@ -523,7 +542,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "the newest changes are deleted",
-            and(&[Looked, Deleted("/live/", 31)]),
+            one_timeline_and(&[RecordLocalState, Delete("/live/", 31)]),
             &[
                 ("now", "gone: 31 to 40, left 30"),
                 ("r28", "28 of 7-0: 20 + 2, at 17"),
@@ -535,7 +554,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "changes are deleted, and a later snapshot is there",
-            and(&[Looked, Deleted("/live/", 31), Saved(OLD, 100, 60, 50)]),
+            one_timeline_and(&[RecordLocalState, Delete("/live/", 31), Save(OLD, 100, 60, 50)]),
             &[
                 ("now", "60 of 7-0: 60 + 0"),
                 ("r28", "28 of 7-0: 20 + 2, at 17"),
@@ -549,31 +568,32 @@ fn cases() -> Vec<Case> {
 }
 
 #[tokio::test]
-async fn a_name_means_one_moment_or_none() {
-    let mut wrong = Vec::new();
+async fn each_name_resolves_to_the_expected_point_or_error() {
+    let mut failures = Vec::new();
     for case in cases() {
-        wrong.extend(check(&case).await);
+        failures.extend(check_case(&case).await);
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[tokio::test]
-async fn an_agent_that_packs_meanwhile_hides_nothing() {
+async fn lookup_succeeds_while_an_agent_merges_segments() {
     for (name, expected) in [
         ("now", "40 of 7-0: 20 + 2, at 39"),
         ("r28", "28 of 7-0: 20 + 1, at 17"),
         ("t12", "23 of 7-0: 20 + 1, at 12, next 13"),
     ] {
-        let world = World::after(&one_history()).await;
-        world.pack_meanwhile(live(OLD, 0, 21..=30, 10).packed()).await;
-        assert_eq!(told(world.find(name).await), expected, "{name}");
+        let fixture = TestRepository::build(&one_timeline()).await;
+        fixture.merge_on_next_read(live(OLD, 0, 21..=30, 10).packed()).await;
+        assert_eq!(summarize(fixture.find(name).await), expected, "{name}");
     }
 }
 
-/// Returns the missing revisions as `stream status` reports them, the missing changes as `stream
-/// history` does, and the seconds of each gap on the agent's page.
-async fn gaps_of(world: &World) -> [Vec<(i64, i64)>; 3] {
-    let World { repository, cluster, .. } = world;
+/// Returns the gaps as three views report them: missing revisions in `stream status`, missing
+/// changes in `stream history`, and the start and end second of each gap on the agent's status
+/// page.
+async fn reported_gaps(fixture: &TestRepository) -> [Vec<(i64, i64)>; 3] {
+    let TestRepository { repository, cluster, .. } = fixture;
     let numbers =
         |gaps: Vec<(Revision, Revision)>| gaps.iter().map(|gap| (gap.0.0, gap.1.0)).collect();
 
@@ -582,51 +602,70 @@ async fn gaps_of(world: &World) -> [Vec<(i64, i64)>; 3] {
     let identities = Identities::none();
     let finder = Finder::new(repository, cluster, &identities, world::now());
     let selector = Selector { keys: vec![b"k".to_vec()], prefix: true, ..Selector::default() };
-    let question = HistoryQuestion { selector, since: at(0), to: None };
+    let question = HistoryQuestion { selector, since: at_second(0), to: None };
     let history = archive::key_history(&finder, question).await.unwrap();
-    assert!(history.changes.is_sorted_by(|one, next| one.revision < next.revision), "duplicates");
+    assert!(
+        history.changes.is_sorted_by(|change, next| change.revision < next.revision),
+        "duplicates"
+    );
 
     let snapshots = repository.list(cluster).await.unwrap().ids;
     let periods = archive::archived_times(repository, cluster, &snapshots).await.unwrap().periods;
-    let second = |time: DateTime<Utc>| (time - at(0)).num_seconds();
+    let to_seconds = |time: DateTime<Utc>| (time - at_second(0)).num_seconds();
     let times = periods.iter().filter(|period| period.kind == PeriodKind::Gap);
-    let times = times.map(|gap| (second(gap.from), second(gap.to))).collect();
+    let times = times.map(|gap| (to_seconds(gap.from), to_seconds(gap.to))).collect();
 
     [numbers(revisions.missing), numbers(history.missing), times]
 }
 
 #[tokio::test]
 async fn only_missing_revisions_are_gaps() {
-    // The first history ends with revision 40, and is complete up to second 41.
-    let next = |number: u16, second, revision| {
-        vec![Saved(OLD, second, revision, 0), Begun(OLD, number, after(7, number - 1, false))]
+    // The first timeline ends with revision 40, and is complete up to second 41.
+    let next_timeline = |number: u16, second, revision| {
+        vec![
+            Save(OLD, second, revision, 0),
+            BeginTimeline(OLD, number, after(7, number - 1, false)),
+        ]
     };
-    let with = |steps: Vec<Step>, segment| [steps, vec![Archived(segment)]].concat();
-    let none = || [vec![], vec![], vec![]];
+    let with_segment = |steps: Vec<Step>, segment| [steps, vec![Archive(segment)]].concat();
+    let no_gaps = || [vec![], vec![], vec![]];
     let cases = [
-        ("one history", vec![], none()),
-        ("overlapping", with(next(1, 35, 35), live(OLD, 1, 36..=45, 35)), none()),
-        ("the same revision, later", with(next(1, 100, 40), live(OLD, 1, 41..=45, 200)), none()),
-        ("one within another", [next(1, 32, 32), next(2, 38, 38)].concat(), none()),
-        ("adjacent", next(1, 100, 41), [vec![], vec![(41, 41)], vec![(41, 100)]]),
+        ("one history", vec![], no_gaps()),
+        (
+            "overlapping",
+            with_segment(next_timeline(1, 35, 35), live(OLD, 1, 36..=45, 35)),
+            no_gaps(),
+        ),
+        (
+            "the same revision, later",
+            with_segment(next_timeline(1, 100, 40), live(OLD, 1, 41..=45, 200)),
+            no_gaps(),
+        ),
+        (
+            "one within another",
+            [next_timeline(1, 32, 32), next_timeline(2, 38, 38)].concat(),
+            no_gaps(),
+        ),
+        ("adjacent", next_timeline(1, 100, 41), [vec![], vec![(41, 41)], vec![(41, 100)]]),
         (
             "a gap",
-            with(next(1, 100, 50), live(OLD, 1, 51..=55, 200)),
+            with_segment(next_timeline(1, 100, 50), live(OLD, 1, 51..=55, 200)),
             [vec![(41, 49)], vec![(41, 50)], vec![(41, 100)]],
         ),
     ];
     for (name, steps, expected) in cases {
-        let world = World::after(&[one_history(), steps].concat()).await;
-        assert_eq!(gaps_of(&world).await, expected, "{name}");
+        let fixture = TestRepository::build(&[one_timeline(), steps].concat()).await;
+        assert_eq!(reported_gaps(&fixture).await, expected, "{name}");
     }
 }
 
 #[tokio::test]
 async fn revisions_are_not_compared_across_a_restore() {
-    let restore = vec![Saved(RAISED, 60, 1_000_000_040, 0), Begun(RAISED, 0, after(7, 0, true))];
-    let world = World::after(&[one_history(), restore].concat()).await;
+    let restore =
+        vec![Save(BUMPED, 60, 1_000_000_040, 0), BeginTimeline(BUMPED, 0, after(7, 0, true))];
+    let fixture = TestRepository::build(&[one_timeline(), restore].concat()).await;
 
-    let histories = archive::survey(&world.repository, &world.cluster).await.unwrap();
+    let histories = archive::survey(&fixture.repository, &fixture.cluster).await.unwrap();
 
     let restored = vec![Revision(1_000_000_040)];
     assert_eq!(Gaps::of_revisions(&histories), Gaps { missing: Vec::new(), restored });

@@ -1,6 +1,8 @@
-//! Goal: when everything is encrypted to others, each snapshot can be opened at every moment, and
-//! at the end by the new recipient alone, whatever the store does meanwhile. Method: a store that
-//! is gone from each of its operations on, one that loses an answer, and one that lies.
+//! Tests that every snapshot stays decryptable throughout a key rotation, and that the new key
+//! alone decrypts all of them afterwards.
+//!
+//! The storage backend fails from each operation onward, loses a response, or silently mishandles
+//! writes.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a test, its helpers too")]
 #![expect(clippy::disallowed_methods, reason = "the store's clock is the real one")]
@@ -31,22 +33,24 @@ use support::fault::{Fault, FaultStore, How};
 use support::liar::{Lie, LyingStore};
 use support::{drain, hold, id, noise, patience, save};
 
-/// Snapshots of the hours 1 to 3, of which the second is held.
+/// The hours at which the test snapshots are taken.
 const HOURS: std::ops::RangeInclusive<u32> = 1..=3;
-const HELD: u32 = 2;
+/// The hour of the snapshot that has a hold.
+const HELD_HOUR: u32 = 2;
 
-struct Bench {
+/// A repository with signed snapshots that are encrypted to the `old` key.
+struct Fixture {
     repository: Repository,
     old: AgePair,
     new: AgePair,
     signer: SigningKey,
 }
 
-fn data(hour: u32) -> Vec<u8> {
+fn snapshot_data(hour: u32) -> Vec<u8> {
     noise(90_000, hour)
 }
 
-impl Bench {
+impl Fixture {
     async fn new(store: Arc<dyn ObjectStore>) -> Self {
         let (old, new) = (generate(), generate());
         let keys = support::Keys {
@@ -56,26 +60,27 @@ impl Bench {
         let pair = sign::generate().unwrap();
         let signer = || SigningKey::parse(&pair.secret_file, "test").unwrap();
         let repository = support::init(store, &keys).await.with_signer(Some(signer()));
+
         for hour in HOURS {
             let options = SealOptions { level: 1, ..support::options(&keys) };
-            save(&repository, hour, &data(hour), options, Some(&signer())).await.unwrap();
+            save(&repository, hour, &snapshot_data(hour), options, Some(&signer())).await.unwrap();
         }
-        repository.hold(&ClusterName::default(), &hold(HELD)).await.unwrap();
+        repository.hold(&ClusterName::default(), &hold(HELD_HOUR)).await.unwrap();
         let signer = signer();
         Self { repository, old, new, signer }
     }
 
-    /// As another process would: nothing is remembered.
-    async fn reopened(&self, store: Arc<dyn ObjectStore>) -> Repository {
+    /// Opens the repository without any cached state, as another process would.
+    async fn reopen(&self, store: Arc<dyn ObjectStore>) -> Repository {
         Repository::open_on(store, &Location::memory(), patience()).await.unwrap()
     }
 
     async fn rotate(&self, seed: u64) -> Result<Rotated, Error> {
-        let both = format!("{}{}", self.old.identity_file, self.new.identity_file);
+        let both_keys = format!("{}{}", self.old.identity_file, self.new.identity_file);
         let request = RotateRequest {
             repository: &self.repository,
             clusters: &[ClusterName::default()],
-            identities: &Identities::parse(&both, "test").unwrap(),
+            identities: &Identities::parse(&both_keys, "test").unwrap(),
             recipients: &Recipients::parse(&[&self.new.recipient]).unwrap(),
             are_named: true,
             signing_key: Some(&self.signer),
@@ -87,40 +92,52 @@ impl Bench {
         request.run(&Utc::now, &Hidden).await
     }
 
-    /// Every hour has a snapshot that one of the two opens, and that is whole; the held one is
-    /// held. Returns how many snapshots there are, and how many only the old key opens.
-    async fn check(&self, repository: &Repository, context: &str) -> (usize, usize) {
+    /// Asserts that every hour has an intact snapshot that the old or new key decrypts, and that
+    /// the hold is in place.
+    ///
+    /// Returns the number of snapshots, and the number that only the old key decrypts.
+    async fn assert_readable(&self, repository: &Repository, context: &str) -> (usize, usize) {
         let cluster = ClusterName::default();
         let ids = repository.list(&cluster).await.unwrap().ids;
         let holds = repository.holds(&cluster, Utc::now()).await.unwrap();
+
         let mut by_hour: BTreeMap<i64, Vec<SnapshotId>> = BTreeMap::new();
-        let mut old = 0;
-        for one in &ids {
-            let manifest = repository.manifest(&cluster, one).await.unwrap().manifest;
-            let of = |pair: &AgePair| Identities::parse(&pair.identity_file, "test").unwrap();
-            let image = match repository.open_image(&manifest.image, &of(&self.new)).await {
+        let mut old_key_count = 0;
+        for snapshot in &ids {
+            let manifest = repository.manifest(&cluster, snapshot).await.unwrap().manifest;
+            let identities =
+                |pair: &AgePair| Identities::parse(&pair.identity_file, "test").unwrap();
+            let image = match repository.open_image(&manifest.image, &identities(&self.new)).await {
                 Ok(image) => image,
                 Err(_) => {
-                    old += 1;
-                    repository.open_image(&manifest.image, &of(&self.old)).await.unwrap()
+                    old_key_count += 1;
+                    repository.open_image(&manifest.image, &identities(&self.old)).await.unwrap()
                 }
             };
-            let hour = HOURS.into_iter().find(|hour| id(*hour).time() == one.time()).unwrap();
+            let hour = HOURS.into_iter().find(|hour| id(*hour).time() == snapshot.time()).unwrap();
             let (bytes, error) = drain(&image).await;
-            assert_eq!((bytes == data(hour), error), (true, None), "{context}: {one}");
-            by_hour.entry(hour.into()).or_default().push(*one);
+            assert_eq!(
+                (bytes == snapshot_data(hour), error),
+                (true, None),
+                "{context}: {snapshot}"
+            );
+            by_hour.entry(hour.into()).or_default().push(*snapshot);
         }
+
         assert_eq!(by_hour.len(), HOURS.count(), "{context}: {ids:?}");
-        let held = by_hour[&i64::from(HELD)].iter().all(|one| holds.contains_key(one));
-        assert!(held, "{context}: {holds:?}");
-        (ids.len(), old)
+        let is_held =
+            by_hour[&i64::from(HELD_HOUR)].iter().all(|snapshot| holds.contains_key(snapshot));
+        assert!(is_held, "{context}: {holds:?}");
+        (ids.len(), old_key_count)
     }
 
-    async fn finish(&self, context: &str) {
-        let done = self.rotate(999).await.unwrap();
-        assert!(done.failure.is_none(), "{context}: {done:?}");
-        let found = self.check(&self.repository, context).await;
-        assert_eq!(found, (HOURS.count(), 0), "{context}: {done:?}");
+    /// Completes the rotation, and asserts that only re-encrypted snapshots remain.
+    async fn finish_rotation(&self, context: &str) {
+        let result = self.rotate(999).await.unwrap();
+        assert!(result.failure.is_none(), "{context}: {result:?}");
+        let counts = self.assert_readable(&self.repository, context).await;
+        assert_eq!(counts, (HOURS.count(), 0), "{context}: {result:?}");
+
         let again = self.rotate(1000).await.unwrap().report;
         assert_eq!((again.snapshots.len(), again.current), (0, 3), "{context}");
     }
@@ -128,35 +145,40 @@ impl Bench {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended: exhaustive loop"]
-async fn a_store_that_goes_away_at_any_moment_costs_no_snapshot() {
+async fn backend_failure_at_any_operation_loses_no_snapshot() {
     for (how, step) in [(How::Broken, 2), (How::Lost, 5)] {
-        let (mut at, mut failed) = (0, 0);
+        let mut fail_at = 0;
+        let mut failure_count = 0;
         loop {
             let inner = Arc::new(InMemory::new());
             let store = FaultStore::new(inner.clone());
-            let bench = Bench::new(Arc::new(store.clone())).await;
-            // Gone for good, as to a process that is killed; or one answer is lost.
-            let to = if how == How::Broken { u64::MAX } else { at + 1 };
-            store.set(Some(Fault { from: at, to, how }));
-            let done = bench.rotate(at).await;
-            let over = store.operations() <= at;
+            let fixture = Fixture::new(Arc::new(store.clone())).await;
+
+            // Either fail permanently, which simulates a killed process, or lose one response.
+            let to = if how == How::Broken { u64::MAX } else { fail_at + 1 };
+            store.set(Some(Fault { from: fail_at, to, how }));
+            let result = fixture.rotate(fail_at).await;
+            let is_past_end = store.operations() <= fail_at;
             store.set(None);
-            let context = format!("{how:?} from {at} on");
-            failed += usize::from(done.is_err() || done.is_ok_and(|done| done.failure.is_some()));
-            bench.check(&bench.reopened(inner).await, &context).await;
-            bench.finish(&context).await;
-            if over {
+
+            let context = format!("{how:?} from {fail_at} on");
+            failure_count +=
+                usize::from(result.is_err() || result.is_ok_and(|result| result.failure.is_some()));
+            fixture.assert_readable(&fixture.reopen(inner).await, &context).await;
+            fixture.finish_rotation(&context).await;
+            if is_past_end {
                 break;
             }
-            at += step;
+            fail_at += step;
         }
-        assert!(at > 60, "{how:?} ended at {at}");
-        assert!(failed > 25 || how == How::Lost, "{how:?} failed {failed} times");
+
+        assert!(fail_at > 60, "{how:?} ended at {fail_at}");
+        assert!(failure_count > 25 || how == How::Lost, "{how:?} failed {failure_count} times");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_changes_what_is_written_costs_no_snapshot() {
+async fn corrupted_writes_lose_no_snapshot() {
     let kinds = [
         ("/images/", ".part"),
         ("/images/", ".age"),
@@ -168,122 +190,137 @@ async fn a_store_that_changes_what_is_written_costs_no_snapshot() {
         ("/deleted/", ".json"),
     ];
     for lie in Lie::OF_WRITES {
-        for (part, end) in kinds {
-            let context = format!("{lie:?} {part}*{end}");
+        for (substring, suffix) in kinds {
+            let context = format!("{lie:?} {substring}*{suffix}");
             let store = LyingStore::default();
-            let bench = Bench::new(Arc::new(store.clone())).await;
-            store.lie(lie, part, end);
-            let done = bench.rotate(1).await;
+            let fixture = Fixture::new(Arc::new(store.clone())).await;
+            store.lie(lie, substring, suffix);
+
+            let result = fixture.rotate(1).await;
             assert!(store.repent() > 0, "{context}: nothing was written");
-            let quiet = done.is_ok_and(|done| {
-                let rotated = |row: &RotatedSnapshot| row.outcome == RotateOutcome::Rotated;
-                done.failure.is_none() && done.report.snapshots.iter().all(rotated)
+
+            let reports_success = result.is_ok_and(|result| {
+                let is_rotated = |row: &RotatedSnapshot| row.outcome == RotateOutcome::Rotated;
+                result.failure.is_none() && result.report.snapshots.iter().all(is_rotated)
             });
-            assert!(!quiet, "{context}: nobody heard of it");
-            bench.check(&bench.repository, &context).await;
-            bench.finish(&context).await;
+            assert!(!reports_success, "{context}: nobody heard of it");
+            fixture.assert_readable(&fixture.repository, &context).await;
+            fixture.finish_rotation(&context).await;
         }
     }
 }
 
-/// The store kept the old ones; so it is also with copies of what was encrypted anew elsewhere.
+/// The storage backend fails to delete the old snapshots. A replica is in the same state after it
+/// receives copies of re-encrypted snapshots.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_prune_takes_the_old_ones_and_counts_each_snapshot_once() {
+async fn prune_deletes_replaced_snapshots_and_counts_each_once() {
     let store = LyingStore::default();
-    let bench = Bench::new(Arc::new(store.clone())).await;
+    let fixture = Fixture::new(Arc::new(store.clone())).await;
     store.lie(Lie::Keep, "/manifests/", ".json");
-    let done = bench.rotate(1).await.unwrap();
-    assert!(store.repent() > 0 && done.failure.is_none(), "{done:?}");
-    let kept = |row: &RotatedSnapshot| row.outcome == RotateOutcome::Withheld;
-    assert!(done.report.snapshots.iter().all(kept), "{done:?}");
-    assert_eq!(bench.check(&bench.repository, "both are there").await, (6, 3));
+    let result = fixture.rotate(1).await.unwrap();
+    assert!(store.repent() > 0 && result.failure.is_none(), "{result:?}");
+    let is_withheld = |row: &RotatedSnapshot| row.outcome == RotateOutcome::Withheld;
+    assert!(result.report.snapshots.iter().all(is_withheld), "{result:?}");
+    assert_eq!(fixture.assert_readable(&fixture.repository, "both are there").await, (6, 3));
 
     let policy = Retention { keep_last: Some(3), ..Retention::default() };
-    let (cluster, memory) = (ClusterName::default(), Memory::of(&Settings::default()));
-    let (grace, mode) = (Span::days(1), Mode::Execute { by: None });
+    let cluster = ClusterName::default();
+    let memory = Memory::of(&Settings::default());
+    let grace = Span::days(1);
+    let mode = Mode::Execute { by: None };
     let now = Utc::now();
     let rules = Rules { retention: &policy, grace, changes: Span::days(7) };
-    let pruned = prune::run(&bench.repository, &cluster, rules, &memory, now, mode);
+    let pruned = prune::run(&fixture.repository, &cluster, rules, &memory, now, mode);
     let pruned = pruned.await.unwrap();
-    let gone: Vec<_> =
+    let deleted: Vec<_> =
         pruned.snapshots.iter().filter(|row| row.action == PruneAction::Delete).collect();
-    assert_eq!(gone.len(), 2, "{pruned:?}");
-    assert!(gone.iter().all(|row| row.reasons[0].rule == PruneRule::Replaced), "{pruned:?}");
-    assert_eq!(bench.check(&bench.repository, "the held one stays").await, (4, 1));
-    bench.finish("the rest").await;
+    assert_eq!(deleted.len(), 2, "{pruned:?}");
+    assert!(deleted.iter().all(|row| row.reasons[0].rule == PruneRule::Replaced), "{pruned:?}");
+    assert_eq!(fixture.assert_readable(&fixture.repository, "the held one stays").await, (4, 1));
+    fixture.finish_rotation("the rest").await;
 }
 
-/// Whoever can write to the store says that something of his own has taken a snapshot's place.
+/// An attacker with write access stores a snapshot that claims to replace an existing one.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_somebody_else_puts_in_the_place_of_a_snapshot_is_not_taken_for_it() {
-    let bench = Bench::new(Arc::new(InMemory::new())).await;
+async fn forged_replacement_is_not_accepted() {
+    let fixture = Fixture::new(Arc::new(InMemory::new())).await;
     let cluster = ClusterName::default();
     let new = support::Keys {
-        recipients: Recipients::parse(&[&bench.new.recipient]).unwrap(),
+        recipients: Recipients::parse(&[&fixture.new.recipient]).unwrap(),
         identities: Identities::none(),
     };
-    // Of the same time, for the new recipient, and of other content.
-    let at = SnapshotId::new(id(1).time(), id(1).revision(), 77);
-    let options = support::options(&new);
-    let upload = bench.repository.begin_image(&cluster, options, at.time(), 77, ());
-    let mut upload = upload.await.unwrap();
-    upload.write(data(9).into()).await.unwrap();
-    let (staged, ()) = upload.finish().await.unwrap();
-    let stored = bench.repository.publish_image(staged, &at).await.unwrap();
-    let proven = bench.repository.read_back(&stored).await.unwrap();
-    let true_one = bench.repository.manifest(&cluster, &id(1)).await.unwrap().manifest;
-    let image = proven.describe(true_one.image.plain_sha256);
-    let forged =
-        etcdr_schemas::manifest::Manifest { id: at, image, replaces: Some(id(1)), ..true_one };
-    bench.repository.commit_as_it_is(forged, None).await.unwrap();
 
-    let done = bench.rotate(1).await.unwrap();
-    assert!(done.failure.is_none(), "{done:?}");
-    let row = done.report.snapshots.iter().find(|row| row.id == id(1)).unwrap();
+    // The forged snapshot has the same time and the new recipient, but different contents.
+    let forged_id = SnapshotId::new(id(1).time(), id(1).revision(), 77);
+    let options = support::options(&new);
+    let upload = fixture.repository.begin_image(&cluster, options, forged_id.time(), 77, ());
+    let mut upload = upload.await.unwrap();
+    upload.write(snapshot_data(9).into()).await.unwrap();
+    let (staged, ()) = upload.finish().await.unwrap();
+    let stored = fixture.repository.publish_image(staged, &forged_id).await.unwrap();
+    let uploaded = fixture.repository.read_back(&stored).await.unwrap();
+    let original = fixture.repository.manifest(&cluster, &id(1)).await.unwrap().manifest;
+    let image = uploaded.describe(original.image.plain_sha256);
+    let forged = etcdr_schemas::manifest::Manifest {
+        id: forged_id,
+        image,
+        replaces: Some(id(1)),
+        ..original
+    };
+    fixture.repository.commit_as_it_is(forged, None).await.unwrap();
+
+    let result = fixture.rotate(1).await.unwrap();
+    assert!(result.failure.is_none(), "{result:?}");
+    let row = result.report.snapshots.iter().find(|row| row.id == id(1)).unwrap();
     assert_eq!(row.outcome, RotateOutcome::Rotated);
-    let taken = row.replaced_by.unwrap();
-    assert_ne!(taken, at);
-    let manifest = bench.repository.manifest(&cluster, &taken).await.unwrap().manifest;
-    let identity = Identities::parse(&bench.new.identity_file, "test").unwrap();
-    let image = bench.repository.open_image(&manifest.image, &identity).await.unwrap();
-    assert!(drain(&image).await.0 == data(1));
+    let replacement = row.replaced_by.unwrap();
+    assert_ne!(replacement, forged_id);
+
+    let manifest = fixture.repository.manifest(&cluster, &replacement).await.unwrap().manifest;
+    let identity = Identities::parse(&fixture.new.identity_file, "test").unwrap();
+    let image = fixture.repository.open_image(&manifest.image, &identity).await.unwrap();
+    assert!(drain(&image).await.0 == snapshot_data(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_begun_without_the_keys_that_it_needs() {
-    let bench = Bench::new(Arc::new(InMemory::new())).await;
-    let recipients = Recipients::parse(&[&bench.new.recipient]).unwrap();
+async fn rotation_does_not_start_without_the_required_keys() {
+    let fixture = Fixture::new(Arc::new(InMemory::new())).await;
+    let recipients = Recipients::parse(&[&fixture.new.recipient]).unwrap();
     let memory = Memory::of(&Settings::default());
-    let old = Identities::parse(&bench.old.identity_file, "test").unwrap();
+    let old = Identities::parse(&fixture.old.identity_file, "test").unwrap();
     let none = Identities::none();
     let clusters = [ClusterName::default()];
     let request = RotateRequest {
-        repository: &bench.repository,
+        repository: &fixture.repository,
         clusters: &clusters,
         identities: &old,
         recipients: &recipients,
         are_named: false,
-        signing_key: Some(&bench.signer),
+        signing_key: Some(&fixture.signer),
         untried: false,
         memory: &memory,
         seed: 1,
         tool_version: "test",
     };
-    let before = bench.repository.list(&clusters[0]).await.unwrap().ids;
+
+    let before = fixture.repository.list(&clusters[0]).await.unwrap().ids;
     let error = request.run(&Utc::now, &Hidden).await.unwrap_err();
     assert!(matches!(error, Error::UntriedRecipients { .. }), "{error}");
     let unsigned = RotateRequest { signing_key: None, ..request };
     let error = unsigned.run(&Utc::now, &Hidden).await.unwrap_err();
     assert!(matches!(error, Error::NoSigningKey), "{error}");
-    let nobody = RotateRequest { identities: &none, signing_key: Some(&bench.signer), ..unsigned };
-    let error = nobody.run(&Utc::now, &Hidden).await.unwrap_err();
+    let without_identity =
+        RotateRequest { identities: &none, signing_key: Some(&fixture.signer), ..unsigned };
+    let error = without_identity.run(&Utc::now, &Hidden).await.unwrap_err();
     assert!(matches!(error, Error::NoIdentity), "{error}");
-    assert_eq!(bench.repository.list(&clusters[0]).await.unwrap().ids, before);
-    let planned = nobody.plan().await.unwrap();
+    assert_eq!(fixture.repository.list(&clusters[0]).await.unwrap().ids, before);
+
+    let planned = without_identity.plan().await.unwrap();
     assert_eq!((planned.snapshots.len(), planned.current), (3, 0));
-    // The new key is with somebody else.
-    let untried = RotateRequest { identities: &old, untried: true, ..nobody };
-    let done = untried.run(&Utc::now, &Hidden).await.unwrap();
-    assert!(done.failure.is_none(), "{done:?}");
-    assert_eq!(bench.check(&bench.repository, "untried").await, (3, 0));
+
+    // With `untried`, the rotation does not need the new decryption key.
+    let untried = RotateRequest { identities: &old, untried: true, ..without_identity };
+    let result = untried.run(&Utc::now, &Hidden).await.unwrap();
+    assert!(result.failure.is_none(), "{result:?}");
+    assert_eq!(fixture.assert_readable(&fixture.repository, "untried").await, (3, 0));
 }

@@ -1,4 +1,5 @@
-//! A verification reads an image once, and still finds what only one level can find.
+//! Tests that verification reads intact snapshot data once, and attributes each defect to the right
+//! level.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a test, its helpers too")]
 
@@ -16,11 +17,11 @@ use support::{Keys, options, save};
 
 const SNAPSHOT: &[u8] = include_bytes!("../../restore-engine/tests/data/busy-3.5.30.db");
 
-/// Counts the passes over an image.
+/// A progress reporter that counts the passes over the snapshot data.
 #[derive(Default)]
-struct Passes(AtomicU32);
+struct PassCounter(AtomicU32);
 
-impl Progress for Passes {
+impl Progress for PassCounter {
     fn begin(&self, _: &'static str, _: Option<u64>) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -31,27 +32,31 @@ impl Progress for Passes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sound_image_is_read_once_and_a_defect_fails_its_own_level() {
+async fn intact_data_is_read_once_and_each_defect_fails_its_own_level() {
     let database = &SNAPSHOT[..SNAPSHOT.len() / 512 * 512];
     let with_digest = |bytes: &[u8]| [bytes, Sha256Digest::of(bytes).as_bytes()].concat();
     let mut renumbered = database.to_vec();
     renumbered.chunks_mut(4096).skip(2).for_each(|page| page[7] = 1);
-    // All have the digests that their manifests name.
-    let rows = [
+
+    // In every case, the stored data matches the checksums in its manifest.
+    let cases = [
         (with_digest(database), Level::Structure, 1),
         ([database, &[0; 32]].concat(), Level::Object, 2),
         (with_digest(&renumbered), Level::Content, 2),
     ];
-    for (bytes, last_passed, expected) in rows {
+    for (bytes, last_passed, expected_passes) in cases {
         let keys = Keys::new();
         let repository = support::init(Arc::new(InMemory::new()), &keys).await;
         let manifest = save(&repository, 0, &bytes, options(&keys), None).await.unwrap();
-        let passes = Arc::new(Passes::default());
-        let (level, progress) = (Level::Structure, Arc::clone(&passes) as Arc<dyn Progress>);
-        let (report, end) =
-            verify::image(&repository, &manifest, level, &keys.identities, &progress).await;
-        end.unwrap();
+
+        let passes = Arc::new(PassCounter::default());
+        let progress = Arc::clone(&passes) as Arc<dyn Progress>;
+        let (report, result) =
+            verify::image(&repository, &manifest, Level::Structure, &keys.identities, &progress)
+                .await;
+        result.unwrap();
+
         assert_eq!(report.passed.last(), Some(&last_passed), "{report:?}");
-        assert_eq!(passes.0.load(Ordering::Relaxed), expected, "{report:?}");
+        assert_eq!(passes.0.load(Ordering::Relaxed), expected_passes, "{report:?}");
     }
 }

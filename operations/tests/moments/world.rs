@@ -1,4 +1,4 @@
-//! A repository that is crafted object by object, in memory, and a store that counts requests.
+//! Builds an in-memory repository object by object, on a storage backend that records requests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,117 +37,128 @@ use tempfile::TempDir;
 
 use super::support::{Keys, info, keys_in, manifest, patience, time};
 
-/// Counts requests, and says when objects were stored.
+/// An in-memory storage backend that records read requests and reports preset modification times.
 #[derive(Debug, Default)]
-pub(crate) struct Requests {
+pub(crate) struct RecordingStore {
     inner: InMemory,
-    asked: Mutex<Vec<String>>,
-    stored: Mutex<BTreeMap<Path, DateTime<Utc>>>,
-    /// What an agent does when a short segment is read next: it writes objects, or deletes them.
-    meanwhile: Mutex<Vec<(Path, Option<Bytes>)>>,
+    requests: Mutex<Vec<String>>,
+    /// The modification times that listings report instead of the real ones.
+    stored_at: Mutex<BTreeMap<Path, DateTime<Utc>>>,
+    /// The writes and deletions (`None`) to apply when a short segment is next read, to simulate a
+    /// concurrent agent.
+    pending_writes: Mutex<Vec<(Path, Option<Bytes>)>>,
 }
 
-impl Requests {
-    fn note(&self, what: &str, key: &dyn fmt::Display) {
-        self.asked.lock().unwrap().push(format!("{what} {key}"));
+impl RecordingStore {
+    fn record_request(&self, operation: &str, key: &dyn fmt::Display) {
+        self.requests.lock().unwrap().push(format!("{operation} {key}"));
     }
 
-    /// Those since the last look.
-    pub(crate) fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.asked.lock().unwrap())
+    /// Returns and clears the requests recorded since the last call.
+    pub(crate) fn take_requests(&self) -> Vec<String> {
+        std::mem::take(&mut self.requests.lock().unwrap())
     }
 }
 
-impl fmt::Display for Requests {
+impl fmt::Display for RecordingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a store that counts")
     }
 }
 
-type Stored<T> = object_store::Result<T>;
+type StoreResult<T> = object_store::Result<T>;
 
 #[async_trait::async_trait]
-impl ObjectStore for Requests {
-    async fn put_opts(&self, at: &Path, body: PutPayload, how: PutOptions) -> Stored<PutResult> {
-        self.inner.put_opts(at, body, how).await
+impl ObjectStore for RecordingStore {
+    async fn put_opts(
+        &self,
+        location: &Path,
+        body: PutPayload,
+        options: PutOptions,
+    ) -> StoreResult<PutResult> {
+        self.inner.put_opts(location, body, options).await
     }
 
     async fn put_multipart_opts(
         &self,
-        at: &Path,
-        how: PutMultipartOptions,
-    ) -> Stored<Box<dyn MultipartUpload>> {
-        self.inner.put_multipart_opts(at, how).await
+        location: &Path,
+        options: PutMultipartOptions,
+    ) -> StoreResult<Box<dyn MultipartUpload>> {
+        self.inner.put_multipart_opts(location, options).await
     }
 
-    async fn get_opts(&self, at: &Path, how: GetOptions) -> Stored<GetResult> {
-        self.note("get", at);
-        if at.as_ref().contains("/live/") {
-            let meanwhile = std::mem::take(&mut *self.meanwhile.lock().unwrap());
-            for (key, bytes) in meanwhile {
+    async fn get_opts(&self, location: &Path, options: GetOptions) -> StoreResult<GetResult> {
+        self.record_request("get", location);
+        if location.as_ref().contains("/live/") {
+            let pending_writes = std::mem::take(&mut *self.pending_writes.lock().unwrap());
+            for (key, bytes) in pending_writes {
                 match bytes {
                     Some(bytes) => drop(self.inner.put(&key, bytes.into()).await?),
                     None => self.inner.delete(&key).await?,
                 }
             }
         }
-        self.inner.get_opts(at, how).await
+        self.inner.get_opts(location, options).await
     }
 
     fn delete_stream(
         &self,
-        all: BoxStream<'static, Stored<Path>>,
-    ) -> BoxStream<'static, Stored<Path>> {
-        self.inner.delete_stream(all)
+        locations: BoxStream<'static, StoreResult<Path>>,
+    ) -> BoxStream<'static, StoreResult<Path>> {
+        self.inner.delete_stream(locations)
     }
 
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Stored<ObjectMeta>> {
-        self.note("list", &prefix.cloned().unwrap_or_default());
-        let stored = self.stored.lock().unwrap().clone();
-        let dated = move |one: Stored<ObjectMeta>| {
-            one.map(|one| {
-                let last_modified = stored.get(&one.location).copied().unwrap_or(one.last_modified);
-                ObjectMeta { last_modified, ..one }
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, StoreResult<ObjectMeta>> {
+        self.record_request("list", &prefix.cloned().unwrap_or_default());
+        let stored_at = self.stored_at.lock().unwrap().clone();
+        let set_modified_time = move |object: StoreResult<ObjectMeta>| {
+            object.map(|object| {
+                let last_modified =
+                    stored_at.get(&object.location).copied().unwrap_or(object.last_modified);
+                ObjectMeta { last_modified, ..object }
             })
         };
-        self.inner.list(prefix).map(dated).boxed()
+        self.inner.list(prefix).map(set_modified_time).boxed()
     }
 
-    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Stored<ListResult> {
-        self.note("folders", &prefix.cloned().unwrap_or_default());
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> StoreResult<ListResult> {
+        self.record_request("folders", &prefix.cloned().unwrap_or_default());
         self.inner.list_with_delimiter(prefix).await
     }
 
-    async fn copy_opts(&self, from: &Path, to: &Path, how: CopyOptions) -> Stored<()> {
-        self.inner.copy_opts(from, to, how).await
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> StoreResult<()> {
+        self.inner.copy_opts(from, to, options).await
     }
 }
 
-/// A cluster. Its rows have the value of the last state that had begun by their revision, and
-/// `index` is that of raft's log at revision 0.
+/// A simulated etcd cluster.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Line {
-    pub(crate) cluster: u64,
-    pub(crate) states: &'static [(i64, &'static str)],
-    pub(crate) index: i64,
+pub(crate) struct TestCluster {
+    /// The etcd cluster ID.
+    pub(crate) id: u64,
+    /// Pairs of a revision and the value that is written from that revision on.
+    pub(crate) values: &'static [(i64, &'static str)],
+    /// The Raft index at revision 0.
+    pub(crate) raft_offset: i64,
 }
 
-impl Line {
+impl TestCluster {
     const fn history(self, number: u16) -> HistoryId {
-        HistoryId { cluster_id: ClusterId(self.cluster), number }
+        HistoryId { cluster_id: ClusterId(self.id), number }
     }
 
-    /// The row of a revision: three keys take turns.
+    /// Returns the MVCC record for a revision. The writes cycle through three keys.
     fn row(self, revision: i64) -> (RowKey, Vec<u8>) {
-        let value = self.states.iter().rfind(|(since, _)| *since <= revision).unwrap().1;
+        let value = self.values.iter().rfind(|(since, _)| *since <= revision).unwrap().1;
         let key = format!("k{}", revision % 3);
         let revision_field = |number: u8| [vec![number << 3], varint(revision)].concat();
-        let text = |number: u8, text: &str| {
+        let string_field = |number: u8, text: &str| {
             let size = u8::try_from(text.len()).unwrap();
             [&[number << 3 | 2, size], text.as_bytes()].concat()
         };
-        let fields = [text(1, &key), revision_field(2), revision_field(3), vec![0x20, 1]].concat();
-        (RowKey::put(Revision(revision), 0), [fields, text(5, value)].concat())
+        let fields =
+            [string_field(1, &key), revision_field(2), revision_field(3), vec![0x20, 1]].concat();
+        (RowKey::put(Revision(revision), 0), [fields, string_field(5, value)].concat())
     }
 }
 
@@ -161,28 +172,32 @@ fn varint(mut number: i64) -> Vec<u8> {
     bytes
 }
 
-/// Changes that an agent archives.
+/// The description of a segment to write to the change archive.
 #[derive(Debug, Clone)]
 pub(crate) struct Segment {
     kind: SegmentKind,
-    line: Line,
+    etcd: TestCluster,
+    /// The timeline number.
     number: u16,
     revisions: RangeInclusive<i64>,
-    /// When the first revision came; the others come second by second.
+    /// The second at which the first revision arrived. Each further revision arrives one second
+    /// later.
     second: i64,
-    /// By how much the writer's clock is ahead.
+    /// The number of seconds by which the writer's clock is ahead.
     ahead: i64,
+    /// Whether the changes are marked as received late.
     late: bool,
 }
 
+/// Returns a short segment of timeline `number` whose first revision arrived at `second`.
 pub(crate) const fn live(
-    line: Line,
+    etcd: TestCluster,
     number: u16,
     revisions: RangeInclusive<i64>,
     second: i64,
 ) -> Segment {
     let kind = SegmentKind::Live;
-    Segment { kind, line, number, revisions, second, ahead: 0, late: false }
+    Segment { kind, etcd, number, revisions, second, ahead: 0, late: false }
 }
 
 impl Segment {
@@ -199,62 +214,67 @@ impl Segment {
     }
 }
 
-/// The history before another one, and whether etcd had other rows.
+/// The timeline that precedes a new timeline. The fields mirror [`HistoryAfter`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct After {
+pub(crate) struct Predecessor {
     pub(crate) cluster: u64,
     pub(crate) number: u16,
     pub(crate) apart: bool,
     pub(crate) agreed_until: Option<i64>,
 }
 
-pub(crate) const fn after(cluster: u64, number: u16, apart: bool) -> Option<After> {
-    Some(After { cluster, number, apart, agreed_until: None })
+/// Returns the predecessor for a new timeline. `apart` is set if the cluster's data has diverged
+/// from it.
+pub(crate) const fn after(cluster: u64, number: u16, apart: bool) -> Option<Predecessor> {
+    Some(Predecessor { cluster, number, apart, agreed_until: None })
 }
 
-/// What happens to a repository.
+/// One step in building a test repository.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
-    /// A member gives a snapshot, at a second, of a revision, compacted up to another one.
-    Saved(Line, i64, i64, i64),
-    /// Somebody imports one.
-    Imported(Line, i64, i64),
-    /// A history begins with the last snapshot.
-    Begun(Line, u16, Option<After>),
-    /// Changes are archived.
-    Archived(Segment),
-    /// An object is overwritten that has this in its key, and this number.
-    Spoiled(&'static str, i64),
-    /// One bit at its end is another one.
-    Flipped(&'static str, i64),
-    /// Objects are deleted; 0: whatever their number is.
-    Deleted(&'static str, i64),
-    /// This machine looks at what is there.
-    Looked,
+    /// Saves a snapshot from a member, given the second, the revision and the compact revision.
+    Save(TestCluster, i64, i64, i64),
+    /// Imports a snapshot, given the second and the revision.
+    Import(TestCluster, i64, i64),
+    /// Starts the timeline with this number, based on the last snapshot.
+    BeginTimeline(TestCluster, u16, Option<Predecessor>),
+    /// Writes a segment to the change archive.
+    Archive(Segment),
+    /// Overwrites with garbage the objects whose key contains this substring and revision.
+    Overwrite(&'static str, i64),
+    /// Flips a bit in the last byte of the objects whose key contains this substring and revision.
+    FlipBit(&'static str, i64),
+    /// Deletes the objects whose key contains this substring and revision. Revision 0 matches any
+    /// key.
+    Delete(&'static str, i64),
+    /// Records the current change archive in the local state.
+    RecordLocalState,
 }
 
-/// A repository, and what this machine remembers of it.
-pub(crate) struct World {
-    pub(crate) store: Arc<Requests>,
+/// A test repository and the local state that belongs to it.
+pub(crate) struct TestRepository {
+    pub(crate) store: Arc<RecordingStore>,
     pub(crate) repository: Repository,
     pub(crate) cluster: ClusterName,
-    state: TempDir,
-    last: Option<SnapshotId>,
+    state_dir: TempDir,
+    last_snapshot: Option<SnapshotId>,
     nonce: u32,
 }
 
-pub(crate) fn at(second: i64) -> DateTime<Utc> {
+/// Returns the time `second` seconds after the start of the test timeline.
+pub(crate) fn at_second(second: i64) -> DateTime<Utc> {
     time(0) + TimeDelta::seconds(second)
 }
 
-/// When somebody looks.
+/// Returns the time at which lookups take place.
 pub(crate) fn now() -> DateTime<Utc> {
-    at(3600)
+    at_second(3600)
 }
 
-impl World {
-    pub(crate) async fn after(steps: &[Step]) -> Self {
-        let store = Arc::new(Requests::default());
+impl TestRepository {
+    /// Creates a repository and applies `steps` to it.
+    pub(crate) async fn build(steps: &[Step]) -> Self {
+        let store = Arc::new(RecordingStore::default());
         let info =
             RepositoryInfo { recipients: Vec::new(), unencrypted: true, ..info(&Keys::new()) };
         let location = Location::memory();
@@ -263,130 +283,146 @@ impl World {
             repository: repository.await.unwrap(),
             store,
             cluster: ClusterName::default(),
-            state: tempfile::tempdir().unwrap(),
-            last: None,
+            state_dir: tempfile::tempdir().unwrap(),
+            last_snapshot: None,
             nonce: 0,
         };
-        for step in steps {
-            world.step(step).await;
+
+        for apply_step in steps {
+            world.apply_step(apply_step).await;
         }
-        world.store.take();
+        world.store.take_requests();
         world
     }
 
-    async fn step(&mut self, step: &Step) {
-        match step {
-            Step::Saved(line, second, revision, compacted) => {
-                self.save(*line, *second, *revision, *compacted, Some(MemberId(1))).await;
+    async fn apply_step(&mut self, apply_step: &Step) {
+        match apply_step {
+            Step::Save(etcd, second, revision, compacted) => {
+                self.save(*etcd, *second, *revision, *compacted, Some(MemberId(1))).await;
             }
-            Step::Imported(line, second, revision) => {
-                self.save(*line, *second, *revision, 0, None).await;
+            Step::Import(etcd, second, revision) => {
+                self.save(*etcd, *second, *revision, 0, None).await;
             }
-            Step::Begun(line, number, after) => self.begin(*line, *number, *after).await,
-            Step::Archived(segment) => self.archive(segment).await,
-            Step::Looked => {
+            Step::BeginTimeline(etcd, number, after) => {
+                self.begin_timeline(*etcd, *number, *after).await;
+            }
+            Step::Archive(segment) => self.archive(segment).await,
+            Step::RecordLocalState => {
                 let memory = self.memory();
                 memory.missing_changes(&self.repository, &self.cluster, now()).await.unwrap();
             }
-            Step::Spoiled(part, number) => {
-                for key in self.named(part, *number).await {
+            Step::Overwrite(substring, revision) => {
+                for key in self.keys_matching(substring, *revision).await {
                     let bytes = Bytes::from_static(b"etcdr-segment 1\nno head\n-\n\n");
                     self.store.put(&key, bytes.into()).await.unwrap();
                 }
             }
-            Step::Flipped(part, number) => {
-                for key in self.named(part, *number).await {
+            Step::FlipBit(substring, revision) => {
+                for key in self.keys_matching(substring, *revision).await {
                     let bytes = self.store.get(&key).await.unwrap().bytes().await.unwrap();
                     let mut bytes = bytes.to_vec();
                     *bytes.last_mut().unwrap() ^= 1;
                     self.store.put(&key, bytes.into()).await.unwrap();
                 }
             }
-            Step::Deleted(part, number) => {
-                for key in self.named(part, *number).await {
+            Step::Delete(substring, revision) => {
+                for key in self.keys_matching(substring, *revision).await {
                     self.store.delete(&key).await.unwrap();
                 }
             }
         }
     }
 
-    async fn named(&self, part: &str, number: i64) -> Vec<Path> {
-        let all = keys_in(self.store.as_ref()).await;
-        let number = if number == 0 { String::new() } else { format!("{number:020}") };
-        let wanted = all.iter().filter(|key| key.contains(part) && key.contains(&number));
-        wanted.map(|key| Path::from(key.as_str())).collect()
+    /// Returns the object keys that contain `substring` and, unless it is 0, `revision`.
+    async fn keys_matching(&self, substring: &str, revision: i64) -> Vec<Path> {
+        let keys = keys_in(self.store.as_ref()).await;
+        let revision = if revision == 0 { String::new() } else { format!("{revision:020}") };
+        let matching = keys.iter().filter(|key| key.contains(substring) && key.contains(&revision));
+        matching.map(|key| Path::from(key.as_str())).collect()
     }
 
     async fn save(
         &mut self,
-        line: Line,
+        etcd: TestCluster,
         second: i64,
         revision: i64,
         compacted: i64,
         member_id: Option<MemberId>,
     ) {
         self.nonce += 1;
-        let id = SnapshotId::new(at(second), Revision(revision), self.nonce);
+        let id = SnapshotId::new(at_second(second), Revision(revision), self.nonce);
+
         let mut writer = Writer::create(std::io::Cursor::new(Vec::new()), 4096).unwrap();
         writer.bucket(b"key").unwrap();
-        // Of what is compacted, the last change of each key stays.
+        // Compaction keeps the last change to each of the three keys.
         for revision in (compacted - 2).max(revision - 300).max(1)..=revision {
-            let (at, message) = line.row(revision);
-            writer.row(&at.encode(), &message).unwrap();
+            let (row_key, message) = etcd.row(revision);
+            writer.row(&row_key.encode(), &message).unwrap();
         }
         let mut data = writer.finish().unwrap().into_inner();
         data.extend(Sha256Digest::of(&data).as_bytes().to_vec());
+
         let options = SealOptions { level: 1, workers: 1, ..SealOptions::new(None) };
-        let (repository, hasher) = (&self.repository, RunningSha256::new());
-        let begun = repository.begin_image(&self.cluster, options, id.time(), self.nonce, hasher);
-        let mut upload = begun.await.unwrap();
+        let repository = &self.repository;
+        let hasher = RunningSha256::new();
+        let upload = repository.begin_image(&self.cluster, options, id.time(), self.nonce, hasher);
+        let mut upload = upload.await.unwrap();
         upload.write(Bytes::from(data.clone())).await.unwrap();
         let (staged, _) = upload.finish().await.unwrap();
         let stored = repository.publish_image(staged, &id).await.unwrap();
         let image = repository.read_back(&stored).await.unwrap().describe(Sha256Digest::of(&data));
+
         let manifest = Manifest {
-            cluster_id: Some(ClusterId(line.cluster)),
+            cluster_id: Some(ClusterId(etcd.id)),
             source: Source { member_id, ..Source::default() },
-            raft_index: u64::try_from(revision + line.index).ok().map(RaftIndex),
+            raft_index: u64::try_from(revision + etcd.raft_offset).ok().map(RaftIndex),
             compact_revision: (compacted > 0).then_some(Revision(compacted)),
             ..manifest(&id, &data, image)
         };
         repository.commit(manifest, None).await.unwrap();
-        self.last = Some(id);
+        self.last_snapshot = Some(id);
     }
 
-    async fn begin(&self, line: Line, number: u16, after: Option<After>) {
-        let base = self.last.unwrap();
+    async fn begin_timeline(&self, etcd: TestCluster, number: u16, after: Option<Predecessor>) {
+        let base = self.last_snapshot.unwrap();
         let after = after.map(|after| HistoryAfter {
             history: HistoryId { cluster_id: ClusterId(after.cluster), number: after.number },
             why: "a test".to_owned(),
             apart: after.apart,
             agreed_until: after.agreed_until.map(Revision),
         });
-        let (cluster, history, begun_at) =
-            (self.cluster.clone(), line.history(number), base.time());
-        let (format, by) = (STREAM_FORMAT, "a".to_owned());
-        let record = HistoryRecord { format, cluster, history, begun_at, base, after, by };
+        let record = HistoryRecord {
+            format: STREAM_FORMAT,
+            cluster: self.cluster.clone(),
+            history: etcd.history(number),
+            begun_at: base.time(),
+            base,
+            after,
+            by: "a".to_owned(),
+        };
         assert!(self.repository.begin_history(&record).await.unwrap());
     }
 
     async fn archive(&self, segment: &Segment) {
-        let Segment { kind, line, number, revisions, second, ahead, late } = segment.clone();
+        let Segment { kind, etcd, number, revisions, second, ahead, late } = segment.clone();
         let (first, last) = (*revisions.start(), *revisions.end());
-        let time = |revision: i64| at(second + ahead + revision - first);
-        let (mut encoder, mut times) = (Encoder::default(), Vec::new());
+        let time = |revision: i64| at_second(second + ahead + revision - first);
+
+        let mut encoder = Encoder::default();
+        let mut times = Vec::new();
         for revision in revisions {
-            let (at, message) = line.row(revision);
-            encoder.row(at, &message).unwrap();
+            let (row_key, message) = etcd.row(revision);
+            encoder.row(row_key, &message).unwrap();
             let millis = u64::try_from(time(revision).timestamp_millis()).unwrap();
             times.push(Received { revision: Revision(revision), millis, late });
         }
         let encoded = encoder.finish(&times, b"");
+
         let head = SegmentHead {
             format: STREAM_FORMAT,
             kind,
             cluster: self.cluster.clone(),
-            history: line.history(number),
+            history: etcd.history(number),
             repository_id: None,
             first: Revision(first),
             last: Revision(last),
@@ -414,50 +450,56 @@ impl World {
             begun: None,
             extra: serde_json::Map::new(),
         };
+
         let sealed =
             SealedSegment::seal(head, PackedBlocks::of(&encoded.blocks).unwrap(), None, None)
                 .await
                 .unwrap();
         assert!(self.repository.write_segment(&sealed).await.unwrap());
-        let part = if kind == SegmentKind::Live { "/live/" } else { "/packs/" };
-        let stored = at(second + last - first + 1);
-        for key in self.named(&format!("{part}{}", line.history(number)), first).await {
-            self.store.stored.lock().unwrap().insert(key, stored);
+
+        let prefix = if kind == SegmentKind::Live { "/live/" } else { "/packs/" };
+        let stored_at = at_second(second + last - first + 1);
+        for key in self.keys_matching(&format!("{prefix}{}", etcd.history(number)), first).await {
+            self.store.stored_at.lock().unwrap().insert(key, stored_at);
         }
     }
 
-    /// Lets an agent put a pack in the place of its short segments while somebody looks.
-    pub(crate) async fn pack_meanwhile(&self, pack: Segment) {
+    /// Simulates an agent that replaces short segments with the merged segment `pack` during the
+    /// next read of a short segment.
+    pub(crate) async fn merge_on_next_read(&self, pack: Segment) {
         let (first, last) = (*pack.revisions.start(), *pack.revisions.end());
         self.archive(&pack).await;
+
         let mut changes = Vec::new();
-        for key in self.named("/packs/", first).await {
+        for key in self.keys_matching("/packs/", first).await {
             let bytes = self.store.get(&key).await.unwrap().bytes().await.unwrap();
             self.store.delete(&key).await.unwrap();
             changes.push((key, Some(bytes)));
         }
         for revision in first..=last {
-            let short = self.named("/live/", revision).await;
+            let short = self.keys_matching("/live/", revision).await;
             changes.extend(short.into_iter().map(|key| (key, None)));
         }
-        *self.store.meanwhile.lock().unwrap() = changes;
+        *self.store.pending_writes.lock().unwrap() = changes;
     }
 
     pub(crate) fn memory(&self) -> Memory {
         let mut settings = Settings::default();
         settings.config.repository.url = "file:///repository".to_owned();
-        settings.user_state = Some(self.state.path().to_owned());
+        settings.user_state = Some(self.state_dir.path().to_owned());
         Memory::of(&settings)
     }
 
-    /// Looks for a moment: `now`, `r50`, or `t50` for second 50; `now@7` of one etcd cluster.
-    pub(crate) async fn find(&self, question: &str) -> Result<Option<FoundMoment>, Error> {
-        let (name, cluster_id) = question.split_once('@').unwrap_or((question, ""));
+    /// Resolves a name: `now`, `r50` for revision 50, or `t50` for second 50. A suffix such as `@7`
+    /// selects an etcd cluster.
+    pub(crate) async fn find(&self, query: &str) -> Result<Option<FoundMoment>, Error> {
+        let (name, cluster_id) = query.split_once('@').unwrap_or((query, ""));
         let name = match name.split_at(1) {
             ("r", revision) => MomentName::Revision(revision.parse().unwrap()),
-            ("t", second) => MomentName::At(at(second.parse().unwrap())),
+            ("t", second) => MomentName::At(at_second(second.parse().unwrap())),
             _ => MomentName::Now,
         };
+
         let identities = Identities::none();
         let finder = Finder::new(&self.repository, &self.cluster, &identities, now());
         let finder = finder.with_memory(self.memory());
