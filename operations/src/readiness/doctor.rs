@@ -1,5 +1,5 @@
-//! Tries everything that a configuration names, before it is needed in an incident: etcd, the
-//! store, keys, clocks, and what a restore will need.
+//! Tests everything that a configuration refers to, before an incident depends on it: etcd, the
+//! storage backend, keys, clocks and the prerequisites of a restore.
 
 mod etcd;
 mod store;
@@ -19,38 +19,45 @@ use crate::setup::settings::Settings;
 use crate::setup::trust::recipients::Anchor;
 use crate::setup::trust::{self, Chosen};
 
-/// Tries everything. `instance` is random text of this run, for the probe in the store.
+/// Runs all configuration checks and returns their results.
+///
+/// `instance` is a random string that identifies this run in the test objects that it writes to the
+/// storage backend.
 pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<ConfigCheck> {
-    let mut run = Examination { settings, checks: Vec::new() };
-    run.watched(clock()).await;
+    let mut checker = ConfigChecker { settings, checks: Vec::new() };
+    checker.check_monitored_repositories(clock()).await;
     if !settings.config.has_etcd() {
-        return run.checks;
+        return checker.checks;
     }
-    run.etcd().await;
-    let repository = run.store(instance, clock).await;
-    run.copies(instance, clock()).await;
+
+    checker.check_etcd().await;
+    let repository = checker.check_primary_repository(instance, clock).await;
+    checker.check_secondary_repositories(instance, clock()).await;
     let now = clock();
-    run.keys(repository.as_ref(), now).await;
-    run.restore(repository.as_ref(), now).await;
-    run.spool();
-    run.heartbeat();
-    run.checks
+    checker.check_keys(repository.as_ref(), now).await;
+    checker.check_decryption_key(repository.as_ref(), now).await;
+    checker.check_spool();
+    checker.check_heartbeat();
+
+    checker.checks
 }
 
-struct Examination<'a> {
+/// Runs the configuration checks and collects their results.
+struct ConfigChecker<'a> {
     settings: &'a Settings,
     checks: Vec<ConfigCheck>,
 }
 
-impl Examination<'_> {
-    fn note(
+impl ConfigChecker<'_> {
+    /// Records the result of the check `name`, with optional advice on what to do next.
+    fn record(
         &mut self,
         name: &str,
         result: Checked,
         detail: impl Into<String>,
-        next: Option<Message>,
+        advice: Option<Message>,
     ) {
-        let (next, next_parts) = next.map(Message::into_fields).unzip();
+        let (next, next_parts) = advice.map(Message::into_fields).unzip();
         self.checks.push(ConfigCheck {
             name: name.to_owned(),
             result,
@@ -60,106 +67,115 @@ impl Examination<'_> {
         });
     }
 
-    fn passed(&mut self, name: &str, detail: impl Into<String>) {
-        self.note(name, Checked::Passed, detail, None);
+    fn record_passed(&mut self, name: &str, detail: impl Into<String>) {
+        self.record(name, Checked::Passed, detail, None);
     }
 
-    fn skipped(&mut self, name: &str, detail: &str) {
-        self.note(name, Checked::Skipped, detail, None);
+    fn record_skipped(&mut self, name: &str, detail: &str) {
+        self.record(name, Checked::Skipped, detail, None);
     }
 
-    fn failed(&mut self, name: &str, error: &(impl Diagnose + ?Sized)) {
-        self.note(name, Checked::Failed, error.to_string(), Some(error.diagnosis().advice()));
+    fn record_failed(&mut self, name: &str, error: &(impl Diagnose + ?Sized)) {
+        self.record(name, Checked::Failed, error.to_string(), Some(error.diagnosis().advice()));
     }
 
-    async fn keys(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {
+    async fn check_keys(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {
         match repository {
-            None => self.skipped("keys.recipients", "cannot open the repository"),
+            None => self.record_skipped("keys.recipients", "cannot open the repository"),
             Some(repository) => match trust::look(self.settings, repository, now).await {
-                Err(error) => self.failed("keys.recipients", &error),
+                Err(error) => self.record_failed("keys.recipients", &error),
                 Ok(chosen) => {
-                    self.recipients(&chosen);
-                    self.files(chosen.recipients.is_some());
+                    self.check_recipients(&chosen);
+                    self.check_host_files(chosen.recipients.is_some());
                 }
             },
         }
-        self.signing();
+
+        self.check_signing();
     }
 
-    fn files(&mut self, encrypted: bool) {
+    /// Checks that the configured host files are readable and will be stored encrypted.
+    fn check_host_files(&mut self, is_encrypted: bool) {
         let paths: Vec<_> = self.settings.config.files.iter().map(Into::into).collect();
         if paths.is_empty() {
             return;
         }
-        let found = host_files::collect(&paths);
-        if !encrypted {
-            let next = "Create an encrypted repository with --recipient, or remove `files` from \
+
+        let collected = host_files::collect(&paths);
+        if !is_encrypted {
+            let advice = "Create an encrypted repository with --recipient, or remove `files` from \
                 the configuration.";
-            self.note(
+            self.record(
                 "files",
                 Checked::Failed,
                 host_files::not_encrypted().text,
-                Some(next.into()),
+                Some(advice.into()),
             );
-        } else if let Some(warning) = found.warnings.first() {
-            let next =
+        } else if let Some(warning) = collected.warnings.first() {
+            let advice =
                 "Give etcdr read access to the path. In a container, mount the path as a volume.";
-            self.note("files", Checked::Warning, &warning.text, Some(next.into()));
+            self.record("files", Checked::Warning, &warning.text, Some(advice.into()));
         } else {
-            self.passed(
+            self.record_passed(
                 "files",
                 format!(
                     "{} will be saved with each snapshot",
-                    counted(found.files.len(), "host file")
+                    counted(collected.files.len(), "host file")
                 ),
             );
         }
     }
 
-    fn signing(&mut self) {
+    /// Checks that the signing key and the public key are usable and match each other.
+    fn check_signing(&mut self) {
         const NAME: &str = "keys.signing";
         let config = &self.settings.config;
-        let (signs, asks) =
-            (config.repository.signing_key.is_some(), config.repository.public_key.is_some());
+        let has_signing_key = config.repository.signing_key.is_some();
+        let has_public_key = config.repository.public_key.is_some();
+
         match key_pairs::signing(self.settings) {
-            Some(fault) if signs => {
-                self.note(NAME, Checked::Failed, &fault.text, Some(fault.advice()));
+            Some(fault) if has_signing_key => {
+                self.record(NAME, Checked::Failed, &fault.text, Some(fault.advice()));
             }
             Some(fault) if key_pairs::saves(config) => {
-                self.note(NAME, Checked::Warning, &fault.text, Some(fault.advice()));
+                self.record(NAME, Checked::Warning, &fault.text, Some(fault.advice()));
             }
-            None if signs && asks => self.passed(NAME, "the public key matches the signing key"),
-            None if signs => self.passed(NAME, "snapshot manifests are signed"),
-            _ if asks => {
+            None if has_signing_key && has_public_key => {
+                self.record_passed(NAME, "the public key matches the signing key");
+            }
+            None if has_signing_key => self.record_passed(NAME, "snapshot manifests are signed"),
+            _ if has_public_key => {
                 let detail = "signatures are verified, but this host has no signing key; this is \
                               fine if the host is only used for restores";
-                self.skipped(NAME, detail);
+                self.record_skipped(NAME, detail);
             }
-            _ => self.skipped(NAME, "snapshot manifests are not signed"),
+            _ => self.record_skipped(NAME, "snapshot manifests are not signed"),
         }
     }
 
-    fn recipients(&mut self, chosen: &Chosen) {
+    /// Reports the recipients that snapshots are encrypted to, and the source of that list.
+    fn check_recipients(&mut self, chosen: &Chosen) {
         const NAME: &str = "keys.recipients";
         if let Some(warning) = &chosen.warning {
-            let next = message![
+            let advice = message![
                 "Run ",
                 Subcommand::RepositoryShow,
                 " to compare the repository's recipients with those recorded on this host."
             ];
-            return self.note(NAME, Checked::Warning, warning.clone(), Some(next));
+            return self.record(NAME, Checked::Warning, warning.clone(), Some(advice));
         }
         let Some(recipients) = &chosen.recipients else {
-            let next = "Create an encrypted repository with --recipient. Anyone with read access \
+            let advice = "Create an encrypted repository with --recipient. Anyone with read access \
                         to the current repository can read every Secret in the cluster.";
-            return self.note(
+            return self.record(
                 NAME,
                 Checked::Warning,
                 "snapshots are not encrypted",
-                Some(next.into()),
+                Some(advice.into()),
             );
         };
-        let why = match chosen.anchor {
+
+        let origin = match chosen.anchor {
             Anchor::Configuration => "as set in the configuration",
             Anchor::Signature => "as listed in the signed etcdr.json",
             Anchor::Pin => "as listed in etcdr.json and recorded on this host",
@@ -169,37 +185,44 @@ impl Examination<'_> {
                  with write access to the repository can change the list undetected"
             }
         };
-        let list = recipients.texts().join(", ");
-        self.passed(NAME, format!("snapshots are encrypted to {list}, {why}"));
+        let recipient_list = recipients.texts().join(", ");
+        self.record_passed(NAME, format!("snapshots are encrypted to {recipient_list}, {origin}"));
     }
 
-    async fn restore(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {
+    /// Checks that the configured decryption key, if any, can be used for a restore.
+    async fn check_decryption_key(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {
         let identities = match self.settings.identities() {
             Ok(identities) if identities.is_empty() => {
                 let detail = "no decryption key is configured, as is recommended for an agent";
-                return self.skipped("restore.identity", detail);
+                return self.record_skipped("restore.identity", detail);
             }
             Ok(identities) => identities,
-            Err(error) => return self.failed("restore.identity", &error),
+            Err(error) => return self.record_failed("restore.identity", &error),
         };
         let Some(repository) = repository else {
-            return self.skipped("restore.identity", "cannot open the repository");
+            return self.record_skipped("restore.identity", "cannot open the repository");
         };
+
         let chosen = trust::look(self.settings, repository, now).await;
         let recipients = chosen.ok().and_then(|chosen| chosen.recipients);
-        let tried = recipients.map_or(Ok(()), |recipients| identities.check_can_open(&recipients));
-        match tried {
+        let key_check =
+            recipients.map_or(Ok(()), |recipients| identities.check_can_open(&recipients));
+        match key_check {
             Ok(()) => {
-                self.passed("restore.identity", "the decryption key matches a current recipient");
+                self.record_passed(
+                    "restore.identity",
+                    "the decryption key matches a current recipient",
+                );
             }
-            Err(error) => return self.failed("restore.identity", &error),
+            Err(error) => return self.record_failed("restore.identity", &error),
         }
-        self.newest(repository, &identities, now).await;
+
+        self.check_newest_snapshot(repository, &identities, now).await;
     }
 
-    /// The header of the newest image is opened: the key that is here is the one that a restore
-    /// needs.
-    async fn newest(
+    /// Opens the header of the newest snapshot's data, to confirm that a restore could decrypt it
+    /// with `identities`.
+    async fn check_newest_snapshot(
         &mut self,
         repository: &Repository,
         identities: &etcdr_repository::Identities,
@@ -215,43 +238,52 @@ impl Examination<'_> {
                 ) => {
                     return Ok(None);
                 }
-                found => found?,
+                resolved => resolved?,
             };
             let manifest = repository.manifest(cluster, &id).await?.manifest;
             repository.open_image(&manifest.image, identities).await?;
             Ok::<_, RepositoryError>(Some(id))
         };
+
         match opened.await {
-            Ok(Some(id)) => self.passed("restore.newest", format!("snapshot {id} can be opened")),
-            Ok(None) => self.skipped("restore.newest", "the repository has no snapshots yet"),
-            Err(error) => self.failed("restore.newest", &error),
+            Ok(Some(id)) => {
+                self.record_passed("restore.newest", format!("snapshot {id} can be opened"));
+            }
+            Ok(None) => {
+                self.record_skipped("restore.newest", "the repository has no snapshots yet");
+            }
+            Err(error) => self.record_failed("restore.newest", &error),
         }
     }
 
-    fn spool(&mut self) {
+    /// Checks that the spool directory exists, if one is configured.
+    fn check_spool(&mut self) {
         let Some(spool) = &self.settings.config.capture.spool else { return };
         if Path::new(&spool.directory).is_dir() {
-            self.passed("spool.directory", format!("{} exists", spool.directory));
+            self.record_passed("spool.directory", format!("{} exists", spool.directory));
         } else {
             let detail = format!("{} is not a directory", spool.directory);
-            let next = "Create the directory on a disk that etcd does not use, and make it \
+            let advice = "Create the directory on a disk that etcd does not use, and make it \
                         accessible only to the agent's user. Without this directory, a slow upload \
                         also slows down reading the snapshot from etcd.";
-            self.note("spool.directory", Checked::Warning, detail, Some(next.into()));
+            self.record("spool.directory", Checked::Warning, detail, Some(advice.into()));
         }
     }
 
-    fn heartbeat(&mut self) {
+    /// Checks that the heartbeat URL is valid, without contacting it.
+    fn check_heartbeat(&mut self) {
         match self.settings.heartbeat() {
             Ok(Some(_)) => {
-                self.passed(
+                self.record_passed(
                     "watch.heartbeat",
                     "a heartbeat URL is configured (not contacted by this check)",
                 );
             }
-            Ok(None) => self
-                .skipped("watch.heartbeat", "no heartbeat URL (dead man's switch) is configured"),
-            Err(error) => self.failed("watch.heartbeat", &error),
+            Ok(None) => self.record_skipped(
+                "watch.heartbeat",
+                "no heartbeat URL (dead man's switch) is configured",
+            ),
+            Err(error) => self.record_failed("watch.heartbeat", &error),
         }
     }
 }

@@ -1,22 +1,26 @@
-//! Rehearses a disaster: a snapshot is restored into a sandbox, as `restore` does it, real etcd is
-//! started on it, and what runs is compared with what was saved.
+//! Tests a recovery: restores a snapshot into a sandbox, starts etcd on it, and compares the
+//! running cluster with the backup.
 //!
 //! ```text
-//! run ─▶ scenario ─▶ restore ─▶ boot ─▶ prove ─▶ everything is torn down ─▶ DrillReport
+//! run ─▶ scenario ─▶ restore ─▶ boot ─▶ checks ─▶ teardown ─▶ DrillReport
 //! ```
-//! The members listen on sockets in a directory that only its user can enter, and on no port. They
-//! end with this process, whatever ends it. Of the live cluster nothing is asked but its status.
+//! The restore uses the same code as `etcdr restore`. The members open no TCP ports: they listen on
+//! Unix sockets in a directory that only the current user can access. They exit with this process,
+//! even if it is killed. The only request to the live cluster is for its status.
 //!
-//! A backup is bad when the data accuse it: damage, a difference, an etcd that serves an empty
-//! directory and not the restored one. Whatever else goes wrong means that the drill could not be
-//! carried out, and `abort` is the one place that tells the two apart.
+//! A backup is reported as bad only if the data is at fault: it is corrupt, it differs from what
+//! was saved, or etcd starts on an empty data directory but not on the restored one. Any other
+//! failure makes the drill inconclusive. Only `abort` makes this distinction.
 //!
-//! Modules in reading order: [`request`]; `sandbox` and `estimate`; `scenario`, which works on a
-//! `rehearsal` in three steps, `restored`, `boot` and `checks`; `outcome`, which judges.
-//! `moment` finds and writes any moment of the archive. `member_loss` and `disasters` are the
-//! other scenarios. [`defects`], `plant` and `breaking` are what a drill does to itself to show
-//! that its checks can fail. `file` opens what another program has written.
-//! [`open`] uses the sandbox to serve a moment, and checks nothing.
+//! The modules, in reading order:
+//!
+//! - [`request`] defines the options. `sandbox` and `estimate` prepare and check the host.
+//! - `scenario` runs one scenario, with its state in `rehearsal`. Its three steps are `restored`,
+//!   `boot` and `checks`, and `outcome` computes the verdict.
+//! - `moment` restores a point in time, and `file` restores an external snapshot.
+//! - `member_loss` and `disasters` contain the other scenarios.
+//! - [`defects`] and `plant` inject defects to show that the checks can fail.
+//! - [`open`] uses the sandbox to serve a recovery point, without running any checks.
 
 mod abort;
 mod boot;
@@ -53,75 +57,83 @@ pub use crate::Error;
 use crate::setup::settings::Settings;
 use crate::snapshots::files::FileRepository;
 use defects::DefectFacts;
-use outcome::Judged;
-use scenario::Common;
+use outcome::ScenarioOutcome;
+use scenario::DrillContext;
 
 pub use request::{Caller, Choice, DrillRequest, EtcdChoice, ExpectedPrefix, Limits, Probes};
 pub use sandbox::clean;
 
-/// How long a drill that is interrupted may take to remove what it made.
-const TEAR_DOWN: Duration = Duration::from_secs(20);
+/// The time that an interrupted drill has to stop its members and remove its sandbox.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A drill that is over, whatever came of it.
+/// The result of a finished drill, whatever its verdict.
 #[derive(Debug, Clone)]
 pub struct Drilled {
-    /// What is kept, and shown to people.
+    /// The report to store and display.
     pub report: DrillReport,
-    /// How the process ends.
+    /// The exit code that corresponds to the verdict.
     pub code: ExitCode,
-    /// What to do next, where something is to be done.
+    /// Advice on what to do next, or `None` if no action is needed.
     pub next: Option<String>,
     /// The parts of `next`; empty if it is plain text.
     pub next_parts: Vec<MessagePart>,
-    /// What `restore` would have warned of.
+    /// The warnings that `etcdr restore` would have printed.
     pub warnings: Vec<String>,
     /// Information that does not affect the verdict.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
-    /// The sandboxes, where they were to stay.
+    /// The paths of the sandboxes that were kept because of [`DrillRequest::keep`].
     pub kept: Vec<PathBuf>,
 }
 
-/// Carries out all scenarios of a request, one after the other. When it returns, no process and,
-/// unless it was to be kept, no file is left.
+/// Runs the scenarios of `request` in order.
+///
+/// No process is left running afterward, and no file remains unless [`DrillRequest::keep`] is set.
 ///
 /// # Errors
-/// [`Error`] where there is no repository that a report could be of, and when it was interrupted.
+/// Fails if the repository cannot be opened, so that no report is possible, or if the drill is
+/// interrupted.
 pub async fn run(
     settings: &Settings,
     request: &DrillRequest,
     caller: &Caller,
 ) -> Result<Drilled, Error> {
-    let mut ends = caller.stop.wind_up(TEAR_DOWN);
-    let (mut files, mut request) = (None, request.clone());
+    let mut stop_signal = caller.stop.wind_up(TEARDOWN_TIMEOUT);
+
+    let mut files = None;
+    let mut request = request.clone();
     if settings.config.repository.has_files() {
-        file::check_request(&request).map_err(no_drill)?;
-        let listed =
-            files.insert(FileRepository::open(settings, (caller.clock)()).await.map_err(no_drill)?);
-        request.cluster = listed.cluster(&request.cluster).await.map_err(no_drill)?;
+        file::check_request(&request).map_err(not_started)?;
+        let listed = files
+            .insert(FileRepository::open(settings, (caller.clock)()).await.map_err(not_started)?);
+        request.cluster = listed.cluster(&request.cluster).await.map_err(not_started)?;
     }
-    let (files, request) = (files.as_ref(), &request);
-    let repository = settings.open_reports_or_empty().await.map_err(no_drill)?;
+    let files = files.as_ref();
+    let request = &request;
+
+    let repository = settings.open_reports_or_empty().await.map_err(not_started)?;
     let started_at = (caller.clock)();
-    // What a killed drill left takes room and memory that this one may need.
+    // Sandboxes of killed drills use disk space and memory that this drill may need.
     for path in clean(&request.sandbox, false).await {
         tracing::info!(path = %path.display(), "removed the sandbox of an aborted drill");
     }
+
     let drill = DrillId::new(
         started_at,
-        caller.nonce.to_le_bytes().first_chunk().map_or(0, |n| u32::from_le_bytes(*n)),
+        caller.nonce.to_le_bytes().first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes)),
     );
-    let common = Common { settings, request, caller, repository: &repository, files };
-    let mut all = Vec::new();
+    let context = DrillContext { settings, request, caller, repository: &repository, files };
+    let mut outcomes = Vec::new();
     for (number, scenario) in (1..).zip(&request.scenarios) {
         let name = format!("{drill}-{number}");
-        let ended = tokio::select! {
-            ended = scenario::carry_out(common, *scenario, &name) => ended,
-            _ = ends.wait_for(|ends| *ends) => return Err(Error::DrillInterrupted),
-        };
-        all.push(ended.judge());
+        let record = tokio::select! {
+                    record = scenario::run(context, *scenario, &name) => record,
+        _ = stop_signal.wait_for(|should_stop| *should_stop) => return Err(Error::DrillInterrupted),
+                };
+        outcomes.push(record.evaluate());
     }
+
     let report = DrillReport {
         drill,
         repository_id: repository.id().to_owned(),
@@ -135,11 +147,12 @@ pub async fn run(
         notified: None,
         scenarios: Vec::new(),
     };
-    Ok(together(report, all))
+    Ok(combine_outcomes(report, outcomes))
 }
 
-/// The worst scenario speaks for all of them.
-fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
+/// Combines the outcomes of all scenarios. The worst one determines the verdict, summary and exit
+/// code.
+fn combine_outcomes(mut report: DrillReport, outcomes: Vec<ScenarioOutcome>) -> Drilled {
     let mut drilled = Drilled {
         report: report.clone(),
         code: ExitCode::Done,
@@ -150,33 +163,31 @@ fn together(mut report: DrillReport, all: Vec<Judged>) -> Drilled {
         notices: Vec::new(),
         kept: Vec::new(),
     };
-    for one in all {
-        let worse = one.run.verdict > report.verdict || report.scenarios.is_empty();
-        if worse {
-            report.verdict = one.run.verdict;
-            report.summary = format!("{}: {}", report.cluster, one.run.summary);
-            let (next, next_parts) = one.next.map(Message::into_fields).unzip();
-            drilled.code = one.code;
+
+    for outcome in outcomes {
+        let is_worst = outcome.run.verdict > report.verdict || report.scenarios.is_empty();
+        if is_worst {
+            report.verdict = outcome.run.verdict;
+            report.summary = format!("{}: {}", report.cluster, outcome.run.summary);
+            let (next, next_parts) = outcome.advice.map(Message::into_fields).unzip();
+            drilled.code = outcome.code;
             drilled.next = next;
             drilled.next_parts = next_parts.unwrap_or_default();
         }
-        drilled.add_notices(one.warnings);
-        drilled.kept.extend(one.kept);
-        report.scenarios.push(one.run);
+        drilled.add_notices(outcome.warnings);
+        drilled.kept.extend(outcome.kept);
+        report.scenarios.push(outcome.run);
     }
+
     Drilled { report, ..drilled }
 }
 
-// Why there is no report.
-
-// The drill's own test: each defect is planted in a sandbox, and must be found by the check that
-// is meant for it.
-
-/// Plants one defect, and says whether the drill finds it. The report of that drill is kept
-/// nowhere.
+/// Runs a drill with one injected defect, and reports whether the intended check detected it.
+///
+/// This is the drill's self-test. The report of the drill is not stored.
 ///
 /// # Errors
-/// Those of [`run`].
+/// Fails in the same cases as [`run`].
 pub async fn plant(
     settings: &Settings,
     request: &DrillRequest,
@@ -193,40 +204,49 @@ pub async fn plant(
     };
     let drilled = run(settings, &request, caller).await?;
     let verdict = drilled.report.verdict;
-    let made = drilled.report.scenarios.into_iter().next().map(|run| judge(run, facts));
-    let (outcome, last_check) = made.unwrap_or((DefectOutcome::Missed, String::new()));
+    let detection =
+        drilled.report.scenarios.into_iter().next().map(|run| evaluate_detection(run, facts));
+    let (outcome, observed) = detection.unwrap_or((DefectOutcome::Missed, String::new()));
+
     Ok(PlantedDefect {
         name: facts.name.to_owned(),
         what: facts.what.to_owned(),
         check: facts.check.to_owned(),
         outcome,
-        said: last_check,
+        said: observed,
         verdict,
     })
 }
 
-/// The check that is meant for the defect must have found it, and the verdict must be the right
-/// one.
-fn judge(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, String) {
-    let halted = run.verdict == DrillVerdict::NotCarriedOut;
-    let as_meant = run.verdict == facts.verdict;
+/// Determines whether a scenario detected the injected defect, and returns the observed text too.
+///
+/// A defect counts as detected only if the intended check reported it and the verdict is the
+/// expected one.
+fn evaluate_detection(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, String) {
+    let is_inconclusive = run.verdict == DrillVerdict::NotCarriedOut;
+    let has_expected_verdict = run.verdict == facts.verdict;
     let last = run.checks.last().cloned();
-    // The first of them that is not as expected, else the last.
-    let mut of_name: Vec<DrillCheck> =
+    // Use the first intended check that did not pass, or else the first one that passed.
+    let mut intended_checks: Vec<DrillCheck> =
         run.checks.into_iter().filter(|check| check.name == facts.check).collect();
-    of_name.sort_by_key(|check| check.outcome == DrillOutcome::Passed);
-    let Some(check) = of_name.into_iter().next() else {
+    intended_checks.sort_by_key(|check| check.outcome == DrillOutcome::Passed);
+
+    let Some(check) = intended_checks.into_iter().next() else {
         let last_check =
             last.map_or_else(String::new, |last| format!("{}: {}", last.name, last.found));
-        // It came to an end before, and not by this defect.
-        let outcome = if halted { DefectOutcome::NotApplicable } else { DefectOutcome::Missed };
+        // An inconclusive drill ended before the intended check, for an unrelated reason.
+        let outcome =
+            if is_inconclusive { DefectOutcome::NotApplicable } else { DefectOutcome::Missed };
         return (outcome, last_check);
     };
+
     match check.outcome {
-        DrillOutcome::Failed if as_meant => (DefectOutcome::Found, check.found),
-        DrillOutcome::Unchecked if halted && as_meant => (DefectOutcome::Found, check.found),
-        // It was no defect here.
-        DrillOutcome::Unchecked if halted => (DefectOutcome::NotApplicable, check.found),
+        DrillOutcome::Failed if has_expected_verdict => (DefectOutcome::Found, check.found),
+        DrillOutcome::Unchecked if is_inconclusive && has_expected_verdict => {
+            (DefectOutcome::Found, check.found)
+        }
+        // The defect had no effect on this backup.
+        DrillOutcome::Unchecked if is_inconclusive => (DefectOutcome::NotApplicable, check.found),
         DrillOutcome::Unchecked => {
             (DefectOutcome::NotApplicable, check.note.unwrap_or(check.found))
         }
@@ -234,7 +254,8 @@ fn judge(run: DrillRun, facts: &DefectFacts) -> (DefectOutcome, String) {
     }
 }
 
-fn no_drill(error: Error) -> Error {
+/// Wraps an error that prevented the drill from starting.
+fn not_started(error: Error) -> Error {
     Error::NoDrill(Box::new(error))
 }
 

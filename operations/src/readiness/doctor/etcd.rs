@@ -1,5 +1,6 @@
-//! The checks of etcd: what a capture needs of it, and what makes one better. It asks as a capture
-//! does, with deadlines as short.
+//! Checks the etcd features that a snapshot requires, and the optional ones that improve it.
+//!
+//! The checks send the same requests as a save, with the same short timeouts.
 
 use std::time::Duration;
 
@@ -9,132 +10,150 @@ use etcdr_schemas::report::Checked;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{MemberId, Message, Revision, Subcommand, message};
 
-use super::Examination;
+use super::ConfigChecker;
 use crate::backup::capture::health::{self, Health};
 use crate::backup::capture::question::{NoAnswer, PATIENCE, Question, ask};
 use crate::backup::capture::source::Source;
 use crate::backup::capture::{policy, source};
 
-/// Longest wait for the first bytes of a snapshot, of which no more are read.
-const FIRST_BYTES: Duration = Duration::from_secs(10);
+/// The timeout for the first bytes of a snapshot stream. The check reads no further.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Examination<'_> {
-    pub(super) async fn etcd(&mut self) {
+impl ConfigChecker<'_> {
+    pub(super) async fn check_etcd(&mut self) {
         let connected = async { source::choose(vec![self.settings.own_member()?], u64::MAX).await };
         let source = match connected.await {
             Ok(source) => source,
             Err(error) => {
-                self.failed("etcd.connect", &error);
+                self.record_failed("etcd.connect", &error);
                 for name in ["etcd.members", "etcd.alarms", "etcd.rights", "etcd.metrics"] {
-                    self.skipped(name, "etcd is unreachable");
+                    self.record_skipped(name, "etcd is unreachable");
                 }
                 return;
             }
         };
+
         match &source.status {
-            Ok(status) => self.passed("etcd.connect", detail(&source.client, status)),
-            Err(failed) => self.optional("etcd.connect", failed),
+            Ok(status) => {
+                self.record_passed("etcd.connect", describe_member(&source.client, status));
+            }
+            Err(no_answer) => self.record_optional_failure("etcd.connect", no_answer),
         }
+
         let health = health::examine(&source).await;
-        self.members(&source, &health);
-        self.alarms(&health);
-        self.rights(&source.client).await;
-        self.stall(&source);
-        self.metrics().await;
+        self.check_members(&source, &health);
+        self.check_alarms(&health);
+        self.check_permissions(&source.client).await;
+        self.check_full_comparison(&source);
+        self.check_metrics().await;
     }
 
-    /// What a capture does without.
-    fn optional(&mut self, name: &str, failed: &NoAnswer) {
-        let next = "Snapshots are still taken. Each snapshot lists the missing information in its \
-                    `unasked` field.";
-        self.note(name, Checked::Warning, failed.sentence(), Some(next.into()));
+    /// Records a warning for a failed request that a snapshot does not depend on.
+    fn record_optional_failure(&mut self, name: &str, no_answer: &NoAnswer) {
+        let advice = "Snapshots are still taken. Each snapshot lists the missing information \
+                    in its `unasked` field.";
+        self.record(name, Checked::Warning, no_answer.sentence(), Some(advice.into()));
     }
 
-    fn members(&mut self, source: &Source, health: &Health) {
-        if let Some(lost) = health.lost() {
-            let next = "Start the unreachable members. Until then, snapshots are still taken, but \
-                marked as suspect.";
-            self.note("etcd.quorum", Checked::Warning, lost.to_string(), Some(next.into()));
-        } else if let Some(failed) = unasked(health, Question::LinearizableRead) {
-            self.optional("etcd.quorum", failed);
+    /// Checks that the cluster has quorum and that every member is reachable.
+    fn check_members(&mut self, source: &Source, health: &Health) {
+        if let Some(quorum_loss) = health.lost() {
+            let advice = "Start the unreachable members. Until then, snapshots are still taken, \
+                but marked as suspect.";
+            self.record(
+                "etcd.quorum",
+                Checked::Warning,
+                quorum_loss.to_string(),
+                Some(advice.into()),
+            );
+        } else if let Some(no_answer) = failed_query(health, Question::LinearizableRead) {
+            self.record_optional_failure("etcd.quorum", no_answer);
         }
-        if let Some(failed) = unasked(health, Question::Members) {
-            return self.optional("etcd.members", failed);
+
+        if let Some(no_answer) = failed_query(health, Question::Members) {
+            return self.record_optional_failure("etcd.members", no_answer);
         }
-        let name = |id: MemberId| {
+
+        let member_name = |id: MemberId| {
             let member = health.members.iter().find(|member| member.id == id);
             member.map_or("?".to_owned(), |member| member.name.clone())
         };
-        let own = source.member();
-        let silent = health.unasked.iter().filter_map(|failed| {
-            let id = failed.silent_member().filter(|id| Some(*id) != own)?;
-            Some(format!("{} ({id}): {}", name(id), failed.reason))
+        let own_id = source.member();
+        let unreachable = health.unasked.iter().filter_map(|no_answer| {
+            let id = no_answer.silent_member().filter(|id| Some(*id) != own_id)?;
+            Some(format!("{} ({id}): {}", member_name(id), no_answer.reason))
         });
-        let silent: Vec<String> = silent.collect();
+        let unreachable: Vec<String> = unreachable.collect();
         let count = health.members.len();
-        if silent.is_empty() {
-            self.passed("etcd.members", format!("{count} of {count} members reachable"));
+
+        if unreachable.is_empty() {
+            self.record_passed("etcd.members", format!("{count} of {count} members reachable"));
         } else {
-            let next = "Allow this agent to reach the client URLs of all members with the same \
+            let advice = "Allow this agent to reach the client URLs of all members with the same \
                         certificates. The agent compares the members to detect inconsistent data.";
             let detail = format!(
                 "{} of {} unreachable: {}",
-                silent.len(),
+                unreachable.len(),
                 counted(count, "member"),
-                silent.join("; ")
+                unreachable.join("; ")
             );
-            self.note("etcd.members", Checked::Warning, detail, Some(next.into()));
+            self.record("etcd.members", Checked::Warning, detail, Some(advice.into()));
         }
     }
 
-    fn alarms(&mut self, health: &Health) {
+    fn check_alarms(&mut self, health: &Health) {
         if !health.alarms.is_empty() {
-            let raised: Vec<_> = health
+            let active: Vec<_> = health
                 .alarms
                 .iter()
                 .map(|alarm| format!("{} on {}", alarm.kind, alarm.member_id))
                 .collect();
             // Space cannot be reclaimed while another alarm is active.
-            let worst = health.alarms.iter().min_by_key(|alarm| alarm.is_no_space());
-            let next = worst.map(etcdr_schemas::manifest::Alarm::advice);
-            self.note("etcd.alarms", Checked::Warning, raised.join(", "), next);
-        } else if let Some(failed) = unasked(health, Question::Alarms) {
-            self.optional("etcd.alarms", failed);
+            let most_urgent = health.alarms.iter().min_by_key(|alarm| alarm.is_no_space());
+            let advice = most_urgent.map(etcdr_schemas::manifest::Alarm::advice);
+            self.record("etcd.alarms", Checked::Warning, active.join(", "), advice);
+        } else if let Some(no_answer) = failed_query(health, Question::Alarms) {
+            self.record_optional_failure("etcd.alarms", no_answer);
         } else {
-            self.passed("etcd.alarms", "no active alarms");
+            self.record_passed("etcd.alarms", "no active alarms");
         }
     }
 
-    /// The snapshot needs the root role where auth is enabled; nothing is read beyond the first
-    /// bytes. So does HashKV, and there a snapshot is taken without.
-    async fn rights(&mut self, client: &Client) {
-        let hash = ask(Question::Status, may_hash(client)).await;
-        let stall = self.settings.config.etcd.stall_timeout.0.min(FIRST_BYTES);
-        match (client.snapshot(stall).await, hash) {
-            (Err(error), _) => self.failed("etcd.rights", &error),
+    /// Checks that the etcd user may call Snapshot and HashKV.
+    ///
+    /// Both calls require the root role if authentication is enabled, but a snapshot can be taken
+    /// without HashKV. Only the first bytes of the snapshot are read.
+    async fn check_permissions(&mut self, client: &Client) {
+        let hash_permission = ask(Question::Status, check_hash_permission(client)).await;
+        let stall_timeout = self.settings.config.etcd.stall_timeout.0.min(FIRST_BYTES_TIMEOUT);
+        match (client.snapshot(stall_timeout).await, hash_permission) {
+            (Err(error), _) => self.record_failed("etcd.rights", &error),
             (Ok(stream), Ok(())) => {
                 let detail = format!(
                     "HashKV and Snapshot calls are permitted; snapshot size is {} bytes",
                     stream.total()
                 );
-                self.passed("etcd.rights", detail);
+                self.record_passed("etcd.rights", detail);
             }
-            (Ok(_), Err(failed)) => {
-                let next = "Use an etcd user with the root role, and allow HashKV calls through \
+            (Ok(_), Err(no_answer)) => {
+                let advice = "Use an etcd user with the root role, and allow HashKV calls through \
                     any proxy. Until then, snapshots are still taken, but members are not \
                     compared.";
-                let detail =
-                    format!("the Snapshot call is permitted, but HashKV failed: {}", failed.reason);
-                self.note("etcd.rights", Checked::Warning, detail, Some(next.into()));
+                let detail = format!(
+                    "the Snapshot call is permitted, but HashKV failed: {}",
+                    no_answer.reason
+                );
+                self.record("etcd.rights", Checked::Warning, detail, Some(advice.into()));
             }
         }
     }
 
-    /// Whether the members are ever compared in full.
-    fn stall(&mut self, source: &Source) {
+    /// Warns if the configuration never allows a full comparison of the members' data.
+    fn check_full_comparison(&mut self, source: &Source) {
         let Some(status) = source.status() else { return };
         let config = &self.settings.config.agreement;
         let stall = policy::stall(None, status.db_size_in_use);
+
         if stall > config.max_stall.0 && config.window.is_none() {
             let detail = format!(
                 "members are never compared in full, because agreement.window is not set and the \
@@ -143,26 +162,28 @@ impl Examination<'_> {
                 stall.as_millis(),
                 Span(config.max_stall.0)
             );
-            let next = message![
+            let advice = message![
                 "Set agreement.window to a quiet period (for example, ",
                 Message::code("* 2-4 * * *"),
                 "), or increase agreement.max_stall. To compare manually, run ",
                 Subcommand::SnapshotSave.args(["--agreement", "full"]),
                 "."
             ];
-            self.note("etcd.agreement", Checked::Warning, detail, Some(next));
+            self.record("etcd.agreement", Checked::Warning, detail, Some(advice));
         }
     }
 
-    /// Without them the capture gives way to etcd by the time of a read, and the quota must be
-    /// configured.
-    async fn metrics(&mut self) {
-        let Ok(own) = self.settings.own_member() else { return };
+    /// Checks that etcd's metrics are readable.
+    ///
+    /// Without metrics, a save throttles itself based on read latency, and the storage quota must
+    /// be set in the configuration.
+    async fn check_metrics(&mut self) {
+        let Ok(own_member) = self.settings.own_member() else { return };
         let url = self.settings.config.etcd.metrics_url.as_deref();
-        let read = tokio::time::timeout(PATIENCE * 2, Metrics::read(&own, url));
+        let read = tokio::time::timeout(PATIENCE * 2, Metrics::read(&own_member, url));
         let failure = match read.await {
             Ok(Ok(_)) => {
-                return self.passed(
+                return self.record_passed(
                     "etcd.metrics",
                     "WAL fsync latency and the storage quota are available",
                 );
@@ -170,13 +191,15 @@ impl Examination<'_> {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out after {} s", (PATIENCE * 2).as_secs()),
         };
-        let next = "Set etcd.metrics_url to one of etcd's --listen-metrics-urls, or set \
+
+        let advice = "Set etcd.metrics_url to one of etcd's --listen-metrics-urls, or set \
              maintenance.quota.";
-        self.note("etcd.metrics", Checked::Warning, failure, Some(next.into()));
+        self.record("etcd.metrics", Checked::Warning, failure, Some(advice.into()));
     }
 }
 
-fn detail(client: &Client, status: &Status) -> String {
+/// Describes a member's version, endpoint, role and revision in one line.
+fn describe_member(client: &Client, status: &Status) -> String {
     let role = match (status.is_leader(), status.learner) {
         (true, _) => "leader",
         (false, true) => "learner",
@@ -191,13 +214,16 @@ fn detail(client: &Client, status: &Status) -> String {
     )
 }
 
-fn unasked(health: &Health, question: Question) -> Option<&NoAnswer> {
-    health.unasked.iter().find(|failed| failed.question == question)
+/// Returns the failure of the given health query, or `None` if the query did not fail.
+fn failed_query(health: &Health, question: Question) -> Option<&NoAnswer> {
+    health.unasked.iter().find(|no_answer| no_answer.question == question)
 }
 
-/// Whether HashKV is granted. It is asked for a revision that no cluster has: etcd checks the right
-/// first, and computes nothing.
-async fn may_hash(client: &Client) -> Result<(), NodeError> {
+/// Returns `Ok` if the client is permitted to call HashKV.
+///
+/// The request uses a revision that no cluster has reached, so etcd checks the permission but
+/// computes no hash.
+async fn check_hash_permission(client: &Client) -> Result<(), NodeError> {
     match client.hash_kv(Some(Revision(i64::MAX))).await {
         Ok(_) | Err(NodeError::Revision { .. }) => Ok(()),
         Err(error) => Err(error),

@@ -1,61 +1,62 @@
-//! Why a scenario ended before its last check, and whose fault that is. A drill that could not be
-//! carried out says nothing about the backup, and this is where the two part.
+//! Describes why a scenario ended early, and whether the backup is to blame.
+//!
+//! A failure of the environment makes the drill inconclusive, and gives no verdict on the backup.
 
 use etcdr_node::Error as NodeError;
 use etcdr_schemas::report::{DrillCheck, DrillOutcome, DrillVerdict};
 use etcdr_schemas::{Diagnose, ExitCode, Message, Subcommand, message};
 
-/// Why a scenario ended early.
+/// The reason why a scenario ended early.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Abort {
-    /// The check that could not be made, or failed so that no other can be.
+    /// The name of the check that could not run, or whose failure prevents the remaining checks.
     pub(super) check: &'static str,
     pub(super) expected: String,
     pub(super) found: String,
     pub(super) blame: Blame,
-    /// Exit code of a drill that ends with it.
+    /// The exit code of a drill that ends with this abort.
     pub(super) code: ExitCode,
-    /// What to do next.
-    pub(super) next: Message,
-    /// What an expert wants to read besides, such as a log.
+    /// Advice on what to do next.
+    pub(super) advice: Message,
+    /// Additional diagnostic text, such as an etcd log.
     pub(super) detail: String,
 }
 
-/// Whose fault it is.
+/// The cause of an abort.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Blame {
-    /// The backup's.
+    /// The backup is bad.
     Backup,
-    /// Something else's: there is no verdict on the backup.
-    Surroundings,
+    /// Something other than the backup failed, so there is no verdict on the backup.
+    Environment,
 }
 
 impl Abort {
-    /// The drill could not be carried out.
-    pub(super) fn surroundings(
+    /// Creates an abort that blames the environment and gives no verdict on the backup.
+    pub(super) fn inconclusive(
         check: &'static str,
         expected: impl Into<String>,
         found: impl Into<String>,
-        next: impl Into<Message>,
+        advice: impl Into<Message>,
     ) -> Self {
         Self {
             check,
             expected: expected.into(),
             found: found.into(),
-            blame: Blame::Surroundings,
+            blame: Blame::Environment,
             code: ExitCode::Failed,
-            next: next.into(),
+            advice: advice.into(),
             detail: String::new(),
         }
     }
 
-    /// The backup is bad.
-    pub(super) fn backup(
+    /// Creates an abort that blames the backup.
+    pub(super) fn bad_backup(
         check: &'static str,
         expected: impl Into<String>,
         found: impl Into<String>,
     ) -> Self {
-        let next = message![
+        let advice = message![
             "Take a new snapshot now and run the drill again. Until then, rely on an older \
              snapshot. You can test it with ",
             Subcommand::Drill.args(["latest~1"]),
@@ -64,68 +65,69 @@ impl Abort {
         Self {
             blame: Blame::Backup,
             code: ExitCode::Damaged,
-            ..Self::surroundings(check, expected, found, next)
+            ..Self::inconclusive(check, expected, found, advice)
         }
     }
 
-    /// An error of ours: damage is the backup's, all else is not.
-    pub(super) fn of(
+    /// Creates an abort from an error. Only corruption is blamed on the backup.
+    pub(super) fn from_error(
         check: &'static str,
         expected: impl Into<String>,
         error: &(impl Diagnose + ?Sized),
     ) -> Self {
-        let found = with_causes(error);
+        let found = format_with_causes(error);
         let diagnosis = error.diagnosis();
         match diagnosis.code {
-            ExitCode::Damaged => Self::backup(check, expected, found),
+            ExitCode::Damaged => Self::bad_backup(check, expected, found),
             code => {
-                let abort = Self::surroundings(check, expected, found, diagnosis.advice());
+                let abort = Self::inconclusive(check, expected, found, diagnosis.advice());
                 Self { code, ..abort }
             }
         }
     }
 
-    /// The check as the report lists it.
-    pub(super) fn as_check(&self) -> DrillCheck {
+    /// Converts the abort into a check result for the report.
+    pub(super) fn to_check(&self) -> DrillCheck {
         DrillCheck {
             name: self.check.to_owned(),
             outcome: match self.blame {
                 Blame::Backup => DrillOutcome::Failed,
-                Blame::Surroundings => DrillOutcome::Unchecked,
+                Blame::Environment => DrillOutcome::Unchecked,
             },
             expected: self.expected.clone(),
             found: self.found.clone(),
-            note: [self.next.to_string(), self.detail.clone()]
+            note: [self.advice.to_string(), self.detail.clone()]
                 .into_iter()
                 .filter(|text| !text.is_empty())
-                .reduce(|next, detail| format!("{next}\n{detail}")),
-            skipped: (self.blame == Blame::Surroundings).then_some(false),
+                .reduce(|advice, detail| format!("{advice}\n{detail}")),
+            skipped: (self.blame == Blame::Environment).then_some(false),
         }
     }
 
     pub(super) const fn verdict(&self) -> DrillVerdict {
         match self.blame {
             Blame::Backup => DrillVerdict::BackupBad,
-            Blame::Surroundings => DrillVerdict::NotCarriedOut,
+            Blame::Environment => DrillVerdict::NotCarriedOut,
         }
     }
 }
 
-fn with_causes(error: &(impl Diagnose + ?Sized)) -> String {
+/// Formats an error with its chain of causes, omitting causes that the text already contains.
+fn format_with_causes(error: &(impl Diagnose + ?Sized)) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
+        let cause_text = error.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
         }
         cause = error.source();
     }
     text
 }
 
-/// Why a member does not serve, in one line: the last thing that it logged says it best.
-pub(super) fn brief(error: &NodeError) -> String {
+/// Summarizes a member's failure in one line, using its last log line as the reason.
+pub(super) fn summarize_failure(error: &NodeError) -> String {
     let (text, log) = match error {
         NodeError::Died { member, status, log } => {
             (format!("member {member} exited unexpectedly ({status})"), log)
@@ -135,19 +137,20 @@ pub(super) fn brief(error: &NodeError) -> String {
         }
         other => return other.to_string(),
     };
-    let last = log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
-    let parsed: Option<serde_json::Value> = serde_json::from_str(last).ok();
-    let of = |name: &str| parsed.as_ref()?.get(name)?.as_str().map(str::to_owned);
-    let last = of("error").or_else(|| of("msg")).unwrap_or_else(|| last.to_owned());
-    let last: String = last.chars().take(LONGEST_REASON).collect();
-    if last.is_empty() { text } else { format!("{text}: {last}") }
+
+    let last_line = log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
+    let parsed: Option<serde_json::Value> = serde_json::from_str(last_line).ok();
+    let field = |name: &str| parsed.as_ref()?.get(name)?.as_str().map(str::to_owned);
+    let reason = field("error").or_else(|| field("msg")).unwrap_or_else(|| last_line.to_owned());
+    let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+    if reason.is_empty() { text } else { format!("{text}: {reason}") }
 }
 
-/// Characters of a log line that are shown.
-const LONGEST_REASON: usize = 300;
+/// The maximum number of characters of a log line to include in a summary.
+const MAX_REASON_CHARS: usize = 300;
 
-/// What etcd writes when the machine fails it.
-const OF_THE_MACHINE: [&str; 6] = [
+/// The etcd log messages that indicate a problem with the host rather than the data.
+const HOST_FAILURE_MESSAGES: [&str; 6] = [
     "no space left on device",
     "too many open files",
     "cannot allocate memory",
@@ -156,11 +159,12 @@ const OF_THE_MACHINE: [&str; 6] = [
     "input/output error",
 ];
 
-/// Whether an etcd that ended by itself was ended by the machine: killed, or short of something.
-pub(super) fn is_of_the_machine(error: &NodeError) -> bool {
+/// Returns `true` if etcd exited because of the host: a signal, exhausted resources, missing
+/// permissions or an I/O error.
+pub(super) fn is_host_failure(error: &NodeError) -> bool {
     let NodeError::Died { status, log, .. } = error else { return false };
     let log = log.to_lowercase();
-    status.contains("signal") || OF_THE_MACHINE.iter().any(|words| log.contains(words))
+    status.contains("signal") || HOST_FAILURE_MESSAGES.iter().any(|message| log.contains(message))
 }
 
 #[cfg(test)]
@@ -168,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_words_of_a_member_are_its_reason() {
+    fn summary_uses_last_log_line_as_reason() {
         let died = |log: &str| NodeError::Died {
             member: "a".to_owned(),
             status: "exit status: 1".to_owned(),
@@ -184,23 +188,23 @@ mod tests {
             ("panic: oh", ": panic: oh"),
             ("", ""),
         ] {
-            assert_eq!(brief(&died(log)), format!("{text}{reason}"));
+            assert_eq!(summarize_failure(&died(log)), format!("{text}{reason}"));
         }
     }
 
     #[test]
-    fn an_etcd_that_was_killed_is_no_fault_of_the_backup() {
+    fn signals_and_full_disks_are_host_failures() {
         let died = |status: &str, log: &str| NodeError::Died {
             member: "a".to_owned(),
             status: status.to_owned(),
             log: log.to_owned(),
         };
-        for (status, log, machine) in [
+        for (status, log, expected) in [
             ("signal: 9 (SIGKILL)", "", true),
             ("exit status: 2", "panic: write wal: No space left on device", true),
             ("exit status: 2", "panic: page 7 already freed", false),
         ] {
-            assert_eq!(is_of_the_machine(&died(status, log)), machine, "{status} {log}");
+            assert_eq!(is_host_failure(&died(status, log)), expected, "{status} {log}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Real members on the restored directories, and whose fault it is when they do not serve.
+//! Starts etcd on the restored data directories, and determines the cause if it fails to start.
 
 use std::time::Duration;
 
@@ -11,122 +11,141 @@ use etcdr_schemas::Diagnose as _;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::DrillStage;
 
-use super::abort::{Abort, brief, is_of_the_machine};
+use super::abort::{Abort, is_host_failure, summarize_failure};
 use super::defects::Defect;
 use super::names;
-use super::plant::{insert, message};
-use super::rehearsal::{Rehearsal, Restored, database};
+use super::plant::{encode_message, insert_record};
+use super::rehearsal::{RestoredCluster, ScenarioRunner, database_path};
 
-/// How long members may take until they serve, beside the time for their size.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Bytes of a database that a member reads in a second when it starts, on a slow disk.
-const SLOWLY: u64 = 20 << 20;
-/// Patience with members that are known to be halted.
-const SHORT: Duration = Duration::from_secs(2);
-/// The member that shows whether this etcd runs here at all.
-const CONTROL: &str = "control";
+/// The base timeout for a member to become ready. [`ready_timeout`] adds time for the database
+/// size.
+const BASE_READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The rate at which a starting member is assumed to read its database from a slow disk.
+const SLOW_READ_BYTES_PER_SECOND: u64 = 20 << 20;
+/// The shorter timeout that applies when an injected defect has frozen a member.
+const FROZEN_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The name of the member that starts on an empty data directory to test the etcd binary.
+const CONTROL_MEMBER: &str = "control";
 
-/// A script that starts the members of a sandbox.
-const START: &str = "start.sh";
-const START_HEAD: &str = "#!/bin/sh\n# Starts the members of this drill, until Ctrl-C.\n\
+/// The file name of the script that restarts the members of a kept sandbox.
+const START_SCRIPT: &str = "start.sh";
+const START_SCRIPT_HEADER: &str = "#!/bin/sh\n# Starts the members of this drill, until Ctrl-C.\n\
                           cd \"$(dirname \"$0\")\" || exit 1\ntrap 'kill 0' INT TERM\n";
 
-/// With authentication on, nobody who drills has a password of the saved cluster. In the sandbox,
-/// which only its user can enter, root gets this one: bcrypt of `drill`.
+/// The root password in the sandbox. The drill does not have the passwords of the backed-up
+/// cluster, and a fixed one is safe because only the current user can access the sandbox.
 const PASSWORD: &str = "drill";
+/// The bcrypt hash of [`PASSWORD`].
 const PASSWORD_HASH: &[u8] = b"$2a$04$etcdrDrillSandboxRoot.mO3RRV8TCHiuFPu2eNrc8i7jk.BsOIa";
-const ROOT: &str = "root";
+const ROOT_USER: &str = "root";
 
-impl Rehearsal<'_> {
-    /// Each directory must say that it belongs to the one planned cluster, and to its member.
-    pub(super) async fn compare_identities(&mut self, restored: &Restored) -> Result<(), Abort> {
+impl ScenarioRunner<'_> {
+    /// Checks that the WAL of each data directory has the planned cluster ID and member ID.
+    pub(super) async fn check_member_ids(
+        &mut self,
+        restored: &RestoredCluster,
+    ) -> Result<(), Abort> {
         let plan = &restored.receipt.plan;
         let expected =
-            format!("{} of cluster {}", counted(self.members, "member"), plan.cluster_id);
-        let mut strangers = Vec::new();
-        for name in self.names() {
+            format!("{} of cluster {}", counted(self.member_count, "member"), plan.cluster_id);
+
+        let mut mismatches = Vec::new();
+        for name in self.member_names() {
             let member = plan.members.iter().find(|member| member.name == *name);
-            let log = self.data_dir(name).join("member/wal");
-            // A log that cannot be read is for etcd to find.
-            let read = self.offline(move || Ok(read_log(&log, &mut |_| Ok(())).ok())).await?;
-            let Some(said) = read.map(|log| log.metadata) else { continue };
-            let ours = said.cluster_id == plan.cluster_id.0
-                && member.is_some_and(|member| member.id.0 == said.node_id);
-            if !ours {
-                strangers.push(format!(
+            let wal_dir = self.data_dir(name).join("member/wal");
+            // Skip an unreadable WAL, because etcd reports it at startup.
+            let wal =
+                self.run_blocking(move || Ok(read_log(&wal_dir, &mut |_| Ok(())).ok())).await?;
+            let Some(metadata) = wal.map(|log| log.metadata) else { continue };
+            let has_planned_ids = metadata.cluster_id == plan.cluster_id.0
+                && member.is_some_and(|member| member.id.0 == metadata.node_id);
+            if !has_planned_ids {
+                mismatches.push(format!(
                     "member {name} with unexpected IDs (cluster {:x})",
-                    said.cluster_id
+                    metadata.cluster_id
                 ));
             }
         }
-        let good = strangers.is_empty();
-        let found = if good { expected.clone() } else { strangers.join(", ") };
-        self.checks.holds(names::IDENTITY, good, expected, found);
+
+        let passed = mismatches.is_empty();
+        let found = if passed { expected.clone() } else { mismatches.join(", ") };
+        self.checks.record(names::IDENTITY, passed, expected, found);
         Ok(())
     }
 
-    /// Starts the members and waits until each serves.
-    pub(super) async fn boot(&mut self, restored: &Restored) -> Result<LocalCluster, Abort> {
-        self.plant_at_boot().await?;
+    /// Starts the members and waits until all of them serve requests.
+    pub(super) async fn boot(&mut self, restored: &RestoredCluster) -> Result<LocalCluster, Abort> {
+        self.inject_member_difference().await?;
         if restored.records.auth_enabled {
-            self.let_root_in().await?;
+            self.reset_root_password().await?;
         }
-        let options = self.options(restored);
-        let specs: Vec<_> =
-            self.names().iter().map(|name| MemberSpec::new(*name, self.data_dir(name))).collect();
-        self.steps.enter(DrillStage::Boot);
-        let started = self.start(&restored.binary, &specs, &options).await;
-        self.steps.enter(DrillStage::Checks);
+
+        let options = self.cluster_options(restored);
+        let specs: Vec<_> = self
+            .member_names()
+            .iter()
+            .map(|name| MemberSpec::new(*name, self.data_dir(name)))
+            .collect();
+        self.timer.enter(DrillStage::Boot);
+        let started = self.start_members(&restored.binary, &specs, &options).await;
+        self.timer.enter(DrillStage::Checks);
+
         match started {
             Ok(cluster) => {
-                self.write_down(&cluster);
+                self.write_start_script(&cluster);
                 let members = counted(specs.len(), "member");
                 for (name, verb) in [(names::BOOT, "started"), (names::HEALTHY, "healthy")] {
-                    self.checks.holds(name, true, format!("{members} {verb}"), &*members);
+                    self.checks.record(name, true, format!("{members} {verb}"), &*members);
                 }
                 Ok(cluster)
             }
-            Err(error) => Err(self.whose_fault(error, &restored.binary, &options).await),
+            Err(error) => Err(self.diagnose_boot_failure(error, &restored.binary, &options).await),
         }
     }
 
-    /// For whoever wants to look at a sandbox that was kept.
-    fn write_down(&self, cluster: &LocalCluster) {
-        let line = |words: Vec<String>| {
+    /// Writes a script that starts the members, if the sandbox will be kept for inspection.
+    fn write_start_script(&self, cluster: &LocalCluster) {
+        let shell_line = |words: Vec<String>| {
             let words: Vec<_> = words.iter().map(|word| quote(word)).collect();
             format!("{} &\n", words.join(" "))
         };
-        let lines: String = cluster.command_lines().map(line).collect();
-        let script = format!("{START_HEAD}{lines}wait\n");
+        let lines: String = cluster.command_lines().map(shell_line).collect();
+        let script = format!("{START_SCRIPT_HEADER}{lines}wait\n");
+
         if self.request.keep
-            && let Err(error) = std::fs::write(self.place.join(START), script)
+            && let Err(error) = std::fs::write(self.sandbox_dir.join(START_SCRIPT), script)
         {
             tracing::warn!(%error, "cannot write the sandbox's start script");
         }
     }
 
-    async fn start(
+    /// Launches the members, and waits until each is first running and then healthy.
+    async fn start_members(
         &self,
         binary: &EtcdBinary,
         specs: &[MemberSpec],
         options: &ClusterOptions,
     ) -> Result<LocalCluster, NodeError> {
         let mut cluster = LocalCluster::launch(binary, specs, options)?;
-        if self.breaks(Defect::EtcdHangs) {
+        if self.has_defect(Defect::EtcdHangs) {
             cluster.freeze_member(0)?;
         }
+
         for index in 0..specs.len() {
             cluster.wait_up(index).await?;
         }
-        self.steps.enter(DrillStage::Healthy);
+
+        self.timer.enter(DrillStage::Healthy);
         for index in 0..specs.len() {
             cluster.wait_ready(index).await?;
         }
         Ok(cluster)
     }
 
-    /// An etcd that does not serve restored data, and serves an empty directory, accuses the data.
-    async fn whose_fault(
+    /// Determines whether the backup or the host caused a failed start.
+    ///
+    /// The backup is blamed only if the same etcd binary starts on an empty data directory.
+    async fn diagnose_boot_failure(
         &self,
         error: NodeError,
         binary: &EtcdBinary,
@@ -136,18 +155,19 @@ impl Rehearsal<'_> {
             NodeError::NotReady { .. } => names::HEALTHY,
             _ => names::BOOT,
         };
-        let expected = counted(self.members, "healthy member");
-        let machine = is_of_the_machine(&error)
+        let expected = counted(self.member_count, "healthy member");
+        let is_unrelated_to_data = is_host_failure(&error)
             || !matches!(error, NodeError::Died { .. } | NodeError::NotReady { .. });
-        let next = error.diagnosis().advice();
+        let advice = error.diagnosis().advice();
         let abort = Abort {
             detail: error.to_string(),
-            ..Abort::surroundings(check, &*expected, brief(&error), next)
+            ..Abort::inconclusive(check, &*expected, summarize_failure(&error), advice)
         };
-        if machine {
+        if is_unrelated_to_data {
             return abort;
         }
-        let control = [MemberSpec::new(CONTROL, self.data_dir(CONTROL))];
+
+        let control = [MemberSpec::new(CONTROL_MEMBER, self.data_dir(CONTROL_MEMBER))];
         match LocalCluster::start(binary, &control, options).await {
             Ok(control) => {
                 let _ = control.stop().await;
@@ -155,61 +175,69 @@ impl Rehearsal<'_> {
                     "{}; the same etcd binary works with an empty data directory",
                     abort.found
                 );
-                Abort { detail: abort.detail, ..Abort::backup(check, expected, found) }
+                Abort { detail: abort.detail, ..Abort::bad_backup(check, expected, found) }
             }
-            Err(other) => {
-                let next = "Fix the etcd installation first. etcd also fails to start with an \
+            Err(control_error) => {
+                let advice = "Fix the etcd installation first. etcd also fails to start with an \
                             empty data directory.";
-                let detail = format!("{}\nWith an empty data directory: {other}", abort.detail);
-                Abort { next: next.into(), detail, ..abort }
+                let detail =
+                    format!("{}\nWith an empty data directory: {control_error}", abort.detail);
+                Abort { advice: advice.into(), detail, ..abort }
             }
         }
     }
 
-    fn options(&self, restored: &Restored) -> ClusterOptions {
-        let size = restored.manifest.db_size;
+    fn cluster_options(&self, restored: &RestoredCluster) -> ClusterOptions {
+        let db_size = restored.manifest.db_size;
         let mut connect = ConnectOptions::new(String::new());
         if restored.records.auth_enabled {
-            connect.user = Some(ROOT.to_owned());
+            connect.user = Some(ROOT_USER.to_owned());
             connect.password = Some(PASSWORD.to_owned());
         }
-        let mut extra_args = vec![quota_flag(size)];
+
+        let mut extra_args = vec![quota_flag(db_size)];
         match self.request.defect {
             Some(Defect::EtcdDies) => extra_args.push("--no-such-flag".to_owned()),
             Some(Defect::DiskFull) => extra_args = vec!["--quota-backend-bytes=1".to_owned()],
             _ => {}
         }
+
         ClusterOptions {
-            ready_timeout: if self.breaks(Defect::EtcdHangs) { SHORT } else { patience(size) },
+            ready_timeout: if self.has_defect(Defect::EtcdHangs) {
+                FROZEN_MEMBER_TIMEOUT
+            } else {
+                ready_timeout(db_size)
+            },
             token: "etcdr-drill".to_owned(),
             connect,
             extra_args,
-            sockets: Some(self.place.clone()),
+            sockets: Some(self.sandbox_dir.clone()),
             starter: self.caller.starter.clone(),
             nice: self.request.nice,
             ..ClusterOptions::default()
         }
     }
 
-    /// Gives root the password of the sandbox, in the copies that are about to start.
-    async fn let_root_in(&self) -> Result<(), Abort> {
-        for name in self.names() {
-            let db = database(&self.data_dir(name));
-            let name = ROOT.as_bytes();
-            let user = message(&[(1, name), (2, PASSWORD_HASH), (3, name)]);
-            let row = (name.to_vec(), user);
-            self.offline(move || insert(&db, buckets::AUTH_USERS, row)).await?;
+    /// Sets root's password to [`PASSWORD`] in every restored database.
+    async fn reset_root_password(&self) -> Result<(), Abort> {
+        for name in self.member_names() {
+            let db = database_path(&self.data_dir(name));
+            let name = ROOT_USER.as_bytes();
+            let user = encode_message(&[(1, name), (2, PASSWORD_HASH), (3, name)]);
+            let record = (name.to_vec(), user);
+            self.run_blocking(move || insert_record(&db, buckets::AUTH_USERS, record)).await?;
         }
         Ok(())
     }
 }
 
-/// How long a member with a database of so many bytes may take until it serves.
-pub(super) const fn patience(size: u64) -> Duration {
-    PATIENCE.saturating_add(Duration::from_secs(size / SLOWLY))
+/// Returns the time that a member with a database of `db_size` bytes has to become ready.
+pub(super) const fn ready_timeout(db_size: u64) -> Duration {
+    BASE_READY_TIMEOUT.saturating_add(Duration::from_secs(db_size / SLOW_READ_BYTES_PER_SECOND))
 }
 
-/// Above etcd's own advice a database still has to grow.
-pub(super) fn quota_flag(size: u64) -> String {
-    format!("--quota-backend-bytes={}", size.saturating_mul(2).max(8 << 30))
+/// Returns a quota flag that leaves the database room to grow, even if it exceeds etcd's
+/// recommended maximum of 8 GiB.
+pub(super) fn quota_flag(db_size: u64) -> String {
+    format!("--quota-backend-bytes={}", db_size.saturating_mul(2).max(8 << 30))
 }

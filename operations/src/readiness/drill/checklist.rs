@@ -1,4 +1,4 @@
-//! The comparisons of one scenario, in the order in which they were made.
+//! Collects the check results of one scenario.
 
 use std::fmt::Display;
 
@@ -6,50 +6,56 @@ use etcdr_schemas::report::{DrillCheck, DrillOutcome, DrillVerdict};
 
 use super::abort::Abort;
 
-/// What was compared so far.
+/// The results of the checks so far, in the order in which they ran.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Checklist(Vec<DrillCheck>);
 
 impl Checklist {
-    /// Compares what was expected with what was found, by their texts.
-    pub(super) fn equal(&mut self, name: &str, expected: impl Display, found: impl Display) {
-        let (expected, found) = (expected.to_string(), found.to_string());
-        self.holds(name, expected == found, expected, found);
+    /// Records a check that passes if `expected` and `found` format to the same text.
+    pub(super) fn compare(&mut self, name: &str, expected: impl Display, found: impl Display) {
+        let expected = expected.to_string();
+        let found = found.to_string();
+        self.record(name, expected == found, expected, found);
     }
 
-    /// Notes whether something is as expected.
-    pub(super) fn holds(
+    /// Records a check as passed or failed.
+    pub(super) fn record(
         &mut self,
         name: &str,
-        good: bool,
+        passed: bool,
         expected: impl Into<String>,
         found: impl Into<String>,
     ) {
-        let outcome = if good { DrillOutcome::Passed } else { DrillOutcome::Failed };
+        let outcome = if passed { DrillOutcome::Passed } else { DrillOutcome::Failed };
         self.add(name, outcome, expected.into(), found.into(), None);
     }
 
-    /// Notes that there was nothing to compare with.
-    pub(super) fn unchecked(&mut self, name: &str, expected: impl Into<String>, why: &str) {
-        let (outcome, found) = (DrillOutcome::Unchecked, "not compared".to_owned());
-        self.add(name, outcome, expected.into(), found, Some(why.to_owned()));
+    /// Records a check that was skipped because there was nothing to compare.
+    pub(super) fn record_unchecked(
+        &mut self,
+        name: &str,
+        expected: impl Into<String>,
+        reason: &str,
+    ) {
+        let found = "not compared".to_owned();
+        self.add(name, DrillOutcome::Unchecked, expected.into(), found, Some(reason.to_owned()));
     }
 
-    /// Says something of the comparison that was noted last.
-    pub(super) fn remark(&mut self, note: impl Into<String>) {
+    /// Attaches a note to the most recently recorded check.
+    pub(super) fn annotate_last(&mut self, note: impl Into<String>) {
         if let Some(last) = self.0.last_mut() {
             last.note = Some(note.into());
         }
     }
 
-    /// Notes something that needs a look, and is no fault of the backup.
-    pub(super) fn warning(&mut self, name: &str, expected: &str, found: impl Into<String>) {
+    /// Records a problem that needs attention but does not make the backup bad.
+    pub(super) fn record_warning(&mut self, name: &str, expected: &str, found: impl Into<String>) {
         self.add(name, DrillOutcome::Warning, expected.to_owned(), found.into(), None);
     }
 
-    /// Notes what ended the scenario.
-    pub(super) fn abort(&mut self, abort: &Abort) {
-        self.0.push(abort.as_check());
+    /// Records the check that ended the scenario early.
+    pub(super) fn record_abort(&mut self, abort: &Abort) {
+        self.0.push(abort.to_check());
     }
 
     fn add(
@@ -64,9 +70,10 @@ impl Checklist {
         self.0.push(DrillCheck { name: name.to_owned(), outcome, expected, found, note, skipped });
     }
 
+    /// Returns the verdict implied by the worst recorded outcome.
     pub(super) fn verdict(&self) -> DrillVerdict {
-        let any = |outcome| self.0.iter().any(|check| check.outcome == outcome);
-        match (any(DrillOutcome::Failed), any(DrillOutcome::Warning)) {
+        let has_outcome = |outcome| self.0.iter().any(|check| check.outcome == outcome);
+        match (has_outcome(DrillOutcome::Failed), has_outcome(DrillOutcome::Warning)) {
             (true, _) => DrillVerdict::BackupBad,
             (false, true) => DrillVerdict::ProvenWithWarnings,
             (false, false) => DrillVerdict::Proven,

@@ -1,5 +1,7 @@
-//! What the running members are asked. First all that changes nothing: short leases expire
-//! meanwhile, and keys with them, so keys are counted at the revision that was restored.
+//! Runs the checks on the restored cluster while it is running.
+//!
+//! The read-only checks come first. Short leases can expire during the checks and delete their
+//! keys, so keys are counted at the restored revision.
 
 mod held;
 mod probes;
@@ -11,79 +13,81 @@ use etcdr_node::{Client, Error as NodeError, LocalCluster};
 use etcdr_schemas::Diagnose as _;
 use tokio::time::Instant;
 
-use super::abort::{Abort, brief, is_of_the_machine};
-use super::rehearsal::{Rehearsal, Restored};
+use super::abort::{Abort, is_host_failure, summarize_failure};
+use super::rehearsal::{RestoredCluster, ScenarioRunner};
 
-/// A running cluster, and what it must be.
-pub(super) struct Live<'a> {
+/// A running restored cluster, together with the data that it is expected to contain.
+pub(super) struct RunningCluster<'a> {
     pub(super) cluster: LocalCluster,
-    pub(super) restored: &'a Restored,
-    /// One for each member.
+    pub(super) restored: &'a RestoredCluster,
+    /// One client per member, in member order.
     pub(super) clients: Vec<Client>,
-    /// When the members began to count the time of leases.
-    pub(super) since: Instant,
+    /// The time at which the members were started. Lease TTLs count from this time.
+    pub(super) started_at: Instant,
 }
 
-impl Rehearsal<'_> {
-    /// Makes all checks. The cluster still runs afterwards.
-    pub(super) async fn prove<'a>(
+impl ScenarioRunner<'_> {
+    /// Runs all checks, and returns the cluster, which is still running.
+    pub(super) async fn run_checks<'a>(
         &mut self,
-        restored: &'a Restored,
+        restored: &'a RestoredCluster,
         cluster: LocalCluster,
-        since: Instant,
-    ) -> Result<Live<'a>, Abort> {
-        let mut live = Live { cluster, restored, clients: Vec::new(), since };
-        for index in 0..self.names().len() {
+        started_at: Instant,
+    ) -> Result<RunningCluster<'a>, Abort> {
+        let mut live = RunningCluster { cluster, restored, clients: Vec::new(), started_at };
+        for index in 0..self.member_names().len() {
             let client = live.cluster.client(index).await;
-            live.clients.push(
-                client.map_err(|e| halted(super::names::HEALTHY, "a response from etcd", &e))?,
-            );
+            live.clients.push(client.map_err(|error| {
+                request_failure(super::names::HEALTHY, "a response from etcd", &error)
+            })?);
         }
-        self.held(&mut live).await?;
-        self.probes(&live).await?;
-        self.works(&mut live).await?;
+
+        self.check_contents(&mut live).await?;
+        self.run_probes(&live).await?;
+        self.check_workload(&mut live).await?;
         Ok(live)
     }
 }
 
-impl Live<'_> {
-    /// The first member.
-    pub(super) fn first(&self) -> Result<&Client, Abort> {
-        let none =
-            || Abort::surroundings(super::names::HEALTHY, "a running member", "no members", "");
-        self.clients.first().ok_or_else(none)
+impl RunningCluster<'_> {
+    /// Returns the client of the first member.
+    pub(super) fn first_client(&self) -> Result<&Client, Abort> {
+        let no_members =
+            || Abort::inconclusive(super::names::HEALTHY, "a running member", "no members", "");
+        self.clients.first().ok_or_else(no_members)
     }
 
-    /// What an error means that came in the middle of a check. A member that ended by itself, on
-    /// data with which it had begun to serve, accuses the data.
-    pub(super) async fn abort(
+    /// Converts an error during a check into an abort.
+    ///
+    /// The backup is blamed only if a member has exited for a reason other than a host failure.
+    pub(super) async fn classify_error(
         &mut self,
         check: &'static str,
-        want: &str,
+        expected: &str,
         error: &NodeError,
     ) -> Abort {
         for index in 0..self.clients.len() {
-            if let Err(died) = self.cluster.check_alive(index).await {
-                return if is_of_the_machine(&died) {
-                    halted(check, want, &died)
+            if let Err(exit_error) = self.cluster.check_alive(index).await {
+                return if is_host_failure(&exit_error) {
+                    request_failure(check, expected, &exit_error)
                 } else {
-                    Abort::backup(check, want, brief(&died))
+                    Abort::bad_backup(check, expected, summarize_failure(&exit_error))
                 };
             }
         }
-        halted(check, want, error)
+        request_failure(check, expected, error)
     }
 }
 
-/// An answer that did not come says nothing about the backup.
-fn halted(check: &'static str, want: &str, error: &NodeError) -> Abort {
-    let next = error.diagnosis().advice();
-    Abort::surroundings(check, want, brief(error), next)
+/// Creates an inconclusive abort, because a failed request is no evidence of a bad backup.
+fn request_failure(check: &'static str, expected: &str, error: &NodeError) -> Abort {
+    let advice = error.diagnosis().advice();
+    Abort::inconclusive(check, expected, summarize_failure(error), advice)
 }
 
-/// How etcdctl logs in, where authentication is on.
-pub(super) fn user(cluster: &LocalCluster) -> Option<(OsString, OsString)> {
+/// Returns the `ETCDCTL_USER` variable for the cluster, or `None` if authentication is disabled.
+pub(super) fn etcdctl_user_variable(cluster: &LocalCluster) -> Option<(OsString, OsString)> {
     let options = cluster.connect_options(0).ok()?;
-    let user = format!("{}:{}", options.user?, options.password?);
-    Some(("ETCDCTL_USER".into(), user.into()))
+    let credentials = format!("{}:{}", options.user?, options.password?);
+    Some(("ETCDCTL_USER".into(), credentials.into()))
 }

@@ -1,5 +1,6 @@
-//! Defects that a drill plants in its own sandbox, and the check that must find each. A check that
-//! nothing breaks does not exist.
+//! Lists the defects that a drill can inject into its sandbox, and the check that must detect each.
+//!
+//! A check is only trustworthy if some defect makes it fail.
 
 use std::time::Duration;
 
@@ -8,211 +9,239 @@ use etcdr_schemas::report::{DrillScenario, DrillVerdict};
 
 use super::names;
 
-/// A defect that can be planted.
+/// A defect that can be injected to test a drill check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Defect {
-    /// The sandbox cannot be made.
+    /// The sandbox cannot be created.
     NoSandbox,
-    /// There is no etcd.
+    /// The etcd binary is missing.
     NoEtcd,
-    /// The snapshot is not there.
+    /// The requested snapshot does not exist.
     NoSnapshot,
-    /// The database is larger than was allowed.
+    /// The database exceeds the size limit.
     TooLarge,
-    /// The sandbox has no room.
+    /// The sandbox has too little disk space.
     NoSpace,
-    /// There is too little memory.
+    /// The host has too little memory.
     NoMemory,
-    /// The time is over.
+    /// The scenario exceeds its time limit.
     TimeLimit,
-    /// A byte of the image is another one.
+    /// One byte of the snapshot data is corrupt.
     ImageByte,
-    /// A row is gone.
+    /// An MVCC record is missing from the restored databases.
     RowRemoved,
-    /// A member's directory comes from another restore.
+    /// One member's data directory comes from a different restore.
     ForeignMember,
-    /// A member was restored with another token.
+    /// One member was restored with a different cluster token.
     WrongToken,
-    /// etcd ends at its start.
+    /// etcd exits on startup.
     EtcdDies,
-    /// The log of a member is damaged.
+    /// A member's WAL is corrupt.
     LogDamaged,
-    /// etcd starts, and never answers.
+    /// etcd starts but never responds.
     EtcdHangs,
-    /// There is one member more.
+    /// The cluster has an extra member.
     MemberAdded,
-    /// One member holds other data than was restored.
+    /// One member's data differs from the restored data.
     MemberDiffers,
-    /// A key is deleted.
+    /// An etcd key is deleted.
     KeyDeleted,
-    /// A lease is gone.
+    /// A lease is missing.
     LeaseDropped,
-    /// A user is gone.
+    /// An etcd user is missing.
     UserDropped,
-    /// An alarm is raised.
+    /// A NOSPACE alarm is active.
     AlarmRaised,
-    /// The revision is where it was.
+    /// The restore does not bump the revision.
     RevisionNotRaised,
     /// A key that the user expects is missing.
     ExpectedKeyMissing,
     /// A prefix has fewer keys than the user expects.
     ExpectedPrefixSmall,
-    /// A command of the user's fails.
+    /// A user-defined check command fails.
     CommandFails,
-    /// The disk of the members is full.
+    /// The members have no storage space left for writes.
     DiskFull,
     /// Two of three members are lost.
     QuorumLost,
-    /// etcd is killed while it is defragmented.
+    /// etcd is killed during the defragmentation check.
     EtcdKilled,
-    /// The snapshot of the new cluster is damaged.
+    /// One byte of the restored cluster's new snapshot is corrupt.
     SnapshotByte,
-    /// A value of Kubernetes' does not decode.
+    /// A Kubernetes object cannot be decoded.
     KubernetesValue,
-    /// The new member never votes.
+    /// The replacement member is never promoted to a voter.
     NotPromoted,
-    /// Two of three members are left.
+    /// The cluster keeps its quorum in the scenario that should lose it.
     QuorumKept,
-    /// One member stays at the old version.
+    /// One member is not upgraded.
     NotUpgraded,
-    /// The image that should be damaged is sound.
+    /// The snapshot data stays intact in the scenario that should corrupt it.
     ImageSound,
-    /// The key that should be lost is there.
+    /// The decryption key stays available in the scenario that should lose it.
     KeyAtHand,
 }
 
-/// What is known of a defect.
+/// The description of a defect and the result that it must produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DefectFacts {
-    /// The defect.
+    /// The defect that this entry describes.
     pub defect: Defect,
-    /// How it is typed.
+    /// The name that selects the defect with `--break`.
     pub name: &'static str,
-    /// What is planted, for people.
+    /// A human-readable description of the defect.
     pub what: &'static str,
-    /// The check that must find it.
+    /// The name of the check that must detect the defect.
     pub check: &'static str,
-    /// The scenario in which it is planted.
+    /// The scenario in which the defect is injected.
     pub scenario: DrillScenario,
-    /// What the drill must come to. Only some defects are the backup's.
+    /// The verdict that the drill must reach. Only some defects indicate a bad backup.
     pub verdict: DrillVerdict,
 }
 
-const fn row(
+/// Describes a defect that must make the `Latest` scenario report a bad backup.
+const fn entry(
     defect: Defect,
     name: &'static str,
     what: &'static str,
     check: &'static str,
 ) -> DefectFacts {
-    let (scenario, verdict) = (DrillScenario::Latest, DrillVerdict::BackupBad);
+    let scenario = DrillScenario::Latest;
+    let verdict = DrillVerdict::BackupBad;
     DefectFacts { defect, name, what, check, scenario, verdict }
 }
 
-/// One of the surroundings: it must never sound like a verdict on the backup.
-const fn other(row: DefectFacts) -> DefectFacts {
-    DefectFacts { verdict: DrillVerdict::NotCarriedOut, ..row }
+/// Marks a defect as a fault of the environment, which must never produce a verdict on the backup.
+const fn inconclusive(facts: DefectFacts) -> DefectFacts {
+    DefectFacts { verdict: DrillVerdict::NotCarriedOut, ..facts }
 }
 
-const fn of(scenario: DrillScenario, row: DefectFacts) -> DefectFacts {
-    DefectFacts { scenario, ..row }
+/// Assigns a defect to a scenario other than `Latest`.
+const fn in_scenario(scenario: DrillScenario, facts: DefectFacts) -> DefectFacts {
+    DefectFacts { scenario, ..facts }
 }
 
-/// All defects, in the order of the checks that find them.
+/// All defects, in the order of the checks that detect them.
 pub const ALL: [DefectFacts; 34] = {
     use Defect::*;
     use DrillScenario::{CorruptLatest, LostKey, MemberLoss, NewVersion, QuorumLoss};
     [
-        other(row(NoSandbox, "no-sandbox", "the sandbox cannot be created", names::SANDBOX)),
-        other(row(NoEtcd, "no-etcd", "the etcd binary is missing", names::BINARY)),
-        other(row(NoSnapshot, "no-snapshot", "the snapshot does not exist", names::OPENED)),
-        other(row(TooLarge, "too-large", "the database exceeds the size limit", names::SIZE)),
-        other(row(NoSpace, "no-space", "the sandbox has too little disk space", names::SPACE)),
-        other(row(NoMemory, "no-memory", "the host has too little memory", names::MEMORY)),
-        other(row(TimeLimit, "time-limit", "the time limit is exceeded", names::TIME)),
-        row(ImageByte, "image-byte", "a byte of the snapshot data is flipped", names::CONTENT),
-        row(RowRemoved, "row-removed", "a record is removed before etcd starts", names::HASH_SAVED),
-        row(
+        inconclusive(entry(
+            NoSandbox,
+            "no-sandbox",
+            "the sandbox cannot be created",
+            names::SANDBOX,
+        )),
+        inconclusive(entry(NoEtcd, "no-etcd", "the etcd binary is missing", names::BINARY)),
+        inconclusive(entry(
+            NoSnapshot,
+            "no-snapshot",
+            "the snapshot does not exist",
+            names::OPENED,
+        )),
+        inconclusive(entry(
+            TooLarge,
+            "too-large",
+            "the database exceeds the size limit",
+            names::SIZE,
+        )),
+        inconclusive(entry(
+            NoSpace,
+            "no-space",
+            "the sandbox has too little disk space",
+            names::SPACE,
+        )),
+        inconclusive(entry(NoMemory, "no-memory", "the host has too little memory", names::MEMORY)),
+        inconclusive(entry(TimeLimit, "time-limit", "the time limit is exceeded", names::TIME)),
+        entry(ImageByte, "image-byte", "a byte of the snapshot data is flipped", names::CONTENT),
+        entry(
+            RowRemoved,
+            "row-removed",
+            "a record is removed before etcd starts",
+            names::HASH_SAVED,
+        ),
+        entry(
             ForeignMember,
             "foreign-member",
             "a member comes from a different restore",
             names::IDENTITY,
         ),
-        row(WrongToken, "wrong-token", "a member has a different cluster token", names::IDENTITY),
-        other(row(EtcdDies, "etcd-dies", "etcd exits on startup", names::BOOT)),
-        row(LogDamaged, "log-damaged", "a member's WAL is corrupt", names::BOOT),
-        row(EtcdHangs, "etcd-hangs", "etcd never becomes healthy", names::HEALTHY),
-        row(MemberAdded, "member-added", "the cluster has an extra member", names::VOTERS),
-        row(MemberDiffers, "member-differs", "a member has inconsistent data", names::HASH_LIVE),
-        row(KeyDeleted, "key-deleted", "a key is deleted", names::KEYS),
-        row(LeaseDropped, "lease-dropped", "a lease is dropped", names::LEASES),
-        row(UserDropped, "user-dropped", "a user is dropped", names::AUTH),
-        row(AlarmRaised, "alarm-raised", "an alarm is raised", names::ALARMS),
-        row(RevisionNotRaised, "revision", "the revision is not bumped", names::COMPACTED),
-        row(ExpectedKeyMissing, "expected-key", "an expected key is missing", names::EXPECT_KEY),
-        row(
+        entry(WrongToken, "wrong-token", "a member has a different cluster token", names::IDENTITY),
+        inconclusive(entry(EtcdDies, "etcd-dies", "etcd exits on startup", names::BOOT)),
+        entry(LogDamaged, "log-damaged", "a member's WAL is corrupt", names::BOOT),
+        entry(EtcdHangs, "etcd-hangs", "etcd never becomes healthy", names::HEALTHY),
+        entry(MemberAdded, "member-added", "the cluster has an extra member", names::VOTERS),
+        entry(MemberDiffers, "member-differs", "a member has inconsistent data", names::HASH_LIVE),
+        entry(KeyDeleted, "key-deleted", "a key is deleted", names::KEYS),
+        entry(LeaseDropped, "lease-dropped", "a lease is dropped", names::LEASES),
+        entry(UserDropped, "user-dropped", "a user is dropped", names::AUTH),
+        entry(AlarmRaised, "alarm-raised", "an alarm is raised", names::ALARMS),
+        entry(RevisionNotRaised, "revision", "the revision is not bumped", names::COMPACTED),
+        entry(ExpectedKeyMissing, "expected-key", "an expected key is missing", names::EXPECT_KEY),
+        entry(
             ExpectedPrefixSmall,
             "expected-prefix",
             "a prefix has too few keys",
             names::EXPECT_PREFIX,
         ),
-        row(CommandFails, "command", "a custom check command fails", names::EXEC),
-        other(row(DiskFull, "disk-full", "the members' disk is full", names::WRITE)),
-        row(QuorumLost, "quorum-lost", "two of three members are lost", names::FAILOVER),
-        other(row(
+        entry(CommandFails, "command", "a custom check command fails", names::EXEC),
+        inconclusive(entry(DiskFull, "disk-full", "the members' disk is full", names::WRITE)),
+        entry(QuorumLost, "quorum-lost", "two of three members are lost", names::FAILOVER),
+        inconclusive(entry(
             EtcdKilled,
             "etcd-killed",
             "etcd is killed during defragmentation",
             names::DEFRAGMENT,
         )),
-        row(
+        entry(
             SnapshotByte,
             "snapshot-byte",
             "a byte of the restored cluster's new snapshot is flipped",
             names::SNAPSHOT,
         ),
-        row(
+        entry(
             KubernetesValue,
             "kubernetes-value",
             "a Kubernetes object cannot be decoded",
             names::KUBERNETES,
         ),
-        of(
+        in_scenario(
             MemberLoss,
-            row(
+            entry(
                 NotPromoted,
                 "not-promoted",
                 "the replacement member is never promoted",
                 names::MEMBER,
             ),
         ),
-        of(
+        in_scenario(
             QuorumLoss,
-            row(QuorumKept, "quorum-kept", "the cluster keeps its quorum", names::QUORUM),
+            entry(QuorumKept, "quorum-kept", "the cluster keeps its quorum", names::QUORUM),
         ),
-        of(
+        in_scenario(
             NewVersion,
-            row(NotUpgraded, "not-upgraded", "one member is not upgraded", names::UPGRADE),
+            entry(NotUpgraded, "not-upgraded", "one member is not upgraded", names::UPGRADE),
         ),
-        of(
+        in_scenario(
             CorruptLatest,
-            row(ImageSound, "image-sound", "the snapshot data is left intact", names::DAMAGE),
+            entry(ImageSound, "image-sound", "the snapshot data is left intact", names::DAMAGE),
         ),
-        of(
+        in_scenario(
             LostKey,
-            row(KeyAtHand, "key-at-hand", "the decryption key is still available", names::KEY),
+            entry(KeyAtHand, "key-at-hand", "the decryption key is still available", names::KEY),
         ),
     ]
 };
 
 impl Defect {
-    /// What is known of it.
+    /// Returns this defect's entry in [`ALL`].
     #[must_use]
     pub fn facts(self) -> Option<&'static DefectFacts> {
-        ALL.iter().find(|row| row.defect == self)
+        ALL.iter().find(|facts| facts.defect == self)
     }
 
-    /// Members that the cluster must have for it.
-    pub(super) const fn members(self) -> Option<u32> {
+    /// Returns the number of members that this defect requires, or `None` if any number works.
+    pub(super) const fn required_members(self) -> Option<u32> {
         match self {
             Self::QuorumLost => Some(3),
             _ => None,
@@ -224,19 +253,19 @@ impl std::str::FromStr for Defect {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = ALL.iter().find(|row| row.name == text).map(|row| row.defect);
-        let names = || ALL.map(|row| row.name).join(", ");
-        found.ok_or_else(|| format!("unknown defect {text:?}; valid values: all, {}", names()))
+        let defect = ALL.iter().find(|facts| facts.name == text).map(|facts| facts.defect);
+        let names = || ALL.map(|facts| facts.name).join(", ");
+        defect.ok_or_else(|| format!("unknown defect {text:?}; valid values: all, {}", names()))
     }
 }
 
-/// The name of a snapshot that nobody has.
-pub(super) fn no_snapshot() -> Option<SnapshotName> {
+/// Returns a snapshot name that matches nothing in any repository.
+pub(super) fn nonexistent_snapshot_name() -> Option<SnapshotName> {
     "@1970-01-01T00:00:00Z".parse().ok()
 }
 
-/// The time that a scenario gets when it should be over too early.
-pub(super) const TOO_SHORT: Duration = Duration::from_millis(100);
+/// The time limit that [`Defect::TimeLimit`] applies, which is too short for etcd to start.
+pub(super) const INJECTED_TIME_LIMIT: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
 mod tests {
@@ -244,18 +273,19 @@ mod tests {
 
     use super::*;
 
-    /// `names::RAISED` is broken together with `names::COMPACTED`.
+    /// `names::RAISED` has no defect of its own, because it fails together with `names::COMPACTED`.
     #[test]
-    fn each_check_has_a_defect_that_it_must_find() {
-        let broken: BTreeSet<_> = ALL.iter().map(|row| row.check).collect();
-        let all: BTreeSet<_> = names::ALL.into_iter().collect();
-        let unbroken: Vec<_> = all.difference(&broken).collect();
-        assert_eq!(unbroken, [&names::RAISED]);
-        assert!(broken.is_subset(&all));
-        let typed: BTreeSet<_> = ALL.iter().map(|row| row.name).collect();
-        assert_eq!(typed.len(), ALL.len());
-        for row in ALL {
-            assert_eq!(row.name.parse(), Ok(row.defect));
+    fn every_check_is_covered_by_a_defect() {
+        let covered: BTreeSet<_> = ALL.iter().map(|facts| facts.check).collect();
+        let all_checks: BTreeSet<_> = names::ALL.into_iter().collect();
+        let uncovered: Vec<_> = all_checks.difference(&covered).collect();
+        assert_eq!(uncovered, [&names::RAISED]);
+        assert!(covered.is_subset(&all_checks));
+
+        let defect_names: BTreeSet<_> = ALL.iter().map(|facts| facts.name).collect();
+        assert_eq!(defect_names.len(), ALL.len());
+        for facts in ALL {
+            assert_eq!(facts.name.parse(), Ok(facts.defect));
         }
         assert!("all".parse::<Defect>().is_err());
     }

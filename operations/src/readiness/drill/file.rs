@@ -1,5 +1,6 @@
-//! A drill of a file that another program has written: it is fetched into the sandbox, and restored
-//! as `etcdr restore` does it. What a manifest would say is read from the file itself.
+//! Downloads an external snapshot into the sandbox and opens it for a drill.
+//!
+//! An external snapshot has no manifest, so the equivalent metadata is read from the file.
 
 use std::path::Path;
 
@@ -13,9 +14,9 @@ use etcdr_schemas::report::{DrillScenario, DrillStage, DrilledSnapshot};
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, SnapshotId};
 
 use super::abort::{Abort, Blame};
-use super::estimate::{Machine, Needs};
+use super::estimate::{HostResources, ResourceEstimate};
 use super::names;
-use super::rehearsal::Rehearsal;
+use super::rehearsal::ScenarioRunner;
 use super::request::{Choice, DrillRequest};
 use crate::backup::import;
 use crate::recovery::restore::{self, Opened};
@@ -24,113 +25,140 @@ use crate::snapshots::files::{
     MAX_FILES, MAX_OPTIONAL_BYTES, RECENT, ReadBudget, target_age,
 };
 
-const OPENS: &str = "a readable snapshot file";
-const FRESH: &str = "current cluster data in the latest file";
-const WHOLE: &str = "a complete snapshot";
+const EXPECTED_READABLE_FILE: &str = "a readable snapshot file";
+const EXPECTED_FRESH_DATA: &str = "current cluster data in the latest file";
+const EXPECTED_COMPLETE_FILE: &str = "a complete snapshot";
 
-/// Refuses what is rehearsed on the images and copies of etcdr's own repositories.
+/// Rejects the options and scenarios that only work with etcdr's own repositories.
 pub(super) fn check_request(request: &DrillRequest) -> Result<(), Error> {
     use DrillScenario::{CorruptLatest, LostConfig, LostKey, StoreLoss};
     if request.defect.is_some() {
         return Err(Error::NeedsManifest("--break".to_owned()));
     }
-    let own = [CorruptLatest, LostConfig, LostKey, StoreLoss];
-    match request.scenarios.iter().find(|scenario| own.contains(scenario)) {
-        Some(one) => Err(Error::NeedsManifest(format!("scenario {}", serde_json::json!(one)))),
+
+    let unsupported = [CorruptLatest, LostConfig, LostKey, StoreLoss];
+    match request.scenarios.iter().find(|scenario| unsupported.contains(scenario)) {
+        Some(scenario) => {
+            Err(Error::NeedsManifest(format!("scenario {}", serde_json::json!(scenario))))
+        }
         None => Ok(()),
     }
 }
 
-impl Rehearsal<'_> {
-    /// Finds and fetches a file: that of the request where no other is named.
+impl ScenarioRunner<'_> {
+    /// Downloads and opens the external snapshot `id`, or the requested one if `id` is `None`.
     pub(super) async fn open_file(
         &mut self,
         repository: &FileRepository,
         id: Option<SnapshotId>,
     ) -> Result<(Manifest, Opened), Abort> {
-        let latest = id.is_none() && self.choice == Choice::Named(SnapshotName::latest());
-        let all = repository.look(&self.request.cluster, if latest { RECENT } else { MAX_FILES });
-        let mut all = all.await.map_err(abort)?;
-        let name = self.name_among(&all, id);
-        let facts = &all.find(&name).map_err(abort)?.facts;
+        let is_latest = id.is_none() && self.choice == Choice::Named(SnapshotName::latest());
+        let cluster_files =
+            repository.look(&self.request.cluster, if is_latest { RECENT } else { MAX_FILES });
+        let mut cluster_files = cluster_files.await.map_err(open_failure)?;
+        let name = self.requested_file_name(&cluster_files, id);
+
+        let facts = &cluster_files.find(&name).map_err(open_failure)?.facts;
         if facts.reason.is_none() {
             let size = facts.db_size.unwrap_or(facts.size);
-            let needs = Needs::of_size(size, size, self.members);
-            needs.check(&self.request.limits, &Machine::look(&self.place))?;
+            let estimate = ResourceEstimate::from_db_size(size, size, self.member_count);
+            estimate.check(&self.request.limits, &HostResources::measure(&self.sandbox_dir))?;
         }
-        self.steps.enter(DrillStage::Fetch);
-        let (settings, place, caller) = (self.settings, self.place.clone(), self.caller);
-        let fetcher = Fetcher { repository, settings, scratch: &place, progress: &caller.progress };
-        let fetched = fetcher.among(&mut all, &name).await;
-        // Also of one that is damaged: the report names it.
-        self.seen.snapshot = all.find(&name).ok().map(drilled);
-        let fetched = fetched.map_err(abort)?;
+
+        self.timer.enter(DrillStage::Fetch);
+        let settings = self.settings;
+        let scratch_dir = self.sandbox_dir.clone();
+        let caller = self.caller;
+        let fetcher =
+            Fetcher { repository, settings, scratch: &scratch_dir, progress: &caller.progress };
+        let fetched = fetcher.among(&mut cluster_files, &name).await;
+        // Record the file even if it is corrupt, so that the report names it.
+        self.observations.snapshot = cluster_files.find(&name).ok().map(to_drilled_snapshot);
+        let fetched = fetched.map_err(open_failure)?;
         let opened = restore::open_fetched(&fetched, false).await;
-        let opened = opened.map_err(|error| Abort::of(names::CONTENT, WHOLE, &error))?;
-        let mut manifest = self.manifest_of(&fetched.file, opened.source());
+        let opened = opened
+            .map_err(|error| Abort::from_error(names::CONTENT, EXPECTED_COMPLETE_FILE, &error))?;
+
+        let mut manifest = self.build_manifest(&fetched.file, opened.source());
         let path = fetched.path();
-        let version = tokio::task::spawn_blocking(move || cluster_version(&path)).await;
+        let version = tokio::task::spawn_blocking(move || read_cluster_version(&path)).await;
         manifest.source.server_version = version.ok().flatten();
+
         let Manifest { id, revision, db_size, .. } = manifest;
-        let known = drilled(&fetched.file);
-        self.seen.snapshot = Some(DrilledSnapshot { id, revision, db_size, ..known });
-        self.seen.warnings.extend(fetched.notices());
-        self.seen.warnings.extend(repository.notices().into_iter().map(Notice::into_warning));
-        self.checks.holds(names::OPENED, true, OPENS, fetched.file.describe());
-        self.check_freshness(fetcher, &all, &fetched, latest).await;
-        self.fetched = Some(fetched);
+        let listed = to_drilled_snapshot(&fetched.file);
+        self.observations.snapshot = Some(DrilledSnapshot { id, revision, db_size, ..listed });
+        self.observations.warnings.extend(fetched.notices());
+        self.observations
+            .warnings
+            .extend(repository.notices().into_iter().map(Notice::into_warning));
+        self.checks.record(names::OPENED, true, EXPECTED_READABLE_FILE, fetched.file.describe());
+        self.check_freshness(fetcher, &cluster_files, &fetched, is_latest).await;
+        self.fetched_file = Some(fetched);
         Ok((manifest, opened))
     }
 
-    /// Warns if the choice of the file is in doubt and, for `latest`, if the backups are stale.
+    /// Warns if the choice of file is uncertain and, for `latest`, if the backups are stale.
     async fn check_freshness(
         &mut self,
         fetcher: Fetcher<'_>,
-        all: &ClusterFiles,
+        cluster_files: &ClusterFiles,
         fetched: &FetchedFile,
-        latest: bool,
+        is_latest: bool,
     ) {
-        self.steps.enter(DrillStage::Checks);
+        self.timer.enter(DrillStage::Checks);
         let is_conflict = |notice: &Notice| notice.is(NoticeKind::ExternalTimeConflict);
         let mut notices: Vec<_> = fetched.notices().into_iter().filter(is_conflict).collect();
 
-        if latest {
+        if is_latest {
             let now = (self.caller.clock)();
             let max_age = target_age(self.settings);
-            let mut check = FreshnessCheck::new(fetcher, all);
+            let mut check = FreshnessCheck::new(fetcher, cluster_files);
             check.record(fetched).await;
-            let mut found = check.run(all, max_age, &ReadBudget::new(1, MAX_OPTIONAL_BYTES)).await;
-            found.extend(all.age_note(max_age, now));
-            self.seen.warnings.extend(found.clone());
-            notices.extend(found);
+            let mut staleness =
+                check.run(cluster_files, max_age, &ReadBudget::new(1, MAX_OPTIONAL_BYTES)).await;
+            staleness.extend(cluster_files.age_note(max_age, now));
+            self.observations.warnings.extend(staleness.clone());
+            notices.extend(staleness);
             // A file that is still being written is expected; a failed or unreadable one is not.
-            notices.extend(all.skipped_notices(now).into_iter().filter(Notice::is_warning));
+            notices
+                .extend(cluster_files.skipped_notices(now).into_iter().filter(Notice::is_warning));
         }
 
         for notice in notices {
             if notice.is_warning() {
-                self.checks.warning(names::FRESH, FRESH, notice.text);
+                self.checks.record_warning(names::FRESH, EXPECTED_FRESH_DATA, notice.text);
             } else {
-                self.checks.unchecked(names::FRESH, FRESH, &notice.text);
+                self.checks.record_unchecked(names::FRESH, EXPECTED_FRESH_DATA, &notice.text);
             }
         }
     }
 
-    fn name_among(&self, all: &ClusterFiles, id: Option<SnapshotId>) -> SnapshotName {
+    /// Returns the name that selects `id` or else the requested file, choosing one at random if
+    /// requested.
+    fn requested_file_name(
+        &self,
+        cluster_files: &ClusterFiles,
+        id: Option<SnapshotId>,
+    ) -> SnapshotName {
         let id = match (&self.choice, id) {
             (Choice::Named(name), None) => return name.clone(),
             (Choice::Random, None) => {
-                let at = self.caller.nonce % all.complete().count().max(1) as u64;
-                all.complete().nth(at.try_into().unwrap_or(0)).map(|file| file.facts.id)
+                let index = self.caller.nonce % cluster_files.complete().count().max(1) as u64;
+                cluster_files
+                    .complete()
+                    .nth(index.try_into().unwrap_or(0))
+                    .map(|file| file.facts.id)
             }
             (_, id) => id,
         };
         id.map_or(SnapshotName::latest(), SnapshotName::from)
     }
 
-    /// The manifest that an import would write; its image is the file as it was unpacked.
-    fn manifest_of(&self, file: &FoundFile, source: &Source) -> Manifest {
-        let (file, facts) = (&file.facts, &source.facts);
+    /// Builds the manifest that importing the file would write. The unpacked file serves as the
+    /// snapshot data.
+    fn build_manifest(&self, file: &FoundFile, source: &Source) -> Manifest {
+        let file = &file.facts;
+        let facts = &source.facts;
         let image = Image {
             key: file.name.clone(),
             plain_size: facts.db_size,
@@ -146,37 +174,43 @@ impl Rehearsal<'_> {
         Manifest { taken_at: file.taken_at, ..manifest }
     }
 
-    /// Notes what the restore has compared the bytes with.
-    pub(super) fn note_digest(&mut self, form: Form) {
-        const DIGEST: &str = "data that matches etcd's checksum at the end of the file";
+    /// Records the content check, which is skipped for a raw database because it has no checksum.
+    pub(super) fn record_checksum_check(&mut self, form: Form) {
+        const EXPECTED_CHECKSUM: &str = "data that matches etcd's checksum at the end of the file";
         match form {
-            Form::Snapshot => self.checks.equal(names::CONTENT, DIGEST, DIGEST),
+            Form::Snapshot => {
+                self.checks.compare(names::CONTENT, EXPECTED_CHECKSUM, EXPECTED_CHECKSUM);
+            }
             Form::RawDatabase => {
-                let why = "the file has no checksum, so a modified value would go undetected";
-                self.checks.unchecked(names::CONTENT, DIGEST, why);
+                let reason = "the file has no checksum, so a modified value would go undetected";
+                self.checks.record_unchecked(names::CONTENT, EXPECTED_CHECKSUM, reason);
             }
         }
     }
 
-    /// The file before this one.
-    pub(super) async fn file_before(
+    /// Returns the ID of the external snapshot that precedes `id`.
+    pub(super) async fn previous_file(
         &self,
         repository: &FileRepository,
         id: &SnapshotId,
     ) -> Result<Option<SnapshotId>, Abort> {
-        let all = repository.look(&self.request.cluster, MAX_FILES).await.map_err(abort)?;
-        Ok(all.before(id).map(|file| file.facts.id))
+        let cluster_files =
+            repository.look(&self.request.cluster, MAX_FILES).await.map_err(open_failure)?;
+        Ok(cluster_files.before(id).map(|file| file.facts.id))
     }
 }
 
-fn abort(error: Error) -> Abort {
-    match Abort::of(names::OPENED, OPENS, &error) {
-        abort if abort.blame == Blame::Backup => Abort::of(names::CONTENT, WHOLE, &error),
+/// Converts an error from opening a file into an abort. Corruption fails the content check.
+fn open_failure(error: Error) -> Abort {
+    match Abort::from_error(names::OPENED, EXPECTED_READABLE_FILE, &error) {
+        abort if abort.blame == Blame::Backup => {
+            Abort::from_error(names::CONTENT, EXPECTED_COMPLETE_FILE, &error)
+        }
         abort => abort,
     }
 }
 
-fn drilled(FoundFile { facts, .. }: &FoundFile) -> DrilledSnapshot {
+fn to_drilled_snapshot(FoundFile { facts, .. }: &FoundFile) -> DrilledSnapshot {
     DrilledSnapshot {
         id: facts.id,
         moment: None,
@@ -188,8 +222,9 @@ fn drilled(FoundFile { facts, .. }: &FoundFile) -> DrilledSnapshot {
     }
 }
 
-/// The version that the members had agreed on, such as `3.5.0`. Before they have, it is 3.0.0.
-fn cluster_version(path: &Path) -> Option<String> {
+/// Reads the cluster version, such as `3.5.0`, from a database. Returns `None` for 3.0, the
+/// placeholder that etcd uses until the members agree on a version.
+fn read_cluster_version(path: &Path) -> Option<String> {
     let db = Db::open(LocalFile::open(path).ok()?).ok()?;
     let bucket = db.bucket(buckets::CLUSTER).ok()??;
     let version = db.get(&bucket, buckets::cluster::VERSION).ok()??;

@@ -1,4 +1,4 @@
-//! One or two of three members are lost for good.
+//! Runs the scenarios in which one or two of three members are permanently lost.
 
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
@@ -11,194 +11,221 @@ use tokio::time::Instant;
 use super::abort::Abort;
 use super::defects::Defect;
 use super::names;
-use super::rehearsal::{MEMBERS, Rehearsal, Restored};
+use super::rehearsal::{MEMBER_NAMES, RestoredCluster, ScenarioRunner};
 
-/// The member that is lost, and its place among the members.
-const LOST: (usize, &str) = (2, "c");
-/// How long a new member may take until it has caught up.
-const CATCH_UP: Duration = Duration::from_secs(60);
-/// The pause before a command is typed again.
-const AGAIN: Duration = Duration::from_millis(300);
-/// Longest time of one command.
-const LIMIT: Duration = Duration::from_secs(30);
-const REPLACED: &str = "three voting members with identical data";
-const REFUSED: &str = "a rejected write with two of three members down";
+/// The index and name of the first member to be lost.
+const LOST_MEMBER: (usize, &str) = (2, "c");
+/// The timeout for a membership change to be accepted, and for a new member to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval between attempts of an etcdctl command.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// The timeout for one attempt of an etcdctl command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+const EXPECTED_REPLACEMENT: &str = "three voting members with identical data";
+const EXPECTED_REJECTION: &str = "a rejected write with two of three members down";
 
-impl Rehearsal<'_> {
-    /// One of three data directories is gone: the member is replaced with the commands that a
-    /// person types.
-    pub(super) async fn member_loss(&mut self) -> Result<(), Abort> {
-        self.members = 3;
+impl ScenarioRunner<'_> {
+    /// Destroys one of three members, and replaces it with the etcdctl commands that an operator
+    /// would run.
+    pub(super) async fn run_member_loss(&mut self) -> Result<(), Abort> {
+        self.member_count = 3;
         let restored = self.restore().await?;
         let mut cluster = self.boot(&restored).await?;
-        self.lose(&mut cluster, LOST).await?;
-        let (at, name) = LOST;
-        // The lost one may have been the leader.
-        for index in 0..at {
+
+        self.destroy_member(&mut cluster, LOST_MEMBER).await?;
+        let (lost_index, name) = LOST_MEMBER;
+        // The lost member may have been the leader, so wait for an election.
+        for index in 0..lost_index {
             let ready = cluster.wait_ready(index).await;
-            ready.map_err(|error| Abort::of(names::MEMBER, REPLACED, &error))?;
+            ready
+                .map_err(|error| Abort::from_error(names::MEMBER, EXPECTED_REPLACEMENT, &error))?;
         }
+
         let plan = &restored.receipt.plan;
         let id = plan.members.iter().find(|member| member.name == name);
         let id = id.map(|member| member.id.to_string()).unwrap_or_default();
-        self.etcdctl(&restored, &cluster, &format!("member remove {id}")).await?;
-        cluster.forget(at);
-        let add = format!("member add {name} --learner --peer-urls=unix://{name}:2380");
-        self.etcdctl(&restored, &cluster, &add).await?;
-        let halted = |error: &etcdr_node::Error| Abort::of(names::MEMBER, REPLACED, error);
+        self.run_etcdctl(&restored, &cluster, &format!("member remove {id}")).await?;
+        cluster.forget(lost_index);
+
+        let add_command = format!("member add {name} --learner --peer-urls=unix://{name}:2380");
+        self.run_etcdctl(&restored, &cluster, &add_command).await?;
+        let to_abort = |error: &etcdr_node::Error| {
+            Abort::from_error(names::MEMBER, EXPECTED_REPLACEMENT, error)
+        };
         let joined = cluster.join(&MemberSpec::new(name, self.data_dir(name)));
-        let joined = joined.map_err(|error| halted(&error))?;
-        let started = cluster.command_lines().last().unwrap_or_default();
-        self.seen.commands.push(started.join(" "));
-        cluster.wait_up(joined).await.map_err(|error| halted(&error))?;
-        if !self.breaks(Defect::NotPromoted) {
-            self.promote(&restored, &cluster).await?;
+        let joined = joined.map_err(|error| to_abort(&error))?;
+        let command_line = cluster.command_lines().last().unwrap_or_default();
+        self.observations.commands.push(command_line.join(" "));
+        cluster.wait_up(joined).await.map_err(|error| to_abort(&error))?;
+        if !self.has_defect(Defect::NotPromoted) {
+            self.promote_learner(&restored, &cluster).await?;
         }
-        let (good, found) = agree(&cluster).await.map_err(|error| halted(&error))?;
-        self.checks.holds(names::MEMBER, good, REPLACED, found);
+
+        let (passed, found) = compare_voters(&cluster).await.map_err(|error| to_abort(&error))?;
+        self.checks.record(names::MEMBER, passed, EXPECTED_REPLACEMENT, found);
         let _ = cluster.stop().await;
         Ok(())
     }
 
-    /// Two of three data directories are gone: what is left takes no write, and the snapshot is
-    /// restored.
-    pub(super) async fn quorum_loss(&mut self) -> Result<(), Abort> {
-        self.members = 3;
+    /// Destroys two of three members, checks that the remaining one rejects writes, and then
+    /// restores the cluster from the snapshot.
+    pub(super) async fn run_quorum_loss(&mut self) -> Result<(), Abort> {
+        self.member_count = 3;
         let restored = self.restore().await?;
         let mut cluster = self.boot(&restored).await?;
-        self.lose(&mut cluster, LOST).await?;
-        if !self.breaks(Defect::QuorumKept) {
-            self.lose(&mut cluster, (1, "b")).await?;
+
+        self.destroy_member(&mut cluster, LOST_MEMBER).await?;
+        if !self.has_defect(Defect::QuorumKept) {
+            self.destroy_member(&mut cluster, (1, "b")).await?;
         }
-        let refused = self.refuses_writes(&cluster).await;
-        let found = if refused { "write rejected" } else { "write accepted" };
-        self.checks.holds(names::QUORUM, refused, REFUSED, found);
+        let is_rejected = self.rejects_writes(&cluster).await;
+        let found = if is_rejected { "write rejected" } else { "write accepted" };
+        self.checks.record(names::QUORUM, is_rejected, EXPECTED_REJECTION, found);
         drop(cluster);
-        // Now the way back, in a place of its own; only this one is measured.
-        self.place = self.place.join("2");
-        let made = std::fs::create_dir(&self.place);
-        made.map_err(|error| {
-            Abort::surroundings(names::SANDBOX, "a second sandbox directory", error.to_string(), "")
+
+        // Recover in a separate directory. Only this second restore counts toward the recovery
+        // time.
+        self.sandbox_dir = self.sandbox_dir.join("2");
+        let created = std::fs::create_dir(&self.sandbox_dir);
+        created.map_err(|error| {
+            Abort::inconclusive(names::SANDBOX, "a second sandbox directory", error.to_string(), "")
         })?;
-        self.steps.restart();
-        self.latest().await
+        self.timer.restart();
+        self.run_basic_restore().await
     }
 
     /// Kills a member, and removes its data directory.
-    async fn lose(
+    async fn destroy_member(
         &self,
         cluster: &mut LocalCluster,
         (index, name): (usize, &str),
     ) -> Result<(), Abort> {
-        let want = "a simulated member failure";
+        let expected = "a simulated member failure";
         let killed = cluster.kill_member(index).await;
-        killed.map_err(|error| Abort::of(names::MEMBER, want, &error))?;
+        killed.map_err(|error| Abort::from_error(names::MEMBER, expected, &error))?;
         let removed = std::fs::remove_dir_all(self.data_dir(name));
-        removed.map_err(|error| Abort::surroundings(names::MEMBER, want, error.to_string(), ""))
+        removed.map_err(|error| Abort::inconclusive(names::MEMBER, expected, error.to_string(), ""))
     }
 
-    async fn refuses_writes(&self, cluster: &LocalCluster) -> bool {
+    /// Returns `true` if a write through the first member fails.
+    async fn rejects_writes(&self, cluster: &LocalCluster) -> bool {
         let Ok(mut options) = cluster.connect_options(0) else { return false };
         options.command_timeout = Duration::from_secs(3);
         let Ok(client) = etcdr_node::Client::connect(&options).await else { return true };
         client.writer().put("/etcdr/drill", "without quorum", 0).await.is_err()
     }
 
-    /// Types a command of etcdctl until it succeeds, as a person does: etcd changes no membership
-    /// before it has seen the other members for 5 s, and promotes nobody who has not caught up.
-    async fn etcdctl(
+    /// Runs etcdctl with `args`, retries until it succeeds, and records the command for the report.
+    ///
+    /// Retries are needed because etcd rejects membership changes until it has been connected to
+    /// the other members for 5 s, and does not promote a learner that has not caught up.
+    async fn run_etcdctl(
         &mut self,
-        restored: &Restored,
+        restored: &RestoredCluster,
         cluster: &LocalCluster,
-        words: &str,
+        args: &str,
     ) -> Result<(), Abort> {
-        let until = Instant::now() + CATCH_UP;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
-            match self.type_once(restored, cluster, words).await {
-                Err(abort) if Instant::now() >= until => return Err(abort),
-                Err(_) => tokio::time::sleep(AGAIN).await,
+            match self.try_etcdctl(restored, cluster, args).await {
+                Err(abort) if Instant::now() >= deadline => return Err(abort),
+                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
                 Ok(()) => {
-                    self.seen.commands.push(format!("etcdctl {words}"));
+                    self.observations.commands.push(format!("etcdctl {args}"));
                     return Ok(());
                 }
             }
         }
     }
 
-    async fn type_once(
+    /// Runs etcdctl once against the first member.
+    async fn try_etcdctl(
         &self,
-        restored: &Restored,
+        restored: &RestoredCluster,
         cluster: &LocalCluster,
-        words: &str,
+        args: &str,
     ) -> Result<(), Abort> {
-        let want = format!("exit code 0 from `etcdctl {words}`");
+        let expected = format!("exit code 0 from `etcdctl {args}`");
         let Some(tool) = restored.binary.tool(Tool::Etcdctl) else {
-            let next =
+            let advice =
                 "Install etcdctl in the same directory as etcd (Debian package: etcd-client).";
-            return Err(Abort::surroundings(names::MEMBER, want, "no etcdctl binary", next));
+            return Err(Abort::inconclusive(names::MEMBER, expected, "no etcdctl binary", advice));
         };
+
         let path = tool.parent().map(|dir| dir.as_os_str().to_owned()).unwrap_or_default();
-        let first = cluster.endpoints().into_iter().next().unwrap_or_default();
+        let endpoint = cluster.endpoints().into_iter().next().unwrap_or_default();
         let mut environment: Vec<(OsString, OsString)> = vec![
             ("PATH".into(), path),
             ("ETCDCTL_API".into(), "3".into()),
-            ("ETCDCTL_ENDPOINTS".into(), first.into()),
+            ("ETCDCTL_ENDPOINTS".into(), endpoint.into()),
         ];
-        environment.extend(super::checks::user(cluster));
-        let command = format!("etcdctl {words}");
-        let place = Surroundings { dir: Some(self.place.clone()), ..Surroundings::default() };
-        let ended = shell(OsStr::new(&command), &environment, &place, LIMIT).await;
-        let ended = ended.map_err(|error| {
-            Abort::surroundings(
+        environment.extend(super::checks::etcdctl_user_variable(cluster));
+
+        let command = format!("etcdctl {args}");
+        let surroundings =
+            Surroundings { dir: Some(self.sandbox_dir.clone()), ..Surroundings::default() };
+        let exit = shell(OsStr::new(&command), &environment, &surroundings, COMMAND_TIMEOUT).await;
+        let exit = exit.map_err(|error| {
+            Abort::inconclusive(
                 names::MEMBER,
-                &*want,
+                &*expected,
                 error.to_string(),
                 error.diagnosis().advice(),
             )
         })?;
-        if ended.code == Some(0) {
+
+        if exit.code == Some(0) {
             return Ok(());
         }
-        // The last line is the error; those before it are etcdctl's log.
-        let said = ended.said.lines().last().unwrap_or_default();
-        let next = "Run the drill again with ETCDR_LOG=debug for details.";
-        Err(Abort::surroundings(names::MEMBER, want, said, next))
+        // The last line is the error. The earlier lines are etcdctl's log.
+        let last_line = exit.said.lines().last().unwrap_or_default();
+        let advice = "Run the drill again with ETCDR_LOG=debug for details.";
+        Err(Abort::inconclusive(names::MEMBER, expected, last_line, advice))
     }
 
-    /// A learner is taken for a voter once it has caught up.
-    async fn promote(&mut self, restored: &Restored, cluster: &LocalCluster) -> Result<(), Abort> {
+    /// Promotes the learner, if there is one, to a voting member once it has caught up.
+    async fn promote_learner(
+        &mut self,
+        restored: &RestoredCluster,
+        cluster: &LocalCluster,
+    ) -> Result<(), Abort> {
         let members = async { cluster.client(0).await?.member_list(true).await };
-        let members = members.await.map_err(|e| Abort::of(names::MEMBER, REPLACED, &e))?;
+        let members = members
+            .await
+            .map_err(|error| Abort::from_error(names::MEMBER, EXPECTED_REPLACEMENT, &error))?;
         let learner = members.iter().find(|member| member.learner);
         let Some(id) = learner.map(|member| member.id) else { return Ok(()) };
-        self.etcdctl(restored, cluster, &format!("member promote {id}")).await
+        self.run_etcdctl(restored, cluster, &format!("member promote {id}")).await
     }
 }
 
-/// Whether there are three voters with one hash.
-async fn agree(cluster: &LocalCluster) -> Result<(bool, String), etcdr_node::Error> {
+/// Returns whether the cluster has three voters with the same HashKV, and a description of its
+/// state.
+async fn compare_voters(cluster: &LocalCluster) -> Result<(bool, String), etcdr_node::Error> {
     let members = cluster.client(0).await?.member_list(true).await?;
     let voters = members.iter().filter(|member| !member.learner).count();
-    if voters != MEMBERS.len() {
-        // Who does not vote answers no question about hashes.
+    if voters != MEMBER_NAMES.len() {
+        // A learner does not serve HashKV requests.
         return Ok((
             false,
             format!("{} out of {}", counted(voters, "voting member"), members.len()),
         ));
     }
-    // Old versions hash no revision up to which everything is compacted.
-    let at = cluster.client(0).await?.writer().put("/etcdr/drill", "replaced", 0).await?;
+
+    // Old etcd versions cannot hash the compact revision, so create a newer revision.
+    let revision = cluster.client(0).await?.writer().put("/etcdr/drill", "replaced", 0).await?;
     let mut hashes = Vec::new();
     for index in 0..cluster.endpoints().len() {
         let client = cluster.client(index).await?;
-        // It may still have to apply the last entries.
-        let until = Instant::now() + CATCH_UP;
-        while client.status().await?.revision < at && Instant::now() < until {
+        // The member may still be applying the last entries.
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        while client.status().await?.revision < revision && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        hashes.push(client.hash_kv(Some(at)).await?.hash);
+        hashes.push(client.hash_kv(Some(revision)).await?.hash);
     }
-    let same = hashes.windows(2).all(|pair| pair[0] == pair[1]);
+
+    let hashes_match = hashes.windows(2).all(|pair| pair[0] == pair[1]);
     let hashes: Vec<_> = hashes.iter().map(u32::to_string).collect();
-    Ok((same, format!("{voters} voting members with HashKV {}", hashes.join(", "))))
+    Ok((hashes_match, format!("{voters} voting members with HashKV {}", hashes.join(", "))))
 }

@@ -1,5 +1,7 @@
-//! A drill of any moment of the archive: its database is written into the sandbox, compared with
-//! what a member had said, and restored like a snapshot.
+//! Prepares a point in time from the change archive for a drill.
+//!
+//! Its database is built in the sandbox, compared with a HashKV recorded from a live member, and
+//! then restored like a snapshot.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotName;
@@ -10,7 +12,7 @@ use etcdr_schemas::report::{DrillStage, History};
 use etcdr_schemas::stream::StreamHash;
 
 use super::abort::Abort;
-use super::rehearsal::Rehearsal;
+use super::rehearsal::ScenarioRunner;
 use super::{expected, names};
 use crate::archive::finder::Finder;
 use crate::archive::{self, Error, FoundMoment, WrittenMoment};
@@ -18,14 +20,14 @@ use crate::recovery::restore::{self, BuildOptions, Opened, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::resolve::{Query, Stored};
 
-/// What must be there of the moment that was asked for.
-const COVERED: &str = "an available recovery point";
-/// What the segments of the archive must give.
-const AS_ARCHIVED: &str = "intact archived changes";
-/// What a moment must come to.
-const AS_SAID: &str = "the HashKV recorded from a live member";
+/// The `expected` text of the check that the requested point in time is available.
+const EXPECTED_AVAILABLE: &str = "an available recovery point";
+/// The `expected` text of the check on the archive's segments.
+const EXPECTED_INTACT_ARCHIVE: &str = "intact archived changes";
+/// The `expected` text of the check on the HashKV of a point in time.
+const EXPECTED_HASH: &str = "the HashKV recorded from a live member";
 
-impl Rehearsal<'_> {
+impl ScenarioRunner<'_> {
     /// Resolves the name to drill. With `fallback`, changes that have disappeared from the archive
     /// are a warning, and the rest of the archive is used.
     pub(super) async fn resolve(
@@ -36,117 +38,136 @@ impl Rehearsal<'_> {
         // Opening the source repeats these notices, and adds them to the receipt.
         let notices = &mut Vec::new();
         let query = Query::new(name, !self.request.moments);
-        let remembering = self.finder(now).with_memory(Memory::of(self.settings));
+        let finder_with_state = self.finder(now).with_memory(Memory::of(self.settings));
 
-        match query.find(&remembering, notices).await {
+        match query.find(&finder_with_state, notices).await {
             Err(error @ Error::Gone { .. }) if self.request.fallback => {
-                self.checks.warning(names::OPENED, COVERED, error.to_string());
+                self.checks.record_warning(names::OPENED, EXPECTED_AVAILABLE, error.to_string());
                 query.find(&self.finder(now), notices).await
             }
-            found => found,
+            result => result,
         }
     }
 
+    /// Returns a finder for the drill's cluster that does not consult this host's local state.
     pub(super) fn finder(&self, now: DateTime<Utc>) -> Finder<'_> {
         Finder::new(&self.repository, &self.request.cluster, &self.identities, now)
     }
 
-    /// A second by chance, of all that can be restored.
-    pub(super) async fn any_second(
+    /// Returns a random whole second that can be restored. Returns `None` if there is none or
+    /// point-in-time recovery is disabled.
+    pub(super) async fn random_restorable_time(
         &self,
         now: DateTime<Utc>,
     ) -> Result<Option<DateTime<Utc>>, Error> {
         if !self.request.moments {
             return Ok(None);
         }
-        let (repository, cluster) = (&self.repository, &self.request.cluster);
-        let histories = archive::survey(repository, cluster).await?;
-        if histories.is_empty() {
+
+        let repository = &self.repository;
+        let cluster = &self.request.cluster;
+        let timelines = archive::survey(repository, cluster).await?;
+        if timelines.is_empty() {
             return Ok(None);
         }
+
         let mut ids = repository.list(cluster).await?.ids;
         ids.retain(|id| id.time() <= now);
-        Ok(archive::any_second(&ids, &histories, self.caller.nonce))
+        Ok(archive::any_second(&ids, &timelines, self.caller.nonce))
     }
 
-    /// Writes the database of a moment, and compares it with what a member said on the way there.
-    /// Gives it as a source, with the manifest that a snapshot of it would have.
-    pub(super) async fn write_moment(
+    /// Builds the database of a point in time, and verifies it against a recorded HashKV if there
+    /// is one.
+    ///
+    /// Returns the manifest that a snapshot of that point would have, the opened source, and the
+    /// database file.
+    pub(super) async fn build_point_in_time(
         &mut self,
-        found: &FoundMoment,
+        point: &FoundMoment,
         manifest: Manifest,
     ) -> Result<(Manifest, Opened, Option<WrittenMoment>), Abort> {
-        self.steps.enter(DrillStage::Fetch);
+        self.timer.enter(DrillStage::Fetch);
         let now = (self.caller.clock)();
-        let path = self.place.join("moment.db");
+        let path = self.sandbox_dir.join("moment.db");
         let file = &|| Ok(OutFile::create(&path)?);
         let build = BuildOptions { history: History::Current, file, progress: self.progress() };
-        let opened = restore::open(&self.finder(now), Restorable::Moment(found, build)).await;
-        let differs = |error: &Error| match error {
+        let opened = restore::open(&self.finder(now), Restorable::Moment(point, build)).await;
+        let is_hash_mismatch = |error: &Error| match error {
             Error::Damaged { source, .. } => matches!(**source, Error::Differs { .. }),
             _ => false,
         };
         let (opened, built) = opened.map_err(|error| {
-            if differs(&error) {
-                Abort::of(names::HASH_SAVED, AS_SAID, &error)
+            if is_hash_mismatch(&error) {
+                Abort::from_error(names::HASH_SAVED, EXPECTED_HASH, &error)
             } else {
-                Abort::of(names::CONTENT, AS_ARCHIVED, &error)
+                Abort::from_error(names::CONTENT, EXPECTED_INTACT_ARCHIVE, &error)
             }
         })?;
+
         let Some(written) = built.map(|built| built.written) else {
             return Ok((manifest, opened, None));
         };
-        self.checks.equal(names::CONTENT, AS_ARCHIVED, AS_ARCHIVED);
+        self.checks.compare(names::CONTENT, EXPECTED_INTACT_ARCHIVE, EXPECTED_INTACT_ARCHIVE);
         if let Some(StreamHash { revision, hash, .. }) = &written.proven {
             let text = format!("{hash} at revision {revision}");
-            self.checks.equal(names::HASH_SAVED, &text, &text);
+            self.checks.compare(names::HASH_SAVED, &text, &text);
         }
-        // As etcd would give it after a compaction up to there: the restore leaves out what came
-        // before.
-        let (path, at) = (written.path(), found.revision);
-        let wanted = HashKv {
-            revision: at,
-            compact_revision: at.0,
+
+        // The restore drops older revisions, so compute the hash as if etcd had compacted up to
+        // this point.
+        let path = written.path();
+        let hash_kv = HashKv {
+            revision: point.revision,
+            compact_revision: point.revision.0,
             hash: 0,
             agreed: Vec::new(),
             dissented: Vec::new(),
             unknown: Vec::new(),
         };
-        let asked = wanted.clone();
-        let hash = self.offline(move || expected::hash(&path, &asked)).await?.hash;
+        let hash_request = hash_kv.clone();
+        let hash =
+            self.run_blocking(move || expected::compute_hash(&path, &hash_request)).await?.hash;
+
         let manifest = Manifest {
             db_size: written.size,
             db_size_in_use: None,
-            hash_kv: Some(HashKv { hash, ..wanted }),
+            hash_kv: Some(HashKv { hash, ..hash_kv }),
             ..manifest
         };
         Ok((manifest, opened, Some(written)))
     }
 
-    /// As `etcdr restore @TIME` does it: what is compacted at once is left out.
-    pub(super) fn wanted_of_moment(&self, manifest: &Manifest) -> Result<RestoreOptions, Abort> {
-        let mut wanted = self.wanted(manifest)?;
-        wanted.command = format!("etcdr restore @r{}", manifest.revision);
-        wanted.selection.history = History::Current;
-        Ok(wanted)
+    /// Returns the options that `etcdr restore @TIME` uses, which omit the revisions that would be
+    /// compacted immediately.
+    pub(super) fn point_in_time_restore_options(
+        &self,
+        manifest: &Manifest,
+    ) -> Result<RestoreOptions, Abort> {
+        let mut options = self.restore_options(manifest)?;
+        options.command = format!("etcdr restore @r{}", manifest.revision);
+        options.selection.history = History::Current;
+        Ok(options)
     }
 }
 
-/// Ends a drill whose point in time cannot be found. Changes that disappeared are a bad backup.
-pub(super) fn not_covered(error: &Error) -> Abort {
+/// Creates the abort for a point in time that cannot be found. If archived changes have
+/// disappeared, the backup is bad.
+pub(super) fn point_not_found(error: &Error) -> Abort {
     match error {
-        Error::Gone { .. } => Abort::backup(names::OPENED, COVERED, error.to_string()),
-        _ => Abort::of(names::OPENED, COVERED, error),
+        Error::Gone { .. } => {
+            Abort::bad_backup(names::OPENED, EXPECTED_AVAILABLE, error.to_string())
+        }
+        _ => Abort::from_error(names::OPENED, EXPECTED_AVAILABLE, error),
     }
 }
 
-/// The manifest of the snapshot before a moment, as that of the moment: all that is known before
-/// its database is written.
-pub(super) fn manifest_of(base: Manifest, found: &FoundMoment) -> Manifest {
+/// Derives a provisional manifest for a point in time from its base snapshot, before its database
+/// is built.
+pub(super) fn provisional_manifest(base: Manifest, point: &FoundMoment) -> Manifest {
     Manifest {
-        revision: found.revision,
-        started_at: found.at.unwrap_or(base.started_at),
-        db_size: base.db_size.saturating_add(found.changed_bytes()),
+        revision: point.revision,
+        started_at: point.at.unwrap_or(base.started_at),
+        db_size: base.db_size.saturating_add(point.changed_bytes()),
         db_size_in_use: None,
         ..base
     }

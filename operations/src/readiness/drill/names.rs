@@ -1,80 +1,82 @@
-//! Names of the checks. They are a contract: reports, metrics and people's scripts use them.
+//! Defines the names of the drill checks. Reports, metrics and user scripts depend on them, so they
+//! must not change.
 
-/// There is a private place for the restored members.
+/// Checks that a private directory can be created for the restored members.
 pub const SANDBOX: &str = "sandbox";
-/// The sandbox has room.
+/// Checks that the sandbox has enough disk space.
 pub const SPACE: &str = "space";
-/// The snapshot is not larger than was allowed.
+/// Checks that the database does not exceed the size limit.
 pub const SIZE: &str = "limit.size";
-/// There is memory, and no more is needed than was allowed.
+/// Checks that the estimated memory use fits both the host and the memory limit.
 pub const MEMORY: &str = "limit.memory";
-/// The scenario ends in time.
+/// Checks that the scenario finishes within the time limit.
 pub const TIME: &str = "limit.time";
-/// There is an etcd of the right version.
+/// Checks that an etcd binary of the required version is available.
 pub const BINARY: &str = "etcd.binary";
 
-/// The snapshot is found, and opens with the keys at hand.
+/// Checks that the snapshot exists and can be opened with the available decryption keys.
 pub const OPENED: &str = "snapshot.opens";
-/// All bytes of the image are those that were saved.
+/// Checks that the snapshot data is identical to the data that was saved.
 pub const CONTENT: &str = "snapshot.content";
-/// The newest external snapshot is the right choice and holds new data. This check only runs on
-/// files, where `--break` is refused, so it is not in [`ALL`].
+/// Checks that the newest external snapshot was chosen correctly and contains new data. This check
+/// is not in [`ALL`], because external snapshots do not support `--break`.
 pub const FRESH: &str = "snapshot.fresh";
-/// The restored data give the HashKV that the live members gave.
+/// Checks that the restored data has the HashKV that was recorded from the live members.
 pub const HASH_SAVED: &str = "hashkv.saved";
-/// Each data directory belongs to the one new cluster.
+/// Checks that every data directory has the planned cluster ID and member ID.
 pub const IDENTITY: &str = "members.identity";
 
-/// Every member starts.
+/// Checks that every member starts.
 pub const BOOT: &str = "etcd.boots";
-/// Every member serves.
+/// Checks that every member serves requests.
 pub const HEALTHY: &str = "etcd.healthy";
 
-/// The members are those that were planned, and all vote.
+/// Checks that the membership matches the restore plan and that all members are voters.
 pub const VOTERS: &str = "members.voters";
-/// Every member gives the HashKV that was computed from its files.
+/// Checks that every member reports the HashKV that was computed from the restored files.
 pub const HASH_LIVE: &str = "hashkv.members";
-/// Live keys, in all and by prefix.
+/// Checks the number of live keys, in total and by prefix.
 pub const KEYS: &str = "keys";
-/// Leases, with their times to live.
+/// Checks the leases and their TTLs.
 pub const LEASES: &str = "leases";
-/// Users, roles, and whether a password is asked for.
+/// Checks the users, the roles, and whether authentication is enabled.
 pub const AUTH: &str = "auth";
-/// No alarm is raised.
+/// Checks that no alarm is active.
 pub const ALARMS: &str = "alarms";
-/// Whoever watches from an old revision is told that it is gone.
+/// Checks that a watch from a revision before the restore fails with a compaction error.
 pub const COMPACTED: &str = "revision.compacted";
-/// New revisions lie above all that clients may have seen.
+/// Checks that new revisions are higher than any that clients may have seen.
 pub const RAISED: &str = "revision.raised";
-/// A key of the user's.
+/// Checks that a user-specified key exists.
 pub const EXPECT_KEY: &str = "expect.key";
-/// A prefix of the user's.
+/// Checks the number of keys under a user-specified prefix.
 pub const EXPECT_PREFIX: &str = "expect.prefix";
-/// A command of the user's.
+/// Checks that a user-specified command succeeds.
 pub const EXEC: &str = "exec";
-/// A write is accepted, and every member reads it.
+/// Checks that a write succeeds and is visible on every member.
 pub const WRITE: &str = "write";
-/// The cluster does without one of three members, which comes back and catches up.
+/// Checks that the cluster survives the failure of one of three members, and that the member
+/// catches up after a restart.
 pub const FAILOVER: &str = "failover";
-/// The members can be defragmented.
+/// Checks that the members can be defragmented.
 pub const DEFRAGMENT: &str = "defragment";
-/// The restored cluster can be backed up.
+/// Checks that the restored cluster can be backed up.
 pub const SNAPSHOT: &str = "snapshot.again";
-/// Values of Kubernetes' objects decode.
+/// Checks that Kubernetes objects can be decoded.
 pub const KUBERNETES: &str = "kubernetes";
 
-/// A lost member is replaced.
+/// Checks that a lost member can be replaced.
 pub const MEMBER: &str = "member.replaced";
-/// What is left of a cluster without quorum takes no write.
+/// Checks that a cluster without quorum rejects writes.
 pub const QUORUM: &str = "quorum.lost";
-/// The members are upgraded one by one.
+/// Checks that the members can be upgraded one at a time.
 pub const UPGRADE: &str = "upgrade";
-/// A damaged image is named as damaged.
+/// Checks that corrupt snapshot data is reported as corrupt.
 pub const DAMAGE: &str = "damage.named";
-/// A missing key is named before anything is fetched.
+/// Checks that a missing decryption key is reported before any download.
 pub const KEY: &str = "key.named";
 
-/// All of them, in the order in which they are made.
+/// The names of all checks except [`FRESH`], in the order in which they run.
 pub const ALL: [&str; 33] = [
     SANDBOX,
     BINARY,

@@ -1,7 +1,7 @@
-//! A moment as a running etcd, to look at: restored into a sandbox, and gone with it.
+//! Serves a recovery point from a temporary etcd in a sandbox, for browsing.
 //!
-//! The copy has the revisions and the history of its source. Its leases last for a year, so that
-//! no key ends while somebody looks, and its authentication is off.
+//! The copy has the same revisions and revision history as its source. Authentication is disabled,
+//! and leases last at least a year so that no key expires while the copy is in use.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use etcdr_schemas::report::OpenReport;
 use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeLevel};
 use tokio::task::spawn_blocking;
 
-use super::boot::{patience, quota_flag};
-use super::rehearsal::database;
+use super::boot::{quota_flag, ready_timeout};
+use super::rehearsal::database_path;
 use super::request::{Caller, EtcdChoice};
 use super::sandbox::{Sandbox, clean};
 pub use crate::Error;
@@ -33,30 +33,31 @@ mod copy;
 
 pub use api_server::ApiServerRequest;
 
-/// The name of the one member.
-const MEMBER: &str = "open";
-/// Time to live of every lease, in seconds.
-const A_YEAR: i64 = 365 * 86_400;
-/// Time between two looks at a program.
-const POLL: Duration = Duration::from_millis(200);
+/// The name of the only etcd member.
+const MEMBER_NAME: &str = "open";
+/// The minimum TTL of the leases in the copy: one year.
+const MIN_LEASE_TTL_SECONDS: i64 = 365 * 86_400;
+/// The interval between checks on a child process.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How a moment is opened.
+/// The options for opening a recovery point.
 pub struct OpenRequest {
-    /// Where the sandbox is made.
+    /// The directory in which the sandbox is created.
     pub sandbox: PathBuf,
-    /// Where etcd is looked for; the newest one is started.
+    /// The locations to search for etcd. The newest version is used.
     pub etcd: EtcdChoice,
-    /// Whether etcd listens on a socket in the sandbox, and not on loopback.
+    /// Whether etcd listens on a Unix socket in the sandbox instead of the loopback interface.
     pub socket: bool,
-    /// The API server that is started on it.
+    /// The Kubernetes API server to start on top of etcd, if any.
     pub api_server: Option<ApiServerRequest>,
 }
 
-/// A moment that answers. Dropping it ends the programs, and then removes their files.
+/// A recovery point that is being served. Dropping it stops the processes and then removes the
+/// sandbox.
 pub struct Running {
-    /// Where it answers.
+    /// The endpoint, kubeconfig and revision of the copy.
     pub report: OpenReport,
-    /// What a person must know.
+    /// The warnings to show to the user.
     pub warnings: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
@@ -65,10 +66,10 @@ pub struct Running {
     _sandbox: Sandbox,
 }
 
-/// Restores a source, and starts the programs.
+/// Restores `source` into a sandbox, and starts etcd and the optional API server on it.
 ///
 /// # Errors
-/// [`Error`]; nothing is left then.
+/// Fails if the restore fails or a process does not start. No process or file is left behind.
 pub async fn open(
     source: Opened,
     request: &OpenRequest,
@@ -82,37 +83,47 @@ pub async fn open(
             "Install etcd, or use --etcd-bin-dir to specify the directory that contains it.",
         )
     })?;
+
     clean(&request.sandbox, false).await;
-    let sandbox = Sandbox::make(&request.sandbox, &format!("open-{:016x}", caller.nonce));
+    let sandbox = Sandbox::create(&request.sandbox, &format!("open-{:016x}", caller.nonce));
     let sandbox = sandbox.map_err(|abort| {
-        Error::unfit(format!("cannot create the sandbox: {}", abort.found), abort.next)
+        Error::unfit(format!("cannot create the sandbox: {}", abort.found), abort.advice)
     })?;
-    let data_dir = sandbox.path().join(MEMBER);
+
+    let data_dir = sandbox.path().join(MEMBER_NAME);
     let planned = source.plan(restore_options(&data_dir, caller)?)?;
-    let (clock, progress) = (Arc::clone(&caller.clock), Arc::clone(&caller.progress));
+    let clock = Arc::clone(&caller.clock);
+    let progress = Arc::clone(&caller.progress);
     let plan = planned.carry_out(clock, progress, &caller.stop).await?.plan;
-    let db = database(&data_dir);
-    let size = spawn_blocking(move || prepare(&db)).await.map_err(Error::from)??;
+    let db_path = database_path(&data_dir);
+    let db_size =
+        spawn_blocking(move || prepare_database(&db_path)).await.map_err(Error::from)??;
+
     let options = ClusterOptions {
-        ready_timeout: patience(size),
-        extra_args: vec![quota_flag(size)],
+        ready_timeout: ready_timeout(db_size),
+        extra_args: vec![quota_flag(db_size)],
         sockets: request.socket.then(|| sandbox.path().to_owned()),
         starter: caller.starter.clone(),
         ..ClusterOptions::default()
     };
-    let etcd = LocalCluster::start(&binary, &[MemberSpec::new(MEMBER, data_dir)], &options).await?;
+    let etcd =
+        LocalCluster::start(&binary, &[MemberSpec::new(MEMBER_NAME, data_dir)], &options).await?;
     let endpoint = etcd.connect_options(0)?.endpoint;
+
     let mut warnings = plan.notices_at(NoticeLevel::Warning);
     let mut api_server = None;
-    if let Some(wanted) = &request.api_server {
-        let copy = copy::Store::isolate(etcd.client(0).await?, &wanted.encryption).await?;
-        warnings.extend(copy.unreadable_secrets().await?);
-        let mut started = ApiServer::start(wanted, &endpoint, copy.prefix, sandbox.path(), caller)?;
-        warnings.extend(started.let_reader_in(&copy).await?);
-        api_server = Some(started);
+    if let Some(server_request) = &request.api_server {
+        let copy = copy::KubernetesData::isolate(etcd.client(0).await?, &server_request.encryption)
+            .await?;
+        warnings.extend(copy.check_secrets_readable().await?);
+        let mut server =
+            ApiServer::start(server_request, &endpoint, copy.prefix, sandbox.path(), caller)?;
+        warnings.extend(server.grant_read_access(&copy).await?);
+        api_server = Some(server);
     }
     let kubeconfig = api_server.as_ref().map(ApiServer::write_kubeconfig).transpose()?;
     let report = OpenReport { source: plan.source, revision: plan.revision, endpoint, kubeconfig };
+
     Ok(Running {
         report,
         warnings: Vec::new(),
@@ -125,17 +136,17 @@ pub async fn open(
 }
 
 impl Running {
-    /// Waits until one of the programs ends, and says why.
+    /// Waits until etcd or the API server exits, and returns the reason.
     pub async fn ended(&mut self) -> Error {
         loop {
             if let Err(error) = self.etcd.check_alive(0).await {
                 return error.into();
             }
             let Some(api_server) = &mut self.api_server else {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             };
-            if let Err(error) = api_server.runs_for(POLL).await {
+            if let Err(error) = api_server.expect_alive_for(POLL_INTERVAL).await {
                 return error;
             }
         }
@@ -143,8 +154,10 @@ impl Running {
 }
 
 fn restore_options(data_dir: &Path, caller: &Caller) -> Result<RestoreOptions, Error> {
-    let (name, data_dir) = (MEMBER.to_owned(), data_dir.to_owned());
-    let cluster = InitialCluster::parse(&format!("{MEMBER}={}", socket_peer_url(MEMBER)))?;
+    let name = MEMBER_NAME.to_owned();
+    let data_dir = data_dir.to_owned();
+    let cluster =
+        InitialCluster::parse(&format!("{MEMBER_NAME}={}", socket_peer_url(MEMBER_NAME)))?;
     let token = format!("etcdr-open-{:016x}", caller.nonce);
     let targets = vec![Target { name, data_dir, wal_dir: None, advertise: None }];
     let options =
@@ -152,11 +165,15 @@ fn restore_options(data_dir: &Path, caller: &Caller) -> Result<RestoreOptions, E
     Ok(RestoreOptions { bump: Bump::None, ..options })
 }
 
-/// Raises the leases and switches authentication off. Gives the bytes of the database.
-fn prepare(path: &Path) -> etcdr_restore_engine::Result<u64> {
+/// Extends the lease TTLs and disables authentication. Returns the database size in bytes.
+fn prepare_database(path: &Path) -> etcdr_restore_engine::Result<u64> {
     let db = Db::open(LocalFile::open(path)?)?;
-    let leases = records(&db)?.leases.into_iter().map(|(id, ttl)| lease_row(id, ttl.max(A_YEAR)));
+    let leases = records(&db)?
+        .leases
+        .into_iter()
+        .map(|(id, ttl)| lease_row(id, ttl.max(MIN_LEASE_TTL_SECONDS)));
     let auth = [(buckets::auth::ENABLED.to_vec(), vec![0])];
+
     let insert =
         [(buckets::LEASE.to_vec(), leases.collect()), (buckets::AUTH.to_vec(), auth.into())];
     apply(path, &Patch { insert: insert.into(), ..Patch::default() })?;
@@ -164,9 +181,10 @@ fn prepare(path: &Path) -> etcdr_restore_engine::Result<u64> {
 }
 
 impl Error {
-    fn unfit(what: impl Into<String>, next: impl Into<Message>) -> Self {
-        let (next, next_parts) = next.into().into_fields();
-        Self::Unfit { what: what.into(), next, next_parts }
+    /// Creates an [`Error::Unfit`] from a description of the problem and advice on fixing it.
+    fn unfit(problem: impl Into<String>, advice: impl Into<Message>) -> Self {
+        let (next, next_parts) = advice.into().into_fields();
+        Self::Unfit { what: problem.into(), next, next_parts }
     }
 }
 

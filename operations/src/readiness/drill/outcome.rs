@@ -1,4 +1,4 @@
-//! What a drill comes to, for reports and for people.
+//! Computes the verdict, exit code and summary of a scenario.
 
 use std::path::PathBuf;
 
@@ -11,102 +11,109 @@ use etcdr_schemas::{ExitCode, Message, Notice};
 use super::abort::Abort;
 use super::checklist::Checklist;
 use super::rehearsal::Observations;
-use super::steps::{self, Steps};
+use super::steps::{self, StageTimer};
 
-/// One scenario that is over.
+/// The raw results of a scenario, before the verdict is computed.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct ScenarioRecord {
     pub(super) scenario: DrillScenario,
-    pub(super) members: u32,
-    pub(super) steps: Steps,
+    pub(super) member_count: u32,
+    pub(super) timer: StageTimer,
     pub(super) checks: Checklist,
-    pub(super) seen: Observations,
-    /// Why it ended before its last check.
+    pub(super) observations: Observations,
+    /// The reason why the scenario ended early, if it did.
     pub(super) abort: Option<Abort>,
-    /// Its sandbox, where that was to stay.
+    /// The path of the sandbox, if it was kept.
     pub(super) kept: Option<PathBuf>,
 }
 
-/// What a scenario comes to.
-pub(super) struct Judged {
+/// The evaluated result of a scenario.
+pub(super) struct ScenarioOutcome {
     pub(super) run: DrillRun,
     pub(super) code: ExitCode,
-    pub(super) next: Option<Message>,
+    /// Advice on what to do next, if any action is needed.
+    pub(super) advice: Option<Message>,
     pub(super) warnings: Vec<Notice>,
     pub(super) kept: Option<PathBuf>,
 }
 
-impl Ended {
-    /// One that begins.
-    pub(super) fn new(scenario: DrillScenario, members: u32) -> Self {
+impl ScenarioRecord {
+    /// Creates an empty record and starts its timer.
+    pub(super) fn new(scenario: DrillScenario, member_count: u32) -> Self {
         Self {
             scenario,
-            members,
-            steps: Steps::begin(),
+            member_count,
+            timer: StageTimer::new(),
             checks: Checklist::default(),
-            seen: Observations::default(),
+            observations: Observations::default(),
             abort: None,
             kept: None,
         }
     }
 
-    pub(super) fn judge(mut self) -> Judged {
+    /// Computes the verdict and builds the scenario's report.
+    pub(super) fn evaluate(mut self) -> ScenarioOutcome {
         if let Some(abort) = &self.abort {
-            self.checks.abort(abort);
+            self.checks.record_abort(abort);
         }
-        // A difference that was found counts, whatever came after it.
+
+        // A failed check makes the backup bad, even if the scenario was aborted later.
         let verdict = match (self.checks.verdict(), &self.abort) {
             (DrillVerdict::BackupBad, _) => DrillVerdict::BackupBad,
             (_, Some(abort)) => abort.verdict(),
-            (found, None) => found,
+            (verdict, None) => verdict,
         };
-        let steps = self.steps.report();
-        let rto_seconds = steps::rto(&steps);
+
+        let steps = self.timer.report();
+        let rto_seconds = steps::recovery_seconds(&steps);
         let checks = self.checks.into_checks();
         let run = DrillRun {
             scenario: self.scenario,
             verdict,
-            summary: summary(verdict, self.seen.snapshot.as_ref(), &checks, rto_seconds),
-            snapshot: self.seen.snapshot,
-            etcd_version: self.seen.etcd_version,
-            members: self.members,
+            summary: summarize(verdict, self.observations.snapshot.as_ref(), &checks, rto_seconds),
+            snapshot: self.observations.snapshot,
+            etcd_version: self.observations.etcd_version,
+            members: self.member_count,
             checks,
             steps,
             rto_seconds,
-            rpo: self.seen.rpo,
-            commands: self.seen.commands,
+            rpo: self.observations.rpo,
+            commands: self.observations.commands,
         };
+
         let code = match verdict {
             DrillVerdict::Proven => ExitCode::Done,
             DrillVerdict::ProvenWithWarnings => ExitCode::Warnings,
             DrillVerdict::BackupBad => ExitCode::Damaged,
-            DrillVerdict::NotCarriedOut => self.abort.as_ref().map_or(ExitCode::Failed, |h| h.code),
+            DrillVerdict::NotCarriedOut => {
+                self.abort.as_ref().map_or(ExitCode::Failed, |abort| abort.code)
+            }
         };
-        let next = match (&self.abort, verdict) {
-            (Some(abort), _) => Some(abort.next.clone()).filter(|next| !next.is_empty()),
-            (None, DrillVerdict::BackupBad) => Some(Abort::backup("", "", "").next),
+        let advice = match (&self.abort, verdict) {
+            (Some(abort), _) => Some(abort.advice.clone()).filter(|advice| !advice.is_empty()),
+            (None, DrillVerdict::BackupBad) => Some(Abort::bad_backup("", "", "").advice),
             (None, _) => None,
         };
-        Judged { run, code, next, warnings: self.seen.warnings, kept: self.kept }
+        ScenarioOutcome { run, code, advice, warnings: self.observations.warnings, kept: self.kept }
     }
 }
 
-/// The verdict in one sentence. That a drill could not be carried out never sounds like a verdict
-/// on the backup.
-fn summary(
+/// Summarizes the verdict in one line. The summary of an inconclusive drill must not read like a
+/// verdict on the backup.
+fn summarize(
     verdict: DrillVerdict,
     snapshot: Option<&DrilledSnapshot>,
     checks: &[DrillCheck],
     rto: Option<f64>,
 ) -> String {
-    let first = |outcome| {
+    let describe_first = |outcome| {
         let check = checks.iter().find(|check| check.outcome == outcome);
         check.map_or_else(String::new, |check| {
             let found = check.found.lines().next().unwrap_or_default();
             format!("{}: {found} (expected {})", check.name, check.expected)
         })
     };
-    let of = snapshot.map_or("no snapshot".to_owned(), |snapshot| {
+    let subject = snapshot.map_or("no snapshot".to_owned(), |snapshot| {
         if let Some(file) = &snapshot.file {
             return format!("file {file:.300}");
         }
@@ -118,28 +125,35 @@ fn summary(
             (None, None) => format!("snapshot {}", snapshot.id),
         }
     });
+
     let passed = checks.iter().filter(|check| check.outcome == DrillOutcome::Passed).count();
-    let back = rto.map_or_else(String::new, |rto| format!(", recovery time {rto:.1} s"));
+    let recovery_time = rto.map_or_else(String::new, |rto| format!(", recovery time {rto:.1} s"));
     match verdict {
-        // A scenario that must end before anything is restored.
+        // Some scenarios pass without starting etcd, and so have no recovery time.
         DrillVerdict::Proven if rto.is_none() => {
             checks.last().map_or_else(String::new, |check| format!("passed: {}", check.expected))
         }
         DrillVerdict::Proven => {
-            format!("restore verified: {of}, {} passed{back}", counted(passed, "check"))
+            format!(
+                "restore verified: {subject}, {} passed{recovery_time}",
+                counted(passed, "check")
+            )
         }
         DrillVerdict::ProvenWithWarnings => {
-            format!("restore verified with warnings: {of}{back}; {}", first(DrillOutcome::Warning))
+            format!(
+                "restore verified with warnings: {subject}{recovery_time}; {}",
+                describe_first(DrillOutcome::Warning)
+            )
         }
         DrillVerdict::BackupBad => {
-            format!("bad backup: {of}; {}", first(DrillOutcome::Failed))
+            format!("bad backup: {subject}; {}", describe_first(DrillOutcome::Failed))
         }
         DrillVerdict::NotCarriedOut => {
-            let why = checks.last().map_or_else(String::new, |check| {
+            let reason = checks.last().map_or_else(String::new, |check| {
                 let found = check.found.lines().next().unwrap_or_default();
                 format!("{}: {found} (expected {})", check.name, check.expected)
             });
-            format!("inconclusive (no verdict on the backup): {why}")
+            format!("inconclusive (no verdict on the backup): {reason}")
         }
     }
 }

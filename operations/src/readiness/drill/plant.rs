@@ -1,4 +1,4 @@
-//! Plants defects in directories of the sandbox that no etcd has opened yet.
+//! Injects defects into the restored data directories before etcd opens them.
 
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
@@ -19,36 +19,42 @@ use etcdr_schemas::{Hidden, Revision};
 use super::abort::Abort;
 use super::defects::Defect;
 use super::names;
-use super::rehearsal::{Rehearsal, Restored, database};
+use super::rehearsal::{RestoredCluster, ScenarioRunner, database_path};
 use crate::recovery::restore;
 use crate::support::stop::StopFlag;
 
-/// The newest rows among which one that counts is looked for.
-const NEWEST: usize = 64;
-/// Seconds that no drill of a small database takes.
-const A_DRILL: i64 = 300;
-/// What is added where there is nothing to take away.
-const TOO_MANY: &[u8] = b"etcdr-drill";
+/// The number of most recent records to keep while searching for a live one.
+const MAX_CANDIDATE_RECORDS: usize = 64;
+/// An upper bound on the duration of a drill of a small database.
+const MAX_DRILL_SECONDS: i64 = 300;
+/// The name of the user that is added if the backup has no user to remove.
+const EXTRA_USER_NAME: &[u8] = b"etcdr-drill";
 
-impl Rehearsal<'_> {
-    /// Defects that the files show.
-    pub(super) async fn plant_before_boot(&mut self, restored: &Restored) -> Result<(), Abort> {
+impl ScenarioRunner<'_> {
+    /// Injects the requested defect into the restored files, before the offline checks run.
+    pub(super) async fn inject_file_defect(
+        &mut self,
+        restored: &RestoredCluster,
+    ) -> Result<(), Abort> {
         let Some(defect) = self.request.defect else { return Ok(()) };
         if matches!(defect, Defect::ForeignMember | Defect::WrongToken) {
-            return self.exchange_a_member(restored).await;
+            return self.replace_with_foreign_member(restored).await;
         }
-        let raised = restored.receipt.hash_kv.revision;
-        let member = restored.receipt.plan.members.first().map_or(0, |member| member.id.0);
-        for name in self.names() {
-            let db = database(&self.data_dir(name));
-            let log = self.data_dir(name).join("member/wal");
-            self.offline(move || match defect {
-                Defect::RowRemoved => remove_row(&db),
-                Defect::KeyDeleted => delete_key(&db, raised),
+
+        let bumped_revision = restored.receipt.hash_kv.revision;
+        let member_id = restored.receipt.plan.members.first().map_or(0, |member_id| member_id.id.0);
+        for name in self.member_names() {
+            let db = database_path(&self.data_dir(name));
+            let wal_dir = self.data_dir(name).join("member/wal");
+            self.run_blocking(move || match defect {
+                Defect::RowRemoved => remove_newest_record(&db),
+                Defect::KeyDeleted => delete_key(&db, bumped_revision),
                 Defect::LeaseDropped => drop_lease(&db),
-                Defect::UserDropped => drop_record(&db, buckets::AUTH_USERS, &user_too_many()),
-                Defect::AlarmRaised => insert(&db, buckets::ALARM, (alarm(member), Vec::new())),
-                Defect::LogDamaged => damage_log(&log),
+                Defect::UserDropped => drop_record(&db, buckets::AUTH_USERS, &extra_user()),
+                Defect::AlarmRaised => {
+                    insert_record(&db, buckets::ALARM, (no_space_alarm_key(member_id), Vec::new()))
+                }
+                Defect::LogDamaged => corrupt_wal(&wal_dir),
                 _ => Ok(()),
             })
             .await?;
@@ -56,42 +62,51 @@ impl Rehearsal<'_> {
         Ok(())
     }
 
-    /// A defect that only the members themselves show.
-    pub(super) async fn plant_at_boot(&mut self) -> Result<(), Abort> {
-        if !self.breaks(Defect::MemberDiffers) {
+    /// Injects [`Defect::MemberDiffers`] after the offline checks, so that only the running members
+    /// reveal it.
+    pub(super) async fn inject_member_difference(&mut self) -> Result<(), Abort> {
+        if !self.has_defect(Defect::MemberDiffers) {
             return Ok(());
         }
-        let last = self.names().last().copied().unwrap_or_default();
-        let db = database(&self.data_dir(last));
-        self.offline(move || remove_row(&db)).await
+        let last_member = self.member_names().last().copied().unwrap_or_default();
+        let db = database_path(&self.data_dir(last_member));
+        self.run_blocking(move || remove_newest_record(&db)).await
     }
 
-    /// Restores the last member once more, for another cluster.
-    async fn exchange_a_member(&self, restored: &Restored) -> std::result::Result<(), Abort> {
+    /// Replaces the last member's data directory with one that was restored for a different
+    /// cluster.
+    async fn replace_with_foreign_member(
+        &self,
+        restored: &RestoredCluster,
+    ) -> std::result::Result<(), Abort> {
         let abort = |error: &dyn etcdr_schemas::Diagnose| {
-            Abort::of(names::IDENTITY, "successful injection of the defect", error)
+            Abort::from_error(names::IDENTITY, "successful injection of the defect", error)
         };
         let manifest = &restored.manifest;
         let opened = restore::open_image(&self.repository, manifest, &self.identities).await;
-        let mut wanted = self.wanted(manifest)?;
-        let last = self.names().last().copied().unwrap_or_default();
-        wanted.token = "etcdr-drill-another".to_owned();
-        wanted.targets.retain(|target| target.name == last);
-        let other = self.place.join("other");
-        wanted.targets.iter_mut().for_each(|target| target.data_dir.clone_from(&other));
-        if self.breaks(Defect::ForeignMember) {
-            let alone = InitialCluster::parse(&format!("{last}=unix://{last}:1"));
-            wanted.initial_cluster = alone.map_err(|error| abort(&error))?;
+
+        let mut options = self.restore_options(manifest)?;
+        let last_member = self.member_names().last().copied().unwrap_or_default();
+        options.token = "etcdr-drill-another".to_owned();
+        options.targets.retain(|target| target.name == last_member);
+        let foreign_dir = self.sandbox_dir.join("other");
+        options.targets.iter_mut().for_each(|target| target.data_dir.clone_from(&foreign_dir));
+        if self.has_defect(Defect::ForeignMember) {
+            let single_member =
+                InitialCluster::parse(&format!("{last_member}=unix://{last_member}:1"));
+            options.initial_cluster = single_member.map_err(|error| abort(&error))?;
         }
-        let planned = opened.map_err(|error| abort(&error))?.plan(wanted);
+
+        let planned = opened.map_err(|error| abort(&error))?.plan(options);
         let planned = planned.map_err(|error| abort(&error))?;
         let clock = Arc::clone(&self.caller.clock);
-        let done = planned.carry_out(clock, Arc::new(Hidden), &StopFlag::default()).await;
-        done.map_err(|error| abort(&error))?;
-        let target = self.data_dir(last);
-        let moved = fs::remove_dir_all(&target).and_then(|()| fs::rename(&other, &target));
+        let restored = planned.carry_out(clock, Arc::new(Hidden), &StopFlag::default()).await;
+        restored.map_err(|error| abort(&error))?;
+
+        let target = self.data_dir(last_member);
+        let moved = fs::remove_dir_all(&target).and_then(|()| fs::rename(&foreign_dir, &target));
         moved.map_err(|error| {
-            Abort::surroundings(
+            Abort::inconclusive(
                 names::IDENTITY,
                 "successful injection of the defect",
                 error.to_string(),
@@ -101,123 +116,131 @@ impl Rehearsal<'_> {
     }
 }
 
-/// Takes away the newest row that counts: the last change of a key that is not deleted.
-fn remove_row(path: &Path) -> Result<()> {
-    let Some(key) = newest_live_row(path)?.map(|(row, _)| row) else { return Ok(()) };
+/// Removes the newest MVCC record that holds the current value of a key.
+fn remove_newest_record(path: &Path) -> Result<()> {
+    let Some((key, _)) = newest_live_record(path)? else { return Ok(()) };
     let remove = [(buckets::KEY.to_vec(), [key].into())].into();
     apply(path, &Patch { remove, ..Patch::default() }).map(drop)
 }
 
-/// Deletes a key below the revision at which keys are counted.
-fn delete_key(path: &Path, raised: Revision) -> Result<()> {
-    let Some((_, key)) = newest_live_row(path)? else { return Ok(()) };
-    let row = RowKey { tombstone: true, ..RowKey::put(Revision(raised.0 - 1), 0) };
-    insert(path, buckets::KEY, (row.encode(), message(&[(1, &key)])))
+/// Deletes a key by adding a tombstone just below the revision at which the drill counts keys.
+fn delete_key(path: &Path, bumped_revision: Revision) -> Result<()> {
+    let Some((_, key)) = newest_live_record(path)? else { return Ok(()) };
+    let tombstone = RowKey { tombstone: true, ..RowKey::put(Revision(bumped_revision.0 - 1), 0) };
+    insert_record(path, buckets::KEY, (tombstone.encode(), encode_message(&[(1, &key)])))
 }
 
-/// The key of the row, and the user's key in it.
-fn newest_live_row(path: &Path) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
+/// Returns the bbolt key and the etcd key of the newest MVCC record that is still live.
+fn newest_live_record(path: &Path) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
     let db = Db::open(LocalFile::open(path)?)?;
     let Some(bucket) = db.bucket(buckets::KEY)? else { return Ok(None) };
-    let mut newest: VecDeque<(Vec<u8>, Vec<u8>)> = VecDeque::new();
-    db.scan(&bucket, &mut |row, value| {
+
+    let mut candidates: VecDeque<(Vec<u8>, Vec<u8>)> = VecDeque::new();
+    db.scan(&bucket, &mut |record_key, value| {
         let Some(key) = KeyValue::parse(value).map(|value| value.key) else {
             return Ok(ControlFlow::Continue(()));
         };
-        newest.retain(|(_, known)| known != key);
-        // The row that raises the revision has no key.
-        if RowKey::parse(row).is_some_and(|row| !row.tombstone) && !key.is_empty() {
-            newest.push_back((row.to_vec(), key.to_vec()));
+        candidates.retain(|(_, candidate_key)| candidate_key != key);
+        // The record that bumps the revision has an empty key.
+        if RowKey::parse(record_key).is_some_and(|record_key| !record_key.tombstone)
+            && !key.is_empty()
+        {
+            candidates.push_back((record_key.to_vec(), key.to_vec()));
         }
-        if newest.len() > NEWEST {
-            newest.pop_front();
+        if candidates.len() > MAX_CANDIDATE_RECORDS {
+            candidates.pop_front();
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(newest.pop_back())
+    Ok(candidates.pop_back())
 }
 
-/// Takes away the longest lease; short ones may expire by themselves.
+/// Removes the lease with the longest TTL, or adds a lease if all existing ones could expire during
+/// the drill.
 fn drop_lease(path: &Path) -> Result<()> {
     let leases = records(&Db::open(LocalFile::open(path)?)?)?.leases;
-    let longest = leases.into_iter().max_by_key(|(_, ttl)| *ttl).filter(|(_, ttl)| *ttl > A_DRILL);
-    let Some((id, _)) = longest else { return insert(path, buckets::LEASE, lease_too_many()) };
+    let longest =
+        leases.into_iter().max_by_key(|(_, ttl)| *ttl).filter(|(_, ttl)| *ttl > MAX_DRILL_SECONDS);
+    let Some((id, _)) = longest else { return insert_record(path, buckets::LEASE, extra_lease()) };
     let remove = [(buckets::LEASE.to_vec(), [id.to_be_bytes().to_vec()].into())].into();
     apply(path, &Patch { remove, ..Patch::default() }).map(drop)
 }
 
-/// Takes away the first row of a small bucket; where there is none, adds one that is too many.
-fn drop_record(path: &Path, bucket: &[u8], too_many: &(Vec<u8>, Vec<u8>)) -> Result<()> {
+/// Removes the first record other than `root` from a small bucket, or inserts `extra_record` if
+/// there is none.
+fn drop_record(path: &Path, bucket: &[u8], extra_record: &(Vec<u8>, Vec<u8>)) -> Result<()> {
     let db = Db::open(LocalFile::open(path)?)?;
     let mut first = None;
     if let Some(bucket) = db.bucket(bucket)? {
         db.scan(&bucket, &mut |key, _| {
-            // Without root nobody gets in to see that.
-            let spared = key == b"root";
-            first = (!spared).then(|| key.to_vec());
-            Ok(if spared { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            // Keep root, because the checks log in as that user.
+            let is_root = key == b"root";
+            first = (!is_root).then(|| key.to_vec());
+            Ok(if is_root { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })?;
     }
-    let Some(key) = first else { return insert(path, bucket, too_many.clone()) };
+
+    let Some(key) = first else { return insert_record(path, bucket, extra_record.clone()) };
     let remove = [(bucket.to_vec(), [key].into())].into();
     apply(path, &Patch { remove, ..Patch::default() }).map(drop)
 }
 
-/// Puts one row into a bucket.
-pub(super) fn insert(path: &Path, bucket: &[u8], row: (Vec<u8>, Vec<u8>)) -> Result<()> {
-    let insert = [(bucket.to_vec(), [row].into())].into();
+/// Inserts one key-value pair into a bbolt bucket.
+pub(super) fn insert_record(path: &Path, bucket: &[u8], record: (Vec<u8>, Vec<u8>)) -> Result<()> {
+    let insert = [(bucket.to_vec(), [record].into())].into();
     apply(path, &Patch { insert, ..Patch::default() }).map(drop)
 }
 
-/// Flips a byte of the first record's data.
-fn damage_log(dir: &Path) -> Result<()> {
-    const PLACE: u64 = 40;
+/// Corrupts one byte near the start of every WAL segment.
+fn corrupt_wal(dir: &Path) -> Result<()> {
+    const OFFSET: u64 = 40;
     for path in etcdr_restore_engine::wal::segment_names(dir)? {
         let damaged = OpenOptions::new().read(true).write(true).open(&path).and_then(|file| {
             let mut byte = [0];
-            file.read_exact_at(&mut byte, PLACE)?;
-            file.write_all_at(&[byte[0] ^ 1], PLACE)
+            file.read_exact_at(&mut byte, OFFSET)?;
+            file.write_all_at(&[byte[0] ^ 1], OFFSET)
         });
         damaged.map_err(|source| Error::Local { action: "change", path, source })?;
     }
     Ok(())
 }
 
-/// A protobuf message of short byte fields.
-pub(super) fn message(fields: &[(u8, &[u8])]) -> Vec<u8> {
-    let mut message = Vec::new();
+/// Encodes a protobuf message from pairs of a small field number and a byte string.
+pub(super) fn encode_message(fields: &[(u8, &[u8])]) -> Vec<u8> {
+    let mut encoded = Vec::new();
     for (number, value) in fields {
-        message.push(number << 3 | 2);
-        varint(&mut message, value.len() as u64);
-        message.extend_from_slice(value);
+        encoded.push(number << 3 | 2);
+        push_varint(&mut encoded, value.len() as u64);
+        encoded.extend_from_slice(value);
     }
-    message
+    encoded
 }
 
-fn varint(message: &mut Vec<u8>, mut number: u64) {
+/// Appends `number` to `buffer` as a protobuf varint.
+fn push_varint(buffer: &mut Vec<u8>, mut number: u64) {
     loop {
         let low = number.to_le_bytes()[0] & 0x7f;
         number >>= 7;
         if number == 0 {
-            return message.push(low);
+            return buffer.push(low);
         }
-        message.push(low | 0x80);
+        buffer.push(low | 0x80);
     }
 }
 
-fn lease_too_many() -> (Vec<u8>, Vec<u8>) {
-    // Lease 7, of an hour.
+fn extra_lease() -> (Vec<u8>, Vec<u8>) {
+    // A lease with ID 7 and a TTL of one hour.
     (7u64.to_be_bytes().to_vec(), vec![0x08, 7, 0x10, 0x90, 0x1c])
 }
 
-fn user_too_many() -> (Vec<u8>, Vec<u8>) {
-    (TOO_MANY.to_vec(), message(&[(1, TOO_MANY)]))
+fn extra_user() -> (Vec<u8>, Vec<u8>) {
+    (EXTRA_USER_NAME.to_vec(), encode_message(&[(1, EXTRA_USER_NAME)]))
 }
 
-/// The alarm NOSPACE of a member.
-fn alarm(member: u64) -> Vec<u8> {
+/// Encodes the key under which etcd stores a member's NOSPACE alarm.
+fn no_space_alarm_key(member_id: u64) -> Vec<u8> {
     let mut key = vec![0x08];
-    varint(&mut key, member);
+    push_varint(&mut key, member_id);
     key.extend([0x10, 1]);
     key
 }

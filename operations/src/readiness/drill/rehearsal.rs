@@ -1,5 +1,5 @@
-//! One scenario under way: what it works with, what it has found, and the steps that all scenarios
-//! share. Each is a method in a file of its own.
+//! Defines the state of a running scenario and the helpers that all scenarios share. The sibling
+//! modules add the steps as methods.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,78 +17,80 @@ use tokio::task::spawn_blocking;
 use super::abort::Abort;
 use super::checklist::Checklist;
 use super::defects::Defect;
-use super::expected::Keys;
+use super::expected::KeyCounts;
 use super::names;
 use super::request::{Caller, Choice, DrillRequest};
-use super::steps::Steps;
+use super::steps::StageTimer;
 use crate::archive::FoundMoment;
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{FetchedFile, FileRepository};
 
-/// Names of the members, in order.
-pub(super) const MEMBERS: [&str; 3] = ["a", "b", "c"];
+/// The names of the restored members, in order.
+pub(super) const MEMBER_NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// One scenario under way.
-pub(super) struct Rehearsal<'a> {
+/// The inputs of a running scenario and the results that it has collected so far.
+pub(super) struct ScenarioRunner<'a> {
     pub(super) settings: &'a Settings,
     pub(super) request: &'a DrillRequest,
     pub(super) caller: &'a Caller,
     pub(super) repository: Repository,
-    /// What is drilled, where that is other programs' files: then `repository` has no snapshots.
+    /// The source of external snapshots, if the drill tests those. `repository` then has no
+    /// snapshots.
     pub(super) files: Option<&'a FileRepository>,
-    /// The file that was opened last.
-    pub(super) fetched: Option<FetchedFile>,
+    /// The most recently opened external snapshot.
+    pub(super) fetched_file: Option<FetchedFile>,
     pub(super) identities: Identities,
-    /// The directory that it may fill.
-    pub(super) place: PathBuf,
-    /// What is restored.
+    /// The directory that holds the data directories and temporary files.
+    pub(super) sandbox_dir: PathBuf,
+    /// The recovery point to restore.
     pub(super) choice: Choice,
-    /// The moment of the archive that was opened last, where it was one.
+    /// The most recently opened point in time, or `None` if a snapshot was opened.
     pub(super) moment: Option<FoundMoment>,
-    /// Members of the cluster that is restored.
-    pub(super) members: u32,
-    /// The etcd minor that is wanted.
-    pub(super) minor: Option<TargetVersion>,
-    /// Every etcd that was found.
+    /// The number of members in the restored cluster.
+    pub(super) member_count: u32,
+    /// The etcd minor version to restore for, or `None` to choose one based on the backup.
+    pub(super) target_version: Option<TargetVersion>,
+    /// All available etcd binaries.
     pub(super) binaries: Vec<EtcdBinary>,
-    pub(super) steps: Steps,
+    pub(super) timer: StageTimer,
     pub(super) checks: Checklist,
-    pub(super) seen: Observations,
+    pub(super) observations: Observations,
 }
 
-/// What a scenario tells besides its checks.
+/// The information that a scenario reports in addition to its check results.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Observations {
     pub(super) snapshot: Option<DrilledSnapshot>,
     pub(super) etcd_version: Option<String>,
     pub(super) rpo: Option<DrillRpo>,
+    /// The commands that an operator would run to perform the same recovery.
     pub(super) commands: Vec<String>,
     /// The warnings that `restore` would print, and the notices of the drill itself.
     pub(super) warnings: Vec<Notice>,
 }
 
-/// A cluster on disk that no etcd has opened yet.
+/// The restored data directories before etcd starts, and their expected contents.
 #[derive(Debug, Clone)]
-pub(super) struct Restored {
+pub(super) struct RestoredCluster {
     pub(super) manifest: Manifest,
     pub(super) receipt: RestoreReceipt,
-    /// Leases, users and roles of the image.
+    /// The leases, users and roles in the backup.
     pub(super) records: Records,
-    pub(super) keys: Keys,
-    /// Values of Kubernetes' objects that do not decode, where that was asked for and there are
-    /// such objects.
-    pub(super) undecoded: Option<u64>,
+    pub(super) keys: KeyCounts,
+    /// The number of undecodable Kubernetes values. `None` if the check is disabled or the backup
+    /// has no Kubernetes objects.
+    pub(super) undecodable_values: Option<u64>,
     pub(super) binary: EtcdBinary,
 }
 
-impl Rehearsal<'_> {
-    /// Whether this defect is to be planted.
-    pub(super) fn breaks(&self, defect: Defect) -> bool {
+impl ScenarioRunner<'_> {
+    /// Returns `true` if the request injects `defect`.
+    pub(super) fn has_defect(&self, defect: Defect) -> bool {
         self.request.defect == Some(defect)
     }
 
-    pub(super) fn names(&self) -> &'static [&'static str] {
-        MEMBERS.get(..self.members as usize).unwrap_or(&MEMBERS)
+    pub(super) fn member_names(&self) -> &'static [&'static str] {
+        MEMBER_NAMES.get(..self.member_count as usize).unwrap_or(&MEMBER_NAMES)
     }
 
     pub(super) fn progress(&self) -> &Arc<dyn Progress> {
@@ -96,23 +98,27 @@ impl Rehearsal<'_> {
     }
 
     pub(super) fn data_dir(&self, member: &str) -> PathBuf {
-        self.place.join(member)
+        self.sandbox_dir.join(member)
     }
 
-    /// Reads files of the sandbox on a thread that may block.
-    pub(super) async fn offline<T: Send + 'static>(
+    /// Runs `work` on a blocking thread, and reports its errors as a failure to read the database.
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> etcdr_restore_engine::Result<T> + Send + 'static,
     ) -> Result<T, Abort> {
-        let done = spawn_blocking(work).await.map_err(|error| worker_ended(&error))?;
-        done.map_err(|error| Abort::of(names::CONTENT, READABLE, &error))
+        let result = spawn_blocking(work).await.map_err(|error| worker_failure(&error))?;
+        result.map_err(|error| Abort::from_error(names::CONTENT, EXPECTED_READABLE, &error))
     }
 
-    /// As `etcdr restore --all-members DIR` without further flags.
-    pub(super) fn wanted(&self, manifest: &Manifest) -> Result<RestoreOptions, Abort> {
-        let urls: Vec<_> = self.names().iter().map(|name| (name, socket_peer_url(name))).collect();
-        let urls: Vec<_> = urls.iter().map(|(name, url)| format!("{name}={url}")).collect();
+    /// Returns the options that `etcdr restore --all-members DIR` uses by default.
+    pub(super) fn restore_options(&self, manifest: &Manifest) -> Result<RestoreOptions, Abort> {
+        let urls: Vec<_> = self
+            .member_names()
+            .iter()
+            .map(|name| format!("{name}={}", socket_peer_url(name)))
+            .collect();
         let cluster = InitialCluster::parse(&urls.join(","));
+
         let target = |name: &&str| Target {
             name: (*name).to_owned(),
             data_dir: self.data_dir(name),
@@ -121,26 +127,36 @@ impl Rehearsal<'_> {
         };
         let options = RestoreOptions::new(
             format!("etcdr restore {}", manifest.id),
-            cluster.map_err(|error| Abort::of(names::CONTENT, WHOLE, &error))?,
+            cluster.map_err(|error| Abort::from_error(names::CONTENT, EXPECTED_INTACT, &error))?,
             format!("etcdr-drill-{:016x}", self.caller.nonce),
-            self.names().iter().map(target).collect(),
+            self.member_names().iter().map(target).collect(),
             (self.caller.clock)(),
         );
-        let bump = if self.breaks(Defect::RevisionNotRaised) { Bump::None } else { options.bump };
-        Ok(RestoreOptions { target_version: self.minor, bump, ..options })
+
+        let bump =
+            if self.has_defect(Defect::RevisionNotRaised) { Bump::None } else { options.bump };
+        Ok(RestoreOptions { target_version: self.target_version, bump, ..options })
     }
 }
 
-/// The database of a data directory.
-pub(super) fn database(data_dir: &Path) -> PathBuf {
+/// Returns the path of the database in a data directory.
+pub(super) fn database_path(data_dir: &Path) -> PathBuf {
     data_dir.join(crate::snapshots::resolve::DATABASE)
 }
 
-pub(super) fn worker_ended(error: &tokio::task::JoinError) -> Abort {
-    let next = "Run the drill again with ETCDR_LOG=debug for details.";
-    Abort::surroundings(names::CONTENT, READABLE, format!("a worker thread failed: {error}"), next)
+/// Creates the abort for a blocking task that panicked or was canceled.
+pub(super) fn worker_failure(error: &tokio::task::JoinError) -> Abort {
+    let advice = "Run the drill again with ETCDR_LOG=debug for details.";
+    Abort::inconclusive(
+        names::CONTENT,
+        EXPECTED_READABLE,
+        format!("a worker thread failed: {error}"),
+        advice,
+    )
 }
 
-pub(super) const WHOLE: &str = "intact snapshot data";
+/// The `expected` text of a check that fails on corrupt snapshot data.
+pub(super) const EXPECTED_INTACT: &str = "intact snapshot data";
 
-pub(super) const READABLE: &str = "a readable database";
+/// The `expected` text of a check that fails on an unreadable database.
+pub(super) const EXPECTED_READABLE: &str = "a readable database";

@@ -1,5 +1,4 @@
-//! What a drill is asked to do: everything that a configuration may hold, and what the caller lends
-//! it.
+//! Defines the options of a drill and the services that its caller provides.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,56 +14,57 @@ use super::defects::Defect;
 use crate::Clock;
 use crate::support::stop::StopFlag;
 
-/// What a drill is asked to do.
+/// The options of a drill.
 #[derive(Debug, Clone)]
 pub struct DrillRequest {
     /// The cluster whose snapshots are restored.
     pub cluster: ClusterName,
-    /// Which snapshot.
+    /// The snapshot to restore.
     pub snapshot: Choice,
-    /// Whether a name may mean a moment of the archive.
+    /// Whether the drill may restore a point in time from the change archive.
     pub moments: bool,
-    /// What is rehearsed, one after the other.
+    /// The scenarios to run, in order.
     pub scenarios: Vec<DrillScenario>,
-    /// Members of the restored cluster: 1 or 3. Scenarios of lost members take 3.
+    /// The number of members in the restored cluster: 1 or 3. Scenarios that lose members always
+    /// use 3.
     pub members: u32,
-    /// Where the drill makes a directory of its own, which only its user can enter.
+    /// The directory in which the drill creates its private sandbox.
     pub sandbox: PathBuf,
-    /// Whether that directory stays.
+    /// Whether to keep the sandbox after the drill.
     pub keep: bool,
-    /// What the drill may take.
+    /// The limits on database size, memory and time.
     pub limits: Limits,
-    /// The etcd that is started.
+    /// The etcd binary to start.
     pub etcd: EtcdChoice,
-    /// Priority of the members, from 0 (that of the caller) to 19 (the lowest).
+    /// The nice value of the members, from 0 (the caller's priority) to 19 (the lowest).
     pub nice: u8,
-    /// What the user wants to know besides.
+    /// Additional checks defined by the user.
     pub probes: Probes,
-    /// Whether values of Kubernetes' objects are decoded.
+    /// Whether to check that Kubernetes objects can be decoded.
     pub kubernetes: bool,
-    /// Whether a damaged newest snapshot makes way for the one before it.
+    /// Whether to fall back to the previous snapshot if the requested one is corrupt.
     pub fallback: bool,
-    /// A defect that is planted, and must be found.
+    /// A defect to inject in order to test the drill itself.
     pub defect: Option<Defect>,
 }
 
-/// Which snapshot is restored.
+/// The recovery point that a drill restores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Choice {
-    /// The one of this name.
+    /// The recovery point with this name.
     Named(SnapshotName),
-    /// An old one by chance, or a second of the archive.
+    /// A random point in time in the change archive, or a random snapshot if none is available.
     Random,
 }
 
-/// What a drill may take. It is estimated before anything is fetched.
+/// The resource limits of a drill. They are compared with an estimate before any download.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Largest database, in bytes.
+    /// The maximum database size in bytes, or `None` for no limit.
     pub db_size: Option<u64>,
-    /// Most memory of all members, in bytes.
+    /// The maximum total memory of all members in bytes, or `None` for no limit.
     pub memory: Option<u64>,
-    /// Longest time of one scenario.
+    /// The maximum duration of one scenario.
     pub time: Duration,
 }
 
@@ -74,96 +74,103 @@ impl Default for Limits {
     }
 }
 
-/// Where etcd is looked for, and which one is taken.
+/// The locations to search for etcd binaries, and the version to use.
 #[derive(Debug, Clone, Default)]
 pub struct EtcdChoice {
-    /// Directories with an etcd, or with one folder for each version. None: the search path.
+    /// Directories that contain an etcd binary, or one subdirectory per version. If this is empty,
+    /// `path` is searched instead.
     pub dirs: Vec<PathBuf>,
-    /// The search path, as `PATH` holds it.
+    /// The value of the `PATH` environment variable.
     pub path: Option<OsString>,
-    /// The minor that is wanted. None: that of the lost cluster, else the next newer one.
+    /// The etcd minor version to use. `None` prefers the version of the backed-up cluster, and then
+    /// the next newer one.
     pub minor: Option<TargetVersion>,
 }
 
 impl EtcdChoice {
-    /// Every etcd of these places.
+    /// Returns all etcd binaries in the configured locations.
     pub(super) async fn locate(&self) -> Result<Vec<EtcdBinary>, etcdr_node::Error> {
         if self.dirs.is_empty() {
             return Ok(vec![EtcdBinary::locate(None, self.path.as_deref()).await?]);
         }
-        let mut all = Vec::new();
+
+        let mut binaries = Vec::new();
         for dir in &self.dirs {
-            all.extend(EtcdBinary::locate_all(dir).await?);
+            binaries.extend(EtcdBinary::locate_all(dir).await?);
         }
-        Ok(all)
+        Ok(binaries)
     }
 }
 
-/// What the user wants to know of the restored cluster.
+/// User-defined checks of the restored cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Probes {
-    /// Keys that must be there.
+    /// The etcd keys that must exist.
     pub keys: Vec<String>,
-    /// How many keys must begin with a prefix.
+    /// The expected numbers of keys under given prefixes.
     pub prefixes: Vec<ExpectedPrefix>,
-    /// Commands for a shell that must end with 0. They find the members in `ETCDCTL_ENDPOINTS`.
+    /// Shell commands that must exit with code 0. `ETCDCTL_ENDPOINTS` is set to the members'
+    /// endpoints.
     pub commands: Vec<OsString>,
-    /// The environment of these commands.
+    /// The environment variables for `commands`.
     pub environment: Vec<(OsString, OsString)>,
 }
 
-/// How many keys must begin with a prefix.
+/// A key prefix and the allowed range for its number of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpectedPrefix {
-    /// The prefix.
+    /// The etcd key prefix.
     pub prefix: String,
-    /// The fewest.
+    /// The minimum number of keys, inclusive.
     pub min: u64,
-    /// The most.
+    /// The maximum number of keys, inclusive.
     pub max: u64,
 }
 
 impl std::str::FromStr for ExpectedPrefix {
     type Err = String;
 
-    /// `PREFIX=MIN..MAX`; each of both numbers may be left out.
+    /// Parses `PREFIX=MIN..MAX`. Either bound may be omitted.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
+        let invalid = || {
             format!(
                 "invalid value {text:?}: expected PREFIX=MIN..MAX, for example \
                  /registry/pods/=100..900"
             )
         };
-        let (prefix, range) = text.rsplit_once('=').ok_or_else(wrong)?;
-        let (min, max) = range.split_once("..").ok_or_else(wrong)?;
-        let number = |text: &str, absent| match text {
-            "" => Ok(absent),
-            text => text.parse().map_err(|_| wrong()),
+        let (prefix, range) = text.rsplit_once('=').ok_or_else(invalid)?;
+        let (min, max) = range.split_once("..").ok_or_else(invalid)?;
+
+        let parse_bound = |text: &str, default| match text {
+            "" => Ok(default),
+            text => text.parse().map_err(|_| invalid()),
         };
-        let (min, max) = (number(min, 0)?, number(max, u64::MAX)?);
+        let min = parse_bound(min, 0)?;
+        let max = parse_bound(max, u64::MAX)?;
+
         if min > max {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(Self { prefix: prefix.to_owned(), min, max })
     }
 }
 
-/// What a drill takes from its caller: it asks for neither time nor chance itself.
+/// The services that the caller provides to a drill, including time and randomness.
 #[derive(Clone)]
 pub struct Caller {
-    /// The clock.
+    /// The source of the current time.
     pub clock: Arc<Clock>,
-    /// Shows what is under way.
+    /// The receiver of progress updates.
     pub progress: Arc<dyn Progress>,
-    /// Asks the drill to end; it tears everything down first.
+    /// The signal to stop early. The drill cleans up before it returns.
     pub stop: StopFlag,
-    /// Makes members end with the process, whatever ends it.
+    /// The launcher that makes child processes exit with this process, even if it is killed.
     pub starter: Option<ChildStarter>,
-    /// A random number.
+    /// A random number, used for IDs, cluster tokens and random choices.
     pub nonce: u64,
-    /// Version of etcdr.
+    /// The version of etcdr.
     pub tool_version: String,
-    /// The agent that runs the drill; none for a command.
+    /// The name of the agent that runs the drill, or `None` for a manual drill.
     pub by: Option<String>,
 }
 
@@ -172,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_is_expected_as_often_as_is_typed() {
+    fn expected_prefix_parses_optional_bounds() {
         let cases = [
             ("/a/=1..9", Some(("/a/", 1, 9))),
             ("/a=b/=5..", Some(("/a=b/", 5, u64::MAX))),
@@ -182,13 +189,13 @@ mod tests {
             ("/a/", None),
             ("/a/=7", None),
         ];
-        for (text, want) in cases {
-            let want = want.map(|(prefix, min, max)| ExpectedPrefix {
+        for (text, expected) in cases {
+            let expected = expected.map(|(prefix, min, max)| ExpectedPrefix {
                 prefix: str::to_owned(prefix),
                 min,
                 max,
             });
-            assert_eq!(text.parse().ok(), want, "{text}");
+            assert_eq!(text.parse().ok(), expected, "{text}");
         }
     }
 }

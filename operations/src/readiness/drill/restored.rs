@@ -1,5 +1,6 @@
-//! From a snapshot's name to data directories: as `etcdr restore` does it, with what it needs
-//! estimated first and the result compared with what was saved.
+//! Restores a snapshot into data directories in the sandbox, as `etcdr restore` does.
+//!
+//! The required resources are estimated first, and the result is compared with the backup.
 
 use std::sync::Arc;
 
@@ -17,10 +18,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 use super::abort::{Abort, Blame};
-use super::defects::{self, Defect, TOO_SHORT};
-use super::estimate::{Machine, Needs, with_defect};
-use super::moment::{manifest_of, not_covered};
-use super::rehearsal::{READABLE, Rehearsal, Restored, WHOLE, database, worker_ended};
+use super::defects::{self, Defect, INJECTED_TIME_LIMIT};
+use super::estimate::{HostResources, ResourceEstimate, with_defect};
+use super::moment::{point_not_found, provisional_manifest};
+use super::rehearsal::{
+    EXPECTED_INTACT, EXPECTED_READABLE, RestoredCluster, ScenarioRunner, database_path,
+    worker_failure,
+};
 use super::request::Choice;
 use super::{expected, names};
 use crate::Error;
@@ -31,157 +35,184 @@ use crate::setup::trust::memory::Memory;
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::resolve::Stored;
 
-impl Rehearsal<'_> {
-    /// Restores the snapshot of the request into directories of the sandbox. Where that was
-    /// allowed, one that is damaged makes way for the one before it.
-    pub(super) async fn restore(&mut self) -> Result<Restored, Abort> {
-        let mut name = None;
+impl ScenarioRunner<'_> {
+    /// Restores the requested snapshot into the sandbox. If fallback is enabled, a corrupt snapshot
+    /// is replaced by the previous one.
+    pub(super) async fn restore(&mut self) -> Result<RestoredCluster, Abort> {
+        let mut fallback_id = None;
         loop {
-            let abort = match self.restore_one(name.take()).await {
+            let abort = match self.restore_snapshot(fallback_id.take()).await {
                 Err(abort) if self.request.fallback && abort.blame == Blame::Backup => abort,
                 other => return other,
             };
-            let Some(id) = self.seen.snapshot.as_ref().map(|snapshot| snapshot.id) else {
+
+            let Some(id) = self.observations.snapshot.as_ref().map(|snapshot| snapshot.id) else {
                 return Err(abort);
             };
-            let Some(before) = self.before(&id).await? else { return Err(abort) };
+            let Some(previous) = self.previous_snapshot(&id).await? else { return Err(abort) };
             let found =
-                format!("{id} is corrupt, so {before} was restored instead: {}", abort.found);
-            self.checks.warning(abort.check, &abort.expected, found);
-            name = Some(before);
+                format!("{id} is corrupt, so {previous} was restored instead: {}", abort.found);
+            self.checks.record_warning(abort.check, &abort.expected, found);
+            fallback_id = Some(previous);
         }
     }
 
-    /// The snapshot before this one.
-    pub(super) async fn before(&self, id: &SnapshotId) -> Result<Option<SnapshotId>, Abort> {
+    /// Returns the ID of the snapshot that precedes `id`, or `None` if there is none.
+    pub(super) async fn previous_snapshot(
+        &self,
+        id: &SnapshotId,
+    ) -> Result<Option<SnapshotId>, Abort> {
         if let Some(files) = self.files {
-            return self.file_before(files, id).await;
+            return self.previous_file(files, id).await;
         }
-        let (now, cluster) = ((self.caller.clock)(), &self.request.cluster);
-        let before = restore::before(&self.repository, cluster, id, now).await;
-        before.map_err(|error| {
-            Abort::of(names::OPENED, "an earlier snapshot to fall back to", &error)
+
+        let now = (self.caller.clock)();
+        let cluster = &self.request.cluster;
+        let previous = restore::before(&self.repository, cluster, id, now).await;
+        previous.map_err(|error| {
+            Abort::from_error(names::OPENED, "an earlier snapshot to fall back to", &error)
         })
     }
 
-    /// Restores one snapshot, that of the request where no other is named.
-    pub(super) async fn restore_one(&mut self, id: Option<SnapshotId>) -> Result<Restored, Abort> {
-        self.steps.enter(DrillStage::List);
-        if self.breaks(Defect::ImageByte) {
-            let (manifest, _) = self.open(id).await?;
+    /// Restores the snapshot `id`, or the requested recovery point if `id` is `None`.
+    pub(super) async fn restore_snapshot(
+        &mut self,
+        id: Option<SnapshotId>,
+    ) -> Result<RestoredCluster, Abort> {
+        self.timer.enter(DrillStage::List);
+        if self.has_defect(Defect::ImageByte) {
+            let (manifest, _) = self.open_snapshot(id).await?;
             self.repository = self.repository.clone().with_damaged_image(&manifest.image);
         }
-        let (manifest, opened) = self.open(id).await?;
+
+        let (manifest, opened) = self.open_snapshot(id).await?;
         let binary = self.choose_etcd(&manifest)?;
-        // A second that chance has chosen says nothing of what would be lost.
+        // A random recovery point does not indicate the potential data loss.
         if !matches!(self.choice, Choice::Random) {
-            self.seen.rpo = Some(self.rpo(&manifest).await);
+            self.observations.rpo = Some(self.measure_data_loss(&manifest).await);
         }
-        self.estimate(&manifest)?;
+        self.check_resources(&manifest)?;
+
         let (manifest, opened, written) = match self.moment.take() {
-            Some(found) => self.write_moment(&found, manifest).await?,
+            Some(point) => self.build_point_in_time(&point, manifest).await?,
             None => (manifest, opened, None),
         };
-        let unproven = written.as_ref().is_some_and(|written| written.proven.is_none());
-        let records = self.records(&manifest, written.as_ref()).await?;
-        self.steps.enter(DrillStage::Write);
-        let wanted = match &written {
-            Some(_) => self.wanted_of_moment(&manifest)?,
-            None => self.wanted(&manifest)?,
+        let lacks_recorded_hash = written.as_ref().is_some_and(|written| written.proven.is_none());
+        let records = self.read_saved_records(&manifest, written.as_ref()).await?;
+
+        self.timer.enter(DrillStage::Write);
+        let options = match &written {
+            Some(_) => self.point_in_time_restore_options(&manifest)?,
+            None => self.restore_options(&manifest)?,
         };
         let form = opened.source().form;
-        let planned = opened.plan(wanted).map_err(|e| self.not_restored(&e))?;
+        let planned = opened.plan(options).map_err(|error| self.restore_failure(&error))?;
         let clock = Arc::clone(&self.caller.clock);
-        let progress = self.steps.of_restore(self.progress());
+        let progress = self.timer.wrap_progress(self.progress());
         let receipt = planned.carry_out(clock, progress, &self.caller.stop).await;
-        let receipt = receipt.map_err(|error| self.not_restored(&error))?;
-        self.seen.warnings.extend(receipt.plan.notices_at(NoticeLevel::Warning));
-        if self.fetched.take().is_some() {
-            self.note_digest(form);
+        let receipt = receipt.map_err(|error| self.restore_failure(&error))?;
+        self.observations.warnings.extend(receipt.plan.notices_at(NoticeLevel::Warning));
+
+        if self.fetched_file.take().is_some() {
+            self.record_checksum_check(form);
         } else if written.is_none() {
             let sha256 = manifest.image.plain_sha256;
-            self.checks.equal(names::CONTENT, sha256, receipt.source_sha256);
+            self.checks.compare(names::CONTENT, sha256, receipt.source_sha256);
         }
-        self.steps.enter(DrillStage::Checks);
+
+        self.timer.enter(DrillStage::Checks);
         self.report_missing_keys(&receipt);
-        let first = self.data_dir(self.names().first().copied().unwrap_or_default());
-        let (db, total, shown) = (database(&first), receipt.live_keys, Arc::clone(self.progress()));
-        let keys = self.offline(move || expected::keys(&db, total, &shown)).await?;
-        let undecoded = if self.request.kubernetes {
-            self.offline(move || expected::undecoded(&database(&first))).await?
+        let first_dir = self.data_dir(self.member_names().first().copied().unwrap_or_default());
+        let db = database_path(&first_dir);
+        let total = receipt.live_keys;
+        let progress = Arc::clone(self.progress());
+        let keys = self.run_blocking(move || expected::count_keys(&db, total, &progress)).await?;
+        let undecodable_values = if self.request.kubernetes {
+            self.run_blocking(move || expected::count_undecodable(&database_path(&first_dir)))
+                .await?
         } else {
             None
         };
-        let restored = Restored { manifest, receipt, records, keys, undecoded, binary };
-        self.plant_before_boot(&restored).await?;
-        self.compare_with_saved(&restored).await?;
-        if unproven {
-            self.checks.remark(
+
+        let restored =
+            RestoredCluster { manifest, receipt, records, keys, undecodable_values, binary };
+        self.inject_file_defect(&restored).await?;
+        self.check_saved_hash(&restored).await?;
+        if lacks_recorded_hash {
+            self.checks.annotate_last(
                 "the data was compared only with the archived changes, because no HashKV was \
                  recorded before this recovery point",
             );
         }
-        self.compare_identities(&restored).await?;
+        self.check_member_ids(&restored).await?;
         Ok(restored)
     }
 
-    /// A restore can equal its snapshot and still lack the cluster's data.
+    /// Warns if the snapshot is empty or omits v2 keys. A restore can match its snapshot and still
+    /// lack the cluster's data.
     fn report_missing_keys(&mut self, receipt: &RestoreReceipt) {
         for notice in receipt.plan.notices() {
             if notice.is(NoticeKind::EtcdV2Keys) {
-                self.checks.warning(names::KEYS, "all of the cluster's keys", notice.text);
+                self.checks.record_warning(names::KEYS, "all of the cluster's keys", notice.text);
             } else if notice.is(NoticeKind::SnapshotEmpty) {
-                self.seen.warnings.push(notice);
+                self.observations.warnings.push(notice);
             }
         }
     }
 
-    /// Finds the snapshot and opens its image: nothing is fetched yet.
-    pub(super) async fn open(
+    /// Resolves the snapshot `id`, or else the requested one, and opens it. Only an external
+    /// snapshot is downloaded at this point.
+    pub(super) async fn open_snapshot(
         &mut self,
         id: Option<SnapshotId>,
     ) -> Result<(Manifest, Opened), Abort> {
         if let Some(files) = self.files {
-            self.fetched = None;
+            self.fetched_file = None;
             return self.open_file(files, id).await;
         }
+
         let now = (self.caller.clock)();
         let name = match id {
             Some(id) => id.into(),
-            None => self.name(now).await?,
+            None => self.requested_name(now).await?,
         };
         let abort = |error: &dyn Diagnose| match error.exit_code() {
-            ExitCode::Damaged => Abort::of(names::CONTENT, WHOLE, error),
-            _ => Abort::of(names::OPENED, format!("access to snapshot {name}"), error),
+            ExitCode::Damaged => Abort::from_error(names::CONTENT, EXPECTED_INTACT, error),
+            _ => Abort::from_error(names::OPENED, format!("access to snapshot {name}"), error),
         };
+
         self.moment = None;
         let id = match self.resolve(&name, now).await {
             Ok(Stored::Snapshot(snapshot)) => snapshot.id,
-            Ok(Stored::PointInTime(found)) => self.moment.insert(found).base,
+            Ok(Stored::PointInTime(point)) => self.moment.insert(point).base,
             Err(error @ Error::Repository(_)) => return Err(abort(&error)),
-            Err(error) => return Err(not_covered(&error)),
+            Err(error) => return Err(point_not_found(&error)),
         };
-        let (repository, cluster) = (&self.repository, &self.request.cluster);
+
+        let repository = &self.repository;
+        let cluster = &self.request.cluster;
         let loaded = repository.manifest(cluster, &id).await.map_err(|error| abort(&error))?;
         let manifest = match &self.moment {
-            Some(found) => manifest_of(loaded.manifest, found),
+            Some(point) => provisional_manifest(loaded.manifest, point),
             None => loaded.manifest,
         };
-        // Known before the image is opened, which may be damaged.
-        self.seen.snapshot = Some(DrilledSnapshot {
+
+        // Record the snapshot first, so that the report names it even if its data is corrupt.
+        self.observations.snapshot = Some(DrilledSnapshot {
             id,
-            moment: self.moment.as_ref().map(|found| found.lasting_name().to_string()),
+            moment: self.moment.as_ref().map(|point| point.lasting_name().to_string()),
             file: None,
             revision: manifest.revision,
             taken_at: taken_at(&manifest),
             cluster_id: manifest.cluster_id,
             db_size: manifest.db_size,
         });
+
         let finder = self.finder(now).with_memory(Memory::of(self.settings));
         let snapshot = if self.moment.is_some() { id.into() } else { name.clone() };
         let opened = restore::open(&finder, Restorable::Snapshot(&snapshot)).await;
         let (opened, _) = opened.map_err(|error| abort(&error))?;
-        self.checks.holds(
+        self.checks.record(
             names::OPENED,
             true,
             format!("access to snapshot {snapshot}"),
@@ -190,44 +221,54 @@ impl Rehearsal<'_> {
         Ok((manifest, opened))
     }
 
-    async fn name(&self, now: DateTime<Utc>) -> Result<SnapshotName, Abort> {
+    /// Returns the name of the recovery point to restore, choosing one at random if requested.
+    async fn requested_name(&self, now: DateTime<Utc>) -> Result<SnapshotName, Abort> {
         let latest = SnapshotName::latest();
-        if self.breaks(Defect::NoSnapshot) {
-            return Ok(defects::no_snapshot().unwrap_or(latest));
+        if self.has_defect(Defect::NoSnapshot) {
+            return Ok(defects::nonexistent_snapshot_name().unwrap_or(latest));
         }
+
         let Choice::Random = self.choice else {
             let Choice::Named(name) = &self.choice else { return Ok(latest) };
             return Ok(name.clone());
         };
-        if let Some(second) = self.any_second(now).await.map_err(|error| not_covered(&error))? {
-            return Ok(SnapshotName::at(second));
+        if let Some(time) =
+            self.random_restorable_time(now).await.map_err(|error| point_not_found(&error))?
+        {
+            return Ok(SnapshotName::at(time));
         }
+
         let listing = self.repository.list(&self.request.cluster).await;
-        let listing =
-            listing.map_err(|error| Abort::of(names::OPENED, "a list of snapshots", &error))?;
-        // What is dated ahead is none that a restore would take.
+        let listing = listing
+            .map_err(|error| Abort::from_error(names::OPENED, "a list of snapshots", &error))?;
+
+        // Exclude snapshots dated in the future, which a restore would not choose.
         let ids: Vec<_> = listing.ids.iter().filter(|id| id.time() <= now).collect();
         let count = ids.len().max(1) as u64;
-        let chosen = usize::try_from(self.caller.nonce % count).ok().and_then(|at| ids.get(at));
+        let chosen =
+            usize::try_from(self.caller.nonce % count).ok().and_then(|index| ids.get(index));
         Ok(chosen.map_or(latest, |id| (**id).into()))
     }
 
-    fn estimate(&self, manifest: &Manifest) -> Result<(), Abort> {
-        let needs = Needs::of(manifest, self.members);
-        tracing::info!("{}", needs.sentence());
-        let (limits, machine) = (self.request.limits, Machine::look(&self.place));
-        let (limits, machine) = with_defect(self.request.defect, limits, machine);
-        needs.check(&limits, &machine)
+    /// Aborts if the estimated resources exceed the limits or the capacity of the host.
+    fn check_resources(&self, manifest: &Manifest) -> Result<(), Abort> {
+        let estimate = ResourceEstimate::from_manifest(manifest, self.member_count);
+        tracing::info!("{}", estimate.describe());
+        let limits = self.request.limits;
+        let host = HostResources::measure(&self.sandbox_dir);
+        let (limits, host) = with_defect(self.request.defect, limits, host);
+        estimate.check(&limits, &host)
     }
 
-    /// The etcd of the wanted minor; where none was asked for, that of the lost cluster, else the
-    /// next newer one, else the newest.
+    /// Selects the etcd binary for the backup, and records the choice as a check.
     fn choose_etcd(&mut self, manifest: &Manifest) -> Result<EtcdBinary, Abort> {
-        let was = manifest.source.server_version.as_deref().and_then(|text| text.parse().ok());
-        let was = was.map(|version: etcdr_schemas::EtcdVersion| version.minor);
-        let wanted = self.minor.map(TargetVersion::minor);
-        let chosen = choose(&self.binaries, wanted, was);
-        let expected = match (wanted, was) {
+        let saved_minor =
+            manifest.source.server_version.as_deref().and_then(|text| text.parse().ok());
+        let saved_minor = saved_minor.map(|version: etcdr_schemas::EtcdVersion| version.minor);
+        let requested_minor = self.target_version.map(TargetVersion::minor);
+        let chosen = select_binary(&self.binaries, requested_minor, saved_minor);
+
+        let expected = match (requested_minor, saved_minor) {
             (Some(minor), _) => format!("etcd 3.{minor}"),
             (None, Some(minor)) => {
                 format!("an etcd binary, preferably 3.{minor} to match the backup")
@@ -237,125 +278,143 @@ impl Rehearsal<'_> {
         let Some(binary) = chosen else {
             let versions: Vec<_> =
                 self.binaries.iter().map(|binary| binary.version().to_string()).collect();
-            let next =
+            let advice =
                 "Use --etcd-bin-dir DIR to specify a directory that contains that version of etcd.";
             let found = format!("only {}", versions.join(", "));
-            return Err(Abort::surroundings(names::BINARY, expected, found, next));
+            return Err(Abort::inconclusive(names::BINARY, expected, found, advice));
         };
-        self.checks.holds(names::BINARY, true, expected, binary.version().to_string());
-        self.seen.etcd_version = Some(binary.version().to_string());
+
+        self.checks.record(names::BINARY, true, expected, binary.version().to_string());
+        self.observations.etcd_version = Some(binary.version().to_string());
         Ok(binary.clone())
     }
 
-    /// Leases, users and roles as they were saved: a few pages of the image, or of the database of
-    /// a moment.
-    async fn records(
+    /// Reads the leases, users and roles from the backup. For a stored snapshot, this downloads
+    /// only a few pages.
+    async fn read_saved_records(
         &self,
         manifest: &Manifest,
         written: Option<&WrittenMoment>,
     ) -> Result<Records, Abort> {
-        self.steps.enter(DrillStage::Checks);
-        let fetched = self.fetched.as_ref().map(FetchedFile::path);
+        self.timer.enter(DrillStage::Checks);
+        let fetched = self.fetched_file.as_ref().map(FetchedFile::path);
         if let Some(path) = written.map(WrittenMoment::path).or(fetched) {
-            return self.offline(move || expected::of_image(LocalFile::open(&path)?)).await;
+            return self
+                .run_blocking(move || expected::read_records(LocalFile::open(&path)?))
+                .await;
         }
+
         let image = self.repository.open_image(&manifest.image, &self.identities).await;
-        let image = image.map_err(|error| Abort::of(names::OPENED, READABLE, &error))?.random();
-        let records = spawn_blocking(move || expected::of_image(image)).await;
-        let records = records.map_err(|error| worker_ended(&error))?;
-        records.map_err(|error| Abort::of(names::CONTENT, READABLE, &error))
+        let image = image
+            .map_err(|error| Abort::from_error(names::OPENED, EXPECTED_READABLE, &error))?
+            .random();
+        let records = spawn_blocking(move || expected::read_records(image)).await;
+        let records = records.map_err(|error| worker_failure(&error))?;
+        records.map_err(|error| Abort::from_error(names::CONTENT, EXPECTED_READABLE, &error))
     }
 
-    fn not_restored(&self, error: &Error) -> Abort {
-        Abort::of(names::CONTENT, WHOLE, error)
+    fn restore_failure(&self, error: &Error) -> Abort {
+        Abort::from_error(names::CONTENT, EXPECTED_INTACT, error)
     }
 
-    /// The restored rows must give the hash that the live members gave.
-    async fn compare_with_saved(&mut self, restored: &Restored) -> Result<(), Abort> {
+    /// Checks that the restored data has the HashKV that was recorded from the live members.
+    async fn check_saved_hash(&mut self, restored: &RestoredCluster) -> Result<(), Abort> {
         let Some(saved) = restored.manifest.hash_kv.clone() else {
-            let why = match self.files {
+            let reason = match self.files {
                 Some(_) => "external snapshots have no manifest, so no HashKV was recorded",
                 None => "the snapshot manifest contains no HashKV",
             };
-            self.checks.unchecked(
+            self.checks.record_unchecked(
                 names::HASH_SAVED,
                 "the HashKV recorded from the live members",
-                why,
+                reason,
             );
             return Ok(());
         };
-        let text = |hash: u32| format!("{hash} at revision {}", saved.revision);
-        let expected = text(saved.hash);
-        let (asked, first) = (saved.clone(), self.names().first().copied().unwrap_or_default());
-        let db = database(&self.data_dir(first));
-        let found = self.offline(move || expected::hash(&db, &asked)).await?;
-        self.checks.equal(names::HASH_SAVED, expected, text(found.hash));
+
+        let describe = |hash: u32| format!("{hash} at revision {}", saved.revision);
+        let expected = describe(saved.hash);
+        let recorded = saved.clone();
+        let first_member = self.member_names().first().copied().unwrap_or_default();
+        let db = database_path(&self.data_dir(first_member));
+        let computed = self.run_blocking(move || expected::compute_hash(&db, &recorded)).await?;
+        self.checks.compare(names::HASH_SAVED, expected, describe(computed.hash));
         Ok(())
     }
 
-    /// How old the newest moment is, and how far the live cluster is ahead of it. The cluster is
-    /// asked for its status and for nothing else.
-    async fn rpo(&self, manifest: &Manifest) -> DrillRpo {
+    /// Measures the age of the newest recovery point, and the number of revisions that the live
+    /// cluster has written since. Only status requests are sent to the live cluster.
+    async fn measure_data_loss(&self, manifest: &Manifest) -> DrillRpo {
         let now = (self.caller.clock)();
-        let newest = self.archived_after(manifest, now).await;
-        let revision = newest.map_or(manifest.revision, |until| until.revision);
-        let mut ahead: Option<i64> = None;
-        // Without the id of a cluster, no answer could be compared.
+        let last_change = self.last_archived_change(manifest, now).await;
+        let revision = last_change.map_or(manifest.revision, |change| change.revision);
+
+        let mut revisions_ahead: Option<i64> = None;
+        // Without a cluster ID, there is no way to confirm that an endpoint is the same cluster.
         let endpoints = manifest.cluster_id.and_then(|_| self.settings.endpoints().ok());
         for options in endpoints.unwrap_or_default() {
             let status = async { Client::connect(&options).await?.status().await };
             if let Ok(status) = status.await
                 && Some(status.cluster_id) == manifest.cluster_id
             {
-                ahead = ahead.max(Some(status.revision.0.saturating_sub(revision.0)));
+                revisions_ahead =
+                    revisions_ahead.max(Some(status.revision.0.saturating_sub(revision.0)));
             }
         }
-        let ahead = ahead.map(|ahead| ahead.max(0));
+        let revisions_ahead = revisions_ahead.map(|count| count.max(0));
+
         let backups = Backups {
             secondary: None,
             snapshot_at: taken_at(manifest),
-            archived_until: newest.map(|until| until.at),
+            archived_until: last_change.map(|change| change.at),
         };
-        let is_up_to_date = newest.is_some() && ahead == Some(0);
+        let is_up_to_date = last_change.is_some() && revisions_ahead == Some(0);
         let loss = potential_data_loss([backups], now);
         let age = loss.map(|loss| if is_up_to_date { 0 } else { loss.period.as_secs() });
-        DrillRpo { age_seconds: age, revisions_behind: ahead }
+        DrillRpo { age_seconds: age, revisions_behind: revisions_ahead }
     }
 
-    /// Up to where changes are archived after the newest snapshot: a drill of that one says what
-    /// would be lost, too, and a restore of `now` has them.
-    async fn archived_after(&self, manifest: &Manifest, now: DateTime<Utc>) -> Option<LastChange> {
+    /// Returns the last archived change at or after the snapshot, if `latest` or `now` was
+    /// requested. These changes reduce the potential data loss, because a restore of `now` includes
+    /// them.
+    async fn last_archived_change(
+        &self,
+        manifest: &Manifest,
+        now: DateTime<Utc>,
+    ) -> Option<LastChange> {
         let Choice::Named(name) = &self.choice else { return None };
         if !name.is_latest() && !name.is_now() {
             return None;
         }
-        let until = self.finder(now).archived_until().await.ok().flatten()?;
-        let later = until.revision >= manifest.revision;
-        (later && Some(until.cluster_id) == manifest.cluster_id).then_some(until)
+        let last_change = self.finder(now).archived_until().await.ok().flatten()?;
+        let is_after_snapshot = last_change.revision >= manifest.revision;
+        (is_after_snapshot && Some(last_change.cluster_id) == manifest.cluster_id)
+            .then_some(last_change)
     }
 
-    /// The cluster is gone, and a snapshot takes its place.
-    pub(super) async fn latest(&mut self) -> Result<(), Abort> {
+    /// Runs the basic scenario: the whole cluster is lost and is restored from a backup.
+    pub(super) async fn run_basic_restore(&mut self) -> Result<(), Abort> {
         let restored = self.restore().await?;
-        self.start_and_prove(&restored).await
+        self.boot_and_check(&restored).await
     }
 
-    /// Starts what was restored, and makes all checks.
-    pub(super) async fn start_and_prove(&mut self, restored: &Restored) -> Result<(), Abort> {
-        if self.breaks(Defect::TimeLimit) {
-            let boot = timeout(TOO_SHORT, self.boot(restored)).await;
-            return boot.map_err(|_| too_late(TOO_SHORT))?.map(drop);
+    /// Starts the restored cluster, runs all checks, and stops the cluster.
+    pub(super) async fn boot_and_check(&mut self, restored: &RestoredCluster) -> Result<(), Abort> {
+        if self.has_defect(Defect::TimeLimit) {
+            let boot = timeout(INJECTED_TIME_LIMIT, self.boot(restored)).await;
+            return boot.map_err(|_| time_limit_exceeded(INJECTED_TIME_LIMIT))?.map(drop);
         }
-        let since = Instant::now();
+
+        let started_at = Instant::now();
         let cluster = self.boot(restored).await?;
-        let live = self.prove(restored, cluster, since).await?;
-        // What does not end in time is killed.
+        let live = self.run_checks(restored, cluster, started_at).await?;
+        // Members that do not stop in time are killed.
         let _ = live.cluster.stop().await;
         Ok(())
     }
 }
 
-/// When the data were those of the live cluster.
+/// Returns the time at which the snapshot was taken, or `None` for an import with an unknown time.
 fn taken_at(manifest: &Manifest) -> Option<DateTime<Utc>> {
     match manifest.kind {
         ImageKind::Full => Some(manifest.started_at),
@@ -363,24 +422,35 @@ fn taken_at(manifest: &Manifest) -> Option<DateTime<Utc>> {
     }
 }
 
-fn choose(all: &[EtcdBinary], wanted: Option<u16>, was: Option<u16>) -> Option<&EtcdBinary> {
+/// Selects the newest binary of `requested_minor`. If no version was requested, prefers
+/// `saved_minor`, then the next newer minor version, and then the newest binary.
+fn select_binary(
+    binaries: &[EtcdBinary],
+    requested_minor: Option<u16>,
+    saved_minor: Option<u16>,
+) -> Option<&EtcdBinary> {
     let version = |binary: &&EtcdBinary| binary.version();
-    let of = |minor: u16| all.iter().filter(move |binary| binary.version().minor == minor);
-    if let Some(minor) = wanted {
-        return of(minor).max_by_key(version);
+    let with_minor =
+        |minor: u16| binaries.iter().filter(move |binary| binary.version().minor == minor);
+    if let Some(minor) = requested_minor {
+        return with_minor(minor).max_by_key(version);
     }
-    let newer = || {
-        let newer = all.iter().map(|binary| binary.version().minor);
-        newer.filter(|minor| Some(*minor) > was).min()
+
+    let next_newer_minor = || {
+        let minors = binaries.iter().map(|binary| binary.version().minor);
+        minors.filter(|minor| Some(*minor) > saved_minor).min()
     };
-    let minor = was
-        .filter(|minor| of(*minor).next().is_some())
-        .or_else(|| newer().filter(|_| was.is_some()));
-    minor.and_then(|minor| of(minor).max_by_key(version)).or_else(|| all.iter().max_by_key(version))
+    let minor = saved_minor
+        .filter(|minor| with_minor(*minor).next().is_some())
+        .or_else(|| next_newer_minor().filter(|_| saved_minor.is_some()));
+    minor
+        .and_then(|minor| with_minor(minor).max_by_key(version))
+        .or_else(|| binaries.iter().max_by_key(version))
 }
 
-pub(super) fn too_late(limit: std::time::Duration) -> Abort {
+/// Creates the abort for a scenario that exceeded its time limit.
+pub(super) fn time_limit_exceeded(limit: std::time::Duration) -> Abort {
     let expected = format!("completion within {} s", limit.as_secs());
-    let next = "Increase --max-time.";
-    Abort::surroundings(names::TIME, expected, "time limit exceeded", next)
+    let advice = "Increase --max-time.";
+    Abort::inconclusive(names::TIME, expected, "time limit exceeded", advice)
 }

@@ -5,7 +5,7 @@ use etcdr_schemas::report::{DrillReport, DrillVerdict};
 use super::request::DrillRequest;
 
 impl DrillRequest {
-    /// Returns whether the report has a verdict on every requested scenario, with at least the
+    /// Returns `true` if the report has a verdict on every requested scenario, with at least the
     /// requested number of members. The age of the report is not considered.
     #[must_use]
     pub fn is_covered_by(&self, report: &DrillReport) -> bool {

@@ -1,4 +1,4 @@
-//! One scenario from its sandbox to its end, whatever that is.
+//! Runs one scenario, from creating its sandbox to tearing it down.
 
 use std::path::Path;
 
@@ -11,111 +11,126 @@ use super::abort::Abort;
 use super::checklist::Checklist;
 use super::defects::Defect;
 use super::names;
-use super::outcome::Ended;
-use super::rehearsal::{Observations, Rehearsal};
+use super::outcome::ScenarioRecord;
+use super::rehearsal::{Observations, ScenarioRunner};
 use super::request::{Caller, Choice, DrillRequest};
-use super::restored::too_late;
+use super::restored::time_limit_exceeded;
 use super::sandbox::Sandbox;
-use super::steps::Steps;
+use super::steps::StageTimer;
 use crate::setup::settings::Settings;
 use crate::snapshots::files::FileRepository;
 
-/// What all scenarios of a drill work with.
+/// The inputs that all scenarios of a drill share.
 #[derive(Clone, Copy)]
-pub(super) struct Common<'a> {
+pub(super) struct DrillContext<'a> {
     pub(super) settings: &'a Settings,
     pub(super) request: &'a DrillRequest,
     pub(super) caller: &'a Caller,
     pub(super) repository: &'a Repository,
-    /// What is drilled, where that is other programs' files: then `repository` has no snapshots.
+    /// The source of external snapshots, if the drill tests those. `repository` then has no
+    /// snapshots.
     pub(super) files: Option<&'a FileRepository>,
 }
 
-/// Carries out one scenario. `name` is that of its sandbox. Everything is torn down when it
-/// returns, and when it is dropped.
-pub(super) async fn carry_out(common: Common<'_>, scenario: DrillScenario, name: &str) -> Ended {
-    let mut ended = Ended::new(scenario, common.request.members);
-    let mut sandbox = match make_sandbox(common.request, name) {
+/// Runs one scenario in a new sandbox called `name`. The members and the sandbox are cleaned up
+/// when the future completes or is dropped.
+pub(super) async fn run(
+    context: DrillContext<'_>,
+    scenario: DrillScenario,
+    name: &str,
+) -> ScenarioRecord {
+    let mut record = ScenarioRecord::new(scenario, context.request.members);
+    let mut sandbox = match create_sandbox(context.request, name) {
         Ok(sandbox) => sandbox,
-        Err(abort) => return Ended { abort: Some(abort), ..ended },
+        Err(abort) => return ScenarioRecord { abort: Some(abort), ..record },
     };
-    let mut rehearsal = match begin(common, &sandbox, &ended.steps).await {
-        Ok(rehearsal) => rehearsal,
-        Err(abort) => return Ended { abort: Some(abort), ..ended },
+    let mut runner = match create_runner(context, &sandbox, &record.timer).await {
+        Ok(runner) => runner,
+        Err(abort) => return ScenarioRecord { abort: Some(abort), ..record },
     };
-    let limit = common.request.limits.time;
-    let outcome = timeout(limit, rehearsal.play(scenario)).await;
-    ended.abort = outcome.unwrap_or_else(|_| Err(too_late(limit))).err();
-    ended.members = rehearsal.members;
-    (ended.checks, ended.seen) = (rehearsal.checks, rehearsal.seen);
-    if common.request.keep {
+
+    let limit = context.request.limits.time;
+    let outcome = timeout(limit, runner.run_scenario(scenario)).await;
+    record.abort = outcome.unwrap_or_else(|_| Err(time_limit_exceeded(limit))).err();
+    record.member_count = runner.member_count;
+    record.checks = runner.checks;
+    record.observations = runner.observations;
+
+    if context.request.keep {
         sandbox.keep();
-        ended.kept = Some(sandbox.path().to_owned());
+        record.kept = Some(sandbox.path().to_owned());
     }
-    ended
+    record
 }
 
-fn make_sandbox(request: &DrillRequest, name: &str) -> Result<Sandbox, Abort> {
+fn create_sandbox(request: &DrillRequest, name: &str) -> Result<Sandbox, Abort> {
     match request.defect {
-        Some(Defect::NoSandbox) => Sandbox::make(Path::new("/proc/etcdr"), name),
-        _ => Sandbox::make(&request.sandbox, name),
+        Some(Defect::NoSandbox) => Sandbox::create(Path::new("/proc/etcdr"), name),
+        _ => Sandbox::create(&request.sandbox, name),
     }
 }
 
-async fn begin<'a>(
-    Common { settings, request, caller, repository, files }: Common<'a>,
+async fn create_runner<'a>(
+    DrillContext { settings, request, caller, repository, files }: DrillContext<'a>,
     sandbox: &Sandbox,
-    steps: &Steps,
-) -> Result<Rehearsal<'a>, Abort> {
+    timer: &StageTimer,
+) -> Result<ScenarioRunner<'a>, Abort> {
     let identities = settings.identities();
-    let mut rehearsal = Rehearsal {
+    let mut runner = ScenarioRunner {
         settings,
         request,
         caller,
         repository: repository.clone(),
         identities: identities
-            .map_err(|e| Abort::of(names::OPENED, "a usable decryption key", &e))?,
-        place: sandbox.path().to_owned(),
+            .map_err(|error| Abort::from_error(names::OPENED, "a usable decryption key", &error))?,
+        sandbox_dir: sandbox.path().to_owned(),
         choice: request.snapshot.clone(),
         moment: None,
         files,
-        fetched: None,
-        members: request.defect.and_then(Defect::members).unwrap_or(request.members),
-        minor: request.etcd.minor,
-        binaries: binaries(request, sandbox.path()).await?,
-        steps: steps.clone(),
+        fetched_file: None,
+        member_count: request.defect.and_then(Defect::required_members).unwrap_or(request.members),
+        target_version: request.etcd.minor,
+        binaries: locate_binaries(request, sandbox.path()).await?,
+        timer: timer.clone(),
         checks: Checklist::default(),
-        seen: Observations::default(),
+        observations: Observations::default(),
     };
-    let place = sandbox.path().display().to_string();
-    rehearsal.checks.holds(names::SANDBOX, true, "a private directory", place);
-    Ok(rehearsal)
+
+    let sandbox_dir = sandbox.path().display().to_string();
+    runner.checks.record(names::SANDBOX, true, "a private directory", sandbox_dir);
+    Ok(runner)
 }
 
-async fn binaries(request: &DrillRequest, empty: &Path) -> Result<Vec<EtcdBinary>, Abort> {
-    let abort = |error: etcdr_node::Error| Abort::of(names::BINARY, "an etcd binary", &error);
+/// Finds the etcd binaries. [`Defect::NoEtcd`] searches `empty_dir` instead, so that the search
+/// fails.
+async fn locate_binaries(
+    request: &DrillRequest,
+    empty_dir: &Path,
+) -> Result<Vec<EtcdBinary>, Abort> {
+    let abort =
+        |error: etcdr_node::Error| Abort::from_error(names::BINARY, "an etcd binary", &error);
     if request.defect == Some(Defect::NoEtcd) {
-        return EtcdBinary::locate_all(empty).await.map_err(abort);
+        return EtcdBinary::locate_all(empty_dir).await.map_err(abort);
     }
     request.etcd.locate().await.map_err(abort)
 }
 
-impl Rehearsal<'_> {
-    async fn play(&mut self, scenario: DrillScenario) -> Result<(), Abort> {
+impl ScenarioRunner<'_> {
+    async fn run_scenario(&mut self, scenario: DrillScenario) -> Result<(), Abort> {
         match scenario {
-            DrillScenario::Latest => self.latest().await,
+            DrillScenario::Latest => self.run_basic_restore().await,
             DrillScenario::RandomSecond => {
                 self.choice = Choice::Random;
-                self.latest().await
+                self.run_basic_restore().await
             }
-            DrillScenario::MemberLoss => self.member_loss().await,
-            DrillScenario::QuorumLoss => self.quorum_loss().await,
-            DrillScenario::OldVersion => self.old_version().await,
-            DrillScenario::NewVersion => self.new_version().await,
-            DrillScenario::CorruptLatest => self.corrupt_latest().await,
-            DrillScenario::LostKey => self.lost_key().await,
-            DrillScenario::LostConfig => self.lost_config().await,
-            DrillScenario::StoreLoss => self.store_loss().await,
+            DrillScenario::MemberLoss => self.run_member_loss().await,
+            DrillScenario::QuorumLoss => self.run_quorum_loss().await,
+            DrillScenario::OldVersion => self.run_old_version().await,
+            DrillScenario::NewVersion => self.run_new_version().await,
+            DrillScenario::CorruptLatest => self.run_corrupt_latest().await,
+            DrillScenario::LostKey => self.run_lost_key().await,
+            DrillScenario::LostConfig => self.run_lost_config().await,
+            DrillScenario::StoreLoss => self.run_repository_loss().await,
         }
     }
 }

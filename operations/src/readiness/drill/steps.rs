@@ -1,4 +1,5 @@
-//! How long each step took. Time that is spent on proofs is no part of the way back.
+//! Measures the duration of each drill stage. Time spent on the checks does not count toward the
+//! recovery time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,92 +9,97 @@ use etcdr_schemas::Progress;
 use etcdr_schemas::report::{DrillStage, DrillStep};
 use tokio::time::Instant;
 
-/// Measures the steps of one scenario: there is always one under way.
+/// A shared timer for the stages of one scenario. Exactly one stage is active at any time.
 #[derive(Debug, Clone)]
-pub(super) struct Steps(Arc<Mutex<Measured>>);
+pub(super) struct StageTimer(Arc<Mutex<StageDurations>>);
 
 #[derive(Debug)]
-struct Measured {
+struct StageDurations {
+    /// The time spent in each stage, up to the last stage change.
     spent: BTreeMap<DrillStage, Duration>,
-    now: DrillStage,
-    since: Instant,
+    current: DrillStage,
+    entered_at: Instant,
 }
 
-impl Measured {
-    fn begin() -> Self {
-        Self { spent: BTreeMap::new(), now: DrillStage::List, since: Instant::now() }
+impl StageDurations {
+    fn new() -> Self {
+        Self { spent: BTreeMap::new(), current: DrillStage::List, entered_at: Instant::now() }
     }
 }
 
-impl Steps {
-    pub(super) fn begin() -> Self {
-        Self(Arc::new(Mutex::new(Measured::begin())))
+impl StageTimer {
+    pub(super) fn new() -> Self {
+        Self(Arc::new(Mutex::new(StageDurations::new())))
     }
 
-    /// From now on this step is under way.
+    /// Ends the current stage and starts `stage`.
     pub(super) fn enter(&self, stage: DrillStage) {
-        let mut measured = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (now, spent) = (measured.now, measured.since.elapsed());
-        *measured.spent.entry(now).or_default() += spent;
-        measured.since = Instant::now();
-        measured.now = stage;
+        let mut durations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = durations.current;
+        let elapsed = durations.entered_at.elapsed();
+        *durations.spent.entry(previous).or_default() += elapsed;
+        durations.entered_at = Instant::now();
+        durations.current = stage;
     }
 
-    /// Forgets what was measured: the way back begins now.
+    /// Discards all measurements, so that the recovery time starts now.
     pub(super) fn restart(&self) {
-        let mut measured = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *measured = Measured::begin();
+        let mut durations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *durations = StageDurations::new();
     }
 
-    /// All steps so far, in order.
+    /// Returns the time spent in each stage so far, in stage order.
     pub(super) fn report(&self) -> Vec<DrillStep> {
-        let now = self.0.lock().unwrap_or_else(PoisonError::into_inner).now;
-        self.enter(now);
-        let measured = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.0.lock().unwrap_or_else(PoisonError::into_inner).current;
+        self.enter(current);
+
+        let durations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let step = |(step, spent): (&DrillStage, &Duration)| DrillStep {
             step: *step,
-            // Nobody wants to read microseconds.
+            // Round to milliseconds for readability.
             seconds: (spent.as_secs_f64() * 1000.0).round() / 1000.0,
         };
-        measured.spent.iter().map(step).collect()
+        durations.spent.iter().map(step).collect()
     }
 
-    /// Shows the stages of a restore, and measures them.
-    pub(super) fn of_restore(&self, shown: &Arc<dyn Progress>) -> Arc<dyn Progress> {
-        Arc::new(RestoreStages { steps: self.clone(), shown: Arc::clone(shown) })
+    /// Wraps `inner` so that the progress of a restore also switches this timer's stage.
+    pub(super) fn wrap_progress(&self, inner: &Arc<dyn Progress>) -> Arc<dyn Progress> {
+        Arc::new(TimedProgress { timer: self.clone(), inner: Arc::clone(inner) })
     }
 }
 
-/// Seconds of the way back, once the cluster was healthy.
-pub(super) fn rto(steps: &[DrillStep]) -> Option<f64> {
+/// Returns the recovery time in seconds, or `None` if the scenario never reached the `Healthy`
+/// stage.
+pub(super) fn recovery_seconds(steps: &[DrillStep]) -> Option<f64> {
     steps.iter().find(|step| step.step == DrillStage::Healthy)?;
-    let back = steps.iter().filter(|step| step.step <= DrillStage::Healthy);
-    let seconds: f64 = back.map(|step| step.seconds).sum();
+    let recovery_steps = steps.iter().filter(|step| step.step <= DrillStage::Healthy);
+    let seconds: f64 = recovery_steps.map(|step| step.seconds).sum();
     Some((seconds * 1000.0).round() / 1000.0)
 }
 
-struct RestoreStages {
-    steps: Steps,
-    shown: Arc<dyn Progress>,
+/// A progress reporter that maps the stages of a restore to drill stages and times them.
+struct TimedProgress {
+    timer: StageTimer,
+    inner: Arc<dyn Progress>,
 }
 
-impl Progress for RestoreStages {
+impl Progress for TimedProgress {
     fn begin(&self, stage: &'static str, total: Option<u64>) {
-        self.steps.enter(match stage {
+        self.timer.enter(match stage {
             "write" => DrillStage::Fetch,
             "structure" | "check" => DrillStage::Prove,
             _ => DrillStage::Write,
         });
-        self.shown.begin(stage, total);
+        self.inner.begin(stage, total);
     }
 
     fn advance(&self, bytes: u64) {
-        self.shown.advance(bytes);
+        self.inner.advance(bytes);
     }
 
     fn end(&self) {
-        self.steps.enter(DrillStage::Write);
-        self.shown.end();
+        self.timer.enter(DrillStage::Write);
+        self.inner.end();
     }
 }
 
@@ -102,21 +108,22 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn proofs_are_no_part_of_the_way_back() {
-        let steps = Steps::begin();
-        let pass = async |seconds| tokio::time::advance(Duration::from_secs(seconds)).await;
-        pass(1).await;
-        steps.enter(DrillStage::Checks);
-        pass(50).await;
-        steps.enter(DrillStage::Boot);
-        pass(2).await;
-        assert_eq!(rto(&steps.report()), None);
-        steps.enter(DrillStage::Healthy);
-        pass(4).await;
-        steps.enter(DrillStage::Checks);
-        pass(3).await;
-        let report = steps.report();
+    async fn recovery_time_excludes_checks() {
+        let timer = StageTimer::new();
+        let advance = async |seconds| tokio::time::advance(Duration::from_secs(seconds)).await;
+        advance(1).await;
+        timer.enter(DrillStage::Checks);
+        advance(50).await;
+        timer.enter(DrillStage::Boot);
+        advance(2).await;
+        assert_eq!(recovery_seconds(&timer.report()), None);
+        timer.enter(DrillStage::Healthy);
+        advance(4).await;
+        timer.enter(DrillStage::Checks);
+        advance(3).await;
+
+        let report = timer.report();
         let seconds: Vec<_> = report.iter().map(|step| step.seconds).collect();
-        assert_eq!((seconds, rto(&report)), (vec![1.0, 2.0, 4.0, 53.0], Some(7.0)));
+        assert_eq!((seconds, recovery_seconds(&report)), (vec![1.0, 2.0, 4.0, 53.0], Some(7.0)));
     }
 }

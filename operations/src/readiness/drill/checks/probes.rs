@@ -1,4 +1,4 @@
-//! What the user wants to know of the restored cluster.
+//! Runs the user-defined checks of keys, prefixes and commands.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -10,89 +10,105 @@ use etcdr_schemas::pb::etcd::RangeRequest;
 use super::super::abort::Abort;
 use super::super::defects::Defect;
 use super::super::names;
-use super::super::rehearsal::Rehearsal;
+use super::super::rehearsal::ScenarioRunner;
 use super::super::request::{ExpectedPrefix, Probes};
-use super::Live;
-use super::held::count;
+use super::RunningCluster;
+use super::held::count_keys;
 
-/// Longest time of one command.
-const LIMIT: Duration = Duration::from_secs(600);
-/// A key that nobody has.
-const NOBODYS: &str = "/etcdr/drill/nobody-has-this-key";
+/// The timeout for each user-defined command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+/// A key that should not exist in any cluster, used to inject defects.
+const NONEXISTENT_KEY: &str = "/etcdr/drill/nobody-has-this-key";
 
-impl Rehearsal<'_> {
-    pub(super) async fn probes(&mut self, live: &Live<'_>) -> Result<(), Abort> {
+impl ScenarioRunner<'_> {
+    pub(super) async fn run_probes(&mut self, live: &RunningCluster<'_>) -> Result<(), Abort> {
         let probes = with_defect(&self.request.probes, self.request.defect);
-        let at = live.restored.receipt.hash_kv.revision;
-        let client = live.first()?;
+        let revision = live.restored.receipt.hash_kv.revision;
+        let client = live.first_client()?;
+
         for key in &probes.keys {
-            let found = exists(client, key, at).await;
-            let found = found.map_err(|error| super::halted(names::EXPECT_KEY, key, &error))?;
-            let text = if found { "present" } else { "missing" };
-            self.checks.holds(names::EXPECT_KEY, found, format!("key {key}"), text);
+            let is_present = key_exists(client, key, revision).await;
+            let is_present = is_present
+                .map_err(|error| super::request_failure(names::EXPECT_KEY, key, &error))?;
+            let found = if is_present { "present" } else { "missing" };
+            self.checks.record(names::EXPECT_KEY, is_present, format!("key {key}"), found);
         }
+
         for ExpectedPrefix { prefix, min, max } in &probes.prefixes {
-            let found = count(client, prefix, at).await;
-            let found =
-                found.map_err(|error| super::halted(names::EXPECT_PREFIX, prefix, &error))?;
-            let most = if *max == u64::MAX { String::new() } else { max.to_string() };
-            let expected = format!("{min}..{most} keys with prefix {prefix}");
-            let good = (*min..=*max).contains(&found);
-            self.checks.holds(names::EXPECT_PREFIX, good, expected, found.to_string());
+            let key_count = count_keys(client, prefix, revision).await;
+            let key_count = key_count
+                .map_err(|error| super::request_failure(names::EXPECT_PREFIX, prefix, &error))?;
+            let max_text = if *max == u64::MAX { String::new() } else { max.to_string() };
+            let expected = format!("{min}..{max_text} keys with prefix {prefix}");
+            let passed = (*min..=*max).contains(&key_count);
+            self.checks.record(names::EXPECT_PREFIX, passed, expected, key_count.to_string());
         }
+
         for command in &probes.commands {
-            self.command(command, &probes, live).await;
+            self.run_probe_command(command, &probes, live).await;
         }
         Ok(())
     }
 
-    async fn command(&mut self, command: &OsString, probes: &Probes, live: &Live<'_>) {
+    /// Runs one user-defined command against the cluster, and records its exit code and output.
+    async fn run_probe_command(
+        &mut self,
+        command: &OsString,
+        probes: &Probes,
+        live: &RunningCluster<'_>,
+    ) {
         let mut environment = probes.environment.clone();
         let endpoints = live.cluster.endpoints().join(",");
         environment.push(("ETCDCTL_API".into(), "3".into()));
         environment.push(("ETCDCTL_ENDPOINTS".into(), endpoints.into()));
-        environment.extend(super::user(&live.cluster));
-        let place = Surroundings {
-            dir: Some(self.place.clone()),
+        environment.extend(super::etcdctl_user_variable(&live.cluster));
+        let surroundings = Surroundings {
+            dir: Some(self.sandbox_dir.clone()),
             starter: self.caller.starter.clone(),
             nice: self.request.nice,
             ..Surroundings::default()
         };
-        let ended = shell(command, &environment, &place, LIMIT).await;
+
+        let exit = shell(command, &environment, &surroundings, COMMAND_TIMEOUT).await;
         let expected = format!("exit code 0 from `{}`", command.to_string_lossy());
-        let (good, found, said) = match ended {
-            Ok(ended) => {
-                let code = ended.code.map_or("terminated by a signal".to_owned(), |code| {
+        let (passed, found, output) = match exit {
+            Ok(exit) => {
+                let code = exit.code.map_or("terminated by a signal".to_owned(), |code| {
                     format!("exit code {code}")
                 });
-                (ended.code == Some(0), code, ended.said)
+                (exit.code == Some(0), code, exit.said)
             }
             Err(error) => (false, error.to_string(), String::new()),
         };
-        self.checks.holds(names::EXEC, good, expected, found);
-        if !said.is_empty() {
-            self.checks.remark(said);
+
+        self.checks.record(names::EXEC, passed, expected, found);
+        if !output.is_empty() {
+            self.checks.annotate_last(output);
         }
     }
 }
 
-async fn exists(client: &etcdr_node::Client, key: &str, at: Revision) -> Result<bool, NodeError> {
+async fn key_exists(
+    client: &etcdr_node::Client,
+    key: &str,
+    revision: Revision,
+) -> Result<bool, NodeError> {
     let request = RangeRequest {
         key: key.as_bytes().to_vec().into(),
-        revision: at.0,
+        revision: revision.0,
         count_only: true,
         ..RangeRequest::default()
     };
     Ok(client.range(request).await?.count > 0)
 }
 
-/// The probes of the request, with one that must fail.
+/// Returns a copy of `probes`, extended by a failing probe if `defect` calls for one.
 fn with_defect(probes: &Probes, defect: Option<Defect>) -> Probes {
     let mut probes = probes.clone();
     match defect {
-        Some(Defect::ExpectedKeyMissing) => probes.keys.push(NOBODYS.to_owned()),
+        Some(Defect::ExpectedKeyMissing) => probes.keys.push(NONEXISTENT_KEY.to_owned()),
         Some(Defect::ExpectedPrefixSmall) => {
-            let prefix = NOBODYS.to_owned();
+            let prefix = NONEXISTENT_KEY.to_owned();
             probes.prefixes.push(ExpectedPrefix { prefix, min: 1, max: u64::MAX });
         }
         Some(Defect::CommandFails) => probes.commands.push("exit 1".into()),

@@ -1,5 +1,6 @@
-//! Whether the restored cluster works: it is written to, loses a member, is defragmented and backed
-//! up again. All of this changes it, and so comes last.
+//! Checks that the restored cluster handles writes, a member failure, defragmentation and a backup.
+//!
+//! These checks modify the cluster, so they run last.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,114 +17,143 @@ use tokio::time::Instant;
 
 use super::super::abort::Abort;
 use super::super::defects::Defect;
-use super::super::rehearsal::Rehearsal;
+use super::super::rehearsal::ScenarioRunner;
 use super::super::{expected, names};
-use super::Live;
+use super::RunningCluster;
 use crate::snapshots::verify;
 
-/// The key that a drill writes.
-const KEY: &str = "/etcdr/drill";
-/// A key that Kubernetes would have made.
+/// The etcd key that the drill writes.
+const TEST_KEY: &str = "/etcdr/drill";
+/// The Kubernetes-style key under which an undecodable value is injected.
 const KUBERNETES_KEY: &str = "/registry/pods/etcdr-drill/broken";
-/// How long a cluster may take to find another leader.
-const ELECTION: Duration = Duration::from_secs(15);
-/// How long a member may take that will never answer.
-const SHORT: Duration = Duration::from_secs(3);
-/// Longest silence of a snapshot stream.
-const STALL: Duration = Duration::from_secs(30);
+/// The timeout for electing a new leader, and for a restarted member to catch up.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The shorter write timeout that applies when an injected defect has removed quorum.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum time that a snapshot stream may deliver no data.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Rehearsal<'_> {
-    pub(super) async fn works(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
-        if let Err(error) = self.write(live).await {
+impl ScenarioRunner<'_> {
+    /// Runs the checks that modify the cluster.
+    pub(super) async fn check_workload(
+        &mut self,
+        live: &mut RunningCluster<'_>,
+    ) -> Result<(), Abort> {
+        if let Err(error) = self.check_write(live).await {
             return Err(match error {
-                // It answered, and refused.
-                NodeError::Rpc { .. } | NodeError::Unavailable { .. } => {
-                    Abort::surroundings(names::WRITE, "a successful write", error.to_string(), DISK)
-                }
-                other => live.abort(names::WRITE, "a successful write", &other).await,
+                // etcd responded, but rejected the write.
+                NodeError::Rpc { .. } | NodeError::Unavailable { .. } => Abort::inconclusive(
+                    names::WRITE,
+                    "a successful write",
+                    error.to_string(),
+                    DISK_FULL_ADVICE,
+                ),
+                other => live.classify_error(names::WRITE, "a successful write", &other).await,
             });
         }
+
         if live.clients.len() == 3 {
-            self.failover(live).await?;
+            self.check_failover(live).await?;
         }
-        self.defragment(live).await?;
-        self.back_up(live).await
+        self.check_defragmentation(live).await?;
+        self.check_backup(live).await
     }
 
-    async fn write(&mut self, live: &Live<'_>) -> Result<(), NodeError> {
+    /// Checks that a write is visible on every member and has a revision above the bumped one.
+    async fn check_write(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
         let Some(first) = live.clients.first() else { return Ok(()) };
         let value = format!("{:016x}", self.caller.nonce);
-        let revision = first.writer().put(KEY, value.clone(), 0).await?;
+        let revision = first.writer().put(TEST_KEY, value.clone(), 0).await?;
+
         let mut readers = Vec::new();
-        for (name, client) in self.names().iter().zip(&live.clients) {
-            if read(client).await? == value.as_bytes() {
+        for (name, client) in self.member_names().iter().zip(&live.clients) {
+            if read_test_key(client).await? == value.as_bytes() {
                 readers.push(*name);
             }
         }
-        let good = readers.len() == live.clients.len();
-        let expected = format!("a write visible on {}", self.names().join(", "));
-        self.checks.holds(
+
+        let passed = readers.len() == live.clients.len();
+        let expected = format!("a write visible on {}", self.member_names().join(", "));
+        self.checks.record(
             names::WRITE,
-            good,
+            passed,
             expected,
             format!("write visible on {}", readers.join(", ")),
         );
-        // The margin of a restore lies between what was saved and what is new.
-        let floor = live.restored.receipt.plan.bump.as_ref().map(|bump| bump.to);
-        let good = floor.is_some_and(|floor| revision > floor);
-        let saved = live.restored.manifest.revision;
-        let expected =
-            format!("a revision well above {saved}, so that clients never see it decrease");
-        self.checks.holds(names::RAISED, good, expected, revision.to_string());
+
+        // The revision bump must separate new revisions from the saved ones.
+        let bumped_revision = live.restored.receipt.plan.bump.as_ref().map(|bump| bump.to);
+        let passed = bumped_revision.is_some_and(|bumped_revision| revision > bumped_revision);
+        let saved_revision = live.restored.manifest.revision;
+        let expected = format!(
+            "a revision well above {saved_revision}, so that clients never see it decrease"
+        );
+        self.checks.record(names::RAISED, passed, expected, revision.to_string());
         Ok(())
     }
 
-    /// Kills one member as a power failure would: the others go on, and it catches up.
-    async fn failover(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
-        const WANT: &str = "successful writes with one member down, and that member catching up";
-        let mut patience = ELECTION;
-        let mut died = live.cluster.kill_member(0).await;
-        if self.breaks(Defect::QuorumLost) {
-            died = died.and(live.cluster.kill_member(1).await);
-            patience = SHORT;
+    /// Kills one member to simulate a power failure. Checks that writes still succeed, and that the
+    /// member catches up after a restart.
+    async fn check_failover(&mut self, live: &mut RunningCluster<'_>) -> Result<(), Abort> {
+        const EXPECTED: &str =
+            "successful writes with one member down, and that member catching up";
+        let mut timeout = ELECTION_TIMEOUT;
+        let mut killed = live.cluster.kill_member(0).await;
+        if self.has_defect(Defect::QuorumLost) {
+            killed = killed.and(live.cluster.kill_member(1).await);
+            timeout = NO_QUORUM_TIMEOUT;
         }
-        died.map_err(|error| super::halted(names::FAILOVER, WANT, &error))?;
+        killed.map_err(|error| super::request_failure(names::FAILOVER, EXPECTED, &error))?;
+
         let outcome = async {
-            let written = write_within(live, 2, patience).await?;
+            let write_revision = write_with_retry(live, 2, timeout).await?;
             live.cluster.start_member(0).await?;
             let client = live.cluster.client(0).await?;
-            let until = Instant::now() + ELECTION;
-            while client.status().await?.revision < written && Instant::now() < until {
+            let deadline = Instant::now() + ELECTION_TIMEOUT;
+            while client.status().await?.revision < write_revision && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             let revision = client.status().await?.revision;
-            Ok((written, revision, client))
+            Ok((write_revision, revision, client))
         };
+
         match outcome.await {
-            Ok((written, caught_up, client)) => {
+            Ok((write_revision, member_revision, client)) => {
                 let found = format!(
-                    "write at revision {written}, restarted member at revision {caught_up}"
+                    "write at revision {write_revision}, restarted member at revision \
+                     {member_revision}"
                 );
-                self.checks.holds(names::FAILOVER, caught_up >= written, WANT, found);
+                self.checks.record(
+                    names::FAILOVER,
+                    member_revision >= write_revision,
+                    EXPECTED,
+                    found,
+                );
                 if let Some(first) = live.clients.first_mut() {
                     *first = client;
                 }
                 Ok(())
             }
             Err(error @ (NodeError::Timeout { .. } | NodeError::Unavailable { .. })) => {
-                self.checks.holds(names::FAILOVER, false, WANT, error.to_string());
-                Err(Abort::backup(names::FAILOVER, WANT, "failed writes with two of three members"))
+                self.checks.record(names::FAILOVER, false, EXPECTED, error.to_string());
+                Err(Abort::bad_backup(
+                    names::FAILOVER,
+                    EXPECTED,
+                    "failed writes with two of three members",
+                ))
             }
-            Err(error) => Err(live.abort(names::FAILOVER, WANT, &error).await),
+            Err(error) => Err(live.classify_error(names::FAILOVER, EXPECTED, &error).await),
         }
     }
 
-    async fn defragment(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
-        const WANT: &str = "a working database after defragmentation";
-        if self.breaks(Defect::EtcdKilled) {
+    /// Checks that every member responds after defragmentation.
+    async fn check_defragmentation(&mut self, live: &mut RunningCluster<'_>) -> Result<(), Abort> {
+        const EXPECTED: &str = "a working database after defragmentation";
+        if self.has_defect(Defect::EtcdKilled) {
             let killed = live.cluster.kill_member(0).await;
-            killed.map_err(|error| super::halted(names::DEFRAGMENT, WANT, &error))?;
+            killed.map_err(|error| super::request_failure(names::DEFRAGMENT, EXPECTED, &error))?;
         }
+
         let mut sizes = Vec::new();
         for index in 0..live.clients.len() {
             let outcome = async {
@@ -133,122 +163,148 @@ impl Rehearsal<'_> {
             };
             match outcome.await {
                 Ok(status) => sizes.push(status.db_size.to_string()),
-                Err(error) => return Err(live.abort(names::DEFRAGMENT, WANT, &error).await),
+                Err(error) => {
+                    return Err(live.classify_error(names::DEFRAGMENT, EXPECTED, &error).await);
+                }
             }
         }
+
         let found = format!("{} bytes", sizes.join(", "));
-        self.checks.holds(names::DEFRAGMENT, true, WANT, found);
+        self.checks.record(names::DEFRAGMENT, true, EXPECTED, found);
         Ok(())
     }
 
-    /// A cluster that cannot be backed up is no cluster to go on with.
-    async fn back_up(&mut self, live: &mut Live<'_>) -> Result<(), Abort> {
-        const WANT: &str = "a new snapshot that passes verification at level structure";
-        let path = self.place.join("again.db");
-        if self.breaks(Defect::KubernetesValue)
-            && let Ok(client) = live.first()
+    /// Checks that a valid snapshot can be taken, because a cluster without backups is not usable
+    /// in production.
+    async fn check_backup(&mut self, live: &mut RunningCluster<'_>) -> Result<(), Abort> {
+        const EXPECTED: &str = "a new snapshot that passes verification at level structure";
+        let path = self.sandbox_dir.join("again.db");
+        if self.has_defect(Defect::KubernetesValue)
+            && let Ok(client) = live.first_client()
         {
             let _ = client.writer().put(KUBERNETES_KEY, "no object", 0).await;
         }
-        if let Err(error) = save(live, &path).await {
+
+        if let Err(error) = save_snapshot(live, &path).await {
             return Err(match error {
-                Failed::Node(error) => live.abort(names::SNAPSHOT, WANT, &error).await,
-                Failed::Local(error) => {
-                    Abort::surroundings(names::SNAPSHOT, WANT, error.to_string(), DISK)
+                SaveError::Node(error) => {
+                    live.classify_error(names::SNAPSHOT, EXPECTED, &error).await
                 }
+                SaveError::Local(error) => Abort::inconclusive(
+                    names::SNAPSHOT,
+                    EXPECTED,
+                    error.to_string(),
+                    DISK_FULL_ADVICE,
+                ),
             });
         }
-        if self.breaks(Defect::SnapshotByte) {
-            self.offline({
+
+        if self.has_defect(Defect::SnapshotByte) {
+            self.run_blocking({
                 let path = path.clone();
-                move || flip(&path)
+                move || flip_middle_byte(&path)
             })
             .await?;
         }
-        let abort = |error: &dyn etcdr_schemas::Diagnose| Abort::of(names::SNAPSHOT, WANT, error);
+
+        let abort = |error: &dyn etcdr_schemas::Diagnose| {
+            Abort::from_error(names::SNAPSHOT, EXPECTED, error)
+        };
         let chunks = unpack::open(&path).map_err(|error| abort(&error))?;
         let verified = verify::file(&path, chunks, Level::Structure, self.progress()).await;
         let verified = verified.map_err(|error| abort(&error))?;
-        let damage = verified.findings.iter().find(|found| found.severity >= Severity::Damage);
+        let damage = verified.findings.iter().find(|finding| finding.severity >= Severity::Damage);
         let found = damage.map_or("a valid snapshot".to_owned(), |damage| damage.message.clone());
-        self.checks.holds(names::SNAPSHOT, verified.ok, WANT, found);
+        self.checks.record(names::SNAPSHOT, verified.ok, EXPECTED, found);
+
         if self.request.kubernetes {
-            self.decode(live, path).await?;
+            self.check_kubernetes_values(live, path).await?;
         }
         Ok(())
     }
 
-    /// As many values decode as before, in the snapshot of the new cluster.
-    async fn decode(&mut self, live: &Live<'_>, path: PathBuf) -> Result<(), Abort> {
-        let Some(before) = live.restored.undecoded else {
-            let why = "the snapshot contains no Kubernetes objects";
-            self.checks.unchecked(names::KUBERNETES, "decodable Kubernetes objects", why);
+    /// Checks that the new snapshot has the same number of undecodable Kubernetes values as the
+    /// restored data.
+    async fn check_kubernetes_values(
+        &mut self,
+        live: &RunningCluster<'_>,
+        path: PathBuf,
+    ) -> Result<(), Abort> {
+        let Some(before) = live.restored.undecodable_values else {
+            let reason = "the snapshot contains no Kubernetes objects";
+            self.checks.record_unchecked(names::KUBERNETES, "decodable Kubernetes objects", reason);
             return Ok(());
         };
-        let after = self.offline(move || expected::undecoded(&path)).await?;
-        let text = |count: u64| counted(count, "undecodable value");
-        let found = after.map_or("no Kubernetes objects".to_owned(), text);
-        self.checks.equal(names::KUBERNETES, text(before), found);
+
+        let after = self.run_blocking(move || expected::count_undecodable(&path)).await?;
+        let describe = |count: u64| counted(count, "undecodable value");
+        let found = after.map_or("no Kubernetes objects".to_owned(), describe);
+        self.checks.compare(names::KUBERNETES, describe(before), found);
         Ok(())
     }
 }
 
-const DISK: &str = "Check whether the sandbox's disk is full or etcd's quota is too small, then \
-                    run the drill again. To use another disk, pass --sandbox DIR.";
+const DISK_FULL_ADVICE: &str = "Check whether the sandbox's disk is full or etcd's quota is too \
+    small, then run the drill again. To use another disk, pass --sandbox DIR.";
 
-async fn read(client: &Client) -> Result<Vec<u8>, NodeError> {
-    let request = RangeRequest { key: KEY.into(), ..RangeRequest::default() };
-    let answer = client.range(request).await?;
-    Ok(answer.kvs.first().map(|found| found.value.to_vec()).unwrap_or_default())
+async fn read_test_key(client: &Client) -> Result<Vec<u8>, NodeError> {
+    let request = RangeRequest { key: TEST_KEY.into(), ..RangeRequest::default() };
+    let response = client.range(request).await?;
+    Ok(response.kvs.first().map(|entry| entry.value.to_vec()).unwrap_or_default())
 }
 
-/// Writes through one member, until there is a leader again.
-async fn write_within(
-    live: &Live<'_>,
+/// Writes through the member at `index`, and retries until the write succeeds or `timeout` elapses.
+async fn write_with_retry(
+    live: &RunningCluster<'_>,
     index: usize,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Revision, NodeError> {
     let mut options = live.cluster.connect_options(index)?;
-    options.command_timeout = patience.min(options.command_timeout);
-    let until = Instant::now() + patience;
+    options.command_timeout = timeout.min(options.command_timeout);
+    let deadline = Instant::now() + timeout;
     loop {
         let client = Client::connect(&options).await?;
-        match client.writer().put(KEY, "without one member", 0).await {
-            Err(error) if Instant::now() >= until => return Err(error),
+        match client.writer().put(TEST_KEY, "without one member", 0).await {
+            Err(error) if Instant::now() >= deadline => return Err(error),
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             written => return written,
         }
     }
 }
 
-enum Failed {
+/// A failure to save a snapshot of the restored cluster.
+enum SaveError {
+    /// etcd did not deliver the snapshot.
     Node(NodeError),
+    /// The local file could not be written.
     Local(std::io::Error),
 }
 
 /// Writes a snapshot of the first member to a file.
-async fn save(live: &Live<'_>, path: &Path) -> Result<(), Failed> {
-    let client = live.cluster.client(0).await.map_err(Failed::Node)?;
-    let mut stream = client.snapshot(STALL).await.map_err(Failed::Node)?;
-    let mut file = tokio::fs::File::create(path).await.map_err(Failed::Local)?;
+async fn save_snapshot(live: &RunningCluster<'_>, path: &Path) -> Result<(), SaveError> {
+    let client = live.cluster.client(0).await.map_err(SaveError::Node)?;
+    let mut stream = client.snapshot(STALL_TIMEOUT).await.map_err(SaveError::Node)?;
+    let mut file = tokio::fs::File::create(path).await.map_err(SaveError::Local)?;
     while let Some(chunk) = stream.next().await {
-        file.write_all(&chunk.map_err(Failed::Node)?).await.map_err(Failed::Local)?;
+        file.write_all(&chunk.map_err(SaveError::Node)?).await.map_err(SaveError::Local)?;
     }
-    file.flush().await.map_err(Failed::Local)
+    file.flush().await.map_err(SaveError::Local)
 }
 
-/// Flips a byte in the middle of a file.
-fn flip(path: &Path) -> etcdr_restore_engine::Result<()> {
+/// Corrupts a file by flipping one bit of its middle byte.
+fn flip_middle_byte(path: &Path) -> etcdr_restore_engine::Result<()> {
     use std::os::unix::fs::FileExt as _;
     let flipped = std::fs::OpenOptions::new().read(true).write(true).open(path).and_then(|file| {
-        let (mut byte, middle) = ([0], file.metadata()?.len() / 2);
+        let mut byte = [0];
+        let middle = file.metadata()?.len() / 2;
         file.read_exact_at(&mut byte, middle)?;
         file.write_all_at(&[byte[0] ^ 1], middle)
     });
-    let local = |source| etcdr_restore_engine::Error::Local {
+
+    let to_engine_error = |source| etcdr_restore_engine::Error::Local {
         action: "change",
         path: path.to_owned(),
         source,
     };
-    flipped.map_err(local)
+    flipped.map_err(to_engine_error)
 }

@@ -1,4 +1,5 @@
-//! A real kube-apiserver on the copy, on loopback, for one user with a token.
+//! Runs kube-apiserver on the temporary etcd. It listens on loopback and admits one read-only user,
+//! who authenticates with a token.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,53 +11,53 @@ use reqwest::{Method, StatusCode};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::copy::{READER, REFUSAL, Store};
-use super::{Error, POLL};
+use super::copy::{KubernetesData, READ_ONLY_USER, WRITE_REJECTED_MESSAGE};
+use super::{Error, POLL_INTERVAL};
 use crate::readiness::drill::request::Caller;
 use crate::snapshots::get::EncryptionConfig;
 
-/// How long it may take to answer as it should.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// How long one request may take.
-const REQUEST: Duration = Duration::from_secs(10);
-/// What the API server makes for itself in `--cert-dir`, with the authority behind it.
-const CERTIFICATE: &str = "apiserver.crt";
+/// The timeout for each readiness condition of the API server.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for a single HTTP request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The file in `--cert-dir` to which the API server writes its self-signed certificate and CA.
+const CERTIFICATE_FILE: &str = "apiserver.crt";
 
-/// Flags that are the same each time; paths are those in the sandbox.
-const FLAGS: [&str; 15] = [
+/// The flags that every run uses. Paths are relative to the sandbox.
+const FIXED_FLAGS: [&str; 15] = [
     "--bind-address=127.0.0.1",
     "--advertise-address=127.0.0.1",
     "--cert-dir=.",
     "--anonymous-auth=false",
     "--token-auth-file=tokens.csv",
     "--authorization-mode=RBAC",
-    // It needs some key, and that of its certificate is there before this one is read.
+    // Any key will do. The API server generates its TLS key before it reads these flags' files.
     "--service-account-key-file=apiserver.key",
     "--service-account-signing-key-file=apiserver.key",
     "--service-account-issuer=https://etcdr.invalid",
     "--service-cluster-ip-range=10.96.0.0/12",
     "--egress-selector-config-file=egress.json",
-    // Each of these three would change the copy.
+    // Without these three flags, the API server would modify the copy.
     "--endpoint-reconciler-type=none",
     "--etcd-compaction-interval=0",
     "--enable-priority-and-fairness=false",
-    // Or `kubectl diff` would refuse what the cluster had.
+    // Without this flag, `kubectl diff` would reject the cluster's privileged workloads.
     "--allow-privileged=true",
 ];
 
-/// The API server that is wanted.
+/// The options for starting kube-apiserver.
 pub struct ApiServerRequest {
-    /// The program, by an absolute path.
+    /// The absolute path of the kube-apiserver binary.
     pub program: PathBuf,
-    /// Further flags, which win over ours.
+    /// Additional flags, which override the ones that etcdr sets.
     pub flags: Vec<String>,
-    /// What it can decrypt with these flags.
+    /// The encryption-at-rest configuration that `flags` gives to the API server.
     pub encryption: EncryptionConfig,
-    /// The reader's token: random text.
+    /// The random bearer token of the read-only user.
     pub token: String,
 }
 
-/// It ends when this is dropped.
+/// A kube-apiserver process, which is stopped on drop.
 pub(super) struct ApiServer {
     program: OwnProgram,
     url: String,
@@ -65,6 +66,7 @@ pub(super) struct ApiServer {
 }
 
 impl ApiServer {
+    /// Starts the API server in `dir`, backed by the keys under `prefix` in the etcd at `endpoint`.
     pub(super) fn start(
         request: &ApiServerRequest,
         endpoint: &str,
@@ -75,116 +77,145 @@ impl ApiServer {
         let token = request.token.clone();
         write_new(
             &dir.join("tokens.csv"),
-            format!("{token},{READER},{READER}\n").as_bytes(),
+            format!("{token},{READ_ONLY_USER},{READ_ONLY_USER}\n").as_bytes(),
             0o600,
         )?;
-        write_new(&dir.join("egress.json"), no_egress(dir).as_bytes(), 0o600)?;
+        write_new(&dir.join("egress.json"), blocked_egress_config(dir).as_bytes(), 0o600)?;
+
         let url = free_urls(1)?.concat().replace("http:", "https:");
-        let mut flags = FLAGS.map(str::to_owned).to_vec();
+        let mut flags = FIXED_FLAGS.map(str::to_owned).to_vec();
         flags.extend([
             format!("--secure-port={}", url.rsplit(':').next().unwrap_or_default()),
             format!("--etcd-servers={endpoint}"),
             format!("--etcd-prefix={}", prefix.trim_end_matches('/')),
         ]);
         flags.extend(request.flags.iter().cloned());
-        let (dir, starter) = (dir.to_owned(), caller.starter.clone());
-        let place = Surroundings { dir: Some(dir.clone()), starter, ..Surroundings::default() };
-        Ok(Self { program: OwnProgram::start(&request.program, &flags, &place)?, url, token, dir })
+
+        let dir = dir.to_owned();
+        let starter = caller.starter.clone();
+        let surroundings =
+            Surroundings { dir: Some(dir.clone()), starter, ..Surroundings::default() };
+        let program = OwnProgram::start(&request.program, &flags, &surroundings)?;
+        Ok(Self { program, url, token, dir })
     }
 
-    /// Waits until the reader can read, and until a write of it was refused. Gives a warning where
-    /// dry runs cannot be allowed.
-    pub(super) async fn let_reader_in(
+    /// Waits until the read-only user can read, enables dry runs, and confirms that real writes are
+    /// rejected.
+    ///
+    /// Returns a warning if the API server is too old to allow dry runs safely.
+    pub(super) async fn grant_read_access(
         &mut self,
-        store: &Store<'_>,
+        store: &KubernetesData<'_>,
     ) -> Result<Option<Notice>, Error> {
-        // Informers never finish where Secrets cannot be decrypted; all else can be read then.
-        self.until(Method::GET, "/readyz?exclude=informer-sync", |code, _| code.is_success())
+        // Informers never sync if Secrets cannot be decrypted, but everything else is still
+        // readable.
+        self.poll_until(Method::GET, "/readyz?exclude=informer-sync", |code, _| code.is_success())
             .await?;
-        let policy =
-            format!("/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/{READER}");
-        let knows = |code: StatusCode, _: &str| code.is_success() || code == StatusCode::NOT_FOUND;
-        if !self.until(Method::GET, &policy, knows).await?.is_success() {
+
+        let policy_path = format!(
+            "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/{READ_ONLY_USER}"
+        );
+        let is_conclusive =
+            |code: StatusCode, _: &str| code.is_success() || code == StatusCode::NOT_FOUND;
+        if !self.poll_until(Method::GET, &policy_path, is_conclusive).await?.is_success() {
             return Ok(Some(
                 NoticeKind::OpenDiffUnsupported
                     .with("`kubectl diff` requires kube-apiserver 1.30 or later"),
             ));
         }
+
         store.put_role(true).await?;
-        // A patch that changes nothing, should it come before the policy.
-        self.until(Method::PATCH, "/api/v1/namespaces/default", |_, said| said.contains(REFUSAL))
-            .await?;
+        // The patch is empty, so it is harmless if it arrives before the policy takes effect.
+        self.poll_until(Method::PATCH, "/api/v1/namespaces/default", |_, body| {
+            body.contains(WRITE_REJECTED_MESSAGE)
+        })
+        .await?;
         Ok(None)
     }
 
-    /// Gives the path of the file.
+    /// Writes a kubeconfig for the read-only user, and returns its path.
     pub(super) fn write_kubeconfig(&self) -> Result<String, Error> {
-        let cluster = json!({"server": self.url, "certificate-authority": CERTIFICATE});
+        let cluster = json!({"server": self.url, "certificate-authority": CERTIFICATE_FILE});
         let config = json!({
             "apiVersion": "v1",
             "kind": "Config",
-            "clusters": [{"name": READER, "cluster": cluster}],
-            "users": [{"name": READER, "user": {"token": self.token}}],
-            "contexts": [{"name": READER, "context": {"cluster": READER, "user": READER}}],
-            "current-context": READER,
+            "clusters": [{"name": READ_ONLY_USER, "cluster": cluster}],
+            "users": [{"name": READ_ONLY_USER, "user": {"token": self.token}}],
+            "contexts": [{
+                "name": READ_ONLY_USER,
+                "context": {"cluster": READ_ONLY_USER, "user": READ_ONLY_USER},
+            }],
+            "current-context": READ_ONLY_USER,
         });
+
         let path = self.dir.join("kubeconfig");
         write_new(&path, config.to_string().as_bytes(), 0o600)?;
         Ok(path.display().to_string())
     }
 
-    /// Fails when it ends within that time.
-    pub(super) async fn runs_for(&mut self, time: Duration) -> Result<(), Error> {
-        let Ok(status) = timeout(time, self.program.ended()).await else { return Ok(()) };
-        // Its last words may still be in the pipe.
-        sleep(POLL).await;
-        Err(self.failure(&format!("exited ({})", status?)))
+    /// Waits for `duration`, and fails if the API server exits in the meantime.
+    pub(super) async fn expect_alive_for(&mut self, duration: Duration) -> Result<(), Error> {
+        let Ok(status) = timeout(duration, self.program.ended()).await else { return Ok(()) };
+        // Give the last log lines time to arrive through the pipe.
+        sleep(POLL_INTERVAL).await;
+        Err(self.error_with_log(&format!("exited ({})", status?)))
     }
 
-    async fn until(
+    /// Repeats a request until `is_accepted` returns `true` for the response, and returns its
+    /// status code.
+    async fn poll_until(
         &mut self,
         method: Method,
         path: &str,
-        suits: impl Fn(StatusCode, &str) -> bool,
+        is_accepted: impl Fn(StatusCode, &str) -> bool,
     ) -> Result<StatusCode, Error> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let answer = match self.ask(method.clone(), path).await {
-                Ok((code, said)) if suits(code, &said) => return Ok(code),
+            let last_result = match self.send_request(method.clone(), path).await {
+                Ok((code, body)) if is_accepted(code, &body) => return Ok(code),
                 Ok((code, _)) => code.to_string(),
                 Err(error) => error.to_string(),
             };
-            if began.elapsed() > PATIENCE {
-                return Err(self.failure(&format!("is not ready ({method} {path}: {answer})")));
+            if started_at.elapsed() > READY_TIMEOUT {
+                return Err(
+                    self.error_with_log(&format!("is not ready ({method} {path}: {last_result})"))
+                );
             }
-            self.runs_for(POLL).await?;
+            self.expect_alive_for(POLL_INTERVAL).await?;
         }
     }
 
-    async fn ask(&self, method: Method, path: &str) -> reqwest::Result<(StatusCode, String)> {
-        let pem = tokio::fs::read(self.dir.join(CERTIFICATE)).await.unwrap_or_default();
-        let client = reqwest::Client::builder().no_proxy().timeout(REQUEST);
+    async fn send_request(
+        &self,
+        method: Method,
+        path: &str,
+    ) -> reqwest::Result<(StatusCode, String)> {
+        let pem = tokio::fs::read(self.dir.join(CERTIFICATE_FILE)).await.unwrap_or_default();
+        let client = reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT);
         let client = client.tls_certs_only(reqwest::Certificate::from_pem_bundle(&pem)?).build()?;
+
         let mut request = client.request(method.clone(), format!("{}{path}", self.url));
         if method == Method::PATCH {
             request = request.header("content-type", "application/merge-patch+json").body("{}");
         }
-        let answer = request.bearer_auth(&self.token).send().await?;
-        Ok((answer.status(), answer.text().await?))
+        let response = request.bearer_auth(&self.token).send().await?;
+        Ok((response.status(), response.text().await?))
     }
 
-    fn failure(&self, what: &str) -> Error {
+    /// Creates an error that includes the API server's last log line.
+    fn error_with_log(&self, problem: &str) -> Error {
         let log = self.program.last_lines();
-        let last = log.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("(no output)");
-        let next = "Use a kube-apiserver binary that matches the cluster's version. Pass any extra \
-                    kube-apiserver flags after `--`.";
-        Error::unfit(format!("the API server {what}; last log line: {last}"), next)
+        let last_line = log.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("(no output)");
+        let advice = "Use a kube-apiserver binary that matches the cluster's version. Pass \
+                    any extra kube-apiserver flags after `--`.";
+        Error::unfit(format!("the API server {problem}; last log line: {last_line}"), advice)
     }
 }
 
-/// The copy has the addresses of real nodes and pods. Every connection to them goes to a socket
-/// that is not there.
-fn no_egress(dir: &Path) -> String {
+/// Returns an egress configuration that routes outgoing connections to a nonexistent socket.
+///
+/// The copy contains the addresses of real nodes and pods, which the API server must not contact.
+fn blocked_egress_config(dir: &Path) -> String {
     let transport = json!({"uds": {"udsName": dir.join("no-egress").display().to_string()}});
     let connection = json!({"proxyProtocol": "HTTPConnect", "transport": transport});
     let selections =

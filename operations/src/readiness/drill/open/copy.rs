@@ -1,7 +1,8 @@
-//! Makes the copy of a Kubernetes store fit for an API server that has no cluster around it.
+//! Modifies the temporary copy of the Kubernetes data so that an API server can run without a
+//! cluster.
 //!
-//! What would make it call a service is taken out. A role for the reader is put in, as JSON, which
-//! an API server reads for every kind.
+//! Objects that would make the API server call a service are removed. A role for the read-only user
+//! is added as JSON, which the API server can decode for every kind.
 
 use std::collections::BTreeSet;
 
@@ -14,28 +15,31 @@ use serde_json::{Value, json};
 use super::Error;
 use crate::snapshots::get::EncryptionConfig;
 
-/// The user of the kubeconfig, and the name of the objects that say what it may do.
-pub(super) const READER: &str = "etcdr-open";
-/// What the API server says to a write.
-pub(super) const REFUSAL: &str = "this is a read-only copy of a backup: only dry runs are allowed";
+/// The name of the read-only user, and of the RBAC and admission objects that restrict it.
+pub(super) const READ_ONLY_USER: &str = "etcdr-open";
+/// The message with which the API server rejects a write.
+pub(super) const WRITE_REJECTED_MESSAGE: &str =
+    "this is a read-only copy of a backup: only dry runs are allowed";
 
-const RBAC: &str = "rbac.authorization.k8s.io";
-const ADMISSION: &str = "admissionregistration.k8s.io";
-/// Values of one answer, which may have 4 MiB: a definition can have 1.5 MiB.
-const PAGE: i64 = 2;
+const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
+const ADMISSION_GROUP: &str = "admissionregistration.k8s.io";
+/// The number of values per range request. A response is limited to 4 MiB, and one CRD can take 1.5
+/// MiB.
+const PAGE_SIZE: i64 = 2;
 
-/// The keys of Kubernetes in the etcd of the sandbox.
-pub(super) struct Store<'a> {
+/// The Kubernetes data in the sandbox's etcd.
+pub(super) struct KubernetesData<'a> {
     client: Client,
     encryption: &'a EncryptionConfig,
+    /// The prefix of all Kubernetes keys, such as `/registry/`.
     pub(super) prefix: &'static str,
-    /// All API groups.
+    /// The built-in API groups and the groups that CRDs define.
     groups: BTreeSet<String>,
 }
 
-impl<'a> Store<'a> {
-    /// Removes webhook configurations, conversion webhooks and remote APIServices, and lets the
-    /// reader get, list and watch.
+impl<'a> KubernetesData<'a> {
+    /// Removes webhook configurations, conversion webhooks and remote APIServices, and allows the
+    /// read-only user to get, list and watch.
     pub(super) async fn isolate(
         client: Client,
         encryption: &'a EncryptionConfig,
@@ -43,68 +47,88 @@ impl<'a> Store<'a> {
         let groups = ObjectKind::built_in().map(|kind| kind.group).collect();
         let mut store = Self { client, encryption, prefix: "", groups };
         store.prefix = store.find_prefix().await?;
+
         for kind in ["mutatingwebhookconfigurations/", "validatingwebhookconfigurations/"] {
-            let (first, end) = store.range(kind);
-            store.client.writer().delete_range(first, end).await?;
+            let (start, end) = store.key_range(kind);
+            store.client.writer().delete_range(start, end).await?;
         }
         store.remove_remote_services().await?;
-        store.remove_conversions().await?;
-        store.put_policy().await?;
+        store.remove_conversion_webhooks().await?;
+
+        store.put_admission_policy().await?;
         store.put_role(false).await?;
         let binding = json!({
-            "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": READER},
-            "subjects": [{"apiGroup": RBAC, "kind": "User", "name": READER}],
+            "roleRef": {"apiGroup": RBAC_GROUP, "kind": "ClusterRole", "name": READ_ONLY_USER},
+            "subjects": [{"apiGroup": RBAC_GROUP, "kind": "User", "name": READ_ONLY_USER}],
         });
-        store.put(RBAC, "ClusterRoleBinding", "clusterrolebindings", binding).await?;
+        store.put_object(RBAC_GROUP, "ClusterRoleBinding", "clusterrolebindings", binding).await?;
         Ok(store)
     }
 
-    /// A warning, where the first Secrets show that the API server cannot list them.
-    pub(super) async fn unreadable_secrets(&self) -> Result<Option<Notice>, Error> {
-        let secrets = self.page("secrets/", &[]).await?;
-        let unreadable =
-            secrets.iter().any(|one| self.encryption.open(&one.key, &one.value).is_none());
+    /// Returns a warning if the API server cannot decrypt the first few Secrets.
+    pub(super) async fn check_secrets_readable(&self) -> Result<Option<Notice>, Error> {
+        let secrets = self.read_page("secrets/", &[]).await?;
+        let has_unreadable =
+            secrets.iter().any(|secret| self.encryption.open(&secret.key, &secret.value).is_none());
         let warning = "Secrets are encrypted at rest and cannot be read without the encryption \
                        keys; pass --encryption-config FILE";
-        Ok(unreadable.then(|| NoticeKind::OpenSecretsEncrypted.with(warning)))
+        Ok(has_unreadable.then(|| NoticeKind::OpenSecretsEncrypted.with(warning)))
     }
 
-    /// `kubectl diff` is a dry run of a write, and RBAC cannot tell the two apart: so `dry_runs`
-    /// grants the verbs, and the policy refuses all that is no dry run. Policies do not apply to
-    /// their own group, which therefore is left out.
-    pub(super) async fn put_role(&self, dry_runs: bool) -> Result<(), Error> {
-        let groups: Vec<_> =
-            self.groups.iter().filter(|one| ![ADMISSION, "*"].contains(&one.as_str())).collect();
+    /// Writes the ClusterRole of the read-only user.
+    ///
+    /// `kubectl diff` sends a write as a dry run, and RBAC cannot distinguish the two. With
+    /// `allow_dry_runs`, the role therefore grants the write verbs, and the admission policy
+    /// rejects everything but dry runs. The admission API group is excluded, because policies do
+    /// not apply to it.
+    pub(super) async fn put_role(&self, allow_dry_runs: bool) -> Result<(), Error> {
+        let groups: Vec<_> = self
+            .groups
+            .iter()
+            .filter(|group| ![ADMISSION_GROUP, "*"].contains(&group.as_str()))
+            .collect();
         let mut rules = vec![
             json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["get", "list", "watch"]}),
             json!({"nonResourceURLs": ["*"], "verbs": ["get"]}),
         ];
-        if dry_runs {
+        if allow_dry_runs {
             rules.push(
                 json!({"apiGroups": groups, "resources": ["*"], "verbs": ["create", "patch"]}),
             );
         }
-        self.put(RBAC, "ClusterRole", "clusterroles", json!({"rules": rules})).await
+        self.put_object(RBAC_GROUP, "ClusterRole", "clusterroles", json!({"rules": rules})).await
     }
 
-    async fn put_policy(&self) -> Result<(), Error> {
-        let all = json!({
+    /// Writes an admission policy that rejects the read-only user's writes, except for dry runs.
+    async fn put_admission_policy(&self) -> Result<(), Error> {
+        let all_resources = json!({
             "apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": ["*/*"],
         });
-        let allowed = format!("request.userInfo.username != '{READER}' || request.dryRun");
+        let allowed = format!("request.userInfo.username != '{READ_ONLY_USER}' || request.dryRun");
         let policy = json!({"spec": {
             "failurePolicy": "Fail",
-            "matchConstraints": {"resourceRules": [all]},
-            "validations": [{"expression": allowed, "message": REFUSAL, "reason": "Forbidden"}],
+            "matchConstraints": {"resourceRules": [all_resources]},
+            "validations": [{
+                "expression": allowed,
+                "message": WRITE_REJECTED_MESSAGE,
+                "reason": "Forbidden",
+            }],
         }});
-        self.put(ADMISSION, "ValidatingAdmissionPolicy", "validatingadmissionpolicies", policy)
-            .await?;
-        let binding = json!({"spec": {"policyName": READER, "validationActions": ["Deny"]}});
+        self.put_object(
+            ADMISSION_GROUP,
+            "ValidatingAdmissionPolicy",
+            "validatingadmissionpolicies",
+            policy,
+        )
+        .await?;
+        let binding =
+            json!({"spec": {"policyName": READ_ONLY_USER, "validationActions": ["Deny"]}});
         let plural = "validatingadmissionpolicybindings";
-        self.put(ADMISSION, "ValidatingAdmissionPolicyBinding", plural, binding).await
+        self.put_object(ADMISSION_GROUP, "ValidatingAdmissionPolicyBinding", plural, binding).await
     }
 
-    async fn put(
+    /// Adds the type and metadata to `object`, and stores it under the name [`READ_ONLY_USER`].
+    async fn put_object(
         &self,
         group: &str,
         kind: &str,
@@ -113,26 +137,30 @@ impl<'a> Store<'a> {
     ) -> Result<(), Error> {
         object["apiVersion"] = format!("{group}/v1").into();
         object["kind"] = kind.into();
-        object["metadata"] = json!({"name": READER, "uid": format!("{READER}-{plural}")});
-        self.put_plain(format!("{}{plural}/{READER}", self.prefix).into(), &object).await
+        object["metadata"] =
+            json!({"name": READ_ONLY_USER, "uid": format!("{READ_ONLY_USER}-{plural}")});
+        self.put_unencrypted(format!("{}{plural}/{READ_ONLY_USER}", self.prefix).into(), &object)
+            .await
     }
 
-    async fn put_plain(&self, key: Vec<u8>, object: &Value) -> Result<(), Error> {
+    /// Stores `object` as unencrypted JSON. Fails if the API server would be unable to read it.
+    async fn put_unencrypted(&self, key: Vec<u8>, object: &Value) -> Result<(), Error> {
         let value = object.to_string();
         if self.encryption.open(&key, value.as_bytes()).is_none() {
-            let what = "the encryption configuration prevents the API server from reading \
+            let problem = "the encryption configuration prevents the API server from reading \
                         unencrypted objects, but etcdr needs to add such objects to the temporary \
                         copy";
-            let next = "Copy the --encryption-config file, add `identity: {}` as the last \
+            let advice = "Copy the --encryption-config file, add `identity: {}` as the last \
                 provider, and pass that copy instead.";
-            return Err(Error::unfit(what, next));
+            return Err(Error::unfit(problem, advice));
         }
         Ok(self.client.writer().put(key, value, 0).await.map(drop)?)
     }
 
+    /// Returns the first known Kubernetes key prefix that contains namespaces.
     async fn find_prefix(&self) -> Result<&'static str, Error> {
         for prefix in PREFIXES {
-            if !self.page(&format!("{prefix}namespaces/"), &[]).await?.is_empty() {
+            if !self.read_page(&format!("{prefix}namespaces/"), &[]).await?.is_empty() {
                 return Ok(prefix);
             }
         }
@@ -142,59 +170,63 @@ impl<'a> Store<'a> {
         ))
     }
 
+    /// Deletes the APIServices that refer to a service or cannot be decrypted.
     async fn remove_remote_services(&self) -> Result<(), Error> {
-        let folder = "apiregistration.k8s.io/apiservices/";
-        let mut page = self.page(folder, &[]).await?;
+        let directory = "apiregistration.k8s.io/apiservices/";
+        let mut page = self.read_page(directory, &[]).await?;
         while !page.is_empty() {
-            for one in &page {
-                if self
-                    .encryption
-                    .open(&one.key, &one.value)
-                    .is_none_or(|value| has_service(&value))
-                {
-                    self.client.writer().delete_range(one.key.clone(), "").await?;
+            for entry in &page {
+                let value = self.encryption.open(&entry.key, &entry.value);
+                if value.is_none_or(|value| has_service(&value)) {
+                    self.client.writer().delete_range(entry.key.clone(), "").await?;
                 }
             }
-            page = self.page(folder, &page).await?;
+            page = self.read_page(directory, &page).await?;
         }
         Ok(())
     }
 
-    async fn remove_conversions(&mut self) -> Result<(), Error> {
-        let mut page = self.page(DEFINITIONS, &[]).await?;
+    /// Disables the conversion webhooks of all CRDs, and adds their API groups to `groups`.
+    async fn remove_conversion_webhooks(&mut self) -> Result<(), Error> {
+        let mut page = self.read_page(DEFINITIONS, &[]).await?;
         while !page.is_empty() {
-            for one in &page {
-                let value = self.encryption.open(&one.key, &one.value).unwrap_or_default();
+            for entry in &page {
+                let value = self.encryption.open(&entry.key, &entry.value).unwrap_or_default();
                 let Some(kind) = ObjectKind::defined_by(&value) else { continue };
                 self.groups.insert(kind.group);
                 let mut definition: Value = serde_json::from_slice(&value).unwrap_or_default();
                 let conversion = definition.pointer_mut("/spec/conversion");
-                if let Some(conversion) = conversion.filter(|it| it["strategy"] == "Webhook") {
+                if let Some(conversion) =
+                    conversion.filter(|conversion| conversion["strategy"] == "Webhook")
+                {
                     *conversion = json!({"strategy": "None"});
-                    self.put_plain(one.key.to_vec(), &definition).await?;
+                    self.put_unencrypted(entry.key.to_vec(), &definition).await?;
                 }
             }
-            page = self.page(DEFINITIONS, &page).await?;
+            page = self.read_page(DEFINITIONS, &page).await?;
         }
         Ok(())
     }
 
-    /// The keys of a folder that follow the page before.
-    async fn page(
+    /// Reads the page of keys under `directory` that follows `previous_page`. An empty
+    /// `previous_page` reads the first page.
+    async fn read_page(
         &self,
-        folder: &str,
-        before: &[pb::KeyValue],
+        directory: &str,
+        previous_page: &[pb::KeyValue],
     ) -> Result<Vec<pb::KeyValue>, Error> {
-        let (first, end) = self.range(folder);
-        let key = before.last().map_or(first.into(), |last| [&last.key[..], &[0]].concat()).into();
+        let (start, end) = self.key_range(directory);
+        let key =
+            previous_page.last().map_or(start.into(), |last| [&last.key[..], &[0]].concat()).into();
         let request =
-            pb::RangeRequest { key, range_end: end.into(), limit: PAGE, ..Default::default() };
+            pb::RangeRequest { key, range_end: end.into(), limit: PAGE_SIZE, ..Default::default() };
         Ok(self.client.range(request).await?.kvs)
     }
 
-    /// `0` is the byte after `/`.
-    fn range(&self, folder: &str) -> (String, String) {
-        let name = format!("{}{}", self.prefix, folder.trim_end_matches('/'));
+    /// Returns the start and end of the key range under `directory`. The end uses `0`, the byte
+    /// that follows `/`.
+    fn key_range(&self, directory: &str) -> (String, String) {
+        let name = format!("{}{}", self.prefix, directory.trim_end_matches('/'));
         (format!("{name}/"), format!("{name}0"))
     }
 }
